@@ -46,6 +46,8 @@ pub(crate) struct Peer {
     pub(crate) left: Option<(Generation, u16)>,
     /// The identity that an operator removed, or that another node replaced.
     pub(crate) force_left: Option<(Generation, u16)>,
+    /// The identity that has left according to another member.
+    pub(crate) reported_left: Option<(Generation, u16)>,
     /// The last node with its key that was refused.
     pub(crate) copy: Option<RefusedCopy>,
     pub(crate) load: v1::LoadSummary,
@@ -103,6 +105,7 @@ impl Peer {
             since: now,
             left: None,
             force_left: None,
+            reported_left: None,
             copy: None,
             load: v1::LoadSummary::default(),
             last_heard: None,
@@ -125,6 +128,11 @@ impl Peer {
     /// Removed by an operator or replaced, and has not come back.
     pub(crate) fn was_force_left(&self) -> bool {
         self.force_left.is_some_and(|force_left| force_left >= rank(&self.identity))
+    }
+
+    /// Left or was removed, as far as this node knows, and has not come back.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.has_left() || self.was_force_left() || self.reported_left.is_some_and(|left| left >= rank(&self.identity))
     }
 
     pub(crate) fn name(&self) -> String {

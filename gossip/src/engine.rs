@@ -47,6 +47,7 @@ use crate::catalog::Catalog;
 use crate::credential::WallClock;
 use crate::credential_lookups::CertificateRequest;
 use crate::credential_lookups::CredentialLookups;
+use crate::departures::Departures;
 use crate::discovery::DiscoveredNodes;
 use crate::identity_conflict::IdentityConflict;
 use crate::identity_renewal::Renewal;
@@ -102,6 +103,7 @@ pub struct Engine {
     detector: FailureDetector,
     broadcasts: BroadcastQueue,
     reconnects: ReconnectSchedule,
+    departures: Departures,
     /// Flapping members with the time of the next check.
     flapping: BTreeMap<NodeId, Instant>,
     renewal: Renewal,
@@ -165,6 +167,7 @@ impl Engine {
             detector: FailureDetector::new(config.lifeguard),
             broadcasts: BroadcastQueue::new(timings.transmissions, timings.gossip_period),
             reconnects: ReconnectSchedule::default(),
+            departures: Departures::default(),
             flapping: BTreeMap::new(),
             exchange: Exchange::default(),
             documents: DocumentSync::default(),

@@ -15,6 +15,7 @@ pub mod catalog;
 mod config;
 mod credential;
 mod credential_lookups;
+mod departures;
 mod discovery;
 mod engine;
 mod envelope;

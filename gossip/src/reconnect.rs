@@ -45,14 +45,16 @@ impl ReconnectSchedule {
         self.next_announce.get_or_insert(next_announce);
     }
 
-    /// The member is up, left, or is no longer listed.
-    pub(crate) fn remove(&mut self, node: NodeId) {
-        if let Some(member) = self.down.remove(&node) {
+    /// The member is up, left, or is no longer listed. True if it was down.
+    pub(crate) fn remove(&mut self, node: NodeId) -> bool {
+        let removed = self.down.remove(&node);
+        if let Some(member) = &removed {
             self.due.remove(&(member.next, node));
         }
         if self.down.is_empty() {
             self.next_announce = None;
         }
+        removed.is_some()
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
@@ -232,7 +234,7 @@ mod tests {
                 let (before, mut at, mut announced) = (dial(&schedule), now, None);
                 match step {
                     Step::Down => schedule.on_down(node, 5, &timings, &mut rng, now),
-                    Step::Gone => schedule.remove(node),
+                    Step::Gone => _ = schedule.remove(node),
                     Step::Dial => {
                         at = before.unwrap_or(now);
                         let dialed = schedule.take_due(5, &timings, &mut rng, at);

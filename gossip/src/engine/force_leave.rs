@@ -55,8 +55,43 @@ impl Engine {
             self.emit(Event::MemberForceLeft { node, name, by, pruned, reason });
         }
         if pruned {
-            self.admission.remove(node);
-            self.on_forgotten(node, now);
+            self.prune(*identity, now);
+        }
+    }
+
+    fn prune(&mut self, identity: MemberIdentity, now: Instant) {
+        self.admission.remove(identity.node_id);
+        self.departures.on_pruned(identity, self.admission.limit(), now);
+        self.on_forgotten(identity.node_id, now);
+    }
+
+    /// Asks a member how it lists the members that have one of these states here.
+    pub(super) fn query_departures(&mut self, ask: NodeId, is_meant: fn(State) -> bool, now: Instant) {
+        let Some(peer) = self.admission.get(ask).filter(|peer| peer.state.is_up()) else { return };
+        let ids = self.admission.iter().filter(|(_, peer)| is_meant(peer.state)).map(|(node, _)| node).collect();
+        self.request_credentials(ask, peer.identity.address.quic(), ids, now);
+    }
+
+    /// `by` lists a member as left, or has pruned it. Limited like a `force-leave` of `by`; the next query gets the rest.
+    pub(super) fn on_reported_departure(&mut self, by: NodeId, identity: MemberIdentity, pruned: bool, now: Instant) {
+        let node = identity.node_id;
+        let is_news = self.admission.get(node).is_some_and(|peer| {
+            rank(&identity) >= rank(&peer.identity) && (peer.state == State::Down || pruned && !peer.state.is_up())
+        });
+        let Some(reporter) = self.admission.get_mut(by).filter(|_| is_news) else { return };
+        if !reporter.limits.allow_force_leave(now) {
+            return;
+        }
+        let reason = format!("reported by {}", reporter.name());
+        let Some(peer) = self.admission.get_mut(node) else { return };
+        // The reported identity may be higher, but is not proven.
+        let (known, name) = (peer.identity, peer.name());
+        peer.reported_left = Some(rank(&known));
+        self.membership.report_again(node);
+        self.publish.persist(now, &self.timings);
+        self.emit(Event::MemberLeft { node, name, reason });
+        if pruned {
+            self.prune(known, now);
         }
     }
 }

@@ -111,7 +111,12 @@ impl Engine {
             room > 0
         });
         let own = ids.contains(&self.local.node()).then(|| self.own_state());
-        v1::Resolved { members: known.map(|peer| member_state(peer, true)).chain(own).collect() }
+        let pruned = ids.iter().filter_map(|id| self.departures.pruned(*id)).map(|identity| v1::MemberState {
+            identity: Some(identity.into()),
+            status: v1::MemberStatus::Pruned.into(),
+            ..v1::MemberState::default()
+        });
+        v1::Resolved { members: known.map(|peer| member_state(peer, true)).chain(own).chain(pruned).collect() }
     }
 
     pub(super) fn on_joined(&mut self, peer: &ConnectedPeer, state: v1::JoinState, now: Instant) {
@@ -277,6 +282,7 @@ impl Engine {
         for gone in self.admission.admit(proof, identity, floor, now) {
             self.on_forgotten(gone, now);
         }
+        self.departures.on_admitted(identity.node_id);
         self.membership.report_again(identity.node_id);
         self.check_all_authorized(identity.node_id, now);
         self.publish.member(identity.node_id, now);
@@ -370,7 +376,13 @@ impl Engine {
             if let Some(identity) = identity.filter(|identity| identity.node_id != self.local.node())
                 && let Some(asked) = self.credential_lookups.reporter_of(identity.node_id)
             {
-                self.on_reported_node(asked, identity, &member, now);
+                let is_admitted = self.admission.get(identity.node_id).is_some();
+                match member.status() {
+                    v1::MemberStatus::Pruned => self.on_reported_departure(asked, identity, true, now),
+                    v1::MemberStatus::Left if is_admitted => self.on_reported_departure(asked, identity, false, now),
+                    v1::MemberStatus::Down if is_admitted => {}
+                    _ => _ = self.on_reported_node(asked, identity, &member, now),
+                }
             }
         }
     }

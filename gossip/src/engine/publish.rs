@@ -26,7 +26,7 @@ impl Engine {
             let state = match member.state() {
                 SwimState::Alive => State::Alive,
                 SwimState::Suspect => State::Suspect,
-                SwimState::Down if peer.has_left() || peer.was_force_left() => State::Left,
+                SwimState::Down if peer.is_gone() => State::Left,
                 SwimState::Down => State::Down,
             };
             if peer.state != state {
@@ -65,8 +65,8 @@ impl Engine {
         if state == State::Down {
             let up = 1 + self.admission.up();
             self.reconnects.on_down(node, up, &self.timings, &mut self.rng, now);
-        } else {
-            self.reconnects.remove(node);
+        } else if self.reconnects.remove(node) && state.is_up() {
+            self.departures.on_returned(node, now);
         }
         match state {
             State::Alive => {
@@ -184,15 +184,12 @@ impl Engine {
         if due {
             self.publish.last_persisted = Some(now);
         }
-        let members =
-            self.admission.iter().filter(|(_, peer)| !peer.has_left() && !peer.was_force_left()).map(|(id, peer)| {
-                SnapshotMember {
-                    id,
-                    name: peer.name(),
-                    address: peer.identity.address,
-                    generation: peer.identity.generation,
-                }
-            });
+        let members = self.admission.iter().filter(|(_, peer)| !peer.is_gone()).map(|(id, peer)| SnapshotMember {
+            id,
+            name: peer.name(),
+            address: peer.identity.address,
+            generation: peer.identity.generation,
+        });
         let last_persisted = Snapshot {
             generation: self.local.identity.generation,
             rejoin: self.local.rejoin_reserved,
@@ -215,6 +212,10 @@ impl Engine {
             self.admission.remove(node);
             self.on_forgotten(node, now);
             self.publish.persist(now, &self.timings);
+        }
+        self.departures.expire(forget_after, now);
+        if let Some(ask) = self.departures.next_in_turn(self.local.node(), &self.admission) {
+            self.query_departures(ask, |state| state == State::Down, now);
         }
     }
 

@@ -166,6 +166,7 @@ impl Engine {
         };
         peer.accusers.clear();
         peer.force_left = None;
+        peer.reported_left = None;
         self.detector.counters.recoveries += 1;
         self.membership.revive(identity, incarnation, now);
     }

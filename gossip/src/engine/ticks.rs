@@ -13,6 +13,7 @@ impl Engine {
             self.next_down_report(),
             self.discovered.next(),
             self.reconnects.next(),
+            self.departures.next(),
             self.broadcasts.next(),
             self.renewal.due,
             self.announced.next(),
@@ -44,6 +45,10 @@ impl Engine {
         self.flush_swim(now);
         self.send_broadcasts(now);
         self.reconnect_down_members(now);
+        if let Some(ask) = self.departures.take_due(now) {
+            // Members that have left may have been pruned since.
+            self.query_departures(ask, |state| !state.is_up(), now);
+        }
         self.sweep(now);
     }
 

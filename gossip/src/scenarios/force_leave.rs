@@ -52,6 +52,50 @@ fn pruned_member_is_not_listed() {
 }
 
 #[test]
+fn node_that_was_cut_off_learns_of_a_removal() {
+    for (prune, expected) in [(false, Some(State::Left)), (true, None)] {
+        let mut world = with_a_dead_one(8);
+        world.cut(&[3], &[0, 1, 2]);
+        world.run_for(secs(20));
+        dismiss(&mut world, 0, 4, prune);
+        world.run_for(secs(20));
+        assert_eq!(world.sees(3, 4), Some(State::Down));
+        world.heal();
+        world.expect_within(secs(10), |world| world.sees(3, 4) == expected);
+        let captured = world.capture(Duration::from_mins(1));
+        assert!(captured.iter().all(|(_, to, _)| *to != world.gossip(4)));
+        world.restart(4, 2_000, 0);
+        world.expect_within(secs(10), World::all_alive);
+    }
+}
+
+#[test]
+fn node_that_was_cut_off_learns_of_a_graceful_leave_and_a_later_prune() {
+    let mut world = World::mesh(9, 5);
+    world.cut(&[3], &[0, 1, 2, 4]);
+    world.run_for(secs(20));
+    world.input(4, Input::Leave { reason: "retired".to_owned() });
+    world.run_for(secs(1));
+    world.kill(4);
+    world.run_for(secs(20));
+    world.heal();
+    world.expect_within(secs(10), |world| world.all_see(4, State::Left));
+    world.cut(&[3], &[0, 1, 2]);
+    dismiss(&mut world, 0, 4, true);
+    world.run_for(secs(20));
+    world.heal();
+    world.expect_within(secs(10), |world| world.sees(3, 4).is_none());
+}
+
+#[test]
+fn removal_that_was_missed_without_a_partition_is_learned_within_a_minute() {
+    let mut world = with_a_dead_one(10);
+    world.drop_datagrams(&[0, 1, 2], &[3]);
+    dismiss(&mut world, 0, 4, false);
+    world.expect_within(secs(61), |world| world.all_see(4, State::Left));
+}
+
+#[test]
 fn force_leave_of_a_live_member_is_ignored() {
     let mut world = World::mesh(3, 5);
     dismiss(&mut world, 0, 4, true);
