@@ -1,4 +1,5 @@
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -53,6 +54,8 @@ pub(crate) struct Peer {
     pub(crate) load: v1::LoadSummary,
     /// When its last datagram was accepted.
     pub(crate) last_heard: Option<Instant>,
+    /// Source and time of its last signed datagram that did not come from its address. Only for diagnosis.
+    pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
     pub(crate) catalog_hash: u64,
     /// Hash of its signed documents; 0 if its version has none.
     pub(crate) documents: u64,
@@ -109,6 +112,7 @@ impl Peer {
             copy: None,
             load: v1::LoadSummary::default(),
             last_heard: None,
+            wrong_source: None,
             catalog_hash: 0,
             documents: 0,
             conflicting_keys: Vec::new(),

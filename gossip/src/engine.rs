@@ -249,6 +249,7 @@ impl Engine {
             identity: Some((&self.local.identity).into()),
             incarnation: self.membership.incarnation().into(),
             asker: asker.and_then(|asker| self.admission.get(asker)).map(|peer| (&peer.identity).into()),
+            wrong_source: asker.and_then(|asker| self.wrong_source(asker)).map(|at| at.to_string()).unwrap_or_default(),
             ..v1::Pong::default()
         }
     }

@@ -20,6 +20,8 @@ pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, v1::ControlError>
 pub(crate) struct Observations {
     /// Time of the last gossip datagram of each member, in the order of the request.
     pub(crate) last: Vec<Option<Instant>>,
+    /// Source of each member's recent datagrams if it is not its address, in the order of the request.
+    pub(crate) wrong_sources: Vec<Option<std::net::SocketAddr>>,
     /// Members that announced that they stop.
     pub(crate) stopping: BTreeSet<NodeId>,
     /// This node's group keys, the one in use first.

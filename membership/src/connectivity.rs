@@ -61,6 +61,8 @@ pub struct MemberProbe {
     pub restarts: bool,
     /// A gossip datagram of the member arrived during the probe.
     pub gossip_received: bool,
+    /// Its datagrams come from this source instead of its address, and are dropped.
+    pub wrong_source: Option<SocketAddr>,
     /// The response over QUIC.
     pub response: Result<ProbeResponse, ProbeError>,
     /// The error if the member is not reachable by TCP, the fallback for blocked UDP. `None` if it is reachable or was
@@ -121,6 +123,8 @@ pub struct ProbeResponse {
     pub keys: Vec<HeldKey>,
     /// True if a gossip datagram of this node arrived at the member during the probe.
     pub received_gossip: Option<bool>,
+    /// This node's datagrams arrive at the member from this source instead of its address, and are dropped.
+    pub wrong_source: Option<SocketAddr>,
     /// This node's identity as the member knows it. `None` if not sent or unknown.
     pub known_identity: Option<MemberIdentity>,
 }
@@ -163,12 +167,14 @@ impl Membership {
         };
         tokio::join!(answered, self.inner.peers.retry_quic(max_members));
         tokio::time::sleep(DATAGRAM_DELAY).await;
-        let Observations { last: gossip_received, stopping, keys, own } =
+        let Observations { last, wrong_sources, stopping, keys, own } =
             self.inner.commands.ask(|reply| Command::Observations { nodes, reply }).await?;
-        let members = targets.into_iter().zip(gossip_received).filter_map(|(member, gossip_received)| {
+        let observed = last.into_iter().zip(wrong_sources);
+        let members = targets.into_iter().zip(observed).filter_map(|(member, (gossip_received, wrong_source))| {
             let (response, tcp_error) = responses.remove(&member.id)?;
             Some(MemberProbe {
                 gossip_received: gossip_received.is_some_and(|at| at >= started),
+                wrong_source,
                 // If nothing reaches the member, TCP is not reported separately.
                 tcp_error: tcp_error.filter(|_| response.is_ok()),
                 response,
@@ -279,6 +285,7 @@ fn evaluate_response(
         clock_skew: says.then_some(clock_skew),
         keys: HeldKey::from_lists(&pong.key_epochs, &pong.key_prints).collect(),
         received_gossip: says.then_some(received_gossip),
+        wrong_source: pong.wrong_source.parse().ok(),
         known_identity: pong.asker.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok()),
     }
 }

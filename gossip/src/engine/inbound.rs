@@ -112,6 +112,12 @@ impl Engine {
         };
         match check_source(from, sender, generation, &proven, known.as_ref()) {
             Err(Rejection::BadSwim) => return Err(self.malformed_packet(sender, now)),
+            Err(Rejection::WrongSource) => {
+                if let Some(peer) = self.admission.get_mut(sender).filter(|peer| peer.identity == proven) {
+                    peer.wrong_source = Some((from, now));
+                }
+                return Err(Rejection::WrongSource);
+            }
             checked => checked?,
         }
         self.check_moved(&proven, &opened.packet.credential, now)?;

@@ -1,12 +1,16 @@
 //! Queries for status, metrics and diagnostics.
 
-use std::time::Instant;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_proto::NodeId;
 
 use super::Engine;
 use crate::HeldKey;
+
+/// A datagram from a wrong source is reported for this long: longer than a connectivity check takes.
+const WRONG_SOURCE_TTL: Duration = Duration::from_secs(10);
 
 /// Sizes of the engine's tables and queues.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,6 +45,14 @@ impl Engine {
     #[must_use]
     pub fn last_heard(&self, node: NodeId) -> Option<Instant> {
         self.admission.get(node)?.last_heard
+    }
+
+    /// The source of recent datagrams of a member that were dropped because it is not the member's address, as behind a
+    /// NAT.
+    #[must_use]
+    pub fn wrong_source(&self, node: NodeId) -> Option<SocketAddr> {
+        let (source, at) = self.admission.get(node)?.wrong_source?;
+        (self.now.saturating_duration_since(at) < WRONG_SOURCE_TTL).then_some(source)
     }
 
     /// Accepted group keys, the one in use first.

@@ -112,6 +112,21 @@ fn spoofed_source_is_rejected() {
 }
 
 #[test]
+fn source_that_a_nat_changed_is_reported_for_a_while() {
+    let mut world = World::mesh(1, 3);
+    let (sender, translated) = (world.nodes[1].id, std::net::SocketAddr::new(world.gossip(1).ip(), 40_000));
+    let mut forged = Forged::new(&world, 1, 0).saying(&world, 1, 0, vec![]);
+    forged.key = key(2);
+    refused_from(&mut world, translated, forged.seal(), Rejection::BadSignature);
+    assert_eq!(world.nodes[0].engine.wrong_source(sender), None);
+    forged.key = key(1);
+    refused_from(&mut world, translated, forged.seal(), Rejection::WrongSource);
+    assert_eq!(world.nodes[0].engine.pong(Some(sender)).wrong_source, translated.to_string());
+    world.run_for(secs(11));
+    assert_eq!(world.nodes[0].engine.wrong_source(sender), None);
+}
+
+#[test]
 fn unknown_sender_with_group_key_is_rejected() {
     let mut world = World::mesh(1, 2);
     let stranger = world.add("stranger");

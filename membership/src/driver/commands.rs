@@ -51,10 +51,10 @@ impl Driver {
             Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping).await)),
             Command::Observations { nodes, reply } => {
                 let last = nodes.iter().map(|node| self.engine.last_heard(*node)).collect();
+                let wrong_sources = nodes.iter().map(|node| self.engine.wrong_source(*node)).collect();
                 let stopping = nodes.into_iter().filter(|node| self.has_announced_stop(*node)).collect();
-                reply
-                    .send(Observations { last, stopping, keys: self.engine.held_keys(), own: *self.engine.identity() })
-                    .ok();
+                let (keys, own) = (self.engine.held_keys(), *self.engine.identity());
+                reply.send(Observations { last, wrong_sources, stopping, keys, own }).ok();
             }
             Command::SetCredential(credential) => self.on_credential_renewed(credential).await,
             Command::SetSeeds(seeds) => self.replace_seeds(seeds),

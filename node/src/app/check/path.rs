@@ -194,10 +194,24 @@ fn keys(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
     reports
 }
 
+/// Describes datagrams between this node and a member that are dropped because their source was changed.
+fn changed_source(member: &MemberProbe, response: &ProbeResponse, own: SocketAddr) -> Option<String> {
+    let (name, address) = (&member.name, member.address.gossip());
+    let inbound = member.wrong_source.filter(|_| !member.gossip_received);
+    let outbound = response.wrong_source.filter(|_| response.received_gossip == Some(false));
+    let inbound = inbound.map(|source| format!("{name} ({address}) arrives here from {source}"));
+    let outbound = outbound.map(|source| format!("this node ({own}) arrives at {name} from {source}"));
+    inbound.into_iter().chain(outbound).reduce(|inbound, outbound| format!("{inbound} and {outbound}"))
+}
+
 fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport> {
+    let changed: Vec<String> =
+        stable_responses(connectivity).filter_map(|(member, response)| changed_source(member, response, own)).collect();
     // Who lacks a key can't read what arrives; an older version does not say what arrived.
     let told: Vec<(&MemberProbe, bool)> = stable_responses(connectivity)
         .filter(|(_, response)| lacks(connectivity, response) == (None, None))
+        // A NAT explains both directions, and an older version does not report the source that it sees.
+        .filter(|(member, response)| changed_source(member, response, own).is_none())
         .filter_map(|(member, response)| Some((member, response.received_gossip?)))
         .collect();
     let name = |member: &MemberProbe| format!("{} ({})", member.name, member.address.gossip());
@@ -206,8 +220,13 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
     let not_receiving: Vec<String> =
         told.iter().filter(|(_, received_gossip)| !received_gossip).map(|(member, _)| name(member)).collect();
     let mut reports = Vec::new();
+    if !changed.is_empty() {
+        let found = format!("gossip is dropped because a NAT changes its source address or port: {}", list(&changed));
+        let hint = "make the NAT keep the source port of UDP from mesh.gossip_port (static port, or 1:1 NAT), and set mesh.advertise to the address that other hosts see";
+        reports.push(failed("gossip", found, hint));
+    }
     if !not_received.is_empty() {
-        let found = if not_received.len() == told.len() {
+        let found = if not_received.len() == told.len() && changed.is_empty() {
             format!(
                 "nothing arrives at this node's gossip port, UDP {own}, though {} members answer over QUIC",
                 told.len()

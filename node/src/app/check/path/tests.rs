@@ -54,12 +54,14 @@ fn connectivity(observation: &[Observation]) -> ConnectivityReport {
         generation: Generation(1),
         restarts: false,
         gossip_received: observation.gossip_received,
+        wrong_source: None,
         tcp_error: None,
         response: Ok(ProbeResponse {
             round_trip_time: Duration::from_millis(2),
             clock_skew: Some(ClockSkew { ahead_ms: observation.ahead_ms, max_error_ms: 2 }),
             keys: vec![key(observation.epochs[0], observation.other_key), key(observation.epochs[1], false)],
             received_gossip: observation.received_gossip,
+            wrong_source: None,
             known_identity: Some(own(observation.known.0, observation.known.1)),
         }),
     };
@@ -111,6 +113,26 @@ fn a_gossip_port_that_is_blocked_is_named_with_its_side() {
     );
     assert_eq!(gossip(&[Observation { gossip_received: false, ..not_receiving }]).len(), 2);
     assert!(gossip(&[Observation { received_gossip: None, ..not_received }])[0].starts_with("Ok: "));
+}
+
+#[test]
+fn nat_that_changes_the_source_is_named_on_both_hosts_and_no_firewall_is_blamed() {
+    let dropped = Observation { gossip_received: false, received_gossip: Some(false), ..HEALTHY };
+    let source = Some(SocketAddr::from(([10, 0, 0, 99], 40_000)));
+    let cause = "Failed: gossip is dropped because a NAT changes its source address or port";
+    let mut outside = connectivity(&[dropped, HEALTHY]);
+    outside.members[0].wrong_source = source;
+    assert_eq!(lines("gossip", &outside), [format!("{cause}: n0 (10.0.0.10:7946) arrives here from 10.0.0.99:40000")]);
+    let mut inside = connectivity(&[dropped]);
+    inside.members[0].response.as_mut().unwrap().wrong_source = source;
+    assert_eq!(
+        lines("gossip", &inside),
+        [format!("{cause}: this node (10.0.0.1:7946) arrives at n0 from 10.0.0.99:40000")]
+    );
+    // A stray datagram does not matter while the others arrive.
+    let mut working = connectivity(&[HEALTHY]);
+    working.members[0].wrong_source = source;
+    assert!(lines("gossip", &working)[0].starts_with("Ok: "));
 }
 
 #[test]
