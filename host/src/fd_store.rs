@@ -11,6 +11,9 @@ use sd_notify::NotifyState;
 
 use crate::dns::VirtualIpRange;
 
+/// Maximum number of descriptors in one message (`SCM_MAX_FD`, unix(7)).
+const MAX_FDS_PER_MESSAGE: usize = 253;
+
 /// Sockets of the previous agent process, by address.
 #[derive(Debug, Default)]
 pub struct FdStore {
@@ -82,7 +85,9 @@ impl FdStore {
             by_address.entry(address).or_default().push(socket.as_fd());
         }
         for (address, sockets) in by_address {
-            tell(&[NotifyState::FdStore, NotifyState::FdName(&name(address))], &sockets);
+            for sockets in sockets.chunks(MAX_FDS_PER_MESSAGE) {
+                tell(&[NotifyState::FdStore, NotifyState::FdName(&name(address))], sockets);
+            }
         }
     }
 
@@ -105,5 +110,62 @@ fn name(address: SocketAddr) -> String {
 fn tell(state: &[NotifyState<'_>], sockets: &[BorrowedFd<'_>]) {
     if let Err(error) = sd_notify::notify_with_fds(state, sockets) {
         tracing::warn!(%error, "the service manager could not be told of listening sockets");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::IoSliceMut;
+    use std::iter;
+    use std::os::fd::{AsRawFd, RawFd};
+    use std::os::unix::net::UnixDatagram;
+    use std::process::Command;
+
+    use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+    use starling_proto::MAX_SHARDS;
+
+    use super::*;
+
+    /// Counts and closes the descriptors of all queued messages.
+    fn count_received(manager: &UnixDatagram) -> usize {
+        let (mut text, mut control, mut count) = ([0; 256], nix::cmsg_space!([RawFd; MAX_SHARDS]), 0);
+        let (mut text, flags) = ([IoSliceMut::new(&mut text)], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC);
+        while let Ok(message) = recvmsg::<()>(manager.as_raw_fd(), &mut text, Some(&mut control), flags) {
+            for part in message.cmsgs().unwrap() {
+                if let ControlMessageOwned::ScmRights(received) = part {
+                    count += received.into_iter().flat_map(nix::unistd::close).count();
+                }
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn listeners_of_the_maximum_number_of_worker_threads_are_stored() {
+        // The service manager is named by the environment, so the test runs itself as a child process.
+        if env::var_os("STARLING_TEST_CHILD").is_some() {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            return FdStore::keep(iter::repeat_n((listener.local_addr().unwrap(), &listener), MAX_SHARDS));
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notify");
+        let manager = UnixDatagram::bind(&path).unwrap();
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.arg("listeners_of_the_maximum_number_of_worker_threads_are_stored");
+        let output = child.env("STARLING_TEST_CHILD", "1").env("NOTIFY_SOCKET", &path).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(count_received(&manager), MAX_SHARDS);
+    }
+
+    #[test]
+    fn store_of_the_unit_holds_eight_addresses_and_its_names_fit_the_environment() {
+        let unit = include_str!("../../deploy/systemd/starling.service");
+        let size = unit.lines().find_map(|line| line.strip_prefix("FileDescriptorStoreMax=")).unwrap();
+        let size: usize = size.parse().unwrap();
+        let (virtual_ips, dns) = (512, 2);
+        assert!(size >= 8 * MAX_SHARDS + virtual_ips + dns);
+        // `LISTEN_FDNAMES` lists all names, and execve(2) fails if a variable exceeds 128 KiB.
+        let longest = name(SocketAddr::from(([u16::MAX; 8], u16::MAX)));
+        assert!("LISTEN_FDNAMES=".len() + size * (longest.len() + 1) <= 128 * 1024);
     }
 }
