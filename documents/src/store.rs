@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
 
-use sha2::{Digest, Sha256};
 use starling_proto::TrustDomain;
 
 use crate::document::{MAX_DOCUMENT, MAX_REVISION};
@@ -243,9 +242,8 @@ impl Store {
     }
 
     fn compute_hash(&self) -> u64 {
-        let mut hash = Sha256::new();
-        self.documents().for_each(|document| hash.update(document.hash().0));
-        u64::from_be_bytes(Hash(hash.finalize().into()).prefix()).max(1)
+        let hashes: Vec<u8> = self.documents().flat_map(|document| document.hash().0).collect();
+        u64::from_be_bytes(Hash::of(&hashes).prefix()).max(1)
     }
 
     /// All documents, in an order in which an empty store accepts them.

@@ -4,7 +4,7 @@
 //! | length: u32 BE | first 8 bytes of SHA-256 of the payload | payload |
 //! ```
 
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest::{self, SHA256};
 
 const HEADER: usize = 4 + 8;
 /// Maximum size of a payload, in bytes.
@@ -40,7 +40,7 @@ pub fn read(log: &[u8]) -> Log<'_> {
 
 fn checksum(payload: &[u8]) -> [u8; 8] {
     let mut sum = [0; 8];
-    sum.copy_from_slice(&Sha256::digest(payload)[..8]);
+    sum.copy_from_slice(&digest::digest(&SHA256, payload).as_ref()[..8]);
     sum
 }
 

@@ -1,11 +1,11 @@
 //! Conversion of `WebSocket` handshakes between HTTP versions. HTTP/1.1 proves the handshake with a key (RFC 6455,
 //! section 4.2.2); HTTP/2 needs none (RFC 8441, section 5). Between nodes the HTTP/1.1 form is used.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{HeaderMap, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION};
 use rand::RngExt;
-use sha1::{Digest, Sha1};
 
 /// Value of `Upgrade` and of `:protocol`.
 pub const WEBSOCKET: &[u8] = b"websocket";
@@ -15,7 +15,7 @@ const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Value of `Sec-WebSocket-Accept` for a key.
 pub fn accept_value(key: &[u8]) -> HeaderValue {
-    let digest = Sha1::new().chain_update(key).chain_update(GUID).finalize();
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, GUID].concat());
     HeaderValue::try_from(STANDARD.encode(digest)).expect("base64 is printable")
 }
 

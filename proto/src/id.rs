@@ -1,8 +1,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use aws_lc_rs::digest::{self, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::text_type::text_type;
 
@@ -28,9 +28,9 @@ impl NodeId {
     /// The id for an Ed25519 public key (32 bytes).
     #[must_use]
     pub fn from_public_key(public_key: &[u8]) -> Self {
-        let digest = Sha256::digest(public_key);
+        let digest = digest::digest(&SHA256, public_key);
         let mut id = [0; 16];
-        id.copy_from_slice(&digest[..16]);
+        id.copy_from_slice(&digest.as_ref()[..16]);
         Self(id)
     }
 

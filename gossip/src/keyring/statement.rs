@@ -1,8 +1,8 @@
 //! Signed statements of administrators about the group keys.
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
 use prost::Message;
-use sha2::{Digest, Sha256};
 use starling_proto::TrustDomain;
 use starling_proto::mesh::v1;
 
@@ -86,7 +86,11 @@ impl StatementError {
 /// The hash that represents a key in a statement. Keys are 32 random bytes, so the hash reveals nothing.
 #[must_use]
 pub(crate) fn digest(epoch: u32, key: &[u8; 32]) -> [u8; 32] {
-    Sha256::new().chain_update(KEY).chain_update(epoch.to_be_bytes()).chain_update(key).finalize().into()
+    let mut hash = digest::Context::new(&SHA256);
+    for part in [KEY, &epoch.to_be_bytes(), key] {
+        hash.update(part);
+    }
+    hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 /// The revision part of a [`version`].
@@ -213,6 +217,7 @@ impl KeyringStatement {
 /// Orders signed statements: the revision, then 16 bits of the statement's hash for two statements with the same
 /// revision.
 pub(crate) fn version(revision: u64, signed: &v1::SignedKeyring) -> u64 {
-    let hash = Sha256::digest(&signed.statement);
+    let hash = digest::digest(&SHA256, &signed.statement);
+    let hash = hash.as_ref();
     revision << 16 | u64::from(u16::from_be_bytes([hash[0], hash[1]]))
 }
