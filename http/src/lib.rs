@@ -15,6 +15,7 @@ mod failure;
 pub mod headers;
 pub mod hop_body;
 pub mod http1;
+pub mod http2_corrections;
 pub mod read_buffer;
 mod rewind;
 pub mod stream;

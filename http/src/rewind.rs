@@ -9,6 +9,8 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::http2_corrections::HeaderCorrections;
+
 /// Bytes after which other tasks get a turn. The library reads frames as long as any are available, and 64 KiB can hold
 /// 6,000 of them.
 const MAX_BYTES_PER_TURN: usize = 64 * 1024;
@@ -21,12 +23,25 @@ pub struct Rewind<S> {
     /// Bytes read since the last yield.
     read_this_turn: usize,
     written: Arc<AtomicU64>,
+    corrections: Option<Box<HeaderCorrections>>,
 }
 
 impl<S> Rewind<S> {
     /// `buffered` was read from `stream` before.
     pub fn new(buffered: Bytes, stream: S) -> Self {
-        Self { buffered, stream, read_this_turn: 0, written: Arc::default() }
+        Self { buffered, stream, read_this_turn: 0, written: Arc::default(), corrections: None }
+    }
+
+    /// Corrects what is read.
+    #[must_use]
+    pub fn with_corrections(self, corrections: HeaderCorrections) -> Self {
+        Self { corrections: Some(Box::new(corrections)), ..self }
+    }
+
+    fn correct(&mut self, read: &mut [u8]) {
+        if let Some(corrections) = &mut self.corrections {
+            corrections.apply(read);
+        }
     }
 
     /// Counter of the bytes written so far.
@@ -52,13 +67,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Rewind<S> {
             }
             let before = buf.filled().len();
             let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+            self.correct(&mut buf.filled_mut()[before..]);
             self.read_this_turn =
                 if polled.is_pending() { 0 } else { self.read_this_turn + buf.filled().len() - before };
             return polled;
         }
         let len = self.buffered.len().min(buf.remaining());
+        let before = buf.filled().len();
         buf.put_slice(&self.buffered[..len]);
         self.buffered.advance(len);
+        self.correct(&mut buf.filled_mut()[before..]);
         Poll::Ready(Ok(()))
     }
 }

@@ -8,6 +8,7 @@ use sd_notify::NotifyState;
 use starling_transport::{Identity, IdentityFiles};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::level_filters::LevelFilter;
+use tracing::subscriber::Interest;
 use tracing::{Level, Metadata};
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{Targets, dynamic_filter_fn};
@@ -178,14 +179,17 @@ fn start_log(log: &Log) -> (WorkerGuard, impl Fn(LevelFilter) + Send + Sync + 's
     // `h2` rejects malformed requests by itself, and reports the reason only here.
     let malformed = tracing_subscriber::fmt::layer().with_writer(malformed_writer).with_ansi(colour).with_target(false);
     let (last, started) = (AtomicU64::new(0), Instant::now());
+    // Decided once for each call site, so that other debug lines cost nothing.
+    let interest = |metadata: &Metadata<'_>| {
+        let is_reason = metadata.is_event() && metadata.target() == H2_SERVER && *metadata.level() == Level::DEBUG;
+        if is_reason { Interest::sometimes() } else { Interest::never() }
+    };
     let is_due = move |metadata: &Metadata<'_>, _: &Context<'_, _>| {
         let second = started.elapsed().as_secs() + 1;
-        metadata.target() == H2_SERVER && *metadata.level() == Level::DEBUG && last.swap(second, Relaxed) != second
+        !interest(metadata).is_never() && last.swap(second, Relaxed) != second
     };
-    tracing_subscriber::registry()
-        .with(lines.with_filter(filter))
-        .with(malformed.with_filter(dynamic_filter_fn(is_due).with_max_level_hint(LevelFilter::DEBUG)))
-        .init();
+    let reasons = dynamic_filter_fn(is_due).with_callsite_filter(interest).with_max_level_hint(LevelFilter::DEBUG);
+    tracing_subscriber::registry().with(lines.with_filter(filter)).with(malformed.with_filter(reasons)).init();
     let set_level = move |level| {
         if let Err(error) = handle.reload(levels(level)) {
             tracing::error!(%error, "log.level cannot be changed");

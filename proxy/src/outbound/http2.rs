@@ -13,7 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::Reason;
 use h2::server::{Builder, Connection};
+use http::{Response, StatusCode};
 use starling_config::Limits;
+use starling_http::http2_corrections::{HeaderCorrections, MalformedStreams};
 use starling_http::stream::into_tls_stream;
 use starling_http::{Rewind, Stream};
 use starling_telemetry::rejected::Rejected;
@@ -57,6 +59,7 @@ struct Shared {
     resets: ResetCounter,
     /// Bytes that the client has accepted.
     written: Arc<AtomicU64>,
+    malformed: MalformedStreams,
 }
 
 /// Serves one connection. `buffered`: bytes that were read from it before.
@@ -81,6 +84,8 @@ where
     let limits = context.state.limits.load_full();
     caller.activity.silent();
     let written = stream.written();
+    let malformed = MalformedStreams::default();
+    let stream = stream.with_corrections(HeaderCorrections::new(malformed.clone()));
     let handshake = builder(&limits).handshake::<_, Bytes>(stream);
     match tokio::time::timeout(limits.header_timeout, handshake).await {
         Ok(Ok(connection)) => {
@@ -91,6 +96,7 @@ where
                 streams: AtomicUsize::new(0),
                 resets: ResetCounter::default(),
                 written,
+                malformed,
             });
             accept(connection, &shared, &limits).await;
         }
@@ -129,7 +135,7 @@ where
         tokio::select! {
             biased;
             accepted = connection.accept() => match accepted {
-                Some(Ok((request, respond))) => {
+                Some(Ok((request, mut respond))) => {
                     idle = Duration::ZERO;
                     opened += 1;
                     match shared.resets.action(opened) {
@@ -146,6 +152,15 @@ where
                     }
                     shared.streams.fetch_add(1, Relaxed);
                     shared.caller.activity.busy();
+                    if shared.malformed.take(respond.stream_id().as_u32()) {
+                        shared.context.state.telemetry.on_rejected(Rejected::BadHead);
+                        let mut response = Response::new(());
+                        *response.status_mut() = StatusCode::BAD_REQUEST;
+                        // An error means that the client has reset the stream.
+                        let _ = respond.send_response(response, true);
+                        shared.streams.fetch_sub(1, Relaxed);
+                        continue;
+                    }
                     let (shared, drain_hold) = (Arc::clone(shared), shared.context.state.drain.hold());
                     // Boxed, because the runtime copies a spawned future about ten times.
                     tokio::spawn(Box::pin(async move {
