@@ -10,6 +10,7 @@ use crate::route_policy::owner_route;
 use crate::service_baseline::ServiceBaseline;
 use crate::service_stats::ServiceStats;
 use crate::sync::AtomicBool;
+use crate::timeline::nanos;
 use crate::{
     CircuitBreakerPolicy, ClientThrottle, Deadline, EndpointStats, RemoteTripOutcome, RetryBudget, RoutePolicy,
     StatsSnapshot, Timeline, Trip,
@@ -19,15 +20,39 @@ use crate::{
 /// failing, and circuit breakers are ignored (panic mode).
 pub const MAX_EJECTION_PERCENT: usize = 50;
 
-/// If fewer than this percentage of the endpoints that respond pass their health check, the checks are ignored: they may
+/// Health checks are ignored while fewer endpoints pass than this percentage of those that used to pass together: they may
 /// all depend on something that has failed, and the others could not take the load. Endpoints whose program does not respond
-/// are still left out.
+/// are still left out. A check that selects the leader of a cluster is always followed, since only one passes at a time.
 pub const MIN_HEALTHY_PERCENT: usize = 50;
+/// Time for which endpoints must pass together. New ones count as healthy until their first checks have failed.
+const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
-fn has_too_few_healthy(endpoints: &[Endpoint]) -> bool {
-    let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds());
-    let healthy = responding.clone().filter(|endpoint| endpoint.healthy).count();
-    healthy * 100 < responding.count() * MIN_HEALTHY_PERCENT
+/// Number of healthy endpoints over time.
+#[derive(Debug, Clone, Copy, Default)]
+struct HealthyCount {
+    current: usize,
+    /// When `current` was last raised, in nanoseconds.
+    since: u64,
+    /// Largest number that has lasted, and at most the number of endpoints.
+    usual: usize,
+}
+
+impl HealthyCount {
+    fn updated(self, endpoints: &[Endpoint], now: u64) -> Self {
+        let current = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.healthy).count();
+        let has_lasted = now.saturating_sub(self.since) >= nanos(MIN_HEALTHY_TIME);
+        let usual = self.usual.max(if has_lasted { self.current } else { 0 });
+        Self {
+            current,
+            since: if current > self.current { now } else { self.since },
+            usual: usual.min(endpoints.len()),
+        }
+    }
+
+    fn is_too_low(self, endpoints: &[Endpoint]) -> bool {
+        let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds()).count();
+        self.current * 100 < self.usual.min(responding) * MIN_HEALTHY_PERCENT
+    }
 }
 
 /// An attempt may time out only after this many times the median latency.
@@ -60,6 +85,7 @@ pub struct Cluster {
     owner_route: Route,
     policy: RoutePolicy,
     pub(crate) split_by: Option<SplitBy>,
+    healthy: HealthyCount,
 }
 
 /// One endpoint and its statistics.
@@ -120,7 +146,7 @@ impl Cluster {
         local_route: Option<&Route>,
         zone: Arc<str>,
         previous: Option<&Self>,
-        timeline: Timeline,
+        (timeline, now): (Timeline, u64),
         tripped: &Arc<AtomicBool>,
     ) -> Self {
         let (local_route, owner_route) = (
@@ -137,7 +163,8 @@ impl Cluster {
             previous.iter().flat_map(|cluster| &cluster.entries).map(|entry| (&entry.endpoint.key, entry)).collect();
         let entry = |endpoint: &Endpoint| Entry::new(endpoint, known.get(&endpoint.key).copied(), timeline, &peers);
         let mut entries: Box<[Entry]> = source.iter().map(entry).collect();
-        let ignores_checks = has_too_few_healthy(&source);
+        let healthy = previous.map(|cluster| cluster.healthy).unwrap_or_default().updated(&source, now);
+        let ignores_checks = healthy.is_too_low(&source);
         for entry in &mut entries {
             let Endpoint { healthy, draining, .. } = *entry.endpoint;
             entry.is_ready = !draining && (healthy || (ignores_checks && entry.endpoint.responds()));
@@ -166,6 +193,7 @@ impl Cluster {
             owner_route,
             policy,
             split_by,
+            healthy,
         }
     }
 

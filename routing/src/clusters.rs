@@ -88,7 +88,7 @@ impl Clusters {
                         local_routes,
                         Arc::clone(&self.zone),
                         previous,
-                        self.timeline,
+                        (self.timeline, now),
                         &self.tripped,
                     );
                     cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(now));

@@ -89,7 +89,12 @@ impl Cluster {
             return (false, failed.clone());
         }
         if !endpoint.healthy {
-            return (true, format!("its health check fails; used all the same, as under {MIN_HEALTHY_PERCENT} % pass"));
+            return (
+                true,
+                format!(
+                    "its health check fails; used all the same, as under {MIN_HEALTHY_PERCENT} % of the usual number pass"
+                ),
+            );
         }
         let Some((place, share)) = place else { return (false, "it can't serve".to_owned()) };
         if share <= 0.0 {

@@ -2,11 +2,11 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use rand::RngExt;
-use starling_proto::{CHECK_FAILS_LABEL, Route};
 use starling_proto::mesh::v1;
+use starling_proto::{CHECK_FAILS_LABEL, Route};
 
 use super::*;
-use crate::testing::{chosen, cluster, cluster_in, cluster_of, endpoint, epoch, node, rng, service, tell};
+use crate::testing::{chosen, cluster, cluster_in, endpoint, epoch, node, rng, service, tell};
 use crate::{CircuitBreakerState, Clusters, Outcome, Pick, PickOptions};
 
 const MS: Duration = Duration::from_millis(1);
@@ -281,17 +281,33 @@ fn response_without_a_result_is_no_success() {
     assert_eq!(trips.collect::<Vec<_>>(), [Trip { failed: 5, observed: 105 }]);
 }
 
+/// Number of endpoints that get requests after these phases of five endpoints: seconds, and how many fail their check.
+fn used_after(phases: &[(u64, u8)], responds: bool) -> usize {
+    let (mut now, mut clusters) = (epoch(), Clusters::new(epoch()));
+    for (seconds, failing) in phases {
+        let with = |n: u8| {
+            let label = (n <= *failing && responds).then(|| (CHECK_FAILS_LABEL.to_owned(), "true".to_owned()));
+            Endpoint { healthy: n > *failing, labels: Arc::new(label.into_iter().collect()), ..endpoint("orders", n) }
+        };
+        clusters = clusters.rebuild(&BTreeMap::from([(service("orders"), (1..=5).map(with).collect())]), now);
+        now += Duration::from_secs(*seconds);
+    }
+    chosen(clusters.cluster(&service("orders")).unwrap(), 500, now).iter().filter(|count| **count > 0).count()
+}
+
 #[test]
 fn failed_checks_are_ignored_once_most_endpoints_that_respond_fail() {
-    let now = epoch();
-    let with = |n: u8, healthy: bool, responds: bool| {
-        let labels = BTreeMap::from_iter(responds.then(|| (CHECK_FAILS_LABEL.to_owned(), "true".to_owned())));
-        Endpoint { healthy, labels: Arc::new(labels), ..endpoint("orders", n) }
-    };
     for (failing, responds, used) in [(2, true, 3), (3, true, 5), (4, true, 5), (4, false, 1)] {
-        let endpoints = (1..=5).map(|n| with(n, n > failing, n <= failing && responds)).collect();
-        let cluster = cluster_of(endpoints, now);
-        let usual = chosen(&cluster, 500, now).iter().filter(|count| **count > 0).count();
-        assert_eq!(usual, used, "{failing} of 5 fail, and respond: {responds}");
+        assert_eq!(
+            used_after(&[(60, 0), (60, failing)], responds),
+            used,
+            "{failing} of 5 fail, and respond: {responds}"
+        );
     }
+}
+
+#[test]
+fn check_that_selects_a_leader_is_followed() {
+    assert_eq!(used_after(&[(1, 0), (60, 4)], true), 1, "all count as healthy until they are checked");
+    assert_eq!(used_after(&[(60, 4), (10, 3), (60, 4)], true), 1, "two pass while the leader changes");
 }
