@@ -263,6 +263,12 @@ pub struct RouteStatReport {
     pub p99: Option<f64>,
     /// How many tries were made beyond the first.
     pub retries: u64,
+    /// TCP connections and UDP flows since the node started.
+    #[serde(default)]
+    pub connections: u64,
+    /// TCP connections and UDP flows that are open now.
+    #[serde(default)]
+    pub open_connections: u64,
     /// The same of the last minutes.
     #[serde(default)]
     pub recent: RecentReport,
@@ -279,6 +285,9 @@ pub struct RecentReport {
     pub success: Option<f64>,
     /// How many tries were made beyond the first.
     pub retries: u64,
+    /// New TCP connections and UDP flows.
+    #[serde(default)]
+    pub connections: u64,
 }
 
 /// What the admin interface answers when it cannot do what was asked.

@@ -149,7 +149,7 @@ impl Telemetry {
 
     /// Records a finished request or TCP connection.
     pub fn on_request(&self, record: &RequestRecord) {
-        let route = self.routes.route(record.direction, record.src.as_ref(), &record.dst);
+        let route = self.routes.of_record(record);
         if let Some(method) = &record.method {
             route.on_request(method, status(record), record.endpoint.is_some(), record.duration);
         }
@@ -215,9 +215,11 @@ impl Telemetry {
 
     /// Counts a UDP flow as open until the result is dropped.
     #[must_use]
-    pub fn on_flow(&self) -> OpenFlow {
+    pub fn on_flow(&self, direction: Direction, src: Option<&ServiceName>, dst: &ServiceName) -> OpenFlow {
         self.flows.fetch_add(1, Relaxed);
-        OpenFlow(Arc::clone(&self.flows))
+        let route = self.routes.route(direction, src, dst);
+        route.on_flow_open();
+        OpenFlow { all: Arc::clone(&self.flows), route }
     }
 
     /// Records dropped datagrams.
@@ -265,7 +267,10 @@ impl Telemetry {
     /// Call it once a second: it advances the windows of [`Telemetry::stats`], and more.
     pub fn tick(&self, now: Instant) {
         let routes = self.routes.all();
-        self.summary.lock().tick(routes.iter().map(|route| &**route), now);
+        let mut summary = self.summary.lock();
+        summary.tick(routes.iter().map(|route| &**route), now);
+        self.routes.remove_idle(|route| summary.is_idle(route));
+        drop(summary);
         self.exposition.upkeep();
         self.recent_calls.tick();
     }
@@ -365,11 +370,15 @@ impl fmt::Debug for Telemetry {
 
 /// An open UDP flow, counted until dropped.
 #[derive(Debug)]
-pub struct OpenFlow(Arc<AtomicU64>);
+pub struct OpenFlow {
+    all: Arc<AtomicU64>,
+    route: Arc<Route>,
+}
 
 impl Drop for OpenFlow {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
+        self.all.fetch_sub(1, Relaxed);
+        self.route.on_flow_close();
     }
 }
 

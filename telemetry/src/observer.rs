@@ -171,10 +171,11 @@ impl RequestObserver {
     }
 }
 
-/// TCP connections and UDP flows count as open while they are observed.
+/// TCP connections and UDP flows count as open while they are observed, unless they have failed before.
 fn open(telemetry: &Arc<Telemetry>, record: &RequestRecord) -> Option<Open> {
     match record.protocol {
-        Protocol::Udp => Some(Open::Flow(telemetry.on_flow())),
+        _ if record.error.is_some() => None,
+        Protocol::Udp => Some(Open::Flow(telemetry.on_flow(record.direction, record.src.as_ref(), &record.dst))),
         Protocol::Tcp | Protocol::Detect => {
             Some(Open::Connection(telemetry.on_tcp(record.direction, record.src.as_ref(), &record.dst)))
         }

@@ -55,6 +55,8 @@ pub struct SpanExporter {
     collector: Collector,
     resource: Resource,
     is_away: bool,
+    /// The collector rejected spans of the last batch.
+    is_rejecting: bool,
 }
 
 /// Creates the queue and the exporter for `collector` (`http://host:4318`, with a path before `/v1/traces` if needed),
@@ -75,6 +77,7 @@ pub(crate) fn exporter(
         collector: Collector::try_new(collector)?,
         resource: Resource::new(node, version),
         is_away: false,
+        is_rejecting: false,
     };
     Ok((SpanSender { queue: sender, counts }, exporter))
 }
@@ -99,28 +102,35 @@ impl SpanExporter {
     pub async fn run(mut self) {
         while let Some(batch) = next_batch(&mut self.queue).await {
             let body = encode::request(&self.resource, &batch);
-            let is_taken = self.deliver(&body).await;
-            let counter = if is_taken { &self.counts.exported } else { &self.counts.dropped_collector };
-            counter.fetch_add(batch.len() as u64, Relaxed);
+            let spans = batch.len() as u64;
+            let dropped = self.deliver(&body).await.map_or(spans, |rejected| rejected.min(spans));
+            self.counts.exported.fetch_add(spans - dropped, Relaxed);
+            self.counts.dropped_collector.fetch_add(dropped, Relaxed);
         }
     }
 
-    /// Sends one batch, with retries where the OTLP specification allows them ("Retryable Response Codes"). False if it
-    /// was given up.
-    async fn deliver(&mut self, body: &Bytes) -> bool {
+    /// Sends one batch, with retries where the OTLP specification allows them ("Retryable Response Codes"). Returns the
+    /// number of spans that the collector has rejected ("Partial Success"); `None` if the batch was given up.
+    async fn deliver(&mut self, body: &Bytes) -> Option<u64> {
         let (began, mut pause) = (Instant::now(), MIN_RETRY_DELAY);
         loop {
             let posted = timeout(POST_TIMEOUT, self.collector.post(body.clone())).await;
-            let error = posted.unwrap_or(Err(PostError::Timeout(POST_TIMEOUT)));
-            let Err(error) = error else {
-                self.log_failure(None);
-                return true;
+            let error = match posted.unwrap_or(Err(PostError::Timeout(POST_TIMEOUT))) {
+                Ok(partial) => {
+                    self.log_failure(None);
+                    let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0);
+                    if !std::mem::replace(&mut self.is_rejecting, rejected > 0) && rejected > 0 {
+                        tracing::warn!(collector = %self.collector, rejected, reason = ?partial.error_message, "the collector rejects spans");
+                    }
+                    return Some(rejected);
+                }
+                Err(error) => error,
             };
             self.log_failure(Some(error.to_string()));
             let left = RETRY_TIMEOUT.saturating_sub(began.elapsed());
             // A stopping node does not wait for the collector.
             if !error.is_retryable() || left.is_zero() || self.queue.is_closed() {
-                return false;
+                return None;
             }
             let jittered = pause.mul_f64(rand::random_range(0.5..1.0));
             tokio::time::sleep(error.retry_after().unwrap_or(jittered).min(left)).await;

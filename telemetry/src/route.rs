@@ -104,6 +104,8 @@ pub struct Route {
     audited: [AtomicU64; 2],
     connections: AtomicU64,
     open_connections: AtomicU64,
+    flows: AtomicU64,
+    open_flows: AtomicU64,
     read_bytes: AtomicU64,
     write_bytes: AtomicU64,
 }
@@ -137,6 +139,8 @@ impl Route {
             audited: Default::default(),
             connections: AtomicU64::new(0),
             open_connections: AtomicU64::new(0),
+            flows: AtomicU64::new(0),
+            open_flows: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             write_bytes: AtomicU64::new(0),
         }
@@ -183,6 +187,25 @@ impl Route {
     /// Records a closed TCP connection.
     pub fn on_close(&self) {
         self.open_connections.fetch_sub(1, Relaxed);
+    }
+
+    pub(crate) fn on_flow_open(&self) {
+        self.flows.fetch_add(1, Relaxed);
+        self.open_flows.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn on_flow_close(&self) {
+        self.open_flows.fetch_sub(1, Relaxed);
+    }
+
+    /// TCP connections and UDP flows since the start.
+    pub(crate) fn connections(&self) -> u64 {
+        self.connections.load(Relaxed) + self.flows.load(Relaxed)
+    }
+
+    /// TCP connections and UDP flows that are open now.
+    pub(crate) fn open_connections(&self) -> u64 {
+        self.open_connections.load(Relaxed) + self.open_flows.load(Relaxed)
     }
 
     /// Records bytes of a TCP connection, received from and sent to the application.

@@ -13,6 +13,8 @@ pub const MAX_WINDOW_SECONDS: u64 = 60;
 pub const RECENT_SECONDS: u64 = 300;
 /// Minimum interval between stored totals, in seconds.
 const MARK_SECONDS: u64 = 10;
+/// Time without traffic after which a route may make room for another one, in seconds.
+const IDLE_SECONDS: u64 = 3_600;
 
 /// Statistics of a route for `starling stat`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -35,14 +37,10 @@ pub struct RouteStats {
     pub last_60s: WindowStats,
     /// The last five minutes.
     pub recent: Totals,
-    /// Open TCP connections.
-    pub tcp_open: u64,
-    /// TCP connections since the node started.
-    pub tcp_connections: u64,
-    /// Bytes read from the application over TCP since the node started.
-    pub tcp_read_bytes: u64,
-    /// Bytes written to the application over TCP since the node started.
-    pub tcp_write_bytes: u64,
+    /// TCP connections and UDP flows since the node started.
+    pub connections: u64,
+    /// TCP connections and UDP flows that are open now.
+    pub open_connections: u64,
 }
 
 /// Counters of a route.
@@ -54,12 +52,14 @@ pub struct Totals {
     pub failed: u64,
     /// Retries.
     pub retries: u64,
+    /// New TCP connections and UDP flows.
+    pub connections: u64,
 }
 
 impl Totals {
     fn of(route: &Route) -> Self {
         let (requests, failed) = route.totals();
-        Self { requests, failed, retries: route.retries() }
+        Self { requests, failed, retries: route.retries(), connections: route.connections() }
     }
 
     const fn since(self, before: Self) -> Self {
@@ -67,6 +67,7 @@ impl Totals {
             requests: self.requests.saturating_sub(before.requests),
             failed: self.failed.saturating_sub(before.failed),
             retries: self.retries.saturating_sub(before.retries),
+            connections: self.connections.saturating_sub(before.connections),
         }
     }
 
@@ -133,12 +134,20 @@ impl LatencySummary {
         // Ticks are slightly early or late; rounding gives each its own number.
         let number = (now.saturating_duration_since(self.began) + Duration::from_millis(500)).as_secs();
         self.last = number;
+        // Histories of removed routes are dropped.
+        let mut before = std::mem::take(&mut self.routes);
         for route in routes {
-            if !self.routes.contains_key(&route.key) {
-                self.routes.insert(route.key.clone(), History::default());
-            }
-            self.routes.get_mut(&route.key).expect("inserted").feed(route, number);
+            let (key, mut history) =
+                before.remove_entry(&route.key).unwrap_or_else(|| (route.key.clone(), History::default()));
+            history.feed(route, number);
+            self.routes.insert(key, history);
         }
+    }
+
+    /// Whether a route has had no traffic for [`IDLE_SECONDS`].
+    pub(crate) fn is_idle(&self, route: &Route) -> bool {
+        let changed = self.routes.get(&route.key).and_then(|history| history.marks.back());
+        route.open_connections() == 0 && changed.is_some_and(|(at, _)| at + IDLE_SECONDS <= self.last)
     }
 
     /// Statistics of a route, as of the last tick; totals since the start are current.
@@ -146,7 +155,7 @@ impl LatencySummary {
         let number = self.last;
         let history = self.routes.get(&route.key);
         let window = |seconds| history.map_or_else(WindowStats::default, |history| history.window(number, seconds));
-        let ((requests, failed), tcp) = (route.totals(), route.tcp());
+        let (requests, failed) = route.totals();
         RouteStats {
             direction: route.key.direction,
             src: route.key.src.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -157,10 +166,8 @@ impl LatencySummary {
             last_10s: window(10),
             last_60s: window(MAX_WINDOW_SECONDS),
             recent: Totals::of(route).since(history.map_or_else(Totals::default, |history| history.before(number))),
-            tcp_open: tcp.open,
-            tcp_connections: tcp.connections,
-            tcp_read_bytes: tcp.read_bytes,
-            tcp_write_bytes: tcp.write_bytes,
+            connections: route.connections(),
+            open_connections: route.open_connections(),
         }
     }
 }
@@ -210,7 +217,8 @@ impl History {
             (now > before).then(|| (bucket, now - before))
         };
         let buckets = counts.iter().zip(self.counts.iter()).enumerate().filter_map(grown).collect();
-        let (requests, failed) = (totals.0 - self.totals.0, totals.1 - self.totals.1);
+        // A route that was removed and added again within a second begins at 0.
+        let (requests, failed) = (totals.0.saturating_sub(self.totals.0), totals.1.saturating_sub(self.totals.1));
         self.seconds.push_back(Second { number, buckets, requests, failed });
         (self.sum_nanos, self.totals) = (sum_nanos, totals);
         *self.counts = counts;
@@ -315,5 +323,20 @@ mod tests {
         let json = serde_json::to_value(LatencySummary::new(start).stats(&route)).unwrap();
         assert_eq!((json["dst"].as_str(), json["direction"].as_str()), (Some("orders"), Some("outbound")));
         assert!(json["last_10s"]["p99"].is_null());
+    }
+
+    #[test]
+    fn route_is_idle_after_an_hour_without_requests_or_connections() {
+        let (start, route) = (Instant::now(), route());
+        let mut summary = LatencySummary::new(start);
+        let mut is_idle_at = |second: u32| {
+            summary.tick([&route].into_iter(), start + SECOND * second);
+            summary.is_idle(&route)
+        };
+        assert_eq!([1, 3_600, 3_601].map(&mut is_idle_at), [false, false, true]);
+        route.on_flow_open();
+        assert_eq!([3_602, 8_000].map(&mut is_idle_at), [false, false]);
+        route.on_flow_close();
+        assert!(is_idle_at(8_001));
     }
 }

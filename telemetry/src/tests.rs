@@ -58,7 +58,8 @@ fn connection_counts_as_open_until_dropped() {
     let db = "db".parse().unwrap();
     let open = telemetry.on_tcp(Direction::Inbound, None, &db);
     open.on_bytes(5, 7);
-    let tcp = |telemetry: &Telemetry| (telemetry.stats()[0].tcp_open, telemetry.stats()[0].tcp_read_bytes);
+    let tcp =
+        |telemetry: &Telemetry| (telemetry.stats()[0].open_connections, telemetry.routes.all()[0].tcp().read_bytes);
     assert_eq!(tcp(&telemetry), (1, 5));
     drop(open);
     telemetry.on_request(&RequestRecord {

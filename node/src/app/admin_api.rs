@@ -172,11 +172,14 @@ impl Source for AdminApi {
             p50: stats.last_60s.p50,
             p99: stats.last_60s.p99,
             retries: stats.retries,
+            connections: stats.connections,
+            open_connections: stats.open_connections,
             recent: RecentReport {
                 seconds: RECENT_SECONDS,
                 requests: stats.recent.requests,
                 success: stats.recent.success(),
                 retries: stats.recent.retries,
+                connections: stats.recent.connections,
             },
         };
         self.state.proxy.telemetry.stats().into_iter().map(report).collect()

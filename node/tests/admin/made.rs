@@ -46,8 +46,8 @@ pub(crate) fn endpoints() -> Value {
 pub(crate) fn routes() -> Value {
     json!([{
         "direction": "outbound", "src": "web", "dst": "orders", "requests": 200, "success": 0.995, "rps": 20.0,
-        "p50": 0.0011, "p99": 0.0123, "retries": 2,
-        "recent": { "seconds": 300, "requests": 40, "success": 0.95, "retries": 1 },
+        "p50": 0.0011, "p99": 0.0123, "retries": 2, "connections": 90, "open_connections": 3,
+        "recent": { "seconds": 300, "requests": 40, "success": 0.95, "retries": 1, "connections": 20 },
     }])
 }
 

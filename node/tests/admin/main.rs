@@ -120,8 +120,8 @@ async fn tables_names_and_yaml_are_for_reading() {
     assert_eq!(served.stdout(&["members", "-o", "name"]).await, "web-1\nweb-2\n");
     assert_eq!(
         served.stdout(&["stat"]).await,
-        "DIRECTION  SRC  DST     REQUESTS  SUCCESS  RPS   P50    P99     RETRIES\noutbound   web  orders  40        95.00%   \
-         20.0  1.1ms  12.3ms  1\n"
+        "DIRECTION  SRC  DST     REQUESTS  SUCCESS  RPS   P50    P99     RETRIES  CONNECTIONS  OPEN\noutbound   web  orders  40        95.00%   \
+         20.0  1.1ms  12.3ms  1        20           3\n"
     );
     assert_eq!(
         served.stdout(&["services"]).await,

@@ -50,7 +50,7 @@ pub(super) fn request(resource: &Resource, records: &[RequestRecord]) -> Bytes {
     request.encode_to_vec().into()
 }
 
-/// Follows OpenTelemetry's semantic conventions for HTTP spans.
+/// Follows OpenTelemetry's semantic conventions for HTTP and gRPC spans.
 fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     let kind = match record.direction {
         Direction::Outbound => span::SpanKind::Client,
@@ -58,7 +58,7 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     };
     let start = nanos(record.at);
     let verb = record.method.as_ref().map_or("TCP", http::Method::as_str);
-    let failed = record.error.is_some() || record.status >= 500;
+    let failed = record.error.is_some() || record.status >= 500 || is_grpc_error(record);
     let status = failed.then(|| Status {
         message: record.error.map(ErrorCode::as_str).unwrap_or_default().to_owned(),
         code: StatusCode::Error.into(),
@@ -78,6 +78,15 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     }
 }
 
+/// For a client every status but OK is an error, for a server only those that are its own fault: UNKNOWN,
+/// `DEADLINE_EXCEEDED`, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and `DATA_LOSS`.
+fn is_grpc_error(record: &RequestRecord) -> bool {
+    record.grpc_status.is_some_and(|status| match record.direction {
+        Direction::Outbound => status != 0,
+        Direction::Inbound => matches!(status, 2 | 4 | 12..=15),
+    })
+}
+
 fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
     let mut attributes = vec![
         text("starling.destination", &record.dst.to_string()),
@@ -95,6 +104,9 @@ fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
     }
     if record.status != 0 {
         attributes.push(number("http.response.status_code", record.status.into()));
+    }
+    if let Some(status) = record.grpc_status {
+        attributes.extend([text("rpc.system", "grpc"), number("rpc.grpc.status_code", status.into())]);
     }
     if let Some(error) = record.error {
         attributes.push(text("error.type", error.as_str()));

@@ -6,10 +6,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER};
 use http::{Method, Request, StatusCode, Uri};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-
+use opentelemetry_proto::tonic::collector::trace::v1::{ExportTracePartialSuccess, ExportTraceServiceResponse};
+use prost::Message;
 use starling_host::dial;
 
 /// Address of the collector. Each batch uses a new connection, since there is at most one in five seconds.
@@ -79,6 +80,8 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
 }
 
 const DEFAULT_PORT: u16 = 4318;
+/// Maximum size of a response body that is read, in bytes.
+const MAX_RESPONSE: usize = 64 * 1024;
 /// Path for traces below the collector's address (OTLP specification, "OTLP/HTTP Request").
 const TRACES: &str = "/v1/traces";
 
@@ -100,8 +103,8 @@ impl Collector {
         })
     }
 
-    /// Sends one batch. Only the status of the response matters.
-    pub(super) async fn post(&self, body: Bytes) -> Result<(), PostError> {
+    /// Sends one batch. Returns what the collector has rejected of it.
+    pub(super) async fn post(&self, body: Bytes) -> Result<ExportTracePartialSuccess, PostError> {
         let stream = dial::connect_local_by_name(&self.host, self.port).await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let request = Request::builder()
@@ -112,8 +115,12 @@ impl Collector {
             .header(CONNECTION, "close")
             .body(Full::new(body))
             .expect("a path and an authority of a valid address");
-        let mut answer = pin!(sender.send_request(request));
-        let answer = tokio::select! {
+        let mut answer = pin!(async {
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE).collect().await;
+            Ok::<_, hyper::Error>((head, body.map(Collected::to_bytes).unwrap_or_default()))
+        });
+        let (head, body) = tokio::select! {
             biased;
             answer = &mut answer => answer?,
             // The connection may end with the last byte of the response.
@@ -122,11 +129,11 @@ impl Collector {
                 answer.await?
             }
         };
-        let status = answer.status();
-        if status.is_success() {
-            return Ok(());
+        if head.status.is_success() {
+            let response = ExportTraceServiceResponse::decode(body).unwrap_or_default();
+            return Ok(response.partial_success.unwrap_or_default());
         }
-        Err(PostError::Status { status, retry_after: retry_after(answer.headers(), SystemTime::now()) })
+        Err(PostError::Status { status: head.status, retry_after: retry_after(&head.headers, SystemTime::now()) })
     }
 }
 

@@ -1,9 +1,11 @@
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use prost::Message;
@@ -22,7 +24,8 @@ fn sampled() -> RequestRecord {
     RequestRecord { trace: Some(hop), ..record() }
 }
 
-/// A collector that responds with these statuses in turn, repeating the last one, and requests immediate retries.
+/// A collector that responds with these statuses in turn, repeating the last one, and requests immediate retries. It
+/// rejects spans that are called `GET rejected`.
 async fn collector(
     answers: &'static [StatusCode],
 ) -> (Uri, mpsc::Receiver<(http::request::Parts, ExportTraceServiceRequest)>) {
@@ -38,8 +41,13 @@ async fn collector(
                 async move {
                     let (parts, body) = request.into_parts();
                     let body = body.collect().await?.to_bytes();
-                    sender.send((parts, ExportTraceServiceRequest::decode(body).unwrap())).await.unwrap();
-                    let mut answer = Response::new(String::new());
+                    let request = ExportTraceServiceRequest::decode(body).unwrap();
+                    let spans = request.resource_spans[0].scope_spans[0].spans.iter();
+                    let rejected_spans = spans.filter(|span| span.name == "GET rejected").count().try_into().unwrap();
+                    let partial_success = Some(ExportTracePartialSuccess { rejected_spans, ..Default::default() });
+                    sender.send((parts, request)).await.unwrap();
+                    let body = ExportTraceServiceResponse { partial_success }.encode_to_vec();
+                    let mut answer = Response::new(Full::new(Bytes::from(body)));
                     *answer.status_mut() = status;
                     answer.headers_mut().insert("retry-after", "0".parse().unwrap());
                     Ok::<_, hyper::Error>(answer)
@@ -151,4 +159,31 @@ async fn batch_is_limited_by_time_and_size() {
     assert_eq!(next_batch(&mut queue).await.unwrap().len(), 1);
     assert_eq!(began.elapsed(), BATCH_DELAY, "nothing more can come");
     assert!(next_batch(&mut queue).await.is_none());
+}
+
+#[tokio::test]
+async fn spans_that_the_collector_rejects_count_as_dropped() {
+    let (uri, _received) = collector(&[StatusCode::OK]).await;
+    let (sender, exporter) = exporter(&uri, "node-1", "0.1.0").unwrap();
+    for dst in ["orders", "rejected", "orders"] {
+        sender.send(RequestRecord { dst: dst.parse().unwrap(), ..sampled() });
+    }
+    let counts = sender.counts.clone();
+    drop(sender);
+    exporter.run().await;
+    assert_eq!((counts.exported.load(Relaxed), counts.dropped_collector.load(Relaxed)), (2, 1));
+}
+
+#[test]
+fn span_of_a_failed_grpc_call_has_its_status() {
+    use Direction::{Inbound, Outbound};
+    for (direction, status, is_error) in
+        [(Outbound, 0, false), (Outbound, 5, true), (Inbound, 5, false), (Inbound, 13, true)]
+    {
+        let record = RequestRecord { direction, grpc_status: Some(status), ..sampled() };
+        let request = ExportTraceServiceRequest::decode(encode::request(&Resource::new("a", "1"), &[record])).unwrap();
+        let span = &request.resource_spans[0].scope_spans[0].spans[0];
+        assert_eq!(span.status.is_some(), is_error, "{direction:?} {status}");
+        assert_eq!(find(&span.attributes, "rpc.grpc.status_code"), &Value::IntValue(status.into()));
+    }
 }
