@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use starling_proto::{Seed, ServiceName, TransportMode};
+use starling_proto::{Protocol, Seed, ServiceName, SplitBy, SplitKey, TransportMode};
 use starling_routing::ingress::prefix_of_pattern;
 
 use super::config::Config;
@@ -110,6 +110,14 @@ fn check_services(config: &Config, diagnostics: &Diagnostics<'_>) {
     let key = |index: usize| diagnostics.key(&format!("service[{index}].name"));
     for (index, service) in config.services.iter().enumerate() {
         check_suffix(config, diagnostics, &key(index), &service.name);
+        let reads_requests = |split_by: &SplitBy| split_by.keys().iter().any(|key| *key != SplitKey::Caller);
+        if matches!(service.protocol, Protocol::Tcp | Protocol::Udp)
+            && service.split_by.as_ref().is_some_and(reads_requests)
+        {
+            let cause = format!("a {} service has no headers or cookies", service.protocol);
+            diagnostics
+                .report(diagnostics.key(&format!("service[{index}].split_by")).problem(cause, "write \"caller\""));
+        }
         if let Some(first) = config.services[..index].iter().position(|other| other.name == service.name).map(key) {
             let cause = format!("'{}' is offered already by {} ({})", service.name, first.path, first.location);
             let hint = "give it another name; a node offers one instance of a service";

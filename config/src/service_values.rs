@@ -83,7 +83,11 @@ fn read_limit(raw: &Raw) -> Read<ConcurrencyLimit> {
 
 pub(crate) fn split_by(raw: &Raw) -> Read<SplitBy> {
     const HINT: &str = "write \"cookie:NAME\", \"header:NAME\" or \"caller\", or several with commas between them";
-    text(raw)?.parse().map_err(|error: SplitByError| invalid(error.to_string(), HINT))
+    let keys = text(raw)?;
+    if keys.len() > MAX_LABEL_BYTES {
+        return Err(invalid(format!("has {} bytes", keys.len()), format!("write at most {MAX_LABEL_BYTES}")));
+    }
+    keys.parse().map_err(|error: SplitByError| invalid(error.to_string(), HINT))
 }
 
 pub(crate) fn labels(raw: &Raw) -> Read<BTreeMap<String, String>> {

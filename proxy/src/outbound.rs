@@ -10,6 +10,7 @@ mod context;
 mod destination;
 mod detect;
 mod dispatch;
+mod forward_proxy;
 mod http1;
 mod http2;
 mod ingress;

@@ -231,6 +231,10 @@ const CASES: &[(&str, &str)] = &[
         "starling.toml:4: service[0].protocol: 'htpp' is not a protocol\n  hint: did you mean \"http\"?",
     ),
     (
+        "[[service]]\nname = 'a'\naddress = '127.0.0.1:1'\nprotocol = 'tcp'\nsplit_by = 'caller, cookie:io'",
+        "starling.toml:5: service[0].split_by: a tcp service has no headers or cookies\n  hint: write \"caller\"",
+    ),
+    (
         "[[service]]\nname = 'a'\naddress = '127.0.0.1:1'\nlabels = { v = 1 }",
         "starling.toml:4: service[0].labels: 'v': expected text, found a number\n  hint: write labels = { version = \
          \"v1\" }",

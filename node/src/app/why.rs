@@ -26,7 +26,7 @@ pub(super) fn settings(cluster: &Cluster, defaults: &Defaults) -> Vec<SettingRep
         setting(name, duration(value.unwrap_or(default)), from)
     };
     let RoutePolicy { retry, retry_percent, hedge, balance, breaker, slow_start, priority, .. } = policy;
-    vec![
+    let mut settings = vec![
         time("timeout", policy.timeout, defaults.timeout, |route| route.timeout.is_some()),
         time("try_timeout", policy.try_timeout, defaults.try_timeout, |route| route.try_timeout.is_some()),
         setting("retries", retry.retries.to_string(), says(|route| route.retries.is_some())),
@@ -38,7 +38,9 @@ pub(super) fn settings(cluster: &Cluster, defaults: &Defaults) -> Vec<SettingRep
         setting("breaker", breaker_text(*breaker), says(|route| route.breaker.is_some())),
         setting("slow_start", duration(*slow_start), says(|route| route.slow_start.is_some())),
         setting("priority", priority.as_str().to_owned(), says(|route| route.priority.is_some())),
-    ]
+    ];
+    settings.extend(cluster.split_by().map(|keys| setting("split_by", keys.to_string(), "service")));
+    settings
 }
 
 /// As a configuration writes it.

@@ -130,12 +130,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
         let may_probe = self.is_repeatable && self.retry_state.policy().allows_retries();
         let (context, excluded) = (self.request.context, self.retry_state.excluded());
-        let session = self.session.as_ref();
-        let pick = match session.and_then(|session| select::pick_for_session(context, &self.cluster, session, excluded))
-        {
-            Some(pick) => pick,
-            None => select::pick(context, &self.cluster, excluded, may_probe)?,
-        };
+        let pick = select::pick(context, &self.cluster, self.session.as_ref(), excluded, may_probe)?;
         Ok(self.attempt(pick, false))
     }
 
@@ -194,7 +189,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         excluded.push(latest.endpoint().key.clone());
         let is_stalled = |entry: &&Entry| !self.cluster.is_responsive(entry, now);
         excluded.extend(self.cluster.entries().iter().filter(is_stalled).map(|entry| entry.endpoint().key.clone()));
-        let pick = select::pick(request.context, &self.cluster, &excluded, false).ok()?;
+        let pick = select::pick(request.context, &self.cluster, None, &excluded, false).ok()?;
         // The budget is charged last, so that nothing is charged if there is no endpoint.
         let is_granted = if is_silent {
             self.cluster.budget().withdraw_for_transport_failure(now)

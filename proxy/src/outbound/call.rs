@@ -29,15 +29,11 @@ use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::response_body::{ResponseBody, ResponseGuard};
 use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, observe, request_head, response, session};
+use crate::outbound::{Caller, Destination, observe, request_head, response, select, session};
 
 fn throttled(service: &ServiceName) -> Failure {
     let why = format!("{service} rejects most requests of this node, so this one was not sent");
     Failure::overloaded(why, Duration::ZERO)
-}
-
-fn unknown_service(service: &ServiceName) -> Failure {
-    Failure::new(ErrorCode::NoSuchService, format!("no node in the mesh offers {service}"))
 }
 
 /// Sends a request to the service `to` and returns the response.
@@ -57,7 +53,7 @@ pub(super) async fn send(
         ProxyResponse::Complete(response::recorded_error(observer, to, failure, error_format))
     };
     let Some(cluster) = context.state.cluster(service).await else {
-        return error(observer, &unknown_service(service));
+        return error(observer, &select::unknown_service(service));
     };
     let options = match RequestOptions::new(&parts, &cluster, context, started) {
         Ok(options) => options,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::header::{HOST, PROXY_AUTHORIZATION};
+use http::header::HOST;
 use http::{HeaderValue, Method, Request};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
@@ -13,7 +13,7 @@ use crate::outbound::context::Context;
 use crate::outbound::interim::InterimResponses;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::ProxyResponse;
-use crate::outbound::{Caller, Destination, ListenerRoute, call, response, tcp};
+use crate::outbound::{Caller, Destination, ListenerRoute, call, forward_proxy, response, tcp};
 
 /// Sends a request to its destination and returns the response.
 pub(super) async fn send(
@@ -44,9 +44,11 @@ pub(super) async fn send(
         ListenerRoute::Proxy => match Destination::from_target(request.uri(), &context.state.suffix) {
             Ok(destination) if is_connect => Box::pin(tcp::connect(context, caller, &destination)).await,
             Ok(destination) => {
-                // The credentials were for this proxy.
-                request.headers_mut().remove(PROXY_AUTHORIZATION);
-                call::send(context, caller, &destination, request, interim_responses).await
+                let (mut parts, body) = request.into_parts();
+                if let Some(response) = forward_proxy::prepare(&mut parts) {
+                    return ProxyResponse::Complete(response);
+                }
+                call::send(context, caller, &destination, Request::from_parts(parts, body), interim_responses).await
             }
             Err(error) => reject(context, &request, Rejected::NotAMeshName, Some(error.to_string())),
         },

@@ -232,7 +232,9 @@ impl Connection {
         let mut body = self.reader.body(state.limits.load().body_timeout, &state.telemetry);
         match route {
             ExternalRoute::Mesh => {}
-            ExternalRoute::External(dialed) => return Box::pin(self.forward_external(&parts, body, dialed)).await,
+            ExternalRoute::External(dialed) => {
+                return Box::pin(self.forward_external(&mut parts, body, dialed, response_options)).await;
+            }
             ExternalRoute::Failed(failure) => return self.fail(&failure, response_options).await,
         }
         let expects_continue = parts.headers.contains_key(header::EXPECT);

@@ -33,18 +33,8 @@ pub(super) fn request(
     RequestObserver::new(telemetry, record, started)
 }
 
-/// Observes a TCP connection or a UDP flow of a local program.
-pub(super) fn connection(
-    telemetry: &Arc<Telemetry>,
-    to: &ServiceName,
-    caller: &Caller,
-    protocol: Protocol,
-    started: Instant,
-) -> RequestObserver {
-    RequestObserver::new(telemetry, record(to, caller, protocol), started)
-}
-
-fn record(to: &ServiceName, caller: &Caller, protocol: Protocol) -> RequestRecord {
+/// A request or connection of a local program, without results.
+pub(super) fn record(to: &ServiceName, caller: &Caller, protocol: Protocol) -> RequestRecord {
     RequestRecord {
         peer: caller.peer.map_or(Peer::Unknown, Peer::Local),
         ..RequestRecord::new(Direction::Outbound, protocol, caller.source.clone(), to.clone())

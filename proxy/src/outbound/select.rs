@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use starling_http::Failure;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, ServiceName};
 use starling_routing::{Cluster, Deadline, DownstreamRetryRate, Outcome, Pick, PickOptions, Session};
 use starling_transport::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 
@@ -14,31 +14,27 @@ use crate::outbound::context::Context;
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
 
-/// Chooses an endpoint. Endpoints whose connection is silent, or whose node was unreachable just now, are avoided while
-/// there are others.
+/// Chooses an endpoint: that of the session, if there is one and it can be used. Endpoints whose connection is silent, or
+/// whose node was unreachable just now, are avoided while there are others.
 ///
 /// `may_probe`: the request can be retried if it fails, so it may test an endpoint that failed before.
 pub(super) fn pick(
     context: &Context,
     cluster: &Cluster,
+    session: Option<&Session>,
     exclude: &[EndpointKey],
     may_probe: bool,
 ) -> Result<Pick, Failure> {
-    let avoid = |endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe);
-    let options = PickOptions { exclude, may_probe };
-    let picked = cluster.pick(options, avoid, &mut context.rng(), Instant::now());
+    let (avoid, now) = (|endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe), Instant::now());
+    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, avoid, now)) {
+        return Ok(pick);
+    }
+    let picked = cluster.pick(PickOptions { exclude, may_probe }, avoid, &mut context.rng(), now);
     picked.map_err(|error| Failure::new(error.code(), error.to_string()))
 }
 
-/// The endpoint of a session; `None` if it cannot be used.
-pub(super) fn pick_for_session(
-    context: &Context,
-    cluster: &Cluster,
-    session: &Session,
-    exclude: &[EndpointKey],
-) -> Option<Pick> {
-    let avoid = |endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe);
-    cluster.pick_for_session(session, exclude, avoid, Instant::now())
+pub(super) fn unknown_service(service: &ServiceName) -> Failure {
+    Failure::new(ErrorCode::NoSuchService, format!("no node in the mesh offers {service}"))
 }
 
 /// Returns the connection to the node of `endpoint`, and opens one if there is none. The certificate of the node must

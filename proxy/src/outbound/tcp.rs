@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use http::Response;
+use http::{HeaderMap, Response};
 use rand::Rng;
 use starling_http::error_response::ErrorFormat;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, Route, frame};
-use starling_routing::{DEFAULT_DEADLINE, Deadline, Outcome, Pick, RetryDecision, RetryState};
-use starling_telemetry::RequestObserver;
+use starling_routing::{Cluster, DEFAULT_DEADLINE, Deadline, Outcome, Pick, RetryDecision, RetryState};
+use starling_telemetry::{RequestObserver, RequestRecord};
 use starling_transport::{Connection, OutstandingRequest, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 
 use crate::outbound::context::Context;
 use crate::outbound::reconnect_wait::ReconnectWait;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, observe, response, select};
+use crate::outbound::{Caller, Destination, observe, response, select, session};
 use crate::relay::{Handover, HandoverClient};
 
 /// Serves one connection. If the service cannot be reached the connection is reset, since TCP has no other way to
@@ -51,8 +51,15 @@ pub(super) async fn open(
     protocol: Protocol,
 ) -> Result<Tunnel, (RequestObserver, Failure)> {
     let drain_hold = context.state.drain.hold();
-    let mut observer = observe::connection(&context.state.telemetry, &to.service, caller, protocol, Instant::now());
-    match open_with_retries(context, caller, to, protocol, &mut observer).await {
+    let (started, telemetry) = (Instant::now(), &context.state.telemetry);
+    let record = observe::record(&to.service, caller, protocol);
+    let Some(cluster) = context.state.cluster(&to.service).await else {
+        let failure = select::unknown_service(&to.service);
+        let record = RequestRecord { error: Some(failure.code), ..record };
+        return Err((RequestObserver::new(telemetry, record, started), failure));
+    };
+    let mut observer = RequestObserver::new(telemetry, record, started);
+    match open_with_retries(context, caller, to, cluster, protocol, &mut observer).await {
         // Only the opening counts as an outstanding request, since a connection may be idle for hours.
         Ok(OpenStream { send, recv, pick, handover, .. }) => {
             Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover })
@@ -74,14 +81,12 @@ async fn open_with_retries(
     context: &Arc<Context>,
     caller: &Caller,
     to: &Destination,
+    mut cluster: Arc<Cluster>,
     protocol: Protocol,
     observer: &mut RequestObserver,
 ) -> Result<OpenStream, Failure> {
     let now = Instant::now();
-    let mut cluster =
-        context.state.cluster(&to.service).await.ok_or_else(|| {
-            Failure::new(ErrorCode::NoSuchService, format!("no node in the mesh offers {}", to.service))
-        })?;
+    let session = session::of_request(context, caller, cluster.split_by(), &HeaderMap::new());
     cluster.budget().on_request(now);
     let policy = cluster.policy();
     // Opening a connection is always limited in time, even if requests are not.
@@ -91,7 +96,7 @@ async fn open_with_retries(
     let retry = policy.retry;
     let (mut retry_state, mut reconnect_wait) = (RetryState::new(retry), ReconnectWait::default());
     loop {
-        let mut pick = select::pick(context, &cluster, retry_state.excluded(), true)?;
+        let mut pick = select::pick(context, &cluster, session.as_ref(), retry_state.excluded(), true)?;
         let endpoint = Arc::clone(pick.endpoint());
         let has_alternative = retry_state.has_alternative(&endpoint.key, &cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());

@@ -6,7 +6,7 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::request::Parts;
 use http::uri::{Authority, Uri};
-use http::{Method, StatusCode, Version, header};
+use http::{Method, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
 use starling_config::UnknownDestination;
 use starling_host::capture;
@@ -14,17 +14,18 @@ use starling_host::dial::OutgoingConnection;
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::headers::ForwardedHeaders;
-use starling_http::http1::{Piece, ResponseHead, put_header};
+use starling_http::http1::{InvalidResponse, Payload, Piece, ResponseHead, put_header};
 use starling_proto::ErrorCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 use super::writer::ResponseOptions;
-use super::{Connection, NextStep, switch_to};
+use super::{Connection, NextStep};
 use crate::outbound::http1::Http1Body;
 use crate::outbound::passthrough::PassthroughError;
 use crate::outbound::proxy_target::ProxyTarget;
-use crate::outbound::{Destination, ListenerRoute, passthrough, proxy_target, request_head, response};
+use crate::outbound::response_body::ResponseBody;
+use crate::outbound::{Destination, ListenerRoute, forward_proxy, passthrough, proxy_target, request_head, response};
 
 /// Maximum size of one read of a response, in bytes.
 const READ_SIZE: usize = 64 << 10;
@@ -37,11 +38,10 @@ pub(super) enum ExternalRoute {
     Failed(Failure),
 }
 
-/// What follows the response to an upgrade.
-enum AfterUpgrade {
-    /// The other protocol.
+/// What follows the response of a host on the client's connection.
+enum AfterResponse {
+    /// The protocol of an upgrade.
     Tunnel,
-    /// The host declined, and the client may send the next request.
     Request,
     Close,
 }
@@ -85,19 +85,22 @@ impl Connection {
 
     /// Sends an error response, and closes the connection.
     pub(super) async fn fail(&self, failure: &Failure, response_options: ResponseOptions) -> NextStep {
-        let response = response::error_response(failure, "", ErrorFormat::Http);
-        let drain_hold = self.context.state.drain.hold();
-        self.send_response(response, ResponseOptions { keeps_alive: false, ..response_options }, false, &drain_hold)
-            .await
+        self.send_last_response(response::error_response(failure, "", ErrorFormat::Http), response_options).await
     }
 
-    /// Forwards a request, and its response unchanged. The connection is closed after that, since the next request may
-    /// be for another host.
+    async fn send_last_response(&self, response: Response<ResponseBody>, options: ResponseOptions) -> NextStep {
+        let drain_hold = self.context.state.drain.hold();
+        self.send_response(response, ResponseOptions { keeps_alive: false, ..options }, false, &drain_hold).await
+    }
+
+    /// Forwards a request and its response. Each request has its own connection to the host, since the next one may be for
+    /// another host.
     pub(super) async fn forward_external(
         &self,
-        parts: &Parts,
+        parts: &mut Parts,
         body: Option<Http1Body>,
         mut dialed: OutgoingConnection,
+        options: ResponseOptions,
     ) -> NextStep {
         if parts.method == Method::CONNECT {
             let established = Bytes::from_static(b"HTTP/1.1 200 Connection established\r\n\r\n");
@@ -107,80 +110,39 @@ impl Connection {
                 NextStep::Gone
             };
         }
-        let is_upgrade = body.is_none() && switch_to(parts).is_some();
+        if let Some(response) = forward_proxy::prepare(parts) {
+            return self.send_last_response(response, options).await;
+        }
+        let is_upgrade = self.requested_protocol(parts, body.as_ref()).is_some();
         if dialed.stream.write_all(&head(parts, is_upgrade)).await.is_err() {
             return self
-                .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), error_options(parts))
+                .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), options)
                 .await;
         }
-        if is_upgrade {
-            return self.forward_upgrade(dialed).await;
-        }
+        // The host may respond before it has read the whole body, whose rest would then pass for the next request.
+        let keeps_alive = options.keeps_alive && options.version == Version::HTTP_11 && body.is_none();
+        let options = ResponseOptions { keeps_alive, ..options };
         let (read, write) = dialed.stream.split();
-        let sending = async {
-            // The host may respond before it has read the whole body.
-            let _unsent = send(body, write).await;
+        let mut sending = Box::pin(send(body, write));
+        if is_upgrade {
+            // The whole body precedes the other protocol.
+            let _unsent = (&mut sending).await;
+        }
+        let sending = async move {
+            if !is_upgrade {
+                let _unsent = sending.await;
+            }
             std::future::pending::<()>().await;
         };
-        tokio::select! {
-            received = self.receive(read) => {
-                if received.is_ok() {
-                    return NextStep::Close;
-                }
-                self.stream.abort();
-                NextStep::Gone
-            }
-            () = self.reader.client_closed() => NextStep::Gone,
-            () = sending => NextStep::Gone,
-        }
-    }
-
-    /// Forwards the response to an upgrade. If the host declines, the next request may be for another host.
-    async fn forward_upgrade(&self, mut dialed: OutgoingConnection) -> NextStep {
-        let receiving = async {
-            let mut received = BytesMut::new();
-            let head = loop {
-                if dialed.stream.read_buf(&mut received).await? == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                let mut rest = received.clone();
-                let Some(head) = ResponseHead::take(&mut rest, false).map_err(io::Error::other)? else { continue };
-                let head_bytes = received.split_to(received.len() - rest.len());
-                if head.status == StatusCode::SWITCHING_PROTOCOLS {
-                    self.writer().send_raw(head_bytes.freeze()).await?;
-                    self.writer().send_raw(received.split().freeze()).await?;
-                    return Ok(AfterUpgrade::Tunnel);
-                }
-                if !head.status.is_informational() {
-                    self.writer().send_raw(head_bytes.freeze()).await?;
-                    break head;
-                }
-                self.writer().send_raw(head_bytes.freeze()).await?;
-            };
-            let (mut payload, mut unsent) = (head.payload, Bytes::copy_from_slice(&received));
-            loop {
-                self.writer().send_raw(unsent).await?;
-                while let Some(piece) = payload.take(&mut received).map_err(io::Error::other)? {
-                    if !matches!(piece, Piece::Data(_)) {
-                        return Ok(if head.keeps_alive { AfterUpgrade::Request } else { AfterUpgrade::Close });
-                    }
-                }
-                let mut more = BytesMut::with_capacity(READ_SIZE);
-                if dialed.stream.read_buf(&mut more).await? == 0 {
-                    return payload.on_close().map(|()| AfterUpgrade::Close).map_err(io::Error::other);
-                }
-                received.extend_from_slice(&more);
-                unsent = more.freeze();
-            }
-        };
-        let result: io::Result<AfterUpgrade> = tokio::select! {
-            result = receiving => result,
+        let after = tokio::select! {
+            after = self.forward_response(read, is_upgrade, options) => after,
             () = self.reader.client_closed() => return NextStep::Gone,
+            () = sending => return NextStep::Gone,
         };
-        match result {
-            Ok(AfterUpgrade::Tunnel) => NextStep::External(dialed),
-            Ok(AfterUpgrade::Request) => NextStep::Request,
-            Ok(AfterUpgrade::Close) => NextStep::Close,
+        match after {
+            Ok(AfterResponse::Tunnel) => NextStep::External(dialed),
+            Ok(AfterResponse::Request) => NextStep::Request,
+            Ok(AfterResponse::Close) => NextStep::Close,
             Err(_) => {
                 self.stream.abort();
                 NextStep::Gone
@@ -188,20 +150,81 @@ impl Connection {
         }
     }
 
-    async fn receive(&self, mut read: ReadHalf<'_>) -> io::Result<()> {
-        let mut writer = self.writer();
-        loop {
-            let mut buffer = BytesMut::with_capacity(READ_SIZE);
-            if read.read_buf(&mut buffer).await? == 0 {
-                return Ok(());
+    /// Forwards one response, and nothing that the host sends after it.
+    async fn forward_response(
+        &self,
+        mut read: ReadHalf<'_>,
+        is_upgrade: bool,
+        options: ResponseOptions,
+    ) -> io::Result<AfterResponse> {
+        let (mut writer, mut received) = (self.writer(), BytesMut::new());
+        let (mut payload, keeps_alive) = loop {
+            let unparsed = Bytes::copy_from_slice(&received);
+            let Some(head) = ResponseHead::take(&mut received, options.is_head).map_err(io::Error::other)? else {
+                if !read_more(&mut read, &mut received).await? {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                continue;
+            };
+            if head.status == StatusCode::SWITCHING_PROTOCOLS {
+                if !is_upgrade {
+                    return Err(io::Error::other(InvalidResponse::UnexpectedSwitch));
+                }
+                writer.send_raw(unparsed).await?;
+                return Ok(AfterResponse::Tunnel);
             }
-            writer.send_raw(buffer.freeze()).await?;
+            let original = unparsed.slice(..unparsed.len() - received.len());
+            if head.status.is_informational() {
+                writer.send_raw(original).await?;
+                continue;
+            }
+            let keeps_alive = options.keeps_alive && head.payload != Payload::UntilClose;
+            writer.send_raw(response_head(&original, keeps_alive)).await?;
+            break (head.payload, keeps_alive);
+        };
+        loop {
+            let unparsed = Bytes::copy_from_slice(&received);
+            let is_complete = loop {
+                match payload.take(&mut received).map_err(io::Error::other)? {
+                    Some(Piece::Data(_)) => {}
+                    end => break end.is_some(),
+                }
+            };
+            let parsed = unparsed.slice(..unparsed.len() - received.len());
+            if !parsed.is_empty() {
+                writer.send_raw(parsed).await?;
+            }
+            if is_complete {
+                return Ok(if keeps_alive { AfterResponse::Request } else { AfterResponse::Close });
+            }
+            if !read_more(&mut read, &mut received).await? {
+                return payload.on_close().map(|()| AfterResponse::Close).map_err(io::Error::other);
+            }
         }
     }
 }
 
-fn error_options(parts: &Parts) -> ResponseOptions {
-    ResponseOptions { is_head: parts.method == Method::HEAD, version: parts.version, keeps_alive: false }
+/// False at the end of the connection.
+async fn read_more(read: &mut ReadHalf<'_>, received: &mut BytesMut) -> io::Result<bool> {
+    received.reserve(READ_SIZE);
+    Ok(read.read_buf(received).await? > 0)
+}
+
+/// The head of a host's response, in which `Connection` describes the client's connection instead of the host's.
+fn response_head(original: &[u8], keeps_alive: bool) -> Bytes {
+    let is_replaced = |line: &[u8]| {
+        let name = line.split(|byte| *byte == b':').next().unwrap_or_default().trim_ascii();
+        line.trim_ascii().is_empty()
+            || [&b"connection"[..], b"keep-alive"].iter().any(|own| name.eq_ignore_ascii_case(own))
+    };
+    let mut head = BytesMut::with_capacity(original.len() + 32);
+    original
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| !is_replaced(line))
+        .for_each(|line| head.put_slice(line));
+    put_header(&mut head, b"connection", if keeps_alive { b"keep-alive" } else { b"close" });
+    head.put_slice(b"\r\n");
+    head.freeze()
 }
 
 fn unreachable(authority: &Authority, why: &str) -> Failure {
@@ -227,9 +250,8 @@ fn head(parts: &Parts, is_upgrade: bool) -> Bytes {
     // The target takes precedence over `Host` (section 3.2.2).
     line("host", parts.uri.authority().map_or("", |authority| authority.as_str()).as_bytes());
     let forwarded = ForwardedHeaders::new(&parts.headers);
-    // The credentials were for this proxy.
-    let is_replaced = |name: &header::HeaderName| [header::HOST, header::PROXY_AUTHORIZATION].contains(name);
-    for (name, value) in parts.headers.iter().filter(|(name, _)| !is_replaced(name) && forwarded.is_forwarded(name)) {
+    for (name, value) in parts.headers.iter().filter(|(name, _)| **name != header::HOST && forwarded.is_forwarded(name))
+    {
         line(name.as_str(), value.as_bytes());
     }
     if let Some(coding) = parts.headers.get(header::TRANSFER_ENCODING) {
@@ -278,7 +300,6 @@ mod tests {
         let request = Request::get("http://api.example:3000/a?b=c")
             .header("host", "other.example")
             .header("proxy-connection", "keep-alive")
-            .header("proxy-authorization", "Basic YTpi")
             .header("connection", "x-hop")
             .header("x-hop", "1")
             .header("accept", "*/*");
