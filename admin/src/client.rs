@@ -51,7 +51,7 @@ pub enum ClientError {
     #[error("{}", .0.error)]
     NotFound(Complaint),
     /// The agent said no.
-    #[error("the agent refused ({status}): {}", complaint.error)]
+    #[error("the agent refused: {}", complaint.error)]
     Refused {
         /// Its status.
         status: StatusCode,

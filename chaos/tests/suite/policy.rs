@@ -86,6 +86,8 @@ fn policy_applies_to_requests_and_open_connections_on_all_nodes_at_once() {
 
     let why = mesh.starling(1, &["why", "orders", "--from", "cart", "GET", "/items/1"]);
     assert!(why.stdout.contains("denied") && why.stdout.contains("default/orders"), "{why:?}");
+    let unknown = mesh.starling(1, &["why", "ordres", "--from", "cart"]);
+    assert!(!unknown.status.success() && unknown.stderr.contains("ordres"), "{unknown:?}");
     mesh.starling(1, &["delete", "AuthorizationPolicy", "orders", "--dir", &mesh.ca()]).expect_success("it is deleted");
     assert_eq!(get(&mesh, 0, &format!("{CART_TO_ORDERS}/items/1"), &[]), "one 200");
 }

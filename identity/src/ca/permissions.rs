@@ -25,12 +25,13 @@ pub fn check_permissions(dir: &Path) -> Vec<FileWarning> {
     let mut warnings = Vec::new();
     for path in SECRETS.map(|file| dir.join(file)) {
         let Ok(metadata) = fs::metadata(&path) else { continue };
+        // A directory of root says nothing about the agent's user: `install -D -o USER` creates one.
         let (mode, uid) = (metadata.mode() & 0o7777, metadata.uid());
         if mode & 0o006 != 0 {
             let what = format!("every user of this host may read this secret (mode {mode:04o})");
             let hint = format!("chmod 600 {}", path.display());
             warnings.push(FileWarning { path, what, hint });
-        } else if uid != owner && mode & 0o040 == 0 {
+        } else if owner != 0 && uid != owner && mode & 0o040 == 0 {
             let what = format!(
                 "it belongs to user {uid} and its directory to user {owner}: an agent that runs as the latter cannot read it"
             );

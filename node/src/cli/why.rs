@@ -37,10 +37,10 @@ const SETTINGS: Listing<SettingReport> = Listing {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let client = global.client();
-    if let Some(from) = &arguments.from {
-        return authorization(global, arguments, from).await;
-    }
     let report = look_up(&arguments.service, async |service| client.why(service).await).await?;
+    if let Some(from) = &arguments.from {
+        return authorization(global, &report.service, from, &arguments.request).await;
+    }
     match global.output {
         Format::Json | Format::Yaml => document(global.output, &report),
         Format::Name => Ok(write_out(&format!("{}\n", report.service))?),
@@ -49,19 +49,24 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// The decision that the nodes of a service make about a request.
-async fn authorization(global: &Global, arguments: &Arguments, from: &ServiceName) -> Result<(), Failure> {
+async fn authorization(
+    global: &Global,
+    to: &ServiceName,
+    from: &ServiceName,
+    request: &[String],
+) -> Result<(), Failure> {
     let report = global.client().signed_documents().await?;
     let store = held(&report)?;
-    show_trials(&report.trials, |name| name.namespace == arguments.service.namespace() || name.namespace.is_empty());
-    let http = match &arguments.request[..] {
+    show_trials(&report.trials, |name| name.namespace == to.namespace() || name.namespace.is_empty());
+    let http = match request {
         [] => None,
         [method, path] => Some((method.as_str(), comparable(path.as_bytes()))),
         _ => return Err(Failure::new(Exit::Failed, "a request has a method and a path", "such as GET /items/1")),
     };
     let services = global.client().services().await?;
-    let port = services.iter().find(|service| service.name == arguments.service).map_or(0, |service| service.port);
+    let port = services.iter().find(|service| service.name == *to).map_or(0, |service| service.port);
     let request = Request { caller: Caller::Service(from), http, port };
-    let policy = Policies::of_store(&store).for_service(&arguments.service);
+    let policy = Policies::of_store(&store).for_service(to);
     let decision = policy.map(|policy| policy.decide(&request));
     let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
     let reason =

@@ -261,6 +261,19 @@ fn files_created_by_root_belong_to_the_directory_owner() {
 }
 
 #[test]
+fn secret_of_the_agents_user_in_a_directory_of_root_is_not_reported() {
+    let mesh = Mesh::new();
+    let request = mesh.request("web-1", &[]);
+    ca::issue(&request).unwrap();
+    // Only root can give files to other users.
+    if chown(request.out.join("node.key"), Some(65_534), None).is_ok() {
+        assert_eq!(ca::check_permissions(&request.out), []);
+        chown(&request.out, Some(65_533), None).unwrap();
+        assert!(ca::check_permissions(&request.out).iter().any(|warning| warning.path.ends_with("node.key")));
+    }
+}
+
+#[test]
 fn secret_readable_by_others_is_reported() {
     let mesh = Mesh::new();
     let request = mesh.request("web-1", &[]);
