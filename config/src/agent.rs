@@ -190,7 +190,7 @@ keys! {
         /// Maximum time from the request to the headers of its response, measured from the end of the request. `starling-timeout` overrides it.
         // Long polls, event streams and gRPC subscriptions would fail with one. Linkerd, Istio and Traefik have none, either.
         timeout: Duration = types::timeout().default("off");
-        /// A request without a response after this time is sent to another endpoint. See [Timeouts](#timeouts).
+        /// A safe request without a response after this time is sent to another endpoint as well. See [Timeouts](#timeouts).
         try_timeout: Duration = types::timeout().default("2s");
         /// Maximum time to connect to another node: two round trips, three over TCP. Raise it for round trips of 250 ms and more.
         connect_timeout: Duration = types::duration().default("1s");

@@ -4,7 +4,7 @@ use super::config::SCHEMA;
 use super::schema::{Row, SectionRows, sections};
 
 /// The table of a section for `docs/reference/configuration.md`, with the keys of the sections in it but for
-/// those in `separate`. `None`: there is no section `name`.
+/// those in `separate`. `[[route]]` has the keys of `[service.route]`, which are not repeated. `None`: there is no section `name`.
 #[must_use]
 pub fn reference(name: &str, separate: &[&str]) -> Option<String> {
     fn add(prefix: &str, rows: &[Row], separate: &[&str], table: &mut String) {
@@ -19,6 +19,6 @@ pub fn reference(name: &str, separate: &[&str]) -> Option<String> {
     }
     let SectionRows { rows, .. } = sections("", &SCHEMA).into_iter().find(|section| section.name == name)?;
     let mut table = "| key | type | default | description |\n| --- | --- | --- | --- |\n".to_owned();
-    add(name, rows, separate, &mut table);
+    add(name, if name == "route" { &rows[..1] } else { rows }, separate, &mut table);
     Some(table)
 }

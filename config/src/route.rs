@@ -20,7 +20,7 @@ keys! {
     Route {
         /// Maximum time from the request to the headers of its response. `"off"`: unlimited.
         timeout: Option<Duration> = types::timeout().optional("`defaults.timeout` of the calling node");
-        /// A request without a response after this time is sent to another endpoint. `"off"`: never.
+        /// A safe request without a response after this time is sent to another endpoint as well. `"off"`: never.
         try_timeout: Option<Duration> = types::timeout().optional("`defaults.try_timeout` of the calling node");
         /// Maximum number of retries of a failed request. See [Retries](#retries).
         retries: Option<u32> = types::integer(0..=Route::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));

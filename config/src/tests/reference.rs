@@ -15,7 +15,8 @@ fn reference_has_the_tables_of_all_sections() {
     let mut parts = page.split(START);
     let mut expected = parts.next().unwrap().to_owned();
     for (part, name) in parts.zip(&names) {
-        let table = super::reference(name, &names).unwrap_or_else(|| panic!("no section is called {name}"));
+        let table = super::reference(name, &[&names[..], &["egress.route"]].concat())
+            .unwrap_or_else(|| panic!("no section is called {name}"));
         let (_, after) = part.split_once(END).unwrap_or_else(|| panic!("{END} is missing after {name}"));
         expected += &[START, name, " -->\n", &table, END, after].concat();
     }
