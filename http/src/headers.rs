@@ -37,7 +37,8 @@ pub const GRPC_STATUS: &str = "grpc-status";
 
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
+/// `Connection` for a proxy. No standard, but old clients send it.
+pub const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 /// Original `Host` of a request that a proxy forwarded.
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// Original scheme of a request that a proxy forwarded.

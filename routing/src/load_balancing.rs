@@ -3,7 +3,7 @@ use std::time::Instant;
 use rand::Rng;
 use starling_proto::{Balance, Endpoint, EndpointKey};
 
-pub(crate) use self::endpoint_filter::{Admission, EndpointFilter};
+use self::endpoint_filter::EndpointFilter;
 pub(crate) use self::least_loaded::MIN_ENDPOINTS_FOR_LOAD;
 use crate::{Cluster, Entry, Pick, PickError};
 

@@ -1,8 +1,7 @@
 use std::time::Instant;
 
-use starling_proto::{Endpoint, SplitBy};
+use starling_proto::{Endpoint, EndpointKey, SplitBy};
 
-use crate::load_balancing::{Admission, EndpointFilter, PickOptions};
 use crate::{Cluster, Entry, Pick};
 
 /// What binds a request to an endpoint.
@@ -29,20 +28,15 @@ impl Cluster {
 
     /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
     /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
-    pub fn pick_for_session<'a>(
-        &self,
-        session: &Session,
-        wanted: impl Into<PickOptions<'a>>,
-        avoid: impl Fn(&Endpoint) -> bool,
-        now: Instant,
-    ) -> Option<Pick> {
+    pub fn pick_for_session(&self, session: &Session, exclude: &[EndpointKey], now: Instant) -> Option<Pick> {
         let now = self.timeline.nanos(now);
         self.summary.refresh_if_due(self, now);
         let panic = self.summary.is_in_panic_mode();
-        let gate = EndpointFilter { options: wanted.into(), is_avoided: &avoid, panic, now };
-        let usable = self.entries[..self.ready].iter().filter(|entry| gate.passes(entry) && !gate.excludes(entry));
+        let mut usable = self.entries[..self.ready]
+            .iter()
+            .filter(|entry| (panic || entry.stats().breaker().is_closed()) && !exclude.contains(&entry.endpoint().key));
         let chosen = match session {
-            Session::Endpoint(tag) => usable.clone().find(|entry| endpoint_tag(entry.endpoint()) == *tag)?,
+            Session::Endpoint(tag) => usable.find(|entry| endpoint_tag(entry.endpoint()) == *tag)?,
             Session::Key(key) => {
                 let distance = |entry: &&Entry| {
                     // The upper 53 bits as a number above 0 and below 1.
@@ -52,8 +46,7 @@ impl Cluster {
                 usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))?
             }
         };
-        let is_allowed = gate.admission(chosen) == Admission::Allowed;
-        is_allowed.then(|| Pick::new(chosen.clone(), self.timeline, now, 0, false))
+        Some(Pick::new(chosen.clone(), self.timeline, now, 0, false))
     }
 }
 
@@ -73,8 +66,6 @@ fn hash(key: &[u8], endpoint: &Endpoint) -> u64 {
 mod tests {
     use std::collections::BTreeMap;
 
-    use starling_proto::EndpointKey;
-
     use super::*;
     use crate::testing::{cluster, epoch};
 
@@ -83,7 +74,7 @@ mod tests {
     }
 
     fn places(cluster: &Cluster, exclude: &[EndpointKey]) -> Vec<EndpointKey> {
-        let pick = |session| cluster.pick_for_session(&session, exclude, |_| false, epoch()).unwrap();
+        let pick = |session| cluster.pick_for_session(&session, exclude, epoch()).unwrap();
         keys().map(|session| pick(session).endpoint().key.clone()).collect()
     }
 
@@ -107,7 +98,7 @@ mod tests {
         let cluster = cluster(3, epoch());
         for entry in cluster.entries() {
             let session = Session::Endpoint(endpoint_tag(entry.endpoint()));
-            let pick = |exclude| cluster.pick_for_session(&session, exclude, |_| false, epoch());
+            let pick = |exclude| cluster.pick_for_session(&session, exclude, epoch());
             let key = entry.endpoint().key.clone();
             assert_eq!(pick(&[][..]).unwrap().endpoint().key, key);
             assert!(pick(&[key][..]).is_none());

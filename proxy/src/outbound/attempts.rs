@@ -142,7 +142,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
             self.latest = Some(pick.entry().clone());
         }
         let number = self.retry_state.attempt_number();
-        Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative: self.may_follow(number) }
+        let has_alternative = self.may_follow(number) && self.session.is_none();
+        Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative }
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.

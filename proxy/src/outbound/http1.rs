@@ -413,5 +413,5 @@ fn switch_to(parts: &Parts) -> Option<Bytes> {
     let is_single_protocol = upgrade.as_bytes().splitn(2, |byte| *byte == b'/').all(is_token);
     let is_valid =
         is_requested && is_single_protocol && parts.version == Version::HTTP_11 && parts.method != Method::CONNECT;
-    is_valid.then(|| Bytes::copy_from_slice(upgrade.as_bytes()))
+    is_valid.then(|| upgrade.as_bytes().to_ascii_lowercase().into())
 }

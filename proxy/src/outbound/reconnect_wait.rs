@@ -42,8 +42,9 @@ impl ReconnectWait {
         failure: Failure,
         deadline: Option<Instant>,
     ) -> Result<Arc<Cluster>, Failure> {
-        let may_return =
-            context.state.started.elapsed() < START_PERIOD || has_announced_stop(context, endpoint, failure.code);
+        let is_unreached = matches!(failure.code, ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout);
+        let may_return = (is_unreached && context.state.started.elapsed() < START_PERIOD)
+            || has_announced_stop(context, endpoint, failure.code);
         if failure.code.processed() != Processed::No || !may_return {
             return Err(failure);
         }

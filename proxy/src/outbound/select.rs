@@ -14,8 +14,8 @@ use crate::outbound::context::Context;
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
 
-/// Chooses an endpoint: that of the session, if there is one and it can be used. Endpoints whose connection is silent, or
-/// whose node was unreachable just now, are avoided while there are others.
+/// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
+/// others. A session waits for its endpoint instead, since the others do not know it.
 ///
 /// `may_probe`: the request can be retried if it fails, so it may test an endpoint that failed before.
 pub(super) fn pick(
@@ -26,7 +26,7 @@ pub(super) fn pick(
     may_probe: bool,
 ) -> Result<Pick, Failure> {
     let (avoid, now) = (|endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe), Instant::now());
-    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, avoid, now)) {
+    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, now)) {
         return Ok(pick);
     }
     let picked = cluster.pick(PickOptions { exclude, may_probe }, avoid, &mut context.rng(), now);

@@ -98,7 +98,7 @@ async fn open_with_retries(
     loop {
         let mut pick = select::pick(context, &cluster, session.as_ref(), retry_state.excluded(), true)?;
         let endpoint = Arc::clone(pick.endpoint());
-        let has_alternative = retry_state.has_alternative(&endpoint.key, &cluster);
+        let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, &cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
         let connected = select::connect(context, connect_timeout, &endpoint).await;
         let opened = match connected {
@@ -110,7 +110,9 @@ async fn open_with_retries(
                 let attempt_deadline = attempt_deadline.or(deadline.at());
                 let head = stream_head(caller, to, protocol, &endpoint, &retry_state, context.rng().next_u64());
                 let stream = match select::open(context, &mut connection, &endpoint, connect_timeout).await {
-                    Ok(stream) => open_stream(&head, &connection, stream, &endpoint, attempt_deadline).await,
+                    Ok(stream) => {
+                        open_stream(&head, &connection, stream, &endpoint, attempt_deadline, session.is_some()).await
+                    }
                     Err(failure) => Err(failure),
                 };
                 stream.map(|stream| (stream, handover(context, &connection, &endpoint, head)))
@@ -193,6 +195,7 @@ async fn open_stream(
     (mut send, mut recv): (SendHalf, RecvHalf),
     endpoint: &Endpoint,
     attempt_deadline: Option<Instant>,
+    has_session: bool,
 ) -> Result<(SendHalf, RecvHalf, OutstandingRequest), Failure> {
     let outstanding = connection.begin_request();
     let exchange = async {
@@ -203,7 +206,7 @@ async fn open_stream(
     tokio::select! {
         biased;
         opened = exchange => opened.map(|(send, recv)| (send, recv, outstanding)),
-        () = connection.silent() => {
+        () = connection.silent(), if !has_session => {
             Err(Failure::new(ErrorCode::ConnectionSilent, format!("{} fell silent", endpoint.address)))
         }
         () = select::sleep_until(attempt_deadline) => {

@@ -4,17 +4,17 @@ use super::PickOptions;
 use crate::Entry;
 
 /// Decides which endpoints one request may use.
-pub(crate) struct EndpointFilter<'a, F> {
-    pub(crate) options: PickOptions<'a>,
-    pub(crate) is_avoided: &'a F,
+pub(super) struct EndpointFilter<'a, F> {
+    pub(super) options: PickOptions<'a>,
+    pub(super) is_avoided: &'a F,
     /// Panic mode: circuit breakers are ignored.
-    pub(crate) panic: bool,
-    pub(crate) now: u64,
+    pub(super) panic: bool,
+    pub(super) now: u64,
 }
 
 /// Whether a request may use an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Admission {
+pub(super) enum Admission {
     Allowed,
     /// The request has started the probe of the half-open circuit breaker and must be sent.
     Probe,
@@ -24,7 +24,7 @@ pub(crate) enum Admission {
 
 impl<F: Fn(&Endpoint) -> bool> EndpointFilter<'_, F> {
     /// Checks an endpoint that is ready. After [`Admission::Probe`] the caller must send the request there.
-    pub(crate) fn admission(&self, entry: &Entry) -> Admission {
+    pub(super) fn admission(&self, entry: &Entry) -> Admission {
         let breaker = entry.stats().breaker();
         let passes = self.passes(entry);
         let may_pass = passes || (self.options.may_probe && breaker.can_probe(self.now));
@@ -42,15 +42,15 @@ impl<F: Fn(&Endpoint) -> bool> EndpointFilter<'_, F> {
 
     /// Is its circuit breaker closed, or ignored?
     #[inline]
-    pub(crate) fn passes(&self, entry: &Entry) -> bool {
+    pub(super) fn passes(&self, entry: &Entry) -> bool {
         entry.stats().breaker().is_closed() || self.panic
     }
 
-    pub(crate) fn excludes(&self, entry: &Entry) -> bool {
+    pub(super) fn excludes(&self, entry: &Entry) -> bool {
         self.options.exclude.contains(&entry.endpoint().key)
     }
 
-    pub(crate) fn avoids(&self, entry: &Entry) -> bool {
+    pub(super) fn avoids(&self, entry: &Entry) -> bool {
         (self.is_avoided)(entry.endpoint())
     }
 }

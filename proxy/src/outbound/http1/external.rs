@@ -13,7 +13,7 @@ use starling_host::capture;
 use starling_host::dial::OutgoingConnection;
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
-use starling_http::headers::ForwardedHeaders;
+use starling_http::headers::{self, ForwardedHeaders};
 use starling_http::http1::{InvalidResponse, Payload, Piece, ResponseHead, put_header};
 use starling_proto::ErrorCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -120,7 +120,10 @@ impl Connection {
                 .await;
         }
         // The host may respond before it has read the whole body, whose rest would then pass for the next request.
-        let keeps_alive = options.keeps_alive && options.version == Version::HTTP_11 && body.is_none();
+        let keeps_alive = options.keeps_alive
+            && options.version == Version::HTTP_11
+            && body.is_none()
+            && !headers::list_contains(&parts.headers, headers::PROXY_CONNECTION, "close");
         let options = ResponseOptions { keeps_alive, ..options };
         let (read, write) = dialed.stream.split();
         let mut sending = Box::pin(send(body, write));
