@@ -1,46 +1,44 @@
-//! Connections to authenticated peers.
+//! Connections to authenticated peers, and the list of those that are open.
 
-mod close_reason;
-mod inner;
-
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use starling_proto::ErrorCode;
+use starling_identity::Trust;
+use starling_identity::certificate::PeerIdentity;
 use starling_proto::hop_header::HeaderCompression;
+use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::Notify;
 
-pub use self::close_reason::CloseReason;
-pub(crate) use self::inner::ConnectionInner;
-use crate::datagrams::{DatagramRecv, DatagramSend};
-use crate::raw_connection::{RawConnection, RecvStream, SendStream};
+use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
+use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
-use crate::{Alpn, RecvHalf, SendHalf, Tls, TransportProtocol};
-use starling_identity::certificate::PeerIdentity;
+use crate::{Alpn, CloseReason, RecvHalf, SendHalf, TransportProtocol};
+
+/// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
+const MAX_STREAM_RESETS: usize = 4096;
 
 /// A connection to a peer with a valid certificate. Cheap to clone. It closes when the last clone and the last half of
 /// its streams are dropped.
 #[derive(Debug, Clone)]
 pub struct Connection(Arc<ConnectionInner>);
 
-/// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
-const MAX_STREAM_RESETS: usize = 4096;
-
 impl Connection {
-    /// `board`: silence detection, for dialed connections.
+    /// `monitor`: silence detection, for dialed connections.
     pub(crate) fn new(
         raw: RawConnection,
         peer: PeerIdentity,
         alpn: Alpn,
-        tls: &Tls,
+        open: &OpenConnections,
         monitor: Option<Arc<SilenceMonitorHandle>>,
     ) -> Self {
-        let count_guard = tls.connection_counts().add(raw.protocol());
+        open.counts.0[raw.protocol() as usize].fetch_add(1, Ordering::Relaxed);
         let link = Arc::new(ConnectionInner {
             raw,
             peer: Arc::new(peer),
@@ -59,9 +57,9 @@ impl Connection {
             is_tcp_fallback: AtomicBool::new(false),
             is_classical: AtomicBool::new(false),
             opened_at: Instant::now(),
-            count_guard,
+            counts: Arc::clone(&open.counts),
         });
-        tls.open_connections().add(&link.peer.spiffe, Arc::downgrade(&link));
+        open.add(&link.peer.spiffe, Arc::downgrade(&link));
         Self(link)
     }
 
@@ -282,5 +280,154 @@ impl OutstandingRequest {
 impl Drop for OutstandingRequest {
     fn drop(&mut self) {
         self.0.0.outstanding.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// State shared by the clones of a connection.
+pub(crate) struct ConnectionInner {
+    raw: RawConnection,
+    peer: Arc<PeerIdentity>,
+    alpn: Alpn,
+    /// The stream that proved that the peer accepts this node; the first request uses it.
+    unused_stream: Mutex<Option<(SendStream, RecvStream)>>,
+    has_unused_stream: AtomicBool,
+    /// Detects silence; `None` on accepted connections.
+    monitor: Option<Arc<SilenceMonitorHandle>>,
+    watched: AtomicBool,
+    outstanding: AtomicUsize,
+    silent: AtomicBool,
+    became_silent: Notify,
+    /// The peer is draining or accepts no more streams on this connection.
+    draining: AtomicBool,
+    /// Streams reset by the peer.
+    stream_resets: AtomicUsize,
+    datagrams: Arc<DatagramRouter>,
+    repeats: Arc<Mutex<HeaderCompression>>,
+    /// Dialed over TCP because UDP was blocked; QUIC is preferred.
+    is_tcp_fallback: AtomicBool,
+    /// Accepted with a key exchange that does not withstand quantum computers.
+    is_classical: AtomicBool,
+    opened_at: Instant,
+    counts: Arc<ConnectionCounts>,
+}
+
+impl ConnectionInner {
+    fn close(&self, code: ErrorCode, reason: &str) {
+        self.raw.close(code.number(), reason);
+    }
+
+    /// Current state for silence detection; `None` once closed.
+    pub(crate) fn observe(&self) -> Option<Observation> {
+        self.raw.observe(self.outstanding.load(Ordering::Relaxed) > 0)
+    }
+
+    /// Returns false if the connection is closed.
+    pub(crate) fn probe(&self) -> bool {
+        self.raw.probe()
+    }
+
+    pub(crate) fn set_silent(&self, silent: bool) {
+        self.silent.store(silent, Ordering::Relaxed);
+        if silent {
+            self.became_silent.notify_waiters();
+        }
+    }
+
+    /// Ends silence detection after idle time, unless a request has just begun. Returns true in that case.
+    pub(crate) fn keep_watching(&self) -> bool {
+        self.watched.store(false, Ordering::Relaxed);
+        self.outstanding.load(Ordering::Relaxed) > 0 && !self.watched.swap(true, Ordering::Relaxed)
+    }
+}
+
+impl fmt::Debug for ConnectionInner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut link = f.debug_struct("Link");
+        link.field("peer", &self.peer.spiffe)
+            .field("alpn", &self.alpn)
+            .field("carrier", &self.raw.protocol())
+            .field("id", &self.raw.stable_id());
+        link.finish_non_exhaustive()
+    }
+}
+
+impl Drop for ConnectionInner {
+    fn drop(&mut self) {
+        self.counts.0[self.raw.protocol() as usize].fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Open connections of all worker threads, to count them and to close those whose certificate is not valid any more.
+/// Does not keep connections open.
+#[derive(Default)]
+pub(crate) struct OpenConnections {
+    by_peer: Mutex<BTreeMap<SpiffeId, Vec<Weak<ConnectionInner>>>>,
+    counts: Arc<ConnectionCounts>,
+}
+
+impl OpenConnections {
+    pub(crate) fn counts(&self) -> &Arc<ConnectionCounts> {
+        &self.counts
+    }
+
+    fn add(&self, peer: &SpiffeId, link: Weak<ConnectionInner>) {
+        let mut by_peer = self.by_peer.lock();
+        let links = by_peer.entry(peer.clone()).or_default();
+        links.retain(|link| link.strong_count() > 0);
+        links.push(link);
+    }
+
+    /// Number of open connections of a peer.
+    pub(crate) fn count(&self, peer: &SpiffeId) -> usize {
+        self.by_peer.lock().get(peer).map_or(0, |links| links.iter().filter(|link| link.strong_count() > 0).count())
+    }
+
+    pub(crate) fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {
+        let by_peer = self.by_peer.lock();
+        let is_classical =
+            |link: &Weak<ConnectionInner>| link.upgrade().is_some_and(|link| link.is_classical.load(Ordering::Relaxed));
+        by_peer.iter().filter(|(_, links)| links.iter().any(is_classical)).map(|(peer, _)| peer.clone()).collect()
+    }
+
+    /// Closes connections to these peers whose certificate has expired, or was accepted before `trust_changed`, and all
+    /// connections whose key `trust` has revoked. Forgets closed ones. Call it every few seconds.
+    pub(crate) fn close_refused(&self, peers: &[(NodeId, SpiffeId)], trust: &Trust, trust_changed: Option<Instant>) {
+        let now = SystemTime::now();
+        let is_old = |link: &ConnectionInner| {
+            link.peer.not_after <= now || trust_changed.is_some_and(|changed| link.opened_at < changed)
+        };
+        let (ended, revoked): (Vec<_>, Vec<_>) = {
+            let mut by_peer = self.by_peer.lock();
+            by_peer.retain(|_, links| {
+                links.retain(|link| link.strong_count() > 0);
+                !links.is_empty()
+            });
+            let of_node = |(node, name): &(NodeId, SpiffeId)| {
+                let node = *node;
+                let links = by_peer.get(name).into_iter().flatten().filter_map(Weak::upgrade);
+                links.filter(move |link| link.peer.key.is_none_or(|key| key == node)).collect::<Vec<_>>()
+            };
+            let ended = peers.iter().flat_map(of_node);
+            let all = by_peer.values().flatten().filter_map(Weak::upgrade);
+            (ended.collect(), all.filter(|link| trust.check_revoked(&link.peer).is_err()).collect())
+        };
+        // Outside the lock, since the last reference to a connection may be dropped here.
+        for link in revoked {
+            link.close(ErrorCode::Refused, "the peer's key is revoked");
+        }
+        for link in ended.iter().filter(|link| is_old(link)) {
+            link.close(ErrorCode::ConnectionLost, "the peer's certificate is not valid any more");
+        }
+    }
+}
+
+/// Number of open connections by protocol, shared by the worker threads of a node.
+#[derive(Debug, Default)]
+pub struct ConnectionCounts([AtomicUsize; TransportProtocol::ALL.len()]);
+
+impl ConnectionCounts {
+    /// Open connections of this protocol, dialed or accepted.
+    pub fn get(&self, protocol: TransportProtocol) -> usize {
+        self.0[protocol as usize].load(Ordering::Relaxed)
     }
 }

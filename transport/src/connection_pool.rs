@@ -1,81 +1,34 @@
-//! Connection pool of one worker thread: a state machine without I/O, and a task that drives it.
+//! Connection pool of one worker thread: the task that drives the state machine of [`state`], and connections for bulk
+//! transfers.
 
-mod bulk_connections;
-mod driver;
 mod state;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rand::RngExt;
 use starling_proto::{ErrorCode, SpiffeId};
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
-use self::bulk_connections::BulkConnections;
-use self::state::{PoolLookup, PoolState, PooledConnection};
-use crate::{Alpn, ConnectError, Connection, Dialer};
-
-/// A peer to connect to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PoolTarget {
-    /// Name that its certificate must carry.
-    pub spiffe: SpiffeId,
-    /// Address where it accepts connections.
-    pub address: SocketAddr,
-}
+use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
+use crate::certificate_backoff::DialBackoff;
+use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer};
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
 /// Time within which silence is detected reliably.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
+/// Idle timeout of a bulk connection, and delay before the next dial after a failed or lost one.
+const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connections of one worker thread to its peers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ConnectionPool(Arc<Handle>);
-
-#[derive(Debug)]
-struct Handle {
-    shared: Arc<Shared>,
-    driver: AbortHandle,
-}
-
-#[derive(Debug)]
-struct Shared {
-    state: Mutex<PoolState<Connection, ConnectError>>,
-    dialer: Arc<Dialer>,
-    /// Milliseconds.
-    connect_timeout: AtomicU64,
-    /// Wakes the driver.
-    wake: Notify,
-    /// A dial has ended, or a connection changed.
-    changed: Notify,
-    connected_peers: watch::Sender<Arc<BTreeSet<SpiffeId>>>,
-    bulk: BulkConnections,
-    /// Peers that membership reports as down.
-    down_peers: Mutex<BTreeSet<SpiffeId>>,
-}
-
-impl PooledConnection for Connection {
-    fn is_silent(&self) -> bool {
-        Self::is_silent(self)
-    }
-
-    fn is_draining(&self) -> bool {
-        Self::is_draining(self)
-    }
-
-    fn is_tcp_fallback(&self) -> bool {
-        Self::is_tcp_fallback(self)
-    }
-}
-
-fn millis(timeout: Duration) -> u64 {
-    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
-}
 
 impl ConnectionPool {
     /// A pool that dials with `dialer`, driven by a task on the current runtime.
@@ -90,7 +43,10 @@ impl ConnectionPool {
             bulk: BulkConnections::default(),
             down_peers: Mutex::default(),
         });
-        let driver = tokio::spawn(driver::drive(shared.clone())).abort_handle();
+        let driver = tokio::spawn(
+            Driver { shared: Arc::clone(&shared), tasks: JoinSet::new(), closings: BTreeMap::new() }.run(),
+        )
+        .abort_handle();
         Self(Arc::new(Handle { shared, driver }))
     }
 
@@ -143,13 +99,22 @@ impl ConnectionPool {
     /// The connection over TCP for bulk transfers to this peer. If there is none, returns `None` and dials one for
     /// later requests. Call it on the worker thread's runtime.
     pub fn bulk_connection(&self, target: &PoolTarget) -> Option<Connection> {
-        bulk_connections::connection(&self.0.shared, target)
+        let shared = &self.0.shared;
+        let mut entries = shared.bulk.0.lock();
+        let Some(entry) = entries.get_mut(target) else {
+            let keeper = tokio::spawn(keep_bulk_connection(Arc::clone(shared), target.clone())).abort_handle();
+            entries.insert(target.clone(), BulkConnection { connection: None, was_asked_for: true, keeper });
+            return None;
+        };
+        entry.was_asked_for = true;
+        let works = |made: &&Connection| !made.is_silent() && !made.is_draining() && made.close_reason().is_none();
+        entry.connection.as_ref().filter(works).cloned()
     }
 
     /// Closes a [dedicated](Self::dial_dedicated_tcp) connection, and returns, if it stays silent while others reach
     /// the peer.
     pub async fn close_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
-        bulk_connections::give_up_if_lost(&self.0.shared, spiffe, connection).await;
+        self.0.shared.close_if_unreachable(spiffe, connection).await;
     }
 
     /// Dials this peer immediately, because something about it changed, such as a restart.
@@ -192,6 +157,45 @@ impl ConnectionPool {
     }
 }
 
+/// A peer to connect to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PoolTarget {
+    /// Name that its certificate must carry.
+    pub spiffe: SpiffeId,
+    /// Address where it accepts connections.
+    pub address: SocketAddr,
+}
+
+#[derive(Debug)]
+struct Handle {
+    shared: Arc<Shared>,
+    driver: AbortHandle,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.driver.abort();
+        self.shared.state.lock().clear();
+        self.shared.bulk.clear();
+    }
+}
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<PoolState<Connection, ConnectError>>,
+    dialer: Arc<Dialer>,
+    /// Milliseconds.
+    connect_timeout: AtomicU64,
+    /// Wakes the driver.
+    wake: Notify,
+    /// A dial has ended, or a connection changed.
+    changed: Notify,
+    connected_peers: watch::Sender<Arc<BTreeSet<SpiffeId>>>,
+    bulk: BulkConnections,
+    /// Peers that membership reports as down.
+    down_peers: Mutex<BTreeSet<SpiffeId>>,
+}
+
 impl Shared {
     fn connect_timeout(&self) -> Duration {
         Duration::from_millis(self.connect_timeout.load(Ordering::Relaxed))
@@ -216,12 +220,261 @@ impl Shared {
             });
         }
     }
+
+    /// New requests use connections with the renewed certificate; current ones continue.
+    fn renew(&self) {
+        self.dialer.tls().certificate_backoff().reset_all();
+        self.state.lock().handle_renewed();
+        self.bulk.renew();
+    }
+
+    fn publish(&self) {
+        let linked: BTreeSet<SpiffeId> = self.state.lock().connected_peers().cloned().collect();
+        self.connected_peers.send_if_modified(|known| {
+            let changed = **known != linked;
+            if changed {
+                *known = Arc::new(linked);
+            }
+            changed
+        });
+        self.changed.notify_waiters();
+    }
+
+    /// Closes a connection that stays silent while the peer responds on others, or is down.
+    async fn close_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
+        loop {
+            connection.silent().await;
+            let others: Vec<_> = self
+                .state
+                .lock()
+                .responsive_connections(spiffe)
+                .into_iter()
+                .map(|other| (other.traffic().0, other))
+                .collect();
+            self.probe(spiffe);
+            tokio::time::sleep(SILENT_CLOSE_DELAY).await;
+            let is_heard = others.iter().any(|(before, other)| other.traffic().0 > *before && !other.is_silent());
+            if connection.is_silent() && (is_heard || self.down_peers.lock().contains(spiffe)) {
+                return connection.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+            }
+        }
+    }
 }
 
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.driver.abort();
-        self.shared.state.lock().clear();
-        self.shared.bulk.clear();
+/// The task that executes the outputs of the state machine, and reports their results to it.
+struct Driver {
+    shared: Arc<Shared>,
+    tasks: JoinSet<Event>,
+    /// Tasks that wait for the end of a connection, by its number.
+    closings: BTreeMap<u64, AbortHandle>,
+}
+
+impl Driver {
+    async fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
+        let mut silence = shared.dialer.silence_monitor_handle().subscribe();
+        let mut paths = shared.dialer.udp_reachability().subscribe();
+        let mut renewals = shared.dialer.tls().renewals();
+        loop {
+            let (outputs, timeout) = {
+                let mut state = shared.state.lock();
+                (state.poll_outputs(Instant::now()), state.poll_timeout())
+            };
+            for output in outputs {
+                self.perform(output);
+            }
+            shared.publish();
+            let timeout = timeout.map(tokio::time::Instant::from_std);
+            tokio::select! {
+                () = shared.wake.notified() => {}
+                Ok(()) = silence.changed() => {}
+                Ok(()) = paths.changed() => {
+                    let by_tcp = Arc::clone(&paths.borrow_and_update());
+                    shared.state.lock().handle_udp_reachability(|address| by_tcp.contains_key(&address), Instant::now());
+                }
+                Ok(()) = renewals.changed() => shared.renew(),
+                Some(event) = self.tasks.join_next() => {
+                    // Aborted tasks have no result.
+                    if let Ok(event) = event {
+                        self.handle(event);
+                    }
+                }
+                () = async { tokio::time::sleep_until(timeout.expect("checked")).await }, if timeout.is_some() => {}
+            }
+        }
     }
+
+    fn perform(&mut self, output: Output<Connection>) {
+        let shared = Arc::clone(&self.shared);
+        match output {
+            Output::Dial { number, spiffe, address } => {
+                self.tasks.spawn(async move {
+                    let timeout = shared.connect_timeout();
+                    if let Err(wait) =
+                        shared.dialer.tls().certificate_backoff().begin_dial(&spiffe, timeout, Instant::now())
+                    {
+                        return Event::Distrusted { spiffe, wait };
+                    }
+                    let outcome = shared.dialer.connect(address, Some(&spiffe), Alpn::Data, timeout).await;
+                    Event::Dialed { number, spiffe, outcome }
+                });
+            }
+            Output::DialQuic { number, spiffe, address } => {
+                self.tasks.spawn(async move {
+                    let timeout = shared.connect_timeout();
+                    let made = shared.dialer.connect_quic(address, Some(&spiffe), Alpn::Data, timeout).await.ok();
+                    Event::DialedQuic { number, spiffe, made }
+                });
+            }
+            Output::Close { number, link } => {
+                self.closings.remove(&number).iter().for_each(AbortHandle::abort);
+                link.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+            }
+            // The connection closes when its last stream is dropped, so the task that waits for that must not hold it.
+            Output::Retire { number } => self.closings.remove(&number).iter().for_each(AbortHandle::abort),
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        let Shared { state, dialer, .. } = &*self.shared;
+        let (now, jitter) = (Instant::now(), rand::rng().random());
+        match event {
+            Event::Dialed { number, spiffe, outcome: Ok(connection) } => {
+                dialer.tls().certificate_backoff().reset(&spiffe);
+                state.lock().handle_connected(&spiffe, number, connection.clone(), now);
+                self.watch(number, spiffe, connection);
+            }
+            Event::DialedQuic { number, spiffe, made } => {
+                state.lock().handle_quic_dialed(&spiffe, number, made.clone(), jitter, now);
+                if let Some(connection) = made {
+                    self.watch(number, spiffe, connection);
+                }
+            }
+            Event::Dialed { spiffe, outcome: Err(error), .. } => {
+                match dialer.tls().certificate_backoff().on_dial_failed(&spiffe, &error, jitter, now) {
+                    Some(until) => state.lock().handle_certificate_backoff(&spiffe, error, until),
+                    None => state.lock().handle_failed(&spiffe, error, jitter, now),
+                }
+            }
+            Event::Distrusted { spiffe, wait: DialBackoff { until, error } } => {
+                state.lock().handle_certificate_backoff(&spiffe, error, until);
+            }
+            Event::Closed { number, spiffe, lost } => {
+                self.closings.remove(&number);
+                state.lock().handle_closed(&spiffe, number, ConnectError::Refused(lost.to_string()), jitter, now);
+            }
+        }
+    }
+
+    fn watch(&mut self, number: u64, spiffe: SpiffeId, connection: Connection) {
+        let closed = async move { Event::Closed { number, spiffe, lost: connection.closed().await } };
+        self.closings.insert(number, self.tasks.spawn(closed));
+    }
+}
+
+enum Event {
+    Dialed {
+        number: u64,
+        spiffe: SpiffeId,
+        outcome: Result<Connection, ConnectError>,
+    },
+    DialedQuic {
+        number: u64,
+        spiffe: SpiffeId,
+        made: Option<Connection>,
+    },
+    /// Another worker thread's dial failed or is in progress.
+    Distrusted {
+        spiffe: SpiffeId,
+        wait: DialBackoff,
+    },
+    Closed {
+        number: u64,
+        spiffe: SpiffeId,
+        lost: CloseReason,
+    },
+}
+
+impl PooledConnection for Connection {
+    fn is_silent(&self) -> bool {
+        Self::is_silent(self)
+    }
+
+    fn is_draining(&self) -> bool {
+        Self::is_draining(self)
+    }
+
+    fn is_tcp_fallback(&self) -> bool {
+        Self::is_tcp_fallback(self)
+    }
+}
+
+fn millis(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Additional connections over TCP for bulk transfers, which take less CPU time per byte there (docs/decisions/0030). At
+/// most one for each peer, dialed on demand.
+#[derive(Debug, Default)]
+struct BulkConnections(Mutex<BTreeMap<PoolTarget, BulkConnection>>);
+
+impl BulkConnections {
+    fn clear(&self) {
+        for entry in std::mem::take(&mut *self.0.lock()).values() {
+            entry.keeper.abort();
+        }
+    }
+
+    /// Starts no more transfers on connections that use an old certificate.
+    fn renew(&self) {
+        self.0.lock().values().filter_map(|entry| entry.connection.as_ref()).for_each(Connection::on_draining);
+    }
+}
+
+#[derive(Debug)]
+struct BulkConnection {
+    /// `None`: being dialed, or the dial failed.
+    connection: Option<Connection>,
+    /// Requested since the last check.
+    was_asked_for: bool,
+    keeper: AbortHandle,
+}
+
+/// Dials the connection, and removes it once closed or unused.
+async fn keep_bulk_connection(shared: Arc<Shared>, target: PoolTarget) {
+    let Shared { dialer, bulk, .. } = &*shared;
+    let PoolTarget { spiffe, address } = &target;
+    let made = dialer.connect_tcp(*address, Some(spiffe), Alpn::Data, shared.connect_timeout()).await.ok();
+    if let Some(entry) = bulk.0.lock().get_mut(&target) {
+        entry.connection.clone_from(&made);
+    }
+    let is_used = |connection: &Connection| {
+        let was_asked_for =
+            bulk.0.lock().get_mut(&target).is_some_and(|entry| std::mem::take(&mut entry.was_asked_for));
+        was_asked_for || connection.outstanding() > 0
+    };
+    match &made {
+        None => tokio::time::sleep(BULK_IDLE_TIMEOUT).await,
+        Some(connection) => {
+            let unused = async {
+                // Draining connections are replaced; their streams continue.
+                while !connection.is_draining() && is_used(connection) {
+                    tokio::time::sleep(BULK_IDLE_TIMEOUT).await;
+                }
+            };
+            let was_lost = tokio::select! {
+                _ = connection.closed() => true,
+                () = shared.close_if_unreachable( spiffe, connection) => true,
+                () = unused => false,
+            };
+            // Some paths accept connections and break them later, together with all uploads. Wait before the next dial.
+            if was_lost {
+                if let Some(entry) = bulk.0.lock().get_mut(&target) {
+                    entry.connection = None;
+                }
+                tokio::time::sleep(BULK_IDLE_TIMEOUT).await;
+            }
+        }
+    }
+    bulk.0.lock().remove(&target);
 }

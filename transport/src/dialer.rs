@@ -1,19 +1,33 @@
+//! Dials peers over QUIC and TCP, and races both where UDP may be blocked.
+
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quinn::{Endpoint, EndpointConfig, VarInt};
-use starling_proto::SpiffeId;
+use rustls::AlertDescription;
+use starling_identity::PeerIdentity;
+use starling_proto::{ErrorCode, SpiffeId};
+use tokio::net::{TcpSocket, TcpStream};
 
-use crate::connect_error::{ConnectError, DialerError};
+use crate::error::{ConnectError, is_of_certificate};
 use crate::port::bound;
 use crate::raw_connection::{RawConnection, RecvStream, SendStream};
 use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
-use crate::tcp::{self, Registry};
+use crate::tcp::{Registry, TcpConnection, handshake, prepare};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
-use crate::{Alpn, Connection, Limits, Tls, TransportMode, UdpReachability};
+use crate::{Alpn, CloseReason, Connection, Limits, Tls, TransportMode, UdpReachability};
+
+/// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network. QUIC
+/// retransmits a lost first packet later than this, so TCP may win for some seconds.
+const QUIC_HEAD_START: Duration = Duration::from_millis(200);
+/// The same for a peer that UDP did not reach last time.
+const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
+/// Start of rustls' message for a received alert.
+const ALERT: &str = "received fatal alert";
 
 /// Dials peers from a port of its own, one for each worker thread: connections of two threads must never share an
 /// address pair.
@@ -25,20 +39,6 @@ pub struct Dialer {
     tls: Tls,
     limits: Limits,
     silence_monitor: SilenceMonitor,
-}
-
-/// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network. QUIC
-/// retransmits a lost first packet later than this, so TCP may win for some seconds.
-const QUIC_HEAD_START: Duration = Duration::from_millis(200);
-/// The same for a peer that UDP did not reach last time.
-const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
-
-#[derive(Debug, Clone, Copy)]
-struct Target<'t> {
-    address: SocketAddr,
-    expected: Expected<'t>,
-    alpn: Alpn,
-    timeout: Duration,
 }
 
 impl Dialer {
@@ -172,18 +172,48 @@ impl Dialer {
     }
 
     async fn over_tcp(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
-        let Target { address, expected, alpn, timeout } = target;
-        let dial = tcp::Dial { local: self.local, address, expected, alpn };
-        let dialing = tcp::dial(dial, &self.tls, &self.limits, &self.tcp_connections);
-        let (line, peer) =
-            tokio::time::timeout(timeout, dialing).await.unwrap_or(Err(ConnectError::Timeout(timeout)))?;
-        Ok(Connection::new(
-            RawConnection::Tcp(line),
-            peer,
-            alpn,
-            &self.tls,
-            Some(self.silence_monitor_handle().clone()),
-        ))
+        let dialing = tokio::time::timeout(target.timeout, self.tcp_handshake(target));
+        dialing.await.unwrap_or(Err(ConnectError::Timeout(target.timeout)))
+    }
+
+    async fn tcp_handshake(
+        &self,
+        Target { address, expected, alpn, .. }: Target<'_>,
+    ) -> Result<Connection, ConnectError> {
+        let stream = tcp_stream(self.local, address, &self.limits)
+            .await
+            .map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
+        let verification = PeerVerification::default();
+        let began = Instant::now();
+        let result = handshake::connect(self.tls.tcp_client(alpn, expected, &verification), stream).await;
+        let rtt = began.elapsed();
+        let (output, peer) = match (result, verification.take()) {
+            (_, Some(Err(refused))) => return Err(ConnectError::refused(refused)),
+            (Ok(output), Some(Ok(peer))) if output.alpn.as_ref() == Some(&alpn.bytes()) => (output, peer),
+            (Ok(_), Some(Ok(_))) => return Err(ConnectError::Handshake("the peer speaks another protocol".to_owned())),
+            (Ok(_), None) => return Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
+            (Err(error), found) => return Err(tcp_handshake_error(&error, found.is_some())),
+        };
+        let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections);
+        connection.on_rtt(rtt);
+        match connection.ready().await {
+            Ok(()) => Ok(self.connection(RawConnection::Tcp(connection), peer, alpn)),
+            // In TLS 1.3 the peer verifies our certificate after our side of the handshake is complete.
+            Err(CloseReason::Protocol(words)) if words.starts_with(ALERT) && words.contains("Revoked") => {
+                Err(ConnectError::Revoked)
+            }
+            Err(CloseReason::Protocol(words)) if words.starts_with(ALERT) => {
+                Err(ConnectError::CertificateRefused(words))
+            }
+            Err(CloseReason::Protocol(words)) => Err(ConnectError::Refused(words)),
+            Err(CloseReason::LocallyClosed) => Err(ConnectError::Closed),
+            Err(CloseReason::PeerClosed { code: Some(ErrorCode::Overloaded), .. }) => Err(ConnectError::Busy),
+            Err(lost) => Err(ConnectError::Refused(lost.to_string())),
+        }
+    }
+
+    fn connection(&self, raw: RawConnection, peer: PeerIdentity, alpn: Alpn) -> Connection {
+        Connection::new(raw, peer, alpn, self.tls.open_connections(), Some(Arc::clone(self.silence_monitor.handle())))
     }
 
     async fn over_quic(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
@@ -204,8 +234,7 @@ impl Dialer {
         let found = verdict.take();
         match (outcome, found) {
             (Ok(Ok((quic, spare))), Some(Ok(peer))) => {
-                let board = Some(self.silence_monitor_handle().clone());
-                Ok(Connection::new(RawConnection::Quic(quic), peer, alpn, &self.tls, board).with_unused_stream(spare))
+                Ok(self.connection(RawConnection::Quic(quic), peer, alpn).with_unused_stream(spare))
             }
             (_, Some(Err(refused))) => Err(ConnectError::refused(refused)),
             (Ok(Ok(_)), None) => Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
@@ -242,5 +271,54 @@ impl Dialer {
     /// Waits until the peers have been notified of closed connections.
     pub async fn wait_idle(&self) {
         tokio::join!(self.endpoint.wait_idle(), self.tcp_connections.wait_idle());
+    }
+}
+
+/// A dialer could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot bind UDP {address} to dial from: {source}")]
+pub struct DialerError {
+    address: SocketAddr,
+    source: io::Error,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Target<'t> {
+    address: SocketAddr,
+    expected: Expected<'t>,
+    alpn: Alpn,
+    timeout: Duration,
+}
+
+async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Best effort: requires privileges.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&socket).set_mark(starling_proto::SOCKET_MARK);
+    if !local.is_unspecified() {
+        socket.bind(SocketAddr::new(local, 0))?;
+    }
+    let stream = socket.connect(address).await?;
+    prepare(&stream, limits.idle_timeout)?;
+    Ok(stream)
+}
+
+/// `answered`: the peer had sent its certificate.
+fn tcp_handshake_error(error: &io::Error, answered: bool) -> ConnectError {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match (inner, error.kind()) {
+        (Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)), _) => {
+            ConnectError::Refused("the peer speaks none of our protocols".to_owned())
+        }
+        (Some(rustls::Error::AlertReceived(AlertDescription::CertificateRevoked)), _) => ConnectError::Revoked,
+        (Some(rustls::Error::AlertReceived(alert)), _) if is_of_certificate(u8::from(*alert)) => {
+            ConnectError::CertificateRefused(format!("{alert:?}"))
+        }
+        (Some(rustls::Error::AlertReceived(alert)), _) => ConnectError::Refused(format!("{alert:?}")),
+        // The peer closed the connection before it sent anything.
+        (_, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) if !answered => {
+            ConnectError::Busy
+        }
+        _ => ConnectError::Handshake(error.to_string()),
     }
 }

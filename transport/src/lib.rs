@@ -14,18 +14,16 @@
 
 mod admission;
 mod certificate_backoff;
-mod connect_error;
 mod connection;
-mod connection_counts;
 mod connection_pool;
 mod datagrams;
 mod dialer;
 pub mod drain;
 pub mod edge;
+mod error;
 mod limits;
 mod listener;
 mod mux;
-mod open_connections;
 mod port;
 #[cfg(feature = "raw")]
 pub mod raw;
@@ -35,30 +33,28 @@ mod socket;
 mod stream;
 mod tcp;
 mod tls;
-mod transport_protocol;
 mod udp_reachability;
-mod unknown_packets;
 
-pub use admission::{Activity, Admission, Place};
-pub use certificate_backoff::{CertificateBackoff, DialBackoff};
-pub use connect_error::{ConnectError, DialerError};
-pub use connection::{CloseReason, Connection, OutstandingRequest};
-pub use connection_counts::ConnectionCounts;
-pub use connection_pool::{ConnectionPool, PoolTarget};
-pub use datagrams::{DatagramError, DatagramRecv, DatagramSend};
-pub use dialer::Dialer;
-pub use limits::Limits;
-pub use listener::{Incoming, Listener, ListenerError};
-pub use port::{BindError, Port, ShardSocket};
 pub use starling_identity::{
     CredentialError, Identity, IdentityError, IdentityFiles, IdentityMismatch, IdentityStore, JoinToken,
     MAX_CREDENTIAL, PeerIdentity, Refusal, Refusals, RefusedCertificate, SigningKey, TokenError, TokenRequest, Trust,
     TrustError, VerifiedCredential, ca, certificate_end,
 };
 pub use starling_proto::TransportMode;
-pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent, StreamError};
+
+pub use admission::{Activity, Admission, Place};
+pub use certificate_backoff::{CertificateBackoff, DialBackoff};
+pub use connection::{Connection, ConnectionCounts, OutstandingRequest};
+pub use connection_pool::{ConnectionPool, PoolTarget};
+pub use datagrams::{DatagramError, DatagramRecv, DatagramSend};
+pub use dialer::{Dialer, DialerError};
+pub use error::{CloseReason, ConnectError, StreamError};
+pub use limits::Limits;
+pub use listener::{Incoming, Listener, ListenerError};
+pub use port::{BindError, Port, ShardSocket};
+pub use raw_connection::TransportProtocol;
+pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent};
 pub use tls::{Expected, Tls, TlsError};
-pub use transport_protocol::TransportProtocol;
 pub use udp_reachability::{TcpOnlyPeers, UdpReachability};
 
 /// Maximum payload of one TLS record on connections over TCP, in bytes.

@@ -1,20 +1,30 @@
-use std::net::{IpAddr, SocketAddr};
+//! Accepts connections of peers over QUIC and TCP, within the limits of handshakes and connections.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, Endpoint, ServerConfig, VarInt};
+use starling_identity::refusal::Refusal;
 use starling_proto::ErrorCode;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::port::ShardSocket;
 use crate::raw_connection::RawConnection;
 use crate::socket::{Runtime, Socket};
-use crate::tcp::{self, PeerListener, Registry};
-use crate::tls::{PeerVerification, RefusedPeer};
+use crate::tcp::{Registry, TcpConnection, handshake, prepare};
+use crate::tls::PeerVerification;
 use crate::{Admission, Alpn, BindError, Connection, Limits, Place, Port, Tls};
-use starling_identity::refusal::Refusal;
+
+/// Tells a client that it needs a certificate. TLS cannot: it does not know the protocol when it decides.
+const NO_CERTIFICATE: &[u8] = b"certificate required";
+/// Timeout of a handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after the system could not provide a connection.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections on one worker thread's sockets of a [`Port`], over QUIC and TCP.
 ///
@@ -23,7 +33,7 @@ use starling_identity::refusal::Refusal;
 #[derive(Debug)]
 pub struct Listener {
     endpoint: Endpoint,
-    tcp: Option<PeerListener>,
+    tcp: Option<TcpAcceptor>,
     tcp_connections: Registry,
     tls: Tls,
     limits: Limits,
@@ -35,33 +45,12 @@ pub struct Listener {
     paused: bool,
 }
 
-/// An accepted connection, by purpose.
-#[derive(Debug)]
-pub enum Incoming {
-    /// For requests.
-    Data(Connection),
-    /// For control messages.
-    Control(Connection),
-    /// For enrollment. The peer is anyone: [`Connection::peer`] says nothing.
-    Enroll(Connection),
-}
-
-/// A listener could not be started.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot listen: {0}")]
-pub struct ListenerError(#[from] std::io::Error);
-
-/// Tells a client that it needs a certificate. TLS cannot: it does not know the protocol when it decides.
-const NO_CERTIFICATE: &[u8] = b"certificate required";
-/// Timeout of a handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-
 impl Listener {
     /// Listens on the current runtime, which runs all its connections.
     pub fn start(socket: ShardSocket, tls: &Tls, limits: &Limits) -> Result<Self, ListenerError> {
         let config = tls.listening(limits);
         let endpoint_config = tls.listening_endpoint(socket.shard);
-        let tcp = socket.tcp.map(PeerListener::open).transpose()?;
+        let tcp = socket.tcp.map(TcpAcceptor::open).transpose()?;
         let socket = Socket::new(socket.socket, Some(Arc::clone(tls.refusals())))?;
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint_config,
@@ -111,7 +100,7 @@ impl Listener {
                         return Some(incoming);
                     }
                 }
-                incoming = self.endpoint.accept() => self.begin(incoming?),
+                incoming = self.endpoint.accept() => self.begin_quic(incoming?),
                 accepted = next(&mut self.tcp), if !self.paused => self.begin_tcp(accepted),
             }
         }
@@ -142,19 +131,14 @@ impl Listener {
         let Some(place) = self.place(&self.tcp_handshakes, accepted.1) else { return };
         let (tls, limits, registry) = (self.tls.clone(), self.limits.clone(), self.tcp_connections.clone());
         self.handshakes.spawn(async move {
-            let admitting = place.run(tcp::admit(accepted, &tls, &limits, &registry));
+            let admitting = place.run(admit_tcp(accepted, &tls, &limits, &registry));
             let admitted = tokio::time::timeout(HANDSHAKE_TIMEOUT, admitting).await;
-            match admitted.map_or(Err(Refusal::Timeout), |admitted| admitted.unwrap_or(Err(Refusal::TooMany))) {
-                Ok(connection) => Some(Incoming::new(connection)),
-                Err(refusal) => {
-                    tls.refusals().count(refusal);
-                    None
-                }
-            }
+            let admitted = admitted.map_or(Err(Refusal::Timeout), |admitted| admitted.unwrap_or(Err(Refusal::TooMany)));
+            admitted.map(Incoming::new).map_err(|refusal| tls.refusals().count(refusal)).ok()
         });
     }
 
-    fn begin(&mut self, incoming: quinn::Incoming) {
+    fn begin_quic(&mut self, incoming: quinn::Incoming) {
         if self.handshakes.len() >= self.limits.handshakes / 2 && incoming.may_retry() {
             // The address may be forged: the client must prove that it receives our packets.
             let _ = incoming.retry();
@@ -173,18 +157,12 @@ impl Listener {
                     let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, place.run(connecting)).await;
                     let admitted = match outcome {
                         Ok(None) => Err(Refusal::TooMany),
-                        outcome => admit(outcome.ok().flatten(), &verdict, &tls, &limits),
+                        outcome => admit_quic(outcome.ok().flatten(), &verdict, &tls, &limits),
                     };
-                    match admitted {
-                        Ok(incoming) => Some(incoming),
-                        Err(refusal) => {
-                            tls.refusals().count(refusal);
-                            None
-                        }
-                    }
+                    admitted.map_err(|refusal| tls.refusals().count(refusal)).ok()
                 });
             }
-            Err(error) => self.tls.refusals().count(failed(&error)),
+            Err(error) => self.tls.refusals().count(quic_refusal(&error)),
         }
     }
 
@@ -220,12 +198,15 @@ impl Listener {
     }
 }
 
-/// The next TCP connection; never completes without a TCP listener.
-async fn next(tcp: &mut Option<PeerListener>) -> (TcpStream, SocketAddr) {
-    match tcp {
-        Some(tcp) => tcp.accept().await,
-        None => std::future::pending().await,
-    }
+/// An accepted connection, by purpose.
+#[derive(Debug)]
+pub enum Incoming {
+    /// For requests.
+    Data(Connection),
+    /// For control messages.
+    Control(Connection),
+    /// For enrollment. The peer is anyone: [`Connection::peer`] says nothing.
+    Enroll(Connection),
 }
 
 impl Incoming {
@@ -243,8 +224,50 @@ impl Incoming {
     }
 }
 
-/// Result of a handshake; `None`: timeout.
-fn admit(
+/// A listener could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen: {0}")]
+pub struct ListenerError(#[from] io::Error);
+
+/// Accepts TCP connections, one for each worker thread.
+#[derive(Debug)]
+struct TcpAcceptor {
+    listener: TcpListener,
+    /// Accept no connection before this time, after an error of the system.
+    pause: Option<tokio::time::Instant>,
+}
+
+impl TcpAcceptor {
+    fn open(listener: StdListener) -> io::Result<Self> {
+        listener.set_nonblocking(true)?;
+        Ok(Self { listener: TcpListener::from_std(listener)?, pause: None })
+    }
+
+    /// The next connection. Cancel-safe.
+    async fn accept(&mut self) -> (TcpStream, SocketAddr) {
+        loop {
+            if let Some(until) = self.pause {
+                tokio::time::sleep_until(until).await;
+                self.pause = None;
+            }
+            match self.listener.accept().await {
+                Ok(accepted) => return accepted,
+                Err(_) => self.pause = Some(tokio::time::Instant::now() + ACCEPT_RETRY_DELAY),
+            }
+        }
+    }
+}
+
+/// The next TCP connection; never completes without a TCP listener.
+async fn next(tcp: &mut Option<TcpAcceptor>) -> (TcpStream, SocketAddr) {
+    match tcp {
+        Some(tcp) => tcp.accept().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Result of a QUIC handshake; `None`: timeout.
+fn admit_quic(
     outcome: Option<Result<quinn::Connection, ConnectionError>>,
     verdict: &PeerVerification,
     tls: &Tls,
@@ -262,17 +285,16 @@ fn admit(
             let (both, one) = limits.remote_streams(alpn, true);
             quic.set_max_concurrent_uni_streams(one);
             quic.set_max_concurrent_bi_streams(both);
-            let connection = Connection::new(RawConnection::Quic(quic), peer, alpn, tls, None);
+            let connection = Connection::new(RawConnection::Quic(quic), peer, alpn, tls.open_connections(), None);
             Ok(Incoming::new(connection.with_key_exchange(verdict.is_post_quantum())))
         }
-        (_, Some(Err(RefusedPeer::Certificate(refused)))) => Err(refused.reason),
-        (_, Some(Err(RefusedPeer::Name { .. }))) => Err(Refusal::WrongPeer),
+        (_, Some(Err(refused))) => Err(refused.reason()),
         (None, _) => Err(Refusal::Timeout),
-        (Some(Err(error)), _) => Err(failed(&error)),
+        (Some(Err(error)), _) => Err(quic_refusal(&error)),
     }
 }
 
-fn failed(error: &ConnectionError) -> Refusal {
+fn quic_refusal(error: &ConnectionError) -> Refusal {
     match error {
         ConnectionError::TransportError(error) => by_alert(error.code.into()),
         // The peer's alert names the problem with this node's certificate.
@@ -295,6 +317,43 @@ fn by_alert(code: u64) -> Refusal {
     match code {
         CERTIFICATE_REQUIRED => Refusal::NoCertificate,
         NO_APPLICATION_PROTOCOL => Refusal::NoProtocol,
+        _ => Refusal::Aborted,
+    }
+}
+
+/// Performs the handshake over TCP: returns the authenticated connection, or why it is refused.
+async fn admit_tcp(
+    (stream, remote): (TcpStream, SocketAddr),
+    tls: &Tls,
+    limits: &Limits,
+    registry: &Registry,
+) -> Result<Connection, Refusal> {
+    prepare(&stream, limits.idle_timeout).map_err(|_| Refusal::Aborted)?;
+    let verification = PeerVerification::default();
+    let began = Instant::now();
+    let result = handshake::accept(tls.tcp_server(&verification), stream).await;
+    let (output, peer) = match (result, verification.take()) {
+        (Ok(output), Some(Ok(peer))) => (output, Some(peer)),
+        (Ok(output), None) => (output, None),
+        (_, Some(Err(refused))) => return Err(refused.reason()),
+        (Err(error), _) => return Err(tcp_refusal(&error)),
+    };
+    let took = began.elapsed();
+    let alpn = output.alpn.as_deref().and_then(Alpn::from_bytes).ok_or(Refusal::NoProtocol)?;
+    let peer = tls.accepted_peer(peer, alpn).ok_or(Refusal::NoCertificate)?;
+    let connection = TcpConnection::start(output, remote, alpn, false, limits, registry);
+    connection.on_rtt(took);
+    let connection = Connection::new(RawConnection::Tcp(connection), peer, alpn, tls.open_connections(), None);
+    Ok(connection.with_key_exchange(verification.is_post_quantum()))
+}
+
+fn tcp_refusal(error: &io::Error) -> Refusal {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::NoCertificatesPresented) => Refusal::NoCertificate,
+        Some(rustls::Error::NoApplicationProtocol) => Refusal::NoProtocol,
+        Some(rustls::Error::AlertReceived(alert)) => Refusal::from_alert(u8::from(*alert)),
+        // Not TLS.
+        Some(rustls::Error::InvalidMessage(_) | rustls::Error::InappropriateMessage { .. }) => Refusal::UnknownPacket,
         _ => Refusal::Aborted,
     }
 }

@@ -1,17 +1,52 @@
-//! Connections over either protocol: QUIC, or TLS over TCP where UDP is blocked.
+//! Connections and stream halves over either protocol: QUIC, or TLS over TCP where UDP is blocked.
 
-mod streams;
-
+use std::fmt;
+use std::future::Future;
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
-use quinn::VarInt;
+use bytes::{Bytes, BytesMut};
+use quinn::{ReadError, StoppedError, VarInt, WriteError};
 
-pub(crate) use self::streams::{RecvStream, SendStream};
-use crate::silence_detector::Observation;
-use crate::tcp::TcpConnection;
-use crate::{CloseReason, TransportProtocol};
+use crate::error::code;
+use crate::tcp::{self, TcpConnection};
+use crate::{CloseReason, StreamError};
+
+/// A chunk of at least this size filled its packet, so more of the stream has probably arrived.
+const FULL_PACKET: usize = 1000;
+/// Maximum number of further chunks to coalesce: about 64 KiB.
+const MAX_COALESCED_CHUNKS: usize = 45;
+
+/// Protocol that a connection runs over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum TransportProtocol {
+    /// QUIC over UDP.
+    Quic,
+    /// TLS 1.3 over TCP.
+    Tcp,
+}
+
+impl TransportProtocol {
+    /// Both protocols.
+    pub const ALL: [Self; 2] = [Self::Quic, Self::Tcp];
+
+    /// Stable name for metrics and logs.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Quic => "quic",
+            Self::Tcp => "tcp",
+        }
+    }
+}
+
+impl fmt::Display for TransportProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
 
 /// A connection over either protocol.
 #[derive(Debug)]
@@ -31,70 +66,70 @@ impl RawConnection {
     pub(crate) fn remote_address(&self) -> SocketAddr {
         match self {
             Self::Quic(quic) => quic.remote_address(),
-            Self::Tcp(line) => line.remote_address(),
+            Self::Tcp(tcp) => tcp.remote_address(),
         }
     }
 
     pub(crate) fn rtt(&self) -> Duration {
         match self {
             Self::Quic(quic) => quic.rtt(),
-            Self::Tcp(line) => line.rtt(),
+            Self::Tcp(tcp) => tcp.rtt(),
         }
     }
 
     pub(crate) fn stable_id(&self) -> usize {
         match self {
             Self::Quic(quic) => quic.stable_id(),
-            Self::Tcp(line) => line.stable_id(),
+            Self::Tcp(tcp) => tcp.stable_id(),
         }
     }
 
     pub(crate) async fn open_bi(&self) -> Result<(SendStream, RecvStream), CloseReason> {
         Ok(match self {
             Self::Quic(quic) => both(quic.open_bi().await?),
-            Self::Tcp(line) => line.open_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
+            Self::Tcp(tcp) => tcp.open_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
         })
     }
 
     pub(crate) async fn accept_bi(&self) -> Result<(SendStream, RecvStream), CloseReason> {
         Ok(match self {
             Self::Quic(quic) => both(quic.accept_bi().await?),
-            Self::Tcp(line) => line.accept_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
+            Self::Tcp(tcp) => tcp.accept_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
         })
     }
 
     pub(crate) async fn open_uni(&self) -> Result<SendStream, CloseReason> {
         Ok(match self {
             Self::Quic(quic) => SendStream::Quic(quic.open_uni().await?),
-            Self::Tcp(line) => SendStream::Tcp(line.open_uni().await?),
+            Self::Tcp(tcp) => SendStream::Tcp(tcp.open_uni().await?),
         })
     }
 
     pub(crate) async fn accept_uni(&self) -> Result<RecvStream, CloseReason> {
         Ok(match self {
             Self::Quic(quic) => RecvStream::Quic(quic.accept_uni().await?, None),
-            Self::Tcp(line) => RecvStream::Tcp(line.accept_uni().await?),
+            Self::Tcp(tcp) => RecvStream::Tcp(tcp.accept_uni().await?),
         })
     }
 
     pub(crate) fn close(&self, code: u32, reason: &str) {
         match self {
             Self::Quic(quic) => quic.close(VarInt::from_u32(code), reason.as_bytes()),
-            Self::Tcp(line) => line.close(code, reason),
+            Self::Tcp(tcp) => tcp.close(code, reason),
         }
     }
 
     pub(crate) async fn closed(&self) -> CloseReason {
         match self {
             Self::Quic(quic) => quic.closed().await.into(),
-            Self::Tcp(line) => line.closed().await,
+            Self::Tcp(tcp) => tcp.closed().await,
         }
     }
 
     pub(crate) fn close_reason(&self) -> Option<CloseReason> {
         match self {
             Self::Quic(quic) => quic.close_reason().map(CloseReason::from),
-            Self::Tcp(line) => line.close_reason(),
+            Self::Tcp(tcp) => tcp.close_reason(),
         }
     }
 
@@ -105,7 +140,7 @@ impl RawConnection {
                 let stats = quic.stats();
                 (stats.udp_rx.bytes, stats.udp_tx.bytes)
             }
-            Self::Tcp(line) => line.traffic(),
+            Self::Tcp(tcp) => tcp.traffic(),
         }
     }
 
@@ -123,11 +158,11 @@ impl RawConnection {
                 let received = u64::try_from(rtt.as_nanos()).unwrap_or(u64::MAX);
                 Some(Observation { received, packets: stats.udp_rx.datagrams, outstanding, rtt })
             }
-            Self::Tcp(line) => line.close_reason().is_none().then(|| Observation {
-                received: line.peer_activity(),
+            Self::Tcp(tcp) => tcp.close_reason().is_none().then(|| Observation {
+                received: tcp.peer_activity(),
                 packets: 0,
                 outstanding,
-                rtt: line.rtt(),
+                rtt: tcp.rtt(),
             }),
         }
     }
@@ -139,11 +174,157 @@ impl RawConnection {
             Self::Quic(quic) => {
                 !matches!(quic.send_datagram(Bytes::new()), Err(quinn::SendDatagramError::ConnectionLost(_)))
             }
-            Self::Tcp(line) => line.probe(),
+            Self::Tcp(tcp) => tcp.probe(),
         }
     }
 }
 
+/// State of a connection at one check of the silence detector.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation {
+    /// Changes when the peer acknowledges something.
+    pub(crate) received: u64,
+    /// Packets received since the connection began; may be retransmissions. Zero over TCP, where `received` is
+    /// sufficient.
+    pub(crate) packets: u64,
+    pub(crate) outstanding: bool,
+    /// Smoothed round-trip time.
+    pub(crate) rtt: Duration,
+}
+
 fn both((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
     (SendStream::Quic(send), RecvStream::Quic(recv, None))
+}
+
+#[derive(Debug)]
+pub(crate) enum SendStream {
+    Quic(quinn::SendStream),
+    Tcp(tcp::SendStream),
+}
+
+impl SendStream {
+    /// Writes as much as possible and returns the number of chunks written completely. The next chunk may be written in
+    /// part.
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, StreamError>> {
+        match self {
+            Self::Quic(stream) => {
+                // Dropping the future is safe: quinn keeps the waker with the stream.
+                let written = pin!(stream.write_chunks(chunks)).poll(cx);
+                written.map_ok(|written| written.chunks).map_err(write_error)
+            }
+            Self::Tcp(stream) => stream.poll_write(cx, chunks),
+        }
+    }
+
+    pub(crate) fn finish(&mut self) -> Result<(), StreamError> {
+        match self {
+            Self::Quic(stream) => stream.finish().map_err(|_| StreamError::Closed),
+            Self::Tcp(stream) => stream.finish(),
+        }
+    }
+
+    pub(crate) fn reset(&mut self, number: u32) {
+        match self {
+            Self::Quic(stream) => drop(stream.reset(VarInt::from_u32(number))),
+            Self::Tcp(stream) => stream.reset(number),
+        }
+    }
+
+    pub(crate) fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
+        let stopped = match self {
+            Self::Quic(stream) => Ok(stream.stopped()),
+            Self::Tcp(stream) => Err(stream.stopped()),
+        };
+        async {
+            match stopped {
+                Ok(quic) => match quic.await {
+                    Ok(None) => Ok(()),
+                    Ok(Some(number)) => Err(StreamError::Reset(code(number.into_inner()))),
+                    Err(StoppedError::ConnectionLost(error)) => Err(StreamError::ConnectionLost(error.into())),
+                    Err(StoppedError::ZeroRttRejected) => Err(StreamError::Closed),
+                },
+                Err(tcp) => tcp.await,
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum RecvStream {
+    /// The second field keeps an error that quinn reports only once.
+    Quic(quinn::RecvStream, Option<Box<StreamError>>),
+    Tcp(tcp::RecvStream),
+}
+
+impl RecvStream {
+    /// The next bytes; `None` at the end.
+    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
+        match self {
+            Self::Quic(stream, broken) => {
+                if let Some(broken) = broken.take() {
+                    return Poll::Ready(Err(*broken));
+                }
+                // Dropping the future is safe: quinn keeps the waker with the stream.
+                let chunk = ready!(pin!(stream.read_chunk(usize::MAX, true)).poll(cx)).map_err(read_error)?;
+                Poll::Ready(match chunk.map(|chunk| chunk.bytes) {
+                    Some(first) if first.len() >= FULL_PACKET => Ok(Some(coalesce(stream, first, cx, broken))),
+                    chunk => Ok(chunk),
+                })
+            }
+            Self::Tcp(stream) => stream.poll_read(cx),
+        }
+    }
+
+    pub(crate) fn stop(&mut self, number: u32) {
+        match self {
+            Self::Quic(stream, _) => drop(stream.stop(VarInt::from_u32(number))),
+            Self::Tcp(stream) => stream.stop(number),
+        }
+    }
+}
+
+/// Coalesces all data that has arrived, since each chunk costs the reader a write to a socket. The next read reports an
+/// end of the stream again, but not an error, which is kept.
+fn coalesce(
+    stream: &mut quinn::RecvStream,
+    first: Bytes,
+    cx: &mut Context<'_>,
+    broken: &mut Option<Box<StreamError>>,
+) -> Bytes {
+    let mut rest = [const { Bytes::new() }; MAX_COALESCED_CHUNKS];
+    let count = match pin!(stream.read_chunks(&mut rest)).poll(cx) {
+        Poll::Ready(Ok(Some(count))) if count > 0 => count,
+        Poll::Ready(Err(error)) => {
+            *broken = Some(Box::new(read_error(error)));
+            return first;
+        }
+        _ => return first,
+    };
+    let rest = &rest[..count];
+    let mut gathered = BytesMut::with_capacity(first.len() + rest.iter().map(Bytes::len).sum::<usize>());
+    gathered.extend_from_slice(&first);
+    for piece in rest {
+        gathered.extend_from_slice(piece);
+    }
+    gathered.freeze()
+}
+
+fn write_error(error: WriteError) -> StreamError {
+    match error {
+        WriteError::Stopped(number) => StreamError::Reset(code(number.into_inner())),
+        WriteError::ConnectionLost(error) => StreamError::ConnectionLost(error.into()),
+        WriteError::ClosedStream | WriteError::ZeroRttRejected => StreamError::Closed,
+    }
+}
+
+fn read_error(error: ReadError) -> StreamError {
+    match error {
+        ReadError::Reset(number) => StreamError::Reset(code(number.into_inner())),
+        ReadError::ConnectionLost(error) => StreamError::ConnectionLost(error.into()),
+        ReadError::ClosedStream | ReadError::IllegalOrderedRead | ReadError::ZeroRttRejected => StreamError::Closed,
+    }
 }

@@ -1,14 +1,18 @@
 //! Detects within 200 ms that a connection with outstanding requests has become silent, long before its idle timeout.
-//! No clock and no I/O; `monitor` drives it.
+//! [`SilenceDetector`] decides, without clock and I/O; [`SilenceMonitor`] drives it.
 
-mod monitor;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
-use std::time::Duration;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
 
-pub(crate) use self::monitor::{SilenceMonitor, SilenceMonitorHandle};
+use crate::connection::ConnectionInner;
+use crate::raw_connection::Observation;
 
 /// Interval at which connections with outstanding requests are checked. Nothing runs while all are idle.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Minimum time without packets that counts as silence, to tolerate busy hosts.
 const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay that a peer may add to an acknowledgement (RFC 9000, section 18.2: `max_ack_delay`).
@@ -17,41 +21,13 @@ const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which idle connections stay monitored, so that short requests do not restart it each time.
 const IDLE_WATCH_TIME: Duration = Duration::from_secs(1);
-
 /// With this many packets between two checks a connection is not silent, however late acknowledgements are: one of the
 /// hosts is overloaded. A peer that does not receive our packets stops at its window, and then sends one or two packets
 /// per probe timeout (RFC 9002, section 6.2.4).
 const MIN_BUSY_PACKETS: u64 = 16;
 
-/// State of a connection at one check.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Observation {
-    /// Changes when the peer acknowledges something.
-    pub(crate) received: u64,
-    /// Packets received since the connection began; may be retransmissions. Zero over TCP, where `received` is
-    /// sufficient.
-    pub(crate) packets: u64,
-    pub(crate) outstanding: bool,
-    /// Smoothed round-trip time.
-    pub(crate) rtt: Duration,
-}
-
-/// What the monitor must do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SilenceAction {
-    Wait,
-    /// Send something that the peer must acknowledge.
-    Probe,
-    /// Mark the connection as silent, and probe it.
-    FellSilent,
-    /// Mark the connection as working again.
-    Healed,
-    /// Stop monitoring: the connection is idle.
-    Forget,
-}
-
 #[derive(Debug, Default)]
-pub(crate) struct SilenceDetector {
+struct SilenceDetector {
     received: Option<u64>,
     packets: u64,
     /// Time without packets while some were expected.
@@ -62,15 +38,9 @@ pub(crate) struct SilenceDetector {
     silent: bool,
 }
 
-/// Three probe timeouts (RFC 9002, section 6.2.1), and at least [`MIN_SILENCE_TIMEOUT`]. quinn does not expose the
-/// variance of the round-trip time, so a quarter of it is assumed.
-fn silence_timeout(rtt: Duration) -> Duration {
-    MIN_SILENCE_TIMEOUT.max(3 * (2 * rtt + MAX_ACK_DELAY))
-}
-
 impl SilenceDetector {
     /// Checks a connection, `elapsed` after the last check.
-    pub(crate) fn handle(&mut self, seen: Observation, elapsed: Duration) -> SilenceAction {
+    fn handle(&mut self, seen: Observation, elapsed: Duration) -> SilenceAction {
         // After a late check, packets may be waiting in our own socket.
         let elapsed = elapsed.min(2 * CHECK_INTERVAL);
         let is_busy = seen.packets >= self.packets + MIN_BUSY_PACKETS;
@@ -112,10 +82,126 @@ impl SilenceDetector {
     }
 }
 
+/// What the monitor must do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SilenceAction {
+    Wait,
+    /// Send something that the peer must acknowledge.
+    Probe,
+    /// Mark the connection as silent, and probe it.
+    FellSilent,
+    /// Mark the connection as working again.
+    Healed,
+    /// Stop monitoring: the connection is idle.
+    Forget,
+}
+
+/// Three probe timeouts (RFC 9002, section 6.2.1), and at least [`MIN_SILENCE_TIMEOUT`]. quinn does not expose the
+/// variance of the round-trip time, so a quarter of it is assumed.
+fn silence_timeout(rtt: Duration) -> Duration {
+    MIN_SILENCE_TIMEOUT.max(3 * (2 * rtt + MAX_ACK_DELAY))
+}
+
+/// Monitors the connections of one worker thread that have outstanding requests. One task and one timer, both inactive
+/// while there are none.
+#[derive(Debug)]
+pub(crate) struct SilenceMonitor {
+    handle: Arc<SilenceMonitorHandle>,
+    task: AbortHandle,
+}
+
+impl SilenceMonitor {
+    /// Starts the task on the current runtime.
+    pub(crate) fn start() -> Self {
+        let handle = Arc::new(SilenceMonitorHandle {
+            arrivals: Mutex::default(),
+            wake: Notify::new(),
+            changed: watch::channel(()).0,
+        });
+        let task = tokio::spawn(run(handle.clone())).abort_handle();
+        Self { handle, task }
+    }
+
+    pub(crate) fn handle(&self) -> &Arc<SilenceMonitorHandle> {
+        &self.handle
+    }
+}
+
+impl Drop for SilenceMonitor {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Registers connections with the monitor.
+#[derive(Debug)]
+pub(crate) struct SilenceMonitorHandle {
+    arrivals: Mutex<Vec<Weak<ConnectionInner>>>,
+    wake: Notify,
+    changed: watch::Sender<()>,
+}
+
+impl SilenceMonitorHandle {
+    /// Monitors this connection until it has been idle for a while.
+    pub(crate) fn add(&self, link: Weak<ConnectionInner>) {
+        self.arrivals.lock().push(link);
+        self.wake.notify_one();
+    }
+
+    /// A connection became silent, recovered, or is draining.
+    pub(crate) fn on_changed(&self) {
+        self.changed.send_replace(());
+    }
+
+    /// Reports each such change.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    fn take_arrivals(&self, into: &mut Vec<(Weak<ConnectionInner>, SilenceDetector)>) {
+        let mut arrivals = self.arrivals.lock();
+        into.extend(arrivals.drain(..).map(|link| (link, SilenceDetector::default())));
+    }
+}
+
+async fn run(handle: Arc<SilenceMonitorHandle>) {
+    let mut watched: Vec<(Weak<ConnectionInner>, SilenceDetector)> = Vec::new();
+    loop {
+        handle.take_arrivals(&mut watched);
+        if watched.is_empty() {
+            handle.wake.notified().await;
+            continue;
+        }
+        let before = Instant::now();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let elapsed = before.elapsed();
+        watched.retain_mut(|(link, silence)| {
+            let Some(link) = link.upgrade() else { return false };
+            let Some(seen) = link.observe() else { return false };
+            match silence.handle(seen, elapsed) {
+                SilenceAction::Wait => true,
+                SilenceAction::Probe => link.probe(),
+                SilenceAction::FellSilent => {
+                    link.set_silent(true);
+                    handle.on_changed();
+                    link.probe()
+                }
+                SilenceAction::Healed => {
+                    link.set_silent(false);
+                    handle.on_changed();
+                    true
+                }
+                SilenceAction::Forget => link.keep_watching(),
+            }
+        });
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const RTT: Duration = Duration::from_millis(1);
 

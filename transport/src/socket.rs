@@ -1,44 +1,30 @@
-//! UDP socket for quinn.
+//! UDP socket for quinn. On a listener it counts the packets that are not QUIC packets of this mesh.
 
 use std::future::Future;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncTimer, AsyncUdpSocket, TokioRuntime, UdpPoller};
+use starling_identity::refusal::{Refusal, Refusals};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;
 
-use crate::unknown_packets;
-use starling_identity::refusal::Refusals;
-
-/// quinn's tokio runtime, with [`Socket`] as UDP socket.
-#[derive(Debug)]
-pub(crate) struct Runtime;
-
-impl quinn::Runtime for Runtime {
-    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(at)
-    }
-
-    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        TokioRuntime.spawn(future);
-    }
-
-    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Socket::new(socket, None)?))
-    }
-
-    fn now(&self) -> Instant {
-        TokioRuntime.now()
-    }
-}
+/// Polling interval without a descriptor.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The only supported QUIC version (RFC 9000).
+pub(crate) const QUIC_1: u32 = 1;
+/// Minimum size of a client's datagram with an Initial packet (RFC 9000, section 14.1).
+const MIN_INITIAL_PACKET: usize = 1_200;
+/// First byte and connection id of a short-header packet.
+const MIN_SHORT_PACKET: usize = 1 + 8;
 
 /// A UDP socket that wakes its owner only for received datagrams. tokio's socket also reports free send buffers, which
 /// causes a wake-up for each datagram sent.
@@ -58,13 +44,6 @@ impl Socket {
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self { io: watch(socket, Interest::READABLE)?, state, is_full: AtomicBool::new(false), refusals })
     }
-}
-
-/// Deprecated because a type may return a wrong descriptor, and its replacement is unsafe for that reason. The standard
-/// library's socket is correct.
-#[allow(deprecated)]
-fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
-    AsyncFd::with_interest(socket, interest)
 }
 
 impl AsyncUdpSocket for Socket {
@@ -94,7 +73,7 @@ impl AsyncUdpSocket for Socket {
                 ready.clear_ready();
             }
             if let (Ok(received), Some(refusals)) = (&received, &self.refusals) {
-                unknown_packets::count(bufs, &meta[..*received], refusals);
+                count_unknown(bufs, &meta[..*received], refusals);
             }
             return Poll::Ready(received);
         }
@@ -117,11 +96,52 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
+/// quinn's tokio runtime, with [`Socket`] as UDP socket.
+#[derive(Debug)]
+pub(crate) struct Runtime;
+
+impl quinn::Runtime for Runtime {
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        TokioRuntime.new_timer(at)
+    }
+
+    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        TokioRuntime.spawn(future);
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        Ok(Arc::new(Socket::new(socket, None)?))
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
+    }
+}
+
+/// Deprecated because a type may return a wrong descriptor, and its replacement is unsafe for that reason. The standard
+/// library's socket is correct.
+#[allow(deprecated)]
+fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
+    AsyncFd::with_interest(socket, interest)
+}
+
 /// Waits for free send buffers, for one connection.
 #[derive(Debug)]
 struct WritablePoller {
     socket: Arc<Socket>,
     waits: Option<WritableWait>,
+}
+
+impl UdpPoller for WritablePoller {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { socket, waits } = &mut *self;
+        if socket.is_full.load(Relaxed) {
+            ready!(waits.get_or_insert_with(|| WritableWait::begin(socket)).poll(cx));
+            socket.is_full.store(false, Relaxed);
+        }
+        *waits = None;
+        Poll::Ready(Ok(()))
+    }
 }
 
 #[derive(Debug)]
@@ -131,9 +151,6 @@ enum WritableWait {
     /// Polling, if no descriptor is left. An error would make quinn drop the connection silently.
     Timed(Pin<Box<Sleep>>),
 }
-
-/// Polling interval without a descriptor.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl WritableWait {
     fn begin(socket: &Socket) -> Self {
@@ -154,15 +171,28 @@ impl WritableWait {
     }
 }
 
-impl UdpPoller for WritablePoller {
-    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, waits } = &mut *self;
-        if socket.is_full.load(Relaxed) {
-            ready!(waits.get_or_insert_with(|| WritableWait::begin(socket)).poll(cx));
-            socket.is_full.store(false, Relaxed);
+/// Counts unknown packets among the received ones. Only headers are checked here; connection ids are checked when they
+/// are looked up.
+fn count_unknown(bufs: &[IoSliceMut<'_>], filled: &[RecvMeta], refusals: &Refusals) {
+    for (buffer, meta) in bufs.iter().zip(filled) {
+        // All datagrams of a buffer except the last have `stride` bytes.
+        let datagrams = buffer[..meta.len].chunks(meta.stride.max(1));
+        if meta.len == 0 {
+            refusals.count(Refusal::UnknownPacket);
         }
-        *waits = None;
-        Poll::Ready(Ok(()))
+        datagrams.filter(|datagram| is_unknown(datagram)).for_each(|_| refusals.count(Refusal::UnknownPacket));
+    }
+}
+
+/// Can this datagram not belong to any connection, open or new (RFC 9000, section 17)?
+fn is_unknown(datagram: &[u8]) -> bool {
+    match datagram {
+        [first, version @ ..] if first & 0x80 != 0 => {
+            let Some((version, _)) = version.split_first_chunk() else { return true };
+            let initial = first & 0x30 == 0;
+            u32::from_be_bytes(*version) != QUIC_1 || (initial && datagram.len() < MIN_INITIAL_PACKET)
+        }
+        short => short.len() < MIN_SHORT_PACKET,
     }
 }
 
@@ -219,5 +249,28 @@ mod tests {
         socket.try_send(&transmit).unwrap();
         let mut bytes = [0; 9];
         assert_eq!(far.recv(&mut bytes).unwrap(), 5);
+    }
+
+    #[test]
+    fn packets_of_other_protocols_are_unknown() {
+        let with = |start: &[u8], len: usize| {
+            let mut datagram = start.to_vec();
+            datagram.resize(len, 0);
+            datagram
+        };
+        for (start, len, noise) in [
+            (&[][..], 0, true),
+            (&[0x40], 8, true),
+            (&[0x40], 9, false),
+            (&[0xc0], 4, true),
+            (&[0xc0, 0, 0, 0, 1], 1_199, true),
+            (&[0xc0, 0, 0, 0, 1], 1_200, false),
+            (&[0xe0, 0, 0, 0, 1], 60, false),
+            (&[0xc0, 0, 0, 0, 0], 1_200, true),
+            (&[0xc0, 0x6b, 0x33, 0x43, 0xcf], 1_200, true),
+            (b"GET / HTTP/1.1\r\n", 16, false),
+        ] {
+            assert_eq!(is_unknown(&with(start, len)), noise, "{start:?} of {len} bytes");
+        }
     }
 }

@@ -2,22 +2,371 @@
 //! raw bytes carry opaque TCP.
 
 mod decoder;
-mod error;
-mod recv;
-mod send;
 
-pub use self::decoder::{Frame, MalformedStream};
-pub use self::error::StreamError;
-pub use self::recv::RecvHalf;
-pub use self::send::{SendHalf, Sent};
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
 
+use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
+use prost::Message;
 use starling_proto::ErrorCode;
+use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
+use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
+use starling_proto::mesh::v1;
 
-/// Error code for the number of a stream reset.
-pub(crate) fn code(number: u64) -> ErrorCode {
-    match number {
-        // The stream was dropped without a code.
-        0 => ErrorCode::Cancelled,
-        other => ErrorCode::from_number(other).unwrap_or(ErrorCode::HopProtocol),
+use self::decoder::Decoder;
+pub use self::decoder::{Frame, MalformedStream};
+use crate::raw_connection::{RecvStream, SendStream};
+use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
+
+/// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.
+const ENCODE_BUFFER_LEN: usize = 16 * 1024;
+/// Length of the prefix of a header message, in bytes.
+const LENGTH_PREFIX: usize = 4;
+/// Usually enough for one header message.
+const MIN_FREE: usize = 1024;
+/// Up to this size, a chunk is copied after its frame header, which is cheaper than a second chunk.
+const MAX_COPIED: usize = 256;
+
+/// Sending half of a stream. If dropped before [`Self::finish`], the peer gets [`ErrorCode::Cancelled`], so that a
+/// truncated body never looks complete.
+///
+/// Writing waits while the reader's window is full.
+#[derive(Debug)]
+pub struct SendHalf {
+    stream: SendStream,
+    /// Header compression state of the connection.
+    repeats: Arc<Mutex<HeaderCompression>>,
+    closed: bool,
+    /// Data beyond the reader's window.
+    unsent: Vec<Bytes>,
+    /// Finish the stream after `unsent`.
+    finish_pending: bool,
+    /// Error that was not reported yet.
+    error: Option<StreamError>,
+}
+
+impl SendHalf {
+    pub(crate) fn new(stream: SendStream, repeats: Arc<Mutex<HeaderCompression>>) -> Self {
+        Self { stream, repeats, closed: false, unsent: Vec::new(), finish_pending: false, error: None }
     }
+
+    /// Sends a header message with its length prefix.
+    pub fn send_head(&mut self, head: impl EncodeHeader) -> Sent<'_> {
+        self.send_head_and(head, Bytes::new(), false)
+    }
+
+    /// Sends a header message, the first part of the body (may be empty), and the end of the stream if `fin`, in one
+    /// write.
+    pub fn send_head_and(&mut self, head: impl EncodeHeader, mut data: Bytes, fin: bool) -> Sent<'_> {
+        let first = data.split_to(data.len().min(MAX_PAYLOAD));
+        let start = encoded(|buffer| {
+            buffer.put_u32(0);
+            head.encode_to(buffer, &mut self.repeats.lock());
+            let len = u32::try_from(buffer.len() - LENGTH_PREFIX).expect("a head is far below 4 GiB");
+            buffer[..LENGTH_PREFIX].copy_from_slice(&len.to_be_bytes());
+            if !first.is_empty() {
+                buffer.put_slice(&header(Kind::Data, first.len()));
+            }
+        });
+        if first.is_empty() {
+            self.write(&mut [start]);
+        } else {
+            self.write(&mut [start, first]);
+        }
+        self.write_frames(data);
+        self.finish_if(fin);
+        Sent(self)
+    }
+
+    /// Sends part of the body, of any length, as one or more frames. Waits while the reader's window is full.
+    pub fn send_data(&mut self, data: Bytes) -> Sent<'_> {
+        self.write_frames(data);
+        Sent(self)
+    }
+
+    /// Sends the trailers and ends the stream. Nothing is sent if they exceed [`MAX_TRAILERS`].
+    pub fn send_trailers(&mut self, trailers: &v1::Trailers) -> Sent<'_> {
+        let len = trailers.encoded_len();
+        if len > MAX_TRAILERS {
+            let error = MalformedStream::TooLarge { what: "trailers", size: len, limit: MAX_TRAILERS };
+            self.error.get_or_insert(error.into());
+            return Sent(self);
+        }
+        let frame = encoded(|buffer| {
+            buffer.put_slice(&header(Kind::Trailers, len));
+            trailers.encode(buffer).expect("a BytesMut grows");
+        });
+        self.write(&mut [frame]);
+        self.finish_if(true);
+        Sent(self)
+    }
+
+    /// Sends raw bytes. Waits while the reader's window is full.
+    pub fn write_raw(&mut self, bytes: Bytes) -> Sent<'_> {
+        if !bytes.is_empty() {
+            self.write(&mut [bytes]);
+        }
+        Sent(self)
+    }
+
+    /// Ends the stream.
+    ///
+    /// # Errors
+    /// If it was finished or reset before.
+    pub fn finish(&mut self) -> Result<(), StreamError> {
+        self.finish_if(true);
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Aborts the stream with an error code. Unsent data is dropped.
+    pub fn reset(&mut self, code: ErrorCode) {
+        self.closed = true;
+        self.stream.reset(code.number());
+    }
+
+    /// Completes when the peer stops reading (`Err` with its code), or has received the whole finished stream. May be
+    /// awaited while writing.
+    ///
+    /// # Errors
+    /// If the peer stopped the stream, or the connection was closed.
+    pub fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
+        self.stream.stopped()
+    }
+
+    fn write_frames(&mut self, mut data: Bytes) {
+        while !data.is_empty() {
+            let piece = data.split_to(data.len().min(MAX_PAYLOAD));
+            if piece.len() <= MAX_COPIED {
+                let frame = encoded(|buffer| {
+                    buffer.put_slice(&header(Kind::Data, piece.len()));
+                    buffer.put_slice(&piece);
+                });
+                self.write(&mut [frame]);
+                continue;
+            }
+            let start = encoded(|buffer| buffer.put_slice(&header(Kind::Data, piece.len())));
+            self.write(&mut [start, piece]);
+        }
+    }
+
+    /// Writes as much as the reader's window allows; [`Sent`] writes the rest.
+    fn write(&mut self, mut chunks: &mut [Bytes]) {
+        if self.closed {
+            self.error.get_or_insert(StreamError::Closed);
+        }
+        if self.error.is_some() {
+            return;
+        }
+        // Without a waker: whoever awaits the result polls again.
+        let mut nobody = Context::from_waker(Waker::noop());
+        while self.unsent.is_empty() && !chunks.is_empty() {
+            match self.stream.poll_write(&mut nobody, chunks) {
+                Poll::Ready(Ok(written)) => chunks = &mut chunks[written..],
+                Poll::Ready(Err(error)) => return self.error = Some(error),
+                Poll::Pending => break,
+            }
+        }
+        self.unsent.extend(chunks.iter_mut().map(std::mem::take));
+    }
+
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
+        while self.error.is_none() && !self.unsent.is_empty() {
+            match ready!(self.stream.poll_write(cx, &mut self.unsent)) {
+                Ok(written) => drop(self.unsent.drain(..written)),
+                Err(error) => self.error = Some(error),
+            }
+        }
+        if self.finish_pending {
+            self.finish_if(true);
+        }
+        Poll::Ready(self.error.take().map_or(Ok(()), Err))
+    }
+
+    fn finish_if(&mut self, fin: bool) {
+        if !fin || self.error.is_some() {
+            return;
+        }
+        if self.closed {
+            self.error = Some(StreamError::Closed);
+        } else if !self.unsent.is_empty() {
+            self.finish_pending = true;
+        } else {
+            self.closed = true;
+            self.finish_pending = false;
+            if let Err(error) = self.stream.finish() {
+                self.error = Some(error);
+            }
+        }
+    }
+}
+
+impl Drop for SendHalf {
+    fn drop(&mut self) {
+        if !self.closed {
+            self.reset(ErrorCode::Cancelled);
+        }
+    }
+}
+
+/// Completes when everything passed to the stream is written. Data within the reader's window is sent before this is
+/// awaited. Dropping it early loses nothing: the rest is sent before later data.
+///
+/// # Errors
+/// If the peer stopped the stream, the connection was closed, or the stream was finished before.
+#[must_use = "what the reader has no room for is sent only while this is awaited"]
+#[derive(Debug)]
+pub struct Sent<'s>(&'s mut SendHalf);
+
+impl Future for Sent<'_> {
+    type Output = Result<(), StreamError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.poll_sent(cx)
+    }
+}
+
+/// Receiving half of a stream. If dropped before its end, the peer gets [`ErrorCode::Cancelled`].
+#[derive(Debug)]
+pub struct RecvHalf {
+    stream: RecvStream,
+    decoder: Decoder,
+    connection: Connection,
+    /// Read to the end, reset, or stopped.
+    closed: bool,
+}
+
+impl RecvHalf {
+    pub(crate) fn new(stream: RecvStream, connection: Connection) -> Self {
+        Self { stream, decoder: Decoder::new(), connection, closed: false }
+    }
+
+    /// Receives a header message of at most `limit` bytes. Its `Bytes` fields share the buffer of the packet.
+    ///
+    /// # Errors
+    /// If the stream or connection fails, the message is too long or invalid, or the stream ends within it.
+    pub async fn recv_head<M: DecodeHeader>(&mut self, limit: usize) -> Result<M, StreamError> {
+        let head = poll_fn(|cx| self.poll_head(cx, limit)).await?;
+        let repeats = &mut self.connection.repeats().lock();
+        Ok(M::read(head, limit, repeats).map_err(MalformedStream::from)?)
+    }
+
+    fn poll_head(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamError>> {
+        loop {
+            if let Some(head) = self.decoder.poll_head(limit)? {
+                return Poll::Ready(Ok(head));
+            }
+            if !ready!(self.poll_more(cx))? {
+                self.decoder.handle_end()?;
+                return Poll::Ready(Err(MalformedStream::Truncated("a head").into()));
+            }
+        }
+    }
+
+    /// Receives the next frame. Repeats [`Frame::End`] at the end.
+    pub async fn recv_frame(&mut self) -> Result<Frame, StreamError> {
+        poll_fn(|cx| self.poll_frame(cx)).await
+    }
+
+    /// Like [`Self::recv_frame`], as a poll function.
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, StreamError>> {
+        loop {
+            if let Some(frame) = self.decoder.poll_frame()? {
+                return Poll::Ready(Ok(frame));
+            }
+            if !ready!(self.poll_more(cx))? {
+                self.decoder.handle_end()?;
+                return Poll::Ready(Ok(Frame::End));
+            }
+        }
+    }
+
+    /// Reads at most `max` raw bytes; `None` at the end.
+    pub async fn read_raw(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
+        poll_fn(|cx| self.poll_raw(cx, max)).await
+    }
+
+    /// Like [`Self::read_raw`], as a poll function.
+    pub fn poll_raw(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Option<Bytes>, StreamError>> {
+        loop {
+            if let Some(bytes) = self.decoder.poll_raw(max) {
+                return Poll::Ready(Ok(Some(bytes)));
+            }
+            if !ready!(self.poll_more(cx))? {
+                return Poll::Ready(Ok(None));
+            }
+        }
+    }
+
+    /// Connection of this stream.
+    #[must_use]
+    pub const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// Sender and receiver for the datagrams of this stream; `None` over TCP. Call it once per stream.
+    #[must_use]
+    pub fn datagrams(&self) -> Option<(DatagramSend, DatagramRecv)> {
+        self.connection.datagrams(&self.stream)
+    }
+
+    /// Stops the sender with an error code and drops unread data.
+    pub fn stop(&mut self, code: ErrorCode) {
+        if !self.closed {
+            self.closed = true;
+            self.stream.stop(code.number());
+        }
+    }
+
+    /// Reads the next chunk for the decoder; false at the end of the stream.
+    fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StreamError>> {
+        Poll::Ready(match ready!(self.stream.poll_read(cx)) {
+            Ok(Some(chunk)) => {
+                self.decoder.handle_chunk(chunk);
+                Ok(true)
+            }
+            Ok(None) => {
+                self.closed = true;
+                Ok(false)
+            }
+            Err(error) => {
+                self.closed = true;
+                match error {
+                    StreamError::Reset(ErrorCode::Draining) => self.connection.on_draining(),
+                    StreamError::Reset(_) => self.connection.on_reset(),
+                    _ => {}
+                }
+                Err(error)
+            }
+        })
+    }
+}
+
+impl Drop for RecvHalf {
+    fn drop(&mut self) {
+        // The end has usually arrived by now; reading it avoids an unnecessary STOP_SENDING.
+        if !self.closed && self.decoder.is_drained() {
+            let _ = self.poll_more(&mut Context::from_waker(Waker::noop()));
+        }
+        self.stop(ErrorCode::Cancelled);
+    }
+}
+
+thread_local! {
+    /// Header messages and frame headers of one worker thread share a buffer, which saves allocations.
+    static ENCODE_BUFFER: RefCell<BytesMut> = RefCell::new(BytesMut::with_capacity(ENCODE_BUFFER_LEN));
+}
+
+/// Encodes a small message into the shared buffer.
+fn encoded(encode: impl FnOnce(&mut BytesMut)) -> Bytes {
+    ENCODE_BUFFER.with_borrow_mut(|scratch| {
+        if scratch.capacity() < MIN_FREE && !scratch.try_reclaim(ENCODE_BUFFER_LEN) {
+            *scratch = BytesMut::with_capacity(ENCODE_BUFFER_LEN);
+        }
+        encode(scratch);
+        scratch.split().freeze()
+    })
 }

@@ -1,9 +1,6 @@
-//! TLS 1.3 with mutual authentication.
+//! TLS 1.3 with mutual authentication: the settings of rustls and quinn for each handshake.
 
 mod connection_id;
-mod first_window;
-mod key_exchange;
-mod keys;
 mod verifier;
 
 use std::collections::BTreeSet;
@@ -11,54 +8,41 @@ use std::fmt;
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, NoneTokenLog, NoneTokenStore, ServerConfig, ValidationTokenConfig};
-use rustls::CipherSuite;
+use quinn::{ConnectError, EndpointConfig, NoneTokenLog, NoneTokenStore, ServerConfig, ValidationTokenConfig};
+use quinn_proto::coding::Codec;
+use quinn_proto::crypto::{ClientConfig, Session};
+use quinn_proto::transport_parameters::TransportParameters;
+use quinn_proto::{Side, VarInt};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::server::NoServerSessionStorage;
-use rustls::sign::SingleCertAndKey;
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
+use rustls::{CipherSuite, NamedGroup};
+use starling_identity::PeerIdentity;
+use starling_identity::refusal::Refusals;
+use starling_identity::trust::Role;
 use starling_proto::{NodeId, SpiffeId};
 use tokio::sync::watch;
 
-use self::connection_id::ShardIds;
-use self::first_window::FirstWindow;
-use self::key_exchange::OwnCertificate;
-pub(crate) use self::key_exchange::provider;
-use self::keys::Keys;
+use self::connection_id::Keys;
 pub use self::verifier::Expected;
 use self::verifier::Verifier;
 pub(crate) use self::verifier::{PeerVerification, RefusedPeer, SERVER_NAME};
 use crate::certificate_backoff::CertificateBackoff;
-use crate::connection_counts::ConnectionCounts;
+use crate::connection::{ConnectionCounts, OpenConnections};
 use crate::limits::Limits;
-use crate::open_connections::OpenConnections;
 use crate::udp_reachability::UdpReachability;
-use crate::unknown_packets;
-use crate::{Alpn, Identity, IdentityStore};
-use starling_identity::PeerIdentity;
-use starling_identity::refusal::Refusals;
-use starling_identity::trust::Role;
+use crate::{Alpn, Identity, IdentityStore, socket};
+
+/// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).
+const WINDOW_OF_OWN_STREAMS: VarInt = VarInt::from_u32(0x05);
+/// quinn sends the first credit of a stream once this part of its window was read.
+const CREDIT_FRACTION: u32 = 8;
 
 /// Shared by all listeners and dialers of a node: its identity, and counts of refused handshakes. Cheap to clone.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
-
-struct Shared {
-    provider: Arc<CryptoProvider>,
-    identity: IdentityStore,
-    keys: Keys,
-    refusals: Arc<Refusals>,
-    connection_counts: Arc<ConnectionCounts>,
-    udp_reachability: Arc<UdpReachability>,
-    open: OpenConnections,
-    certificate_backoff: CertificateBackoff,
-}
-
-/// The certificate's key cannot be used for TLS 1.3.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("TLS cannot use this identity: {0}")]
-pub struct TlsError(String);
 
 impl Tls {
     /// TLS with a fixed identity.
@@ -73,7 +57,6 @@ impl Tls {
             identity: identity.clone(),
             keys: Keys::derive(identity.load().gossip_seed()),
             refusals: Arc::default(),
-            connection_counts: Arc::default(),
             udp_reachability: Arc::default(),
             open: OpenConnections::default(),
             certificate_backoff: CertificateBackoff::default(),
@@ -91,7 +74,7 @@ impl Tls {
 
     /// Open connections by protocol.
     pub fn connection_counts(&self) -> &Arc<ConnectionCounts> {
-        &self.0.connection_counts
+        self.0.open.counts()
     }
 
     /// Peers that are reached over TCP only.
@@ -125,16 +108,15 @@ impl Tls {
         &self.0.open
     }
 
-    pub(crate) fn identity(&self) -> Arc<Identity> {
+    fn identity(&self) -> Arc<Identity> {
         self.0.identity.load_full()
     }
 
     /// QUIC endpoint settings of a listening worker thread.
     pub(crate) fn listening_endpoint(&self, shard: u8) -> EndpointConfig {
-        let mut config = EndpointConfig::new(Arc::new(self.0.keys.reset.clone()));
-        let Keys { boot, connection_id, .. } = &self.0.keys;
-        let ids = ShardIds::new(shard, *boot, connection_id.clone(), Arc::clone(self.refusals()));
-        config.cid_generator(move || Box::new(ids.clone())).supported_versions(vec![unknown_packets::QUIC_1]);
+        let mut config = EndpointConfig::new(self.0.keys.reset_key());
+        let ids = self.0.keys.shard_ids(shard, Arc::clone(self.refusals()));
+        config.cid_generator(move || Box::new(ids.clone())).supported_versions(vec![socket::QUIC_1]);
         config
     }
 
@@ -257,6 +239,27 @@ impl Tls {
     }
 }
 
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls").field("identity", &self.identity()).finish_non_exhaustive()
+    }
+}
+
+struct Shared {
+    provider: Arc<CryptoProvider>,
+    identity: IdentityStore,
+    keys: Keys,
+    refusals: Arc<Refusals>,
+    udp_reachability: Arc<UdpReachability>,
+    open: OpenConnections,
+    certificate_backoff: CertificateBackoff,
+}
+
+/// The certificate's key cannot be used for TLS 1.3.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("TLS cannot use this identity: {0}")]
+pub struct TlsError(String);
+
 fn tls_error(error: impl fmt::Display) -> TlsError {
     TlsError(error.to_string())
 }
@@ -269,8 +272,70 @@ fn tls13_provider() -> CryptoProvider {
     provider
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("identity", &self.identity()).finish_non_exhaustive()
+/// aws-lc-rs, with X25519MLKEM768 first, which stays secret when quantum computers exist (draft-ietf-tls-ecdhe-mlkem).
+/// The first message also has a share for X25519, so that peers without the new method need no further round trip.
+pub(crate) fn provider() -> CryptoProvider {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519MLKEM768);
+    provider
+}
+
+/// The certificate of this node. Records which key exchange a client prefers, since that is the one that is used.
+#[derive(Debug)]
+struct OwnCertificate {
+    certified: Arc<CertifiedKey>,
+    verification: PeerVerification,
+}
+
+impl ResolvesServerCert for OwnCertificate {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if hello.named_groups().and_then(<[_]>::first) == Some(&NamedGroup::X25519MLKEM768) {
+            self.verification.set_post_quantum();
+        }
+        Some(Arc::clone(&self.certified))
     }
+}
+
+/// TLS settings of a dialed QUIC connection that announce a smaller window for the responses on its streams. A response that
+/// nobody reads then takes an eighth of the memory. quinn knows one window only, and grants that as soon as the first part
+/// was read.
+struct FirstWindow {
+    tls: Arc<QuicClientConfig>,
+    /// Window of a response that is read, in bytes.
+    window: u32,
+}
+
+impl ClientConfig for FirstWindow {
+    fn start_session(
+        self: Arc<Self>,
+        version: u32,
+        server_name: &str,
+        parameters: &TransportParameters,
+    ) -> Result<Box<dyn Session>, ConnectError> {
+        let smaller = with_window(parameters, self.window / CREDIT_FRACTION);
+        Arc::clone(&self.tls).start_session(version, server_name, smaller.as_ref().unwrap_or(parameters))
+    }
+}
+
+/// The parameters have private fields, but can be written and read.
+fn with_window(parameters: &TransportParameters, window: u32) -> Option<TransportParameters> {
+    let (mut written, mut changed) = (Vec::new(), Vec::new());
+    parameters.write(&mut written);
+    let mut rest = &written[..];
+    while !rest.is_empty() {
+        let (id, len) = (VarInt::decode(&mut rest).ok()?, VarInt::decode(&mut rest).ok()?);
+        let (value, others) = rest.split_at_checked(usize::try_from(len.into_inner()).ok()?)?;
+        rest = others;
+        id.encode(&mut changed);
+        if id == WINDOW_OF_OWN_STREAMS {
+            let mut value = Vec::new();
+            VarInt::from_u32(window).encode(&mut value);
+            VarInt::try_from(value.len()).ok()?.encode(&mut changed);
+            changed.append(&mut value);
+        } else {
+            len.encode(&mut changed);
+            changed.extend_from_slice(value);
+        }
+    }
+    TransportParameters::read(Side::Server, &mut &changed[..]).ok()
 }

@@ -1,26 +1,10 @@
 //! State machine of a connection pool: decides which peers to dial. No I/O, no clock, no randomness.
 
-mod peer;
-#[cfg(test)]
-mod tests;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use starling_proto::SpiffeId;
-
-use self::peer::{Dial, Peer, QuicUpgrade};
-
-/// What the pool needs to know of a connection.
-pub(crate) trait PooledConnection: Clone {
-    /// Nothing arrives although requests are outstanding.
-    fn is_silent(&self) -> bool;
-    /// The peer accepts no more streams.
-    fn is_draining(&self) -> bool;
-    /// Fallback over TCP: QUIC is to be tried again.
-    fn is_tcp_fallback(&self) -> bool;
-}
 
 /// Backoff after the first failed dial; doubles with each failure,
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -39,29 +23,6 @@ const MAX_QUIC_RETRY: Duration = Duration::from_mins(1);
 pub(super) const SILENT_CLOSE_DELAY: Duration = Duration::from_millis(600);
 /// Minimum age of that other connection. An overloaded peer is slow on both.
 const MIN_ALTERNATIVE_AGE: Duration = Duration::from_millis(200);
-
-/// Result of [`PoolState::handle_request`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PoolLookup<L, E> {
-    Ready(L),
-    /// Being dialed: try again after the next change.
-    Wait,
-    /// The last dial failed recently, with this error.
-    Failed(E),
-}
-
-/// What the driver must do.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Output<L> {
-    /// Dial, and report the result with this number.
-    Dial { number: u64, spiffe: SpiffeId, address: SocketAddr },
-    /// Dial over QUIC only, and report the result with this number.
-    DialQuic { number: u64, spiffe: SpiffeId, address: SocketAddr },
-    /// Release a connection: its streams may finish.
-    Retire { number: u64 },
-    /// Close a connection with all its streams.
-    Close { number: u64, link: L },
-}
 
 /// State of the pool. `L` is a connection, `E` a dial error.
 #[derive(Debug)]
@@ -273,3 +234,320 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         self.dialing = 0;
     }
 }
+
+/// What the pool needs to know of a connection.
+pub(crate) trait PooledConnection: Clone {
+    /// Nothing arrives although requests are outstanding.
+    fn is_silent(&self) -> bool;
+    /// The peer accepts no more streams.
+    fn is_draining(&self) -> bool;
+    /// Fallback over TCP: QUIC is to be tried again.
+    fn is_tcp_fallback(&self) -> bool;
+}
+
+/// Result of [`PoolState::handle_request`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PoolLookup<L, E> {
+    Ready(L),
+    /// Being dialed: try again after the next change.
+    Wait,
+    /// The last dial failed recently, with this error.
+    Failed(E),
+}
+
+/// What the driver must do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Output<L> {
+    /// Dial, and report the result with this number.
+    Dial { number: u64, spiffe: SpiffeId, address: SocketAddr },
+    /// Dial over QUIC only, and report the result with this number.
+    DialQuic { number: u64, spiffe: SpiffeId, address: SocketAddr },
+    /// Release a connection: its streams may finish.
+    Retire { number: u64 },
+    /// Close a connection with all its streams.
+    Close { number: u64, link: L },
+}
+
+#[derive(Debug)]
+struct Peer<L, E> {
+    address: SocketAddr,
+    /// Kept connected without requests.
+    warm: bool,
+    /// A request waits for a connection.
+    wanted: bool,
+    /// Time of the last request.
+    used: Instant,
+    dial: Dial<E>,
+    /// Replacement of a TCP fallback by QUIC.
+    quic_upgrade: QuicUpgrade,
+    quic_failures: u32,
+    failures: u32,
+    /// Its connection uses an old certificate of this node.
+    is_outdated: bool,
+    /// Oldest first; usually one.
+    connections: Vec<PeerConnection<L>>,
+}
+
+impl<L: PooledConnection, E> Peer<L, E> {
+    fn new(address: SocketAddr, now: Instant) -> Self {
+        Self {
+            address,
+            warm: false,
+            wanted: false,
+            used: now,
+            dial: Dial::Idle,
+            quic_upgrade: QuicUpgrade::Idle,
+            quic_failures: 0,
+            failures: 0,
+            is_outdated: false,
+            connections: Vec::new(),
+        }
+    }
+
+    /// Failures at another address are ignored.
+    fn set_address(&mut self, address: SocketAddr) {
+        if self.address != address {
+            self.address = address;
+            self.reset_backoff();
+        }
+    }
+
+    /// The next dial is due immediately.
+    fn reset_backoff(&mut self) {
+        self.failures = 0;
+        if matches!(self.dial, Dial::Waiting { .. }) {
+            self.dial = Dial::Idle;
+        }
+    }
+
+    fn responsive_connections(&self) -> impl Iterator<Item = &L> {
+        self.connections.iter().map(|held| &held.link).filter(|link| !link.is_silent())
+    }
+
+    fn connections(&self) -> impl Iterator<Item = &L> {
+        self.connections.iter().map(|held| &held.link)
+    }
+
+    /// The best working connection.
+    fn usable(&self) -> Option<&L> {
+        self.best().map(|held| &held.link)
+    }
+
+    /// The newest working connection to the current address; a TCP fallback only if there is no other.
+    fn best(&self) -> Option<&PeerConnection<L>> {
+        let newest = |may_stand_in: bool| {
+            let serves = |held: &&PeerConnection<L>| held.works() && held.address == self.address;
+            self.connections.iter().rev().find(|held| serves(held) && (may_stand_in || !held.link.is_tcp_fallback()))
+        };
+        newest(false).or_else(|| newest(true))
+    }
+
+    /// Schedules a dial over QUIC while a TCP fallback is in use.
+    fn plan_quic_upgrade(&mut self, now: Instant) {
+        let stands_in = self.best().is_some_and(|held| held.link.is_tcp_fallback());
+        self.quic_upgrade = match self.quic_upgrade {
+            QuicUpgrade::Idle if stands_in => QuicUpgrade::Waiting { until: now + MIN_QUIC_RETRY },
+            QuicUpgrade::Waiting { .. } if !stands_in => QuicUpgrade::Idle,
+            other => other,
+        };
+        if matches!(self.quic_upgrade, QuicUpgrade::Idle) {
+            self.quic_failures = 0;
+        }
+    }
+
+    /// UDP works for other peers.
+    fn retry_quic_now(&mut self, now: Instant) {
+        if matches!(self.quic_upgrade, QuicUpgrade::Waiting { .. }) {
+            self.quic_upgrade = QuicUpgrade::Waiting { until: now };
+        }
+    }
+
+    /// Starts the dial over QUIC if due.
+    fn begin_quic_dial(&mut self, now: Instant) -> Option<SocketAddr> {
+        let QuicUpgrade::Waiting { until } = self.quic_upgrade else { return None };
+        (now >= until).then(|| {
+            self.quic_upgrade = QuicUpgrade::Dialing { address: self.address };
+            self.address
+        })
+    }
+
+    /// The dial over QUIC failed.
+    fn on_quic_failed(&mut self, jitter: f64, now: Instant) {
+        self.quic_failures += 1;
+        let doubled = MIN_QUIC_RETRY * 2_u32.saturating_pow(self.quic_failures.min(16));
+        let wait = doubled.min(MAX_QUIC_RETRY).mul_f64(0.75 + jitter / 2.0);
+        self.quic_upgrade = QuicUpgrade::Waiting { until: now + wait };
+    }
+
+    /// Removes a connection that stays silent while another protocol reaches the peer: the path is broken, not the peer
+    /// slow.
+    fn take_unreachable(&mut self, now: Instant) -> Option<(u64, L)> {
+        for held in &mut self.connections {
+            held.silent_since = held.link.is_silent().then(|| held.silent_since.unwrap_or(now));
+        }
+        let (index, _) = self.unreachable().find(|(_, at)| now >= *at)?;
+        let held = self.connections.remove(index);
+        Some((held.number, held.link))
+    }
+
+    /// Silent connections that another protocol can replace, with the time to close them.
+    fn unreachable(&self) -> impl Iterator<Item = (usize, Instant)> {
+        let reached = self.best().map(|best| (best.link.is_tcp_fallback(), best.since + MIN_ALTERNATIVE_AGE));
+        self.connections.iter().enumerate().filter_map(move |(index, held)| {
+            let (by_stand_in, reached) = reached?;
+            let since = held.silent_since.filter(|_| held.link.is_tcp_fallback() != by_stand_in)?;
+            Some((index, reached.max(since + SILENT_CLOSE_DELAY)))
+        })
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connections.iter().any(PeerConnection::works)
+    }
+
+    fn is_silent(&self) -> bool {
+        !self.connections.is_empty() && self.connections.iter().all(|held| held.link.is_silent())
+    }
+
+    fn needs_dial(&self, now: Instant) -> bool {
+        let may = match &self.dial {
+            Dial::Idle => true,
+            Dial::Waiting { until, .. } => now >= *until,
+            Dial::Dialing { .. } => false,
+        };
+        may && self.wants_connection()
+    }
+
+    fn wants_connection(&self) -> bool {
+        self.is_outdated || ((self.warm || self.wanted) && self.usable().is_none())
+    }
+
+    fn add(&mut self, number: u64, link: L, address: SocketAddr, now: Instant) {
+        self.is_outdated = false;
+        self.connections.push(PeerConnection { number, link, address, since: now, silent_since: None });
+    }
+
+    /// Removes connections that the best one makes redundant: other working ones, and those to a previous address. A
+    /// silent one stays, since it may recover with its requests.
+    fn take_redundant(&mut self) -> Vec<u64> {
+        let Some(best) = self.best() else { return Vec::new() };
+        let (keep, address) = (best.number, self.address);
+        self.take(|held| held.number != keep && (held.address != address || !held.link.is_silent()))
+    }
+
+    fn clear(&mut self) -> Vec<u64> {
+        self.take(|_| true)
+    }
+
+    fn take(&mut self, out: impl Fn(&PeerConnection<L>) -> bool) -> Vec<u64> {
+        let taken = self.connections.iter().filter(|held| out(held)).map(|held| held.number).collect();
+        self.connections.retain(|held| !out(held));
+        taken
+    }
+
+    /// Removes a closed connection; returns whether it had been stable.
+    fn remove(&mut self, number: u64, now: Instant) -> Option<bool> {
+        let index = self.connections.iter().position(|held| held.number == number)?;
+        let lasted = now >= self.connections.remove(index).since + MIN_STABLE_TIME;
+        if lasted && matches!(self.dial, Dial::Idle) {
+            self.failures = 0;
+        }
+        Some(lasted)
+    }
+
+    fn back_off(&mut self, error: E, jitter: f64, now: Instant) {
+        // A failed dial to a previous address says nothing about the current one.
+        if matches!(self.dial, Dial::Dialing { address } if address != self.address) {
+            self.dial = Dial::Idle;
+            return;
+        }
+        let doubled = MIN_BACKOFF * 2_u32.saturating_pow(self.failures.min(16));
+        self.failures += 1;
+        self.wanted = false;
+        let wait = doubled.min(MAX_BACKOFF).mul_f64(0.75 + jitter / 2.0);
+        self.dial = Dial::Waiting { until: now + wait, error };
+    }
+
+    /// No dial before `until`.
+    fn wait(&mut self, error: E, until: Instant) {
+        self.wanted = false;
+        self.dial = Dial::Waiting { until, error };
+    }
+
+    /// Dials a new connection while the current one stays in use.
+    fn renew(&mut self) {
+        self.reset_backoff();
+        self.is_outdated = !self.connections.is_empty();
+    }
+
+    /// Starts a dial. Earlier failures are forgotten if a stable connection followed.
+    fn begin_dial(&mut self, now: Instant) {
+        if matches!(self.dial, Dial::Idle) && self.connections.iter().any(|held| now >= held.since + MIN_STABLE_TIME) {
+            self.failures = 0;
+        }
+        self.dial = Dial::Dialing { address: self.address };
+    }
+
+    fn is_blank(&self) -> bool {
+        self.connections.is_empty() && !self.is_dialing()
+    }
+
+    fn is_dialing(&self) -> bool {
+        matches!(self.dial, Dial::Dialing { .. }) || matches!(self.quic_upgrade, QuicUpgrade::Dialing { .. })
+    }
+
+    /// Next time at which this peer needs attention; `may_dial`: another dial is allowed.
+    fn timeout(&self, may_dial: bool) -> Option<Instant> {
+        let retry = match &self.dial {
+            Dial::Waiting { until, .. } if may_dial && self.wants_connection() => Some(*until),
+            _ => None,
+        };
+        let better = match self.quic_upgrade {
+            QuicUpgrade::Waiting { until } if may_dial => Some(until),
+            _ => None,
+        };
+        let forget = (!self.warm && !self.is_dialing()).then(|| self.used + IDLE_TIMEOUT);
+        let given_up = self.unreachable().map(|(_, at)| at).min();
+        [retry, better, given_up, forget].into_iter().flatten().min()
+    }
+}
+
+#[derive(Debug)]
+enum Dial<E> {
+    Idle,
+    Dialing { address: SocketAddr },
+    Waiting { until: Instant, error: E },
+}
+
+/// Return from a TCP fallback to QUIC.
+///
+/// ```text
+/// Idle -- fallback in use --> Waiting -- delay over --> Dialing -- connected --> Idle
+///   \<----- no fallback ------/  ^-------- failed --------/
+/// ```
+#[derive(Debug, Clone, Copy)]
+enum QuicUpgrade {
+    /// No fallback in use.
+    Idle,
+    /// Dial at this time.
+    Waiting { until: Instant },
+    /// Dialing this address.
+    Dialing { address: SocketAddr },
+}
+
+#[derive(Debug)]
+struct PeerConnection<L> {
+    number: u64,
+    link: L,
+    address: SocketAddr,
+    since: Instant,
+    silent_since: Option<Instant>,
+}
+
+impl<L: PooledConnection> PeerConnection<L> {
+    fn works(&self) -> bool {
+        !self.link.is_silent() && !self.link.is_draining()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,10 +1,12 @@
+//! Frames, and the buffer that collects them for one TLS record.
+//!
 //! ```text
 //! | kind, 1 byte | length of the payload, 3 bytes | stream, 8 bytes | payload |
 //! ```
 //!
 //! Numbers are big-endian. Frames of unknown kinds are skipped.
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Kind, length, stream.
 pub(super) const HEADER: usize = 12;
@@ -14,17 +16,14 @@ pub(crate) const RECORD: usize = 16 << 10;
 pub(crate) const MAX_PAYLOAD: usize = RECORD - HEADER;
 /// Maximum length of a close reason, in bytes.
 const MAX_REASON: usize = 256;
+const SHORT: ProtocolViolation = ProtocolViolation("a frame is shorter than its kind");
+const NO_STREAM: StreamId = StreamId(0);
+/// Chunks from this size on are referenced instead of copied.
+const LONG: usize = 1 << 10;
 
 /// Stream id as in RFC 9000, section 2.1: bit 0 is the initiator, bit 1 is set for unidirectional streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StreamId(pub(super) u64);
-
-/// Bidirectional or unidirectional.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Direction {
-    Both,
-    One,
-}
 
 impl StreamId {
     pub(super) const fn new(by_dialer: bool, direction: Direction, index: u64) -> Self {
@@ -43,6 +42,13 @@ impl StreamId {
     pub(super) const fn index(self) -> u64 {
         self.0 >> 2
     }
+}
+
+/// Bidirectional or unidirectional.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Both,
+    One,
 }
 
 /// Initial limits that one side grants the other.
@@ -128,8 +134,6 @@ mod kind {
     pub(super) const STARVED: u8 = 13;
 }
 
-const SHORT: ProtocolViolation = ProtocolViolation("a frame is shorter than its kind");
-
 /// Splits off the next frame; `None`: more bytes are needed.
 pub(super) fn parse(input: &mut BytesMut) -> Result<Option<Frame>, ProtocolViolation> {
     let Some(mut header) = input.get(..HEADER) else { return Ok(None) };
@@ -180,8 +184,6 @@ fn put(out: &mut BytesMut, kind: u8, stream: StreamId, len: usize) {
     out.put_u32(u32::from(kind) << 24 | len as u32);
     out.put_u64(stream.0);
 }
-
-const NO_STREAM: StreamId = StreamId(0);
 
 pub(super) fn put_settings(out: &mut BytesMut, settings: Settings) {
     put(out, kind::SETTINGS, NO_STREAM, 20);
@@ -245,4 +247,54 @@ pub(super) fn put_close(out: &mut BytesMut, code: u32, reason: &str) {
     put(out, kind::CLOSE, NO_STREAM, 4 + reason.len());
     out.put_u32(code);
     out.put_slice(reason);
+}
+
+/// Data for one TLS record. Short chunks are copied together; long ones are referenced until the record is sealed.
+#[derive(Debug, Default)]
+pub(crate) struct RecordBuffer {
+    copied: BytesMut,
+    /// Long chunks, with the number of copied bytes before each.
+    long: Vec<(usize, Bytes)>,
+    long_len: usize,
+}
+
+impl RecordBuffer {
+    pub(crate) fn len(&self) -> usize {
+        self.copied.len() + self.long_len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.copied.clear();
+        self.long.clear();
+        self.long_len = 0;
+    }
+
+    /// Buffer for short data.
+    pub(super) fn end(&mut self) -> &mut BytesMut {
+        &mut self.copied
+    }
+
+    pub(super) fn push(&mut self, piece: Bytes) {
+        if piece.len() < LONG {
+            return self.copied.extend_from_slice(&piece);
+        }
+        self.long_len += piece.len();
+        self.long.push((self.copied.len(), piece));
+    }
+
+    /// All bytes, as slices in order.
+    pub(crate) fn slices(&self) -> Vec<&[u8]> {
+        let mut slices = Vec::with_capacity(2 * self.long.len() + 1);
+        let mut from = 0;
+        for (at, piece) in &self.long {
+            slices.extend([&self.copied[from..*at], piece]);
+            from = *at;
+        }
+        slices.push(&self.copied[from..]);
+        slices
+    }
 }

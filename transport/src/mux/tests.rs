@@ -1,17 +1,15 @@
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use proptest::prelude::*;
 use starling_proto::ErrorCode;
 
-use super::frame::{self, Settings};
 use super::*;
 use crate::{CloseReason, StreamError};
-
-mod hostile;
-mod random_events;
 
 const BOUNDS: FlowControlLimits = FlowControlLimits {
     first_window: 1000,
@@ -407,4 +405,343 @@ fn ping_measures_the_round_trip_time() {
     bench.remove_if_done();
     assert_eq!(bench.ends[0].rtt(), Duration::from_millis(8));
     assert_eq!(bench.ends[1].rtt(), Duration::ZERO);
+}
+
+// A peer that violates the protocol only loses its connection.
+
+/// Error of the accepting side for these bytes, after valid settings.
+fn verdict(put: impl FnOnce(&mut BytesMut)) -> Option<String> {
+    let mut bench = Bench::new();
+    let _ = bench.stream();
+    put(&mut bench.wires[0]);
+    let mut wire = std::mem::take(&mut bench.wires[0]);
+    bench.ends[1].handle_input(&mut wire, bench.now);
+    bench.ends[1].close_reason().map(ToString::to_string)
+}
+
+/// A known stream, one that was never opened, and one of the accepting side.
+const KNOWN: StreamId = StreamId(0);
+const PUSH: StreamId = StreamId(2);
+const NEVER: StreamId = StreamId(1);
+
+/// Writes an invalid frame.
+type Breaks = fn(&mut BytesMut);
+
+fn data(out: &mut BytesMut, stream: StreamId, len: usize) {
+    frame::put_data(out, stream, len, false);
+    out.resize(out.len() + len, 1);
+}
+
+#[test]
+fn each_violation_is_named() {
+    let settings = Settings { stream_window: 1, window: 1, both: 1, one: 1 };
+    let cases: [(&str, Breaks); 14] = [
+        ("carries more than it may", |out| data(out, KNOWN, 996)),
+        ("carries more than it may", |out| (0..5).for_each(|n| data(out, StreamId(n * 4), 990))),
+        ("more streams than there may be", |out| data(out, StreamId(4 * 4), 1)),
+        ("more streams than there may be", |out| frame::put_reset(out, StreamId(u64::MAX - 1), 1)),
+        ("never opened", |out| data(out, NEVER, 1)),
+        ("never opened", |out| frame::put_stream_credit(out, NEVER, 1)),
+        ("the wrong way", |out| frame::put_stop(out, PUSH, 1)),
+        ("goes on after its end", |out| {
+            frame::put_data(out, KNOWN, 0, true);
+            data(out, KNOWN, 1);
+        }),
+        ("goes on after its end", |out| {
+            frame::put_reset(out, KNOWN, 1);
+            data(out, KNOWN, 1);
+        }),
+        ("reset after its end", |out| (0..2).for_each(|_| frame::put_reset(out, KNOWN, 1))),
+        ("settings come twice", |out| {
+            frame::put_settings(out, Settings { stream_window: 9, window: 9, both: 9, one: 9 });
+        }),
+        ("too long", |out| out.extend_from_slice(&[2, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0])),
+        ("says nothing", |out| out.extend_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])),
+        ("shorter than its kind", |out| out.extend_from_slice(&[4, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 7])),
+    ];
+    for (words, put) in cases {
+        let said = verdict(put);
+        assert!(said.as_ref().is_some_and(|said| said.contains(words)), "{words}: {said:?}");
+    }
+    let mut early = BytesMut::new();
+    frame::put_ping(&mut early, 1);
+    frame::put_settings(&mut early, settings);
+    let mut mux = Mux::new(false, BOUNDS);
+    mux.handle_input(&mut early, Instant::now());
+    assert!(mux.close_reason().unwrap().to_string().contains("settings do not come first"));
+}
+
+#[test]
+fn unknown_frames_are_skipped() {
+    assert_eq!(verdict(|out| out.extend_from_slice(&[99, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2])), None);
+}
+
+#[test]
+fn late_frames_of_a_finished_stream_are_ignored() {
+    let mut bench = Bench::new();
+    let id = bench.stream();
+    for end in [0, 1] {
+        bench.let_all_go(end, id);
+    }
+    bench.remove_if_done();
+    assert!(bench.is_empty());
+    let mut late = BytesMut::new();
+    frame::put_stop(&mut late, id, 1);
+    frame::put_stream_credit(&mut late, id, 1 << 40);
+    frame::put_received(&mut late, id);
+    bench.ends[1].handle_input(&mut late, bench.now);
+    assert!(bench.ends[1].close_reason().is_none() && bench.is_empty());
+}
+
+#[test]
+fn peer_is_told_about_its_violation() {
+    let mut bench = Bench::new();
+    bench.wires[0].extend_from_slice(&[2; 40]);
+    bench.remove_if_done();
+    let advertised =
+        CloseReason::PeerClosed { code: Some(ErrorCode::HopProtocol), reason: "a frame is too long".to_owned() };
+    assert_eq!(bench.ends[0].close_reason(), Some(&advertised));
+}
+
+#[test]
+fn many_pings_cause_one_response() {
+    let mut bench = Bench::new();
+    (0..10_000).for_each(|number| frame::put_ping(&mut bench.wires[0], number));
+    let mut wire = std::mem::take(&mut bench.wires[0]);
+    bench.ends[1].handle_input(&mut wire, bench.now);
+    bench.output(1);
+    assert_eq!(bench.wires[1].len(), frame::HEADER + 8);
+}
+
+#[test]
+fn small_chunks_are_coalesced() {
+    let mut bench = Bench::new();
+    let id = bench.stream();
+    for _ in 0..900 {
+        assert!(bench.write(0, id, b"x").is_ready());
+        bench.remove_if_done();
+    }
+    let mut pieces = 0;
+    while let Poll::Ready(Ok(Some(_))) = bench.read(1, id) {
+        pieces += 1;
+    }
+    assert_eq!(pieces, 1);
+}
+
+#[test]
+fn streams_reset_at_once_count_against_the_limit() {
+    let mut bench = Bench::new();
+    let mut refused = 0;
+    for number in 0..1000 {
+        let mut wire = BytesMut::new();
+        frame::put_reset(&mut wire, StreamId(number * 4), 1);
+        bench.ends[1].handle_input(&mut wire, bench.now);
+        refused += u32::from(bench.ends[1].close_reason().is_some());
+    }
+    assert!(refused > 0 && bench.ends[1].streams.len() <= 4, "nobody accepted them: their places are taken");
+}
+
+// Random operations of two applications, with received data split at random.
+
+#[derive(Debug, Clone)]
+enum Act {
+    Open(usize, bool),
+    Accept(usize, bool),
+    Write(usize, usize, usize),
+    Finish(usize, usize),
+    Reset(usize, usize),
+    Read(usize, usize),
+    Stop(usize, usize),
+    Output(usize),
+    Deliver(usize, usize),
+    Probe(usize),
+}
+
+fn act() -> impl Strategy<Value = Act> {
+    let (end, nth) = (0_usize..2, any::<usize>());
+    prop_oneof![
+        2 => (end.clone(), any::<bool>()).prop_map(|(end, one)| Act::Open(end, one)),
+        2 => (end.clone(), any::<bool>()).prop_map(|(end, one)| Act::Accept(end, one)),
+        5 => (end.clone(), nth, 1_usize..1500).prop_map(|(end, nth, len)| Act::Write(end, nth, len)),
+        1 => (end.clone(), nth).prop_map(|(end, nth)| Act::Finish(end, nth)),
+        1 => (end.clone(), nth).prop_map(|(end, nth)| Act::Reset(end, nth)),
+        5 => (end.clone(), nth).prop_map(|(end, nth)| Act::Read(end, nth)),
+        1 => (end.clone(), nth).prop_map(|(end, nth)| Act::Stop(end, nth)),
+        4 => end.clone().prop_map(Act::Output),
+        6 => (end.clone(), 1_usize..3000).prop_map(|(end, len)| Act::Deliver(end, len)),
+        1 => end.prop_map(Act::Probe),
+    ]
+}
+
+/// Expected state of the streams.
+#[derive(Default)]
+struct Books {
+    /// Streams that each end holds.
+    held: [Vec<StreamId>; 2],
+    /// Bytes written by an end to a stream, and read by the other.
+    written: BTreeMap<(usize, StreamId), u64>,
+    read: BTreeMap<(usize, StreamId), u64>,
+    /// Ended by the writer, whole.
+    finished: BTreeMap<(usize, StreamId), u64>,
+}
+
+/// Test data whose bytes depend on their position in the stream.
+fn piece(from: u64, len: usize) -> Bytes {
+    (from..).take(len).map(|at| at.to_be_bytes()[7]).collect()
+}
+
+fn act_on(bench: &mut Bench, books: &mut Books, act: &Act) {
+    let nth = |books: &Books, end: usize, nth: usize| {
+        let held = &books.held[end];
+        nth.checked_rem(held.len()).map(|index| held[index])
+    };
+    let direction = |one| if one { Direction::One } else { Direction::Both };
+    match *act {
+        Act::Open(end, one) => books.held[end].extend(bench.ends[end].open(direction(one)).unwrap()),
+        Act::Accept(end, one) => books.held[end].extend(bench.ends[end].accept(direction(one)).unwrap()),
+        Act::Write(end, index, len) => {
+            let Some(id) = nth(books, end, index) else { return };
+            let written = books.written.entry((end, id)).or_default();
+            let mut chunks = [piece(*written, len)];
+            if let Poll::Ready(Ok(_)) = bench.ends[end].poll_write(&mut cx(), id, &mut chunks) {
+                *written += (len - chunks[0].len()) as u64;
+            }
+        }
+        Act::Finish(end, index) => {
+            let Some(id) = nth(books, end, index) else { return };
+            if bench.ends[end].finish(id).is_ok() {
+                let written = books.written.get(&(end, id)).copied().unwrap_or(0);
+                books.finished.insert((end, id), written);
+            }
+        }
+        Act::Reset(end, index) => {
+            let Some(id) = nth(books, end, index) else { return };
+            bench.ends[end].reset(id, 7);
+        }
+        Act::Read(end, index) => {
+            let Some(id) = nth(books, end, index) else { return };
+            read(bench, books, end, id);
+        }
+        Act::Stop(end, index) => {
+            let Some(id) = nth(books, end, index) else { return };
+            bench.ends[end].stop(id, 7);
+        }
+        Act::Output(end) => bench.output(end),
+        Act::Deliver(end, len) => {
+            let len = len.min(bench.wires[end].len());
+            let mut wire = bench.wires[end].split_to(len);
+            bench.ends[1 - end].handle_input(&mut wire, bench.now);
+            // What is not a whole frame yet waits at the front.
+            wire.unsplit(std::mem::take(&mut bench.wires[end]));
+            bench.wires[end] = wire;
+        }
+        Act::Probe(end) => bench.ends[end].probe(bench.now),
+    }
+}
+
+fn read(bench: &mut Bench, books: &mut Books, end: usize, id: StreamId) -> bool {
+    let read = books.read.entry((end, id)).or_default();
+    match bench.ends[end].poll_read(&cx(), id) {
+        Poll::Ready(Ok(Some(bytes))) => {
+            assert_eq!(bytes, piece(*read, bytes.len()), "in order, and nothing is missing");
+            *read += bytes.len() as u64;
+            true
+        }
+        Poll::Ready(Ok(None)) => {
+            assert_eq!(books.finished.get(&(1 - end, id)), Some(&*read), "only what was ended looks whole");
+            false
+        }
+        _ => false,
+    }
+}
+
+fn accept_all(bench: &mut Bench, books: &mut Books, end: usize) {
+    for direction in [Direction::Both, Direction::One] {
+        while let Some(id) = bench.ends[end].accept(direction).unwrap() {
+            books.held[end].push(id);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn bytes_arrive_in_order_within_their_bounds_and_nothing_is_left_over(acts in proptest::collection::vec(act(), 1..150)) {
+        let mut bench = Bench::new();
+        let mut books = Books::default();
+        for act in acts {
+            act_on(&mut bench, &mut books, &act);
+            for (end, held) in bench.ends.iter().zip(&books.held) {
+                prop_assert!(end.close_reason().is_none(), "{:?}", end.close_reason());
+                prop_assert!(end.queued <= BOUNDS.queue + BOUNDS.stream_window as usize * end.streams.len());
+                // What the application holds, and what it has yet to accept.
+                prop_assert!(end.streams.len() <= held.len() + 6);
+            }
+        }
+        // All is carried and read; then both let go.
+        for _ in 0..10 {
+            bench.remove_if_done();
+            for end in [0, 1] {
+                accept_all(&mut bench, &mut books, end);
+                for id in books.held[end].clone() {
+                    while read(&mut bench, &mut books, end, id) {}
+                }
+            }
+        }
+        for (key, total) in &books.finished {
+            let (end, id) = *key;
+            let stopped = bench.ends[end].poll_stopped(&cx(), id) != Poll::Ready(Ok(()));
+            let read = books.read.get(&(1 - end, id)).copied().unwrap_or(0);
+            prop_assert!(stopped || read == *total || bench.ends[1 - end].poll_read(&cx(), id).is_ready());
+        }
+        // Streams that were opened and not used show on the far side only by their end.
+        for _ in 0..2 {
+            for end in [0, 1] {
+                accept_all(&mut bench, &mut books, end);
+                for id in std::mem::take(&mut books.held[end]) {
+                    bench.let_all_go(end, id);
+                }
+            }
+            bench.remove_if_done();
+        }
+        prop_assert!(bench.is_empty());
+        // Nothing of the windows was lost.
+        for end in [0, 1] {
+            let id = bench.ends[end].open(Direction::Both).unwrap().expect("all places are free");
+            let mut chunks = [Bytes::from(vec![0; 1000])];
+            prop_assert_eq!(bench.ends[end].poll_write(&mut cx(), id, &mut chunks), Poll::Ready(Ok(1)));
+        }
+    }
+
+    #[test]
+    fn arbitrary_bytes_never_panic_and_hold_little(
+        bytes in proptest::collection::vec(any::<u8>(), 0..2000),
+        cuts in proptest::collection::vec(1_usize..200, 1..20),
+    ) {
+        let mut bench = Bench::new();
+        let mut rest = BytesMut::from(&bytes[..]);
+        let mut input = BytesMut::new();
+        for cut in cuts.iter().cycle() {
+            if rest.is_empty() {
+                break;
+            }
+            input.unsplit(rest.split_to((*cut).min(rest.len())));
+            bench.ends[1].handle_input(&mut input, bench.now);
+        }
+        prop_assert!(bench.ends[1].streams.len() <= 6);
+    }
+
+    #[test]
+    fn frames_in_any_order_never_panic(
+        frames in proptest::collection::vec((1_u8..13, 0_u64..30, proptest::collection::vec(any::<u8>(), 0..24)), 0..60),
+    ) {
+        let mut bench = Bench::new();
+        for (kind, stream, payload) in frames {
+            let mut input = BytesMut::from(&[kind, 0, 0, u8::try_from(payload.len()).unwrap()][..]);
+            input.extend_from_slice(&stream.to_be_bytes());
+            input.extend_from_slice(&payload);
+            bench.ends[1].handle_input(&mut input, bench.now);
+            bench.output(1);
+            prop_assert!(bench.ends[1].streams.len() <= 6);
+        }
+    }
 }

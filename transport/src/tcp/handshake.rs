@@ -1,3 +1,5 @@
+//! TLS handshake over TCP, with the unbuffered API of rustls.
+
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -16,28 +18,28 @@ use tokio::net::TcpStream;
 use super::record_layer::{self, RecordLayer};
 use crate::tls::SERVER_NAME;
 
-pub(super) struct HandshakeOutput {
+/// Maximum input of a handshake: rustls accepts messages of up to 64 KiB.
+const MAX_INPUT: usize = 80 << 10;
+const READ_SIZE: usize = 4 << 10;
+
+pub(crate) struct HandshakeOutput {
     pub(super) stream: TcpStream,
     pub(super) records: RecordLayer,
     /// Data received after the handshake.
     pub(super) input: BytesMut,
-    pub(super) alpn: Option<Vec<u8>>,
+    pub(crate) alpn: Option<Vec<u8>>,
 }
 
 /// Client side of the handshake. The returned error contains the rustls [`Error`], if any.
-pub(super) async fn connect(config: Arc<ClientConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
+pub(crate) async fn connect(config: Arc<ClientConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
     let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
     Box::pin(handshake(UnbufferedClientConnection::new(config, name).map_err(invalid)?, stream)).await
 }
 
 /// Server side of the handshake. The returned error contains the rustls [`Error`], if any.
-pub(super) async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
+pub(crate) async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
     Box::pin(handshake(UnbufferedServerConnection::new(config).map_err(invalid)?, stream)).await
 }
-
-/// Maximum input of a handshake: rustls accepts messages of up to 64 KiB.
-const MAX_INPUT: usize = 80 << 10;
-const READ_SIZE: usize = 4 << 10;
 
 /// One side of a handshake. rustls has the same methods on both types, but no trait.
 trait Side: Deref<Target = UnbufferedConnectionCommon<Self::Data>> + Sized {
@@ -64,6 +66,7 @@ macro_rules! side {
 }
 
 side!(UnbufferedClientConnection, ClientConnectionData);
+
 side!(UnbufferedServerConnection, ServerConnectionData);
 
 async fn handshake<S: Side>(side: S, mut stream: TcpStream) -> io::Result<HandshakeOutput> {
@@ -108,12 +111,6 @@ struct Handshake<S> {
     output: Vec<u8>,
 }
 
-enum Step {
-    Write,
-    Read,
-    Done,
-}
-
 impl<S: Side> Handshake<S> {
     fn step(&mut self) -> Result<Step, Error> {
         loop {
@@ -150,6 +147,12 @@ impl<S: Side> Handshake<S> {
     fn take_alert(&mut self) {
         while self.side.wants_write() && matches!(self.process(), Ok(None)) {}
     }
+}
+
+enum Step {
+    Write,
+    Read,
+    Done,
 }
 
 fn encode<D>(mut data: EncodeTlsData<'_, D>, output: &mut Vec<u8>) -> Result<(), Error> {

@@ -1,11 +1,16 @@
-use std::sync::Arc;
-use std::time::Duration;
+//! QUIC connection ids and stateless resets of a listener, and their keys.
 
-use aws_lc_rs::hmac;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
+use aws_lc_rs::hmac::{self, HMAC_SHA256, Key};
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::InvalidCid;
-
 use starling_identity::refusal::{Refusal, Refusals};
+
+const UNTAGGED_LEN: usize = 5;
+const LEN: usize = 8;
 
 /// Connection ids of one listening worker thread, eight bytes:
 ///
@@ -19,15 +24,12 @@ use starling_identity::refusal::{Refusal, Refusals};
 pub(super) struct ShardIds {
     shard: u8,
     boot: u8,
-    key: hmac::Key,
+    key: Key,
     refusals: Arc<Refusals>,
 }
 
-const UNTAGGED_LEN: usize = 5;
-const LEN: usize = 8;
-
 impl ShardIds {
-    pub(super) fn new(shard: u8, boot: u8, key: hmac::Key, refusals: Arc<Refusals>) -> Self {
+    fn new(shard: u8, boot: u8, key: Key, refusals: Arc<Refusals>) -> Self {
         Self { shard, boot, key, refusals }
     }
 
@@ -72,6 +74,40 @@ impl ConnectionIdGenerator for ShardIds {
     fn cid_lifetime(&self) -> Option<Duration> {
         None
     }
+}
+
+/// Keys of a node's listening endpoints that survive restarts. They are derived from its gossip key, so that a
+/// restarted node can reset old connections (docs/decisions/0003).
+pub(super) struct Keys {
+    /// For stateless reset tokens (RFC 9000, section 10.3.2).
+    reset: Key,
+    /// For the tags of connection ids.
+    connection_id: Key,
+    /// Distinguishes this process from earlier ones: tenths of a second since 1970, modulo 256.
+    boot: u8,
+}
+
+impl Keys {
+    pub(super) fn derive(gossip_seed: &[u8; 32]) -> Self {
+        let secret = Salt::new(HKDF_SHA256, b"starling transport v1").extract(gossip_seed);
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let [.., boot] = (since.as_millis() / 100).to_be_bytes();
+        Self { reset: derived(&secret, b"stateless reset"), connection_id: derived(&secret, b"connection id"), boot }
+    }
+
+    pub(super) fn reset_key(&self) -> Arc<Key> {
+        Arc::new(self.reset.clone())
+    }
+
+    pub(super) fn shard_ids(&self, shard: u8, refusals: Arc<Refusals>) -> ShardIds {
+        ShardIds::new(shard, self.boot, self.connection_id.clone(), refusals)
+    }
+}
+
+fn derived(secret: &Prk, label: &[u8]) -> Key {
+    let label = [label];
+    let material = secret.expand(&label, HMAC_SHA256).expect("one block of HKDF output");
+    Key::from(material)
 }
 
 #[cfg(test)]

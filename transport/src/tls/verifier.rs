@@ -1,3 +1,5 @@
+//! Verification of a peer's certificate and name in the handshake.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,71 +8,13 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use starling_proto::{NodeId, SpiffeId};
-
 use starling_identity::certificate::PeerIdentity;
 use starling_identity::refusal::{Refusal, RefusedCertificate};
 use starling_identity::trust::{Role, Trust};
+use starling_proto::{NodeId, SpiffeId};
 
 /// rustls requires a server name although it is neither sent nor checked; peers are verified by SPIFFE id.
 pub(crate) const SERVER_NAME: &str = "node.mesh.invalid";
-
-/// What a handshake shows of a peer.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct PeerVerification(Arc<Handshake>);
-
-#[derive(Debug, Default)]
-struct Handshake {
-    /// Result of the verification; empty until then.
-    outcome: Mutex<Option<Result<PeerIdentity, RefusedPeer>>>,
-    is_post_quantum: AtomicBool,
-}
-
-/// Why a peer is refused: its certificate, or its name.
-#[derive(Debug, Clone)]
-pub(crate) enum RefusedPeer {
-    Certificate(RefusedCertificate),
-    Name { expected: SpiffeId, found: SpiffeId },
-}
-
-impl PeerVerification {
-    /// Takes what was found.
-    pub(crate) fn take(&self) -> Option<Result<PeerIdentity, RefusedPeer>> {
-        self.0.outcome.lock().take()
-    }
-
-    fn set(&self, outcome: Result<PeerIdentity, RefusedPeer>) {
-        *self.0.outcome.lock() = Some(outcome);
-    }
-
-    /// Whether an accepted peer has used a key exchange that withstands quantum computers.
-    pub(crate) fn is_post_quantum(&self) -> bool {
-        self.0.is_post_quantum.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_post_quantum(&self) {
-        self.0.is_post_quantum.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Who a dialed peer must be.
-#[derive(Debug, Clone, Copy)]
-pub enum Expected<'e> {
-    /// Any member of the mesh.
-    Member,
-    /// This member.
-    Node(&'e SpiffeId),
-    /// Whoever responds. Nothing secret may be sent, and nothing believed that is not signed.
-    Anyone,
-    /// The node with this gossip key, by the authorities of a `Mesh` document that this node does not use yet.
-    Key(&'e Trust, NodeId),
-}
-
-impl<'e> From<Option<&'e SpiffeId>> for Expected<'e> {
-    fn from(name: Option<&'e SpiffeId>) -> Self {
-        name.map_or(Self::Member, Self::Node)
-    }
-}
 
 /// Verifies the certificate of one peer, for one connection.
 #[derive(Debug)]
@@ -118,22 +62,6 @@ impl Verifier {
         self.verdict.set(outcome);
         result
     }
-}
-
-/// The error that makes rustls send a matching alert.
-fn alert(refused: &RefusedPeer) -> Error {
-    let other = |detail: String| CertificateError::Other(OtherError(Arc::new(std::io::Error::other(detail))));
-    Error::InvalidCertificate(match refused {
-        RefusedPeer::Certificate(refused) => match refused.reason {
-            Refusal::UnknownIssuer => CertificateError::UnknownIssuer,
-            Refusal::Expired => CertificateError::Expired,
-            Refusal::Revoked => CertificateError::Revoked,
-            Refusal::NotYetValid => CertificateError::NotValidYet,
-            Refusal::BadCertificate => CertificateError::BadEncoding,
-            _ => other(refused.to_string()),
-        },
-        RefusedPeer::Name { .. } => CertificateError::NotValidForName,
-    })
 }
 
 /// Methods that the traits for client and server certificates have in common. TLS 1.2 is never offered.
@@ -198,4 +126,86 @@ impl ServerCertVerifier for Verifier {
     }
 
     verify_signatures!();
+}
+
+/// What a handshake shows of a peer.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PeerVerification(Arc<Handshake>);
+
+impl PeerVerification {
+    /// Takes what was found.
+    pub(crate) fn take(&self) -> Option<Result<PeerIdentity, RefusedPeer>> {
+        self.0.outcome.lock().take()
+    }
+
+    fn set(&self, outcome: Result<PeerIdentity, RefusedPeer>) {
+        *self.0.outcome.lock() = Some(outcome);
+    }
+
+    /// Whether an accepted peer has used a key exchange that withstands quantum computers.
+    pub(crate) fn is_post_quantum(&self) -> bool {
+        self.0.is_post_quantum.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_post_quantum(&self) {
+        self.0.is_post_quantum.store(true, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Handshake {
+    /// Result of the verification; empty until then.
+    outcome: Mutex<Option<Result<PeerIdentity, RefusedPeer>>>,
+    is_post_quantum: AtomicBool,
+}
+
+/// Why a peer is refused: its certificate, or its name.
+#[derive(Debug, Clone)]
+pub(crate) enum RefusedPeer {
+    Certificate(RefusedCertificate),
+    Name { expected: SpiffeId, found: SpiffeId },
+}
+
+impl RefusedPeer {
+    pub(crate) const fn reason(&self) -> Refusal {
+        match self {
+            Self::Certificate(refused) => refused.reason,
+            Self::Name { .. } => Refusal::WrongPeer,
+        }
+    }
+}
+
+/// Who a dialed peer must be.
+#[derive(Debug, Clone, Copy)]
+pub enum Expected<'e> {
+    /// Any member of the mesh.
+    Member,
+    /// This member.
+    Node(&'e SpiffeId),
+    /// Whoever responds. Nothing secret may be sent, and nothing believed that is not signed.
+    Anyone,
+    /// The node with this gossip key, by the authorities of a `Mesh` document that this node does not use yet.
+    Key(&'e Trust, NodeId),
+}
+
+impl<'e> From<Option<&'e SpiffeId>> for Expected<'e> {
+    fn from(name: Option<&'e SpiffeId>) -> Self {
+        name.map_or(Self::Member, Self::Node)
+    }
+}
+
+/// The error that makes rustls send a matching alert.
+fn alert(refused: &RefusedPeer) -> Error {
+    let other = |detail: String| CertificateError::Other(OtherError(Arc::new(std::io::Error::other(detail))));
+    Error::InvalidCertificate(match refused {
+        RefusedPeer::Certificate(refused) => match refused.reason {
+            Refusal::UnknownIssuer => CertificateError::UnknownIssuer,
+            Refusal::Expired => CertificateError::Expired,
+            Refusal::Revoked => CertificateError::Revoked,
+            Refusal::NotYetValid => CertificateError::NotValidYet,
+            Refusal::BadCertificate => CertificateError::BadEncoding,
+            _ => other(refused.to_string()),
+        },
+        RefusedPeer::Name { .. } => CertificateError::NotValidForName,
+    })
 }

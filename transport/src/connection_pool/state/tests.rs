@@ -1,10 +1,10 @@
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::*;
+use proptest::prelude::*;
 
-mod quic_upgrade;
-mod random_events;
+use super::*;
 
 /// A connection whose state the test controls.
 #[derive(Debug, Clone, Default)]
@@ -292,4 +292,282 @@ fn dials_are_limited_and_waiting_requests_come_first() {
     assert_eq!(dialed, [peer(4), peer(1), peer(2)]);
     bench.machine.handle_failed(&peer(4), "no answer", MIDDLE, bench.now);
     assert_eq!(bench.outputs().len(), 1);
+}
+
+// Return from a TCP fallback to QUIC.
+
+#[test]
+fn quic_is_retried_with_backoff() {
+    let mut bench = Bench::with_warm_peer();
+    let (_, stand_in) = bench.connected_by(Fake::stand_in());
+    assert_eq!(bench.outputs(), []);
+    for wait in [5, 10, 20, 40, 60, 60] {
+        assert_eq!(bench.machine.poll_timeout(), Some(bench.now + Duration::from_secs(wait)));
+        bench.pass(Duration::from_secs(wait));
+        let number = bench.dial_better();
+        assert_eq!(bench.request(), PoolLookup::Ready(stand_in.clone()), "requests go on meanwhile");
+        assert_eq!(bench.outputs(), []);
+        bench.machine.handle_quic_dialed(&peer(0), number, None, MIDDLE, bench.now);
+        assert_eq!(bench.outputs(), []);
+    }
+}
+
+#[test]
+fn new_requests_move_to_quic_and_old_ones_finish() {
+    let mut bench = Bench::with_warm_peer();
+    let (old, _) = bench.connected_by(Fake::stand_in());
+    bench.outputs();
+    bench.pass(MIN_QUIC_RETRY);
+    let number = bench.dial_better();
+    let better = Fake::default();
+    bench.machine.handle_quic_dialed(&peer(0), number, Some(better.clone()), MIDDLE, bench.now);
+    assert_eq!(bench.request(), PoolLookup::Ready(better));
+    assert_eq!(bench.outputs(), [Output::Retire { number: old }]);
+    assert_eq!(bench.machine.poll_timeout(), None, "nothing is left to do");
+}
+
+#[test]
+fn quic_is_tried_at_once_when_it_works_for_other_peers() {
+    let mut bench = Bench::with_warm_peer();
+    bench.connected_by(Fake::stand_in());
+    bench.outputs();
+    bench.machine.handle_udp_reachability(|blocked| blocked == address(1), bench.now);
+    assert_eq!(bench.outputs(), [], "not here");
+    bench.machine.handle_udp_reachability(|_| false, bench.now);
+    let number = bench.dial_better();
+    bench.machine.handle_quic_dialed(&peer(0), number, None, MIDDLE, bench.now);
+    assert_eq!(bench.machine.poll_timeout(), Some(bench.now + MIN_QUIC_RETRY * 2));
+}
+
+#[test]
+fn quic_is_not_dialed_without_a_fallback() {
+    let mut bench = Bench::with_warm_peer();
+    bench.connected();
+    bench.pass(MAX_QUIC_RETRY);
+    assert_eq!(bench.outputs(), []);
+    assert_eq!(bench.machine.poll_timeout(), None);
+}
+
+#[test]
+fn silent_connection_is_closed_once_the_other_protocol_works() {
+    let mut bench = Bench::with_warm_peer();
+    let (number, first) = bench.connected();
+    bench.outputs();
+    first.silent.set(true);
+    let (_, stand_in) = bench.connected_by(Fake::stand_in());
+    assert_eq!(bench.request(), PoolLookup::Ready(stand_in.clone()));
+    assert_eq!(bench.outputs(), []);
+    assert_eq!(bench.machine.poll_timeout(), Some(bench.now + SILENT_CLOSE_DELAY));
+    bench.pass(SILENT_CLOSE_DELAY);
+    assert_eq!(bench.outputs(), [Output::Close { number, link: first }]);
+    assert_eq!(bench.request(), PoolLookup::Ready(stand_in));
+    let tried_again = bench.now + MIN_QUIC_RETRY;
+    assert_eq!(bench.machine.poll_timeout(), tried_again.checked_sub(SILENT_CLOSE_DELAY));
+}
+
+#[test]
+fn silent_connection_gets_time_to_recover() {
+    let mut bench = Bench::with_warm_peer();
+    let (number, first) = bench.connected();
+    bench.outputs();
+    first.silent.set(true);
+    let dial = bench.dial();
+    bench.pass(SILENT_CLOSE_DELAY);
+    bench.machine.handle_connected(&peer(0), dial, Fake::stand_in(), bench.now);
+    assert_eq!(bench.outputs(), [], "the peer may have been late for both");
+    assert_eq!(bench.machine.poll_timeout(), Some(bench.now + MIN_ALTERNATIVE_AGE));
+    bench.pass(MIN_ALTERNATIVE_AGE);
+    assert_eq!(bench.outputs(), [Output::Close { number, link: first }]);
+}
+
+#[test]
+fn recovered_quic_connection_replaces_the_fallback() {
+    let mut bench = Bench::with_warm_peer();
+    let (_, first) = bench.connected();
+    bench.outputs();
+    first.silent.set(true);
+    let (second, _) = bench.connected_by(Fake::stand_in());
+    bench.outputs();
+    first.silent.set(false);
+    assert_eq!(bench.request(), PoolLookup::Ready(first));
+    assert_eq!(bench.outputs(), [Output::Retire { number: second }]);
+    bench.pass(MAX_QUIC_RETRY);
+    assert_eq!(bench.outputs(), []);
+}
+
+#[test]
+fn silent_connection_is_kept_without_an_alternative() {
+    let mut bench = Bench::with_warm_peer();
+    let (_, first) = bench.connected();
+    first.silent.set(true);
+    bench.dial();
+    bench.pass(SILENT_CLOSE_DELAY * 2);
+    assert_eq!(bench.outputs(), [], "nothing else reaches it either");
+    let number = bench.machine.next - 1;
+    bench.machine.handle_connected(&peer(0), number, Fake::default(), bench.now);
+    bench.pass(SILENT_CLOSE_DELAY * 2);
+    assert_eq!(bench.outputs(), [], "it was the same path");
+}
+
+#[test]
+fn silent_fallback_is_replaced_by_the_first_new_connection() {
+    let mut bench = Bench::with_warm_peer();
+    let (_, stand_in) = bench.connected_by(Fake::stand_in());
+    bench.outputs();
+    bench.pass(MIN_QUIC_RETRY);
+    let better = bench.dial_better();
+    stand_in.silent.set(true);
+    let dial = bench.dial();
+    let found = Fake::default();
+    bench.machine.handle_quic_dialed(&peer(0), better, Some(found.clone()), MIDDLE, bench.now);
+    bench.machine.handle_connected(&peer(0), dial, Fake::stand_in(), bench.now);
+    assert_eq!(bench.request(), PoolLookup::Ready(found), "the newest one only stands in");
+    assert_eq!(bench.outputs(), [Output::Retire { number: dial }]);
+}
+
+#[test]
+fn late_quic_connection_to_a_removed_peer_is_released() {
+    let mut bench = Bench::new();
+    bench.machine.handle_quic_dialed(&peer(0), 7, Some(Fake::default()), MIDDLE, bench.now);
+    assert_eq!(bench.outputs(), [Output::Retire { number: 7 }]);
+    bench.machine.handle_quic_dialed(&peer(0), 8, None, MIDDLE, bench.now);
+    assert_eq!(bench.outputs(), []);
+}
+
+// Random events in any order.
+
+/// Events of a connection pool.
+#[derive(Debug, Clone)]
+enum Act {
+    Warm(Vec<usize>),
+    Request(usize, u16),
+    Dialed(usize, bool, bool),
+    DialedBetter(usize, bool),
+    Close(usize),
+    Silence(usize, bool),
+    Leave(usize),
+    Pass(u64),
+}
+
+fn act() -> impl Strategy<Value = Act> {
+    prop_oneof![
+        proptest::collection::vec(0_usize..5, 0..5).prop_map(Act::Warm),
+        (0_usize..5, 1_u16..3).prop_map(|(peer, port)| Act::Request(peer, port)),
+        (any::<usize>(), any::<bool>(), any::<bool>())
+            .prop_map(|(index, good, stands_in)| Act::Dialed(index, good, stands_in)),
+        (any::<usize>(), any::<bool>()).prop_map(|(index, good)| Act::DialedBetter(index, good)),
+        any::<usize>().prop_map(Act::Close),
+        (any::<usize>(), any::<bool>()).prop_map(|(index, silent)| Act::Silence(index, silent)),
+        any::<usize>().prop_map(Act::Leave),
+        (0_u64..400_000).prop_map(Act::Pass),
+    ]
+}
+
+/// State of the driver.
+#[derive(Default)]
+struct Shell {
+    dials: Vec<(u64, SpiffeId)>,
+    better_dials: Vec<(u64, SpiffeId)>,
+    links: BTreeMap<u64, (SpiffeId, Fake)>,
+}
+
+impl Shell {
+    fn nth(&self, index: usize) -> Option<(u64, SpiffeId, Fake)> {
+        let index = index.checked_rem(self.links.len())?;
+        self.links.iter().nth(index).map(|(number, (spiffe, link))| (*number, spiffe.clone(), link.clone()))
+    }
+
+    fn perform(&mut self, outputs: Vec<Output<Fake>>) {
+        for output in outputs {
+            match output {
+                Output::Dial { number, spiffe, .. } => {
+                    assert!(self.dials.iter().all(|(_, other)| *other != spiffe), "two dials to one peer");
+                    self.dials.push((number, spiffe));
+                }
+                Output::DialQuic { number, spiffe, .. } => {
+                    assert!(self.better_dials.iter().all(|(_, other)| *other != spiffe), "two dials to one peer");
+                    let stands_in = |(known, link): &(SpiffeId, Fake)| *known == spiffe && link.stands_in;
+                    assert!(self.links.values().any(stands_in), "nothing stands in");
+                    self.better_dials.push((number, spiffe));
+                }
+                Output::Retire { number } => assert!(self.links.remove(&number).is_some(), "retired twice"),
+                Output::Close { number, link } => {
+                    assert!(link.is_silent(), "closed though it works");
+                    assert!(self.links.remove(&number).is_some_and(|(_, known)| known == link));
+                }
+            }
+            assert!(self.dials.len() + self.better_dials.len() <= MAX_DIALS);
+        }
+    }
+
+    fn act(&mut self, bench: &mut Bench, act: Act) {
+        let now = bench.now;
+        match act {
+            Act::Warm(peers) => bench.warm(&peers),
+            Act::Request(number, port) => {
+                let answer = bench.machine.handle_request(&peer(number), address(port), now);
+                if let PoolLookup::Ready(link) = answer {
+                    assert!(!link.is_silent() && !link.is_draining());
+                    assert!(self.links.values().any(|(spiffe, known)| *spiffe == peer(number) && *known == link));
+                }
+            }
+            Act::DialedBetter(index, good) => {
+                let Some(index) = index.checked_rem(self.better_dials.len()) else { return };
+                let (number, spiffe) = self.better_dials.remove(index);
+                let link = good.then(Fake::default);
+                bench.machine.handle_quic_dialed(&spiffe, number, link.clone(), MIDDLE, now);
+                self.links.extend(link.map(|link| (number, (spiffe, link))));
+            }
+            Act::Dialed(index, good, stands_in) => {
+                let Some(index) = index.checked_rem(self.dials.len()) else { return };
+                let (number, spiffe) = self.dials.remove(index);
+                if good {
+                    let link = Fake { stands_in, ..Fake::default() };
+                    bench.machine.handle_connected(&spiffe, number, link.clone(), now);
+                    self.links.insert(number, (spiffe, link));
+                } else {
+                    bench.machine.handle_failed(&spiffe, "no answer", MIDDLE, now);
+                }
+            }
+            Act::Close(index) => {
+                let Some((number, spiffe, _)) = self.nth(index) else { return };
+                self.links.remove(&number);
+                bench.machine.handle_closed(&spiffe, number, "closed", MIDDLE, now);
+            }
+            Act::Silence(index, silent) => self.nth(index).into_iter().for_each(|(_, _, link)| link.silent.set(silent)),
+            Act::Leave(index) => self.nth(index).into_iter().for_each(|(_, _, link)| link.leaving.set(true)),
+            Act::Pass(millis) => bench.pass(Duration::from_millis(millis)),
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn whatever_happens_dials_are_single_and_bounded_nothing_leaks_and_time_never_stands_still(
+        acts in proptest::collection::vec(act(), 1..120),
+    ) {
+        let mut bench = Bench::new();
+        let mut shell = Shell::default();
+        for act in acts {
+            shell.act(&mut bench, act);
+            shell.perform(bench.outputs());
+            let timeout = bench.machine.poll_timeout();
+            prop_assert!(timeout.is_none_or(|timeout| timeout > bench.now), "a driver would spin");
+        }
+        // All dials end, nothing is kept warm, nobody asks: everything is let go.
+        bench.warm(&[]);
+        while let Some((_, spiffe)) = shell.dials.pop() {
+            bench.machine.handle_failed(&spiffe, "no answer", MIDDLE, bench.now);
+            shell.perform(bench.outputs());
+        }
+        while let Some((number, spiffe)) = shell.better_dials.pop() {
+            bench.machine.handle_quic_dialed(&spiffe, number, None, MIDDLE, bench.now);
+            shell.perform(bench.outputs());
+        }
+        bench.pass(IDLE_TIMEOUT * 2);
+        shell.perform(bench.outputs());
+        prop_assert!(shell.links.is_empty() && shell.dials.is_empty());
+        prop_assert_eq!(bench.machine.poll_timeout(), None);
+        prop_assert!(bench.machine.peers.is_empty());
+    }
 }

@@ -1,11 +1,18 @@
-use std::io;
+//! Errors of dials, connections and streams, the same for QUIC and TCP.
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quinn::ConnectionError;
+use starling_identity::refusal::RefusedCertificate;
+use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, SpiffeId};
 
+use crate::stream::MalformedStream;
 use crate::tls::RefusedPeer;
-use starling_identity::refusal::RefusedCertificate;
+
+/// The alert `certificate_revoked` (RFC 8446, section 6.2).
+const CERTIFICATE_REVOKED: u8 = 44;
 
 /// Why a connection could not be made. Nothing was sent to any application.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -82,8 +89,7 @@ impl ConnectError {
         }
     }
 
-    pub(crate) fn in_handshake(error: quinn::ConnectionError, timeout: Duration) -> Self {
-        use quinn::ConnectionError;
+    pub(crate) fn in_handshake(error: ConnectionError, timeout: Duration) -> Self {
         match error {
             ConnectionError::TimedOut => Self::Timeout(timeout),
             ConnectionError::ConnectionClosed(close) => {
@@ -116,18 +122,95 @@ impl ConnectError {
     }
 }
 
-/// The alert `certificate_revoked` (RFC 8446, section 6.2).
-const CERTIFICATE_REVOKED: u8 = 44;
-
 /// Is it an alert about a certificate (RFC 8446, section 6.2)? Includes `access_denied` and `certificate_required`.
 pub(crate) const fn is_of_certificate(alert: u8) -> bool {
     matches!(alert, 42..=46 | 48 | 49 | 116)
 }
 
-/// A dialer could not be started.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot bind UDP {address} to dial from: {source}")]
-pub struct DialerError {
-    pub(crate) address: SocketAddr,
-    pub(crate) source: io::Error,
+/// Why a connection is closed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CloseReason {
+    /// Idle timeout.
+    #[error("nothing was heard for the idle timeout")]
+    TimedOut,
+    /// The peer does not know the connection, because it restarted.
+    #[error("the peer restarted")]
+    PeerRestarted,
+    /// The peer closed it.
+    #[error("closed by the peer{}{reason}", if .reason.is_empty() { "" } else { ": " })]
+    PeerClosed {
+        /// Error code, if known.
+        code: Option<ErrorCode>,
+        /// Message of the peer; may be empty.
+        reason: String,
+    },
+    /// This node closed it.
+    #[error("closed here")]
+    LocallyClosed,
+    /// Error of QUIC or TLS.
+    #[error("{0}")]
+    Protocol(String),
+}
+
+impl From<ConnectionError> for CloseReason {
+    fn from(error: ConnectionError) -> Self {
+        match error {
+            ConnectionError::TimedOut => Self::TimedOut,
+            ConnectionError::Reset => Self::PeerRestarted,
+            ConnectionError::LocallyClosed => Self::LocallyClosed,
+            ConnectionError::ApplicationClosed(close) => Self::PeerClosed {
+                code: ErrorCode::from_number(close.error_code.into_inner()),
+                reason: String::from_utf8_lossy(&close.reason).into_owned(),
+            },
+            ConnectionError::ConnectionClosed(close) => {
+                Self::PeerClosed { code: None, reason: String::from_utf8_lossy(&close.reason).into_owned() }
+            }
+            other => Self::Protocol(other.to_string()),
+        }
+    }
+}
+
+/// Why a stream ended early.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StreamError {
+    /// The peer aborted it.
+    #[error("reset by the peer: {0}")]
+    Reset(ErrorCode),
+    /// The connection was closed.
+    #[error("connection lost: {0}")]
+    ConnectionLost(#[from] CloseReason),
+    /// The peer sent invalid data.
+    #[error("the peer broke the hop's format: {0}")]
+    MalformedStream(#[from] MalformedStream),
+    /// This half was finished, reset or stopped before.
+    #[error("this half of the stream is closed")]
+    Closed,
+}
+
+impl StreamError {
+    /// Error code for the user.
+    #[must_use]
+    pub const fn code(&self) -> ErrorCode {
+        match self {
+            Self::Reset(code) => *code,
+            Self::ConnectionLost(_) => ErrorCode::ConnectionLost,
+            Self::MalformedStream(_) => ErrorCode::HopProtocol,
+            Self::Closed => ErrorCode::Internal,
+        }
+    }
+
+    /// May the application have received the request, given that its header message was sent?
+    #[must_use]
+    pub const fn processed(&self) -> Processed {
+        self.code().processed()
+    }
+}
+
+/// Error code for the number of a stream reset.
+pub(crate) fn code(number: u64) -> ErrorCode {
+    match number {
+        // The stream was dropped without a code.
+        0 => ErrorCode::Cancelled,
+        other => ErrorCode::from_number(other).unwrap_or(ErrorCode::HopProtocol),
+    }
 }
