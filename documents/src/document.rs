@@ -1,12 +1,17 @@
+//! One signed version of a document: its checks, and its form in text files.
+
 use std::fmt;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
+use starling_proto::TrustDomain;
+use starling_proto::decode::{self, DecodeError};
 use starling_proto::mesh::v1;
-use starling_proto::{TrustDomain, decode};
 
 use crate::mesh::MESH_KIND;
-use crate::{DocumentError, Hash, PublicKey, Signer, json};
+use crate::{Hash, PublicKey, Signer, json};
 
 /// Maximum size of an encoded document, in bytes.
 pub const MAX_DOCUMENT: usize = 16 << 10;
@@ -19,17 +24,6 @@ const MAX_NAME: usize = 253;
 /// Prefix of the signed bytes, so that the signature is valid for documents only.
 const DOMAIN: &[u8] = b"starling/document/1\0";
 
-/// What a document is about. Versions with the same name replace each other.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DocumentName {
-    /// Kind, such as `Revocation`.
-    pub kind: String,
-    /// Namespace; empty for kinds without one.
-    pub namespace: String,
-    /// Name.
-    pub name: String,
-}
-
 /// One version of a document, with a verified signature. Cheap to clone.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Document {
@@ -40,61 +34,13 @@ pub struct Document {
     hash: Hash,
 }
 
-/// Content of a new version, to be signed.
-#[derive(Debug, Clone)]
-pub struct Draft {
-    /// What it is about.
-    pub name: DocumentName,
-    /// Higher than that of all known versions.
-    pub revision: u64,
-    /// Known versions.
-    pub seen: Vec<Hash>,
-    /// Unix seconds.
-    pub signed_at: i64,
-    /// JSON; `None` deletes the document.
-    pub body: Option<Vec<u8>>,
-    /// Hash of the first `Mesh` document of the mesh: two meshes may have the same name and administrator.
-    pub fingerprint: Option<Hash>,
-}
-
-impl DocumentName {
-    /// A name without a namespace.
-    #[must_use]
-    pub fn cluster_wide(kind: &str, name: &str) -> Self {
-        Self { kind: kind.to_owned(), namespace: String::new(), name: name.to_owned() }
-    }
-
-    fn check(&self) -> Result<(), DocumentError> {
-        let is_name = |text: &str| {
-            text.len() <= MAX_NAME && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
-        };
-        if self.kind.is_empty() || self.name.is_empty() {
-            return Err(DocumentError::Name("a document needs a kind and a name".to_owned()));
-        }
-        match [&self.kind, &self.namespace, &self.name].into_iter().find(|text| !is_name(text)) {
-            Some(text) => Err(DocumentError::Name(format!(
-                "'{}' is no name: letters, digits, '-', '.' and '_' are allowed, at most {MAX_NAME}",
-                text.escape_default()
-            ))),
-            None => Ok(()),
-        }
-    }
-}
-
-impl fmt::Display for DocumentName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, namespace, name } = self;
-        if namespace.is_empty() { write!(f, "{kind} {name}") } else { write!(f, "{kind} {namespace}/{name}") }
-    }
-}
-
 impl Document {
     /// Verifies a received document: size, mesh, names, body and signature. Not whether the signer has the right.
     pub fn verify(signed: v1::SignedDocument, mesh: &TrustDomain) -> Result<Self, DocumentError> {
         let content: v1::Document = decode::message("Document", signed.document.clone(), MAX_MESH_DOCUMENT)?;
         if content.kind != MESH_KIND && signed.document.len() > MAX_DOCUMENT {
             let (size, limit) = (signed.document.len(), MAX_DOCUMENT);
-            return Err(decode::DecodeError::TooLarge { what: "Document", size, limit }.into());
+            return Err(DecodeError::TooLarge { what: "Document", size, limit }.into());
         }
         if content.mesh != mesh.as_str() {
             return Err(DocumentError::WrongMesh(content.mesh.escape_default().to_string()));
@@ -228,6 +174,144 @@ impl Document {
     }
 }
 
+/// What a document is about. Versions with the same name replace each other.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DocumentName {
+    /// Kind, such as `Revocation`.
+    pub kind: String,
+    /// Namespace; empty for kinds without one.
+    pub namespace: String,
+    /// Name.
+    pub name: String,
+}
+
+impl DocumentName {
+    /// A name without a namespace.
+    #[must_use]
+    pub fn cluster_wide(kind: &str, name: &str) -> Self {
+        Self { kind: kind.to_owned(), namespace: String::new(), name: name.to_owned() }
+    }
+
+    fn check(&self) -> Result<(), DocumentError> {
+        let is_name = |text: &str| {
+            text.len() <= MAX_NAME && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+        };
+        if self.kind.is_empty() || self.name.is_empty() {
+            return Err(DocumentError::Name("a document needs a kind and a name".to_owned()));
+        }
+        match [&self.kind, &self.namespace, &self.name].into_iter().find(|text| !is_name(text)) {
+            Some(text) => Err(DocumentError::Name(format!(
+                "'{}' is no name: letters, digits, '-', '.' and '_' are allowed, at most {MAX_NAME}",
+                text.escape_default()
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for DocumentName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, namespace, name } = self;
+        if namespace.is_empty() { write!(f, "{kind} {name}") } else { write!(f, "{kind} {namespace}/{name}") }
+    }
+}
+
+/// Content of a new version, to be signed.
+#[derive(Debug, Clone)]
+pub struct Draft {
+    /// What it is about.
+    pub name: DocumentName,
+    /// Higher than that of all known versions.
+    pub revision: u64,
+    /// Known versions.
+    pub seen: Vec<Hash>,
+    /// Unix seconds.
+    pub signed_at: i64,
+    /// JSON; `None` deletes the document.
+    pub body: Option<Vec<u8>>,
+    /// Hash of the first `Mesh` document of the mesh: two meshes may have the same name and administrator.
+    pub fingerprint: Option<Hash>,
+}
+
+/// Why a document is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum DocumentError {
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("it is for the mesh '{0}'")]
+    WrongMesh(String),
+    #[error("it has {0} signatures, not one")]
+    Signatures(usize),
+    #[error("the signature is wrong")]
+    Forged,
+    /// Kind, namespace or name is invalid.
+    #[error("{0}")]
+    Name(String),
+    /// The revision is 0, or a deletion has a body.
+    #[error("{0}")]
+    Malformed(&'static str),
+    /// The body is no JSON object, or does not fit its kind.
+    #[error("its body: {0}")]
+    Body(String),
+    #[error("{signer} may not sign {document}")]
+    NoRight { signer: String, document: String },
+    /// A `Mesh` document whose term is unknown, or which changes the keys of its term.
+    #[error("it does not continue the history of this mesh: {0}")]
+    History(&'static str),
+    #[error("it has expired")]
+    Expired,
+}
+
+impl DocumentError {
+    /// Stable name for metrics and logs.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Decode(_) | Self::Signatures(_) | Self::Name(_) | Self::Malformed(_) | Self::Body(_) => "malformed",
+            Self::WrongMesh(_) => "wrong-mesh",
+            Self::Forged => "forged",
+            Self::NoRight { .. } => "no-right",
+            Self::History(_) => "history",
+            Self::Expired => "expired",
+        }
+    }
+}
+
 fn signed_bytes(document: &[u8]) -> Vec<u8> {
     [DOMAIN, document].concat()
+}
+
+/// A text file of these documents: one a line, in Base64, with `#` comments.
+#[must_use]
+pub fn to_text<'d>(documents: impl IntoIterator<Item = &'d Document>) -> String {
+    let mut text = String::from("# Signed documents of the mesh. No secret.\n");
+    for document in documents {
+        BASE64_STANDARD.encode_string(document.signed().encode_to_vec(), &mut text);
+        text.push('\n');
+    }
+    text
+}
+
+/// The mesh that the first document of a file is for; `None` if the text is no such file.
+#[must_use]
+pub fn mesh_of(text: &str) -> Option<TrustDomain> {
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'))?;
+    let signed = v1::SignedDocument::decode(&*BASE64_STANDARD.decode(first).ok()?).ok()?;
+    v1::Document::decode(signed.document).ok()?.mesh.parse().ok()
+}
+
+/// Reads a file. Also returns the numbers of damaged lines with the errors.
+#[must_use]
+pub fn parse(text: &str, mesh: &TrustDomain) -> (Vec<Document>, Vec<(usize, DocumentError)>) {
+    let (mut documents, mut errors) = (Vec::new(), Vec::new());
+    let lines = text.lines().map(str::trim).enumerate();
+    for (index, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+        let bytes = BASE64_STANDARD.decode(line).map_err(|_| DocumentError::Malformed("no Base64"));
+        match bytes.and_then(|bytes| Document::read(bytes.into(), mesh)) {
+            Ok(document) => documents.push(document),
+            Err(error) => errors.push((index + 1, error)),
+        }
+    }
+    (documents, errors)
 }

@@ -7,28 +7,22 @@
 //! - [`Store`]: the documents of a node, and which of them are in effect
 
 mod document;
-mod error;
-mod exchange;
 mod json;
 mod keys;
 mod mesh;
 mod mesh_history;
-mod remote_read;
 mod revocation;
 mod store;
-mod text;
 mod trial;
 
-pub use document::{Document, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT};
-pub use error::DocumentError;
-pub use exchange::{MAX_EXCHANGE, Page};
+pub use document::{
+    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, mesh_of, parse, to_text,
+};
 pub use keys::{Hash, PublicKey, Signer};
 pub use mesh::{
-    Administrator, Authority, Authorization, Change, DefaultAction, Enroller, MESH_KIND, MeshDocument, MeshSpec,
-    Removed, Role,
+    Administrator, Authority, Authorization, CALLS_PATH, CERTIFICATES_PATH, Change, DefaultAction, Enroller, MESH_KIND,
+    MeshDocument, MeshSpec, Removed, Role, TRIALS_PATH, read_message,
 };
-pub use remote_read::{CALLS_PATH, CERTIFICATES_PATH, TRIALS_PATH, read_message};
 pub use revocation::{REVOCATION_KIND, Revocation, Revocations};
-pub use store::{Effective, MAX_NAMES, MAX_OWNER_NAMES, Merged, Store};
-pub use text::{mesh_of, parse, to_text};
+pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, TRIAL_KIND, Trial, TrialDocument, TrialResult};

@@ -1,18 +1,26 @@
-//! The `Mesh` document: one for each mesh, signed by its owner.
+//! The `Mesh` document: one for each mesh, signed by its owner. It says who may sign and read what.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use starling_proto::ServicePattern;
+use starling_proto::{NodeId, ServicePattern};
 
 use crate::keys::base64_bytes;
 use crate::revocation::REVOCATION_KIND;
-use crate::{CALLS_PATH, CERTIFICATES_PATH, Document, DocumentError, DocumentName, Hash, PublicKey, TRIALS_PATH};
+use crate::{Document, DocumentError, DocumentName, Hash, PublicKey};
 
 /// Kind and name of the document.
 pub const MESH_KIND: &str = "Mesh";
 const MESH_NAME: &str = "mesh";
 /// Maximum number of changes in the document: the latest ones.
 const MAX_CHANGES: usize = 200;
+/// The part with the default of authorization.
+const DEFAULT: &str = "default";
+/// Calls of the last hour.
+pub const CALLS_PATH: &str = "/v1/calls";
+/// Certificates of members, also of former ones.
+pub const CERTIFICATES_PATH: &str = "/v1/certificates";
+/// Changes on trial, and the requests that met them.
+pub const TRIALS_PATH: &str = "/v1/trials";
 
 /// Body of the `Mesh` document. Fields that this version does not know are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,186 +46,6 @@ pub struct MeshSpec {
     /// Fields of later versions.
     #[serde(flatten)]
     pub other: Map<String, Value>,
-}
-
-/// A certificate authority.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Authority {
-    /// `root`, or the name of the enroller's node.
-    pub name: String,
-    /// Its certificate (DER).
-    #[serde(with = "base64_bytes")]
-    pub certificate: Vec<u8>,
-    /// Limits of an enroller; a root has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub enroller: Option<Enroller>,
-    /// Set when the authority was removed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub removed: Option<Removed>,
-    /// Fields of later versions.
-    #[serde(flatten)]
-    pub other: Map<String, Value>,
-}
-
-/// What is left of a removed authority.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Removed {
-    /// Unix seconds.
-    pub at: u64,
-    /// Certificates that stay valid until they end (SHA-256 of the DER). Their nodes renew elsewhere.
-    pub valid: Vec<Hash>,
-}
-
-/// What an enroller may issue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Enroller {
-    /// Gossip key of its node.
-    pub gossip_key: PublicKey,
-    /// Services that it may grant.
-    pub services: Vec<ServicePattern>,
-    /// Longest lifetime of a certificate, in seconds.
-    pub max_lifetime_seconds: u64,
-}
-
-/// Someone who may sign documents or read remotely.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Administrator {
-    /// Name, for humans.
-    pub name: String,
-    /// Public key.
-    pub key: PublicKey,
-    /// Role.
-    pub role: Role,
-    /// Namespaces of an editor.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub namespaces: Vec<String>,
-}
-
-/// A change of a part of the `Mesh` document.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// `default`, the hash of an authority's certificate, a right, or the key of a removed administrator.
-    pub part: String,
-    /// Random: tells changes of the same part apart.
-    pub id: u32,
-}
-
-/// Rights of an administrator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Signs the documents of its namespaces.
-    Editor,
-    /// Signs join tokens and revocations.
-    Operator,
-    /// Reads remotely.
-    Auditor,
-    /// A role of a later version, which has no right here.
-    #[serde(other)]
-    Unknown,
-}
-
-/// Defaults of authorization.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Authorization {
-    /// What happens to a request that no document decides.
-    #[serde(default)]
-    pub default: DefaultAction,
-}
-
-/// What happens to a request that no document decides, the strictest last.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum DefaultAction {
-    /// It is served.
-    #[default]
-    Allow,
-    /// It is served, counted and logged.
-    Audit,
-    /// It is refused. Also the meaning of values of later versions.
-    #[serde(other)]
-    Deny,
-}
-
-/// A version of the `Mesh` document with its body.
-#[derive(Debug, Clone, PartialEq)]
-pub struct MeshDocument {
-    /// The document.
-    pub document: Document,
-    /// Its body.
-    pub spec: MeshSpec,
-}
-
-/// The part with the default of authorization.
-const DEFAULT: &str = "default";
-
-impl Administrator {
-    /// The part that this right is.
-    fn part(&self) -> String {
-        format!("{} {:?} {}", self.key, self.role, self.namespaces.join(" "))
-    }
-}
-
-impl Change {
-    /// The removal of an administrator: rights that are given elsewhere at the same time end, too. `id`: a random number.
-    #[must_use]
-    pub fn all_rights(of: PublicKey, id: u32) -> Self {
-        Self { part: of.to_string(), id }
-    }
-}
-
-impl Authority {
-    fn part(&self) -> String {
-        Hash::of(&self.certificate).to_string()
-    }
-}
-
-impl MeshDocument {
-    /// Reads the body of a `Mesh` document.
-    pub fn try_new(document: Document) -> Result<Self, DocumentError> {
-        if *document.name() != Self::name() {
-            return Err(DocumentError::Name(format!("the only document of this kind is {}", Self::name())));
-        }
-        let body = document.body().ok_or(DocumentError::Malformed("the Mesh document cannot be deleted"))?;
-        let spec: MeshSpec = serde_json::from_slice(body).map_err(|error| DocumentError::Body(error.to_string()))?;
-        if spec.term == 0 {
-            return Err(DocumentError::Malformed("terms begin with 1"));
-        }
-        Ok(Self { document, spec })
-    }
-
-    /// Its name, the same in each mesh.
-    #[must_use]
-    pub fn name() -> DocumentName {
-        DocumentName::cluster_wide(MESH_KIND, MESH_NAME)
-    }
-
-    /// Is it the first one of its term? Its hash is the fingerprint of the mesh.
-    #[must_use]
-    pub const fn is_first(&self) -> bool {
-        self.document.revision() == 1
-    }
-
-    pub(crate) const fn order(&self) -> (u64, (u64, Hash)) {
-        (self.spec.term, self.document.order())
-    }
-
-    /// Order of two recoveries that began the same term: the later one counts.
-    pub(crate) const fn recovery_order(&self) -> (i64, Hash) {
-        (self.document.signed_at(), self.document.hash())
-    }
-
-    /// Was it signed with the changes of `other`? A version names those before it, the last ones at least.
-    pub(crate) fn follows(&self, other: &Self) -> bool {
-        let (own, theirs) = (&self.document, &other.document);
-        self.spec.term > other.spec.term
-            || (self.spec.term == other.spec.term
-                && (own.has_seen(theirs.hash())
-                    || theirs.revision().saturating_add(own.seen().count() as u64) < own.revision()))
-    }
 }
 
 impl MeshSpec {
@@ -328,4 +156,188 @@ impl MeshSpec {
         let active = self.authorities.iter().filter(|authority| authority.removed.is_none());
         active.filter_map(|authority| Some((authority, authority.enroller.as_ref()?)))
     }
+}
+
+/// A version of the `Mesh` document with its body.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MeshDocument {
+    /// The document.
+    pub document: Document,
+    /// Its body.
+    pub spec: MeshSpec,
+}
+
+impl MeshDocument {
+    /// Reads the body of a `Mesh` document.
+    pub fn try_new(document: Document) -> Result<Self, DocumentError> {
+        if *document.name() != Self::name() {
+            return Err(DocumentError::Name(format!("the only document of this kind is {}", Self::name())));
+        }
+        let body = document.body().ok_or(DocumentError::Malformed("the Mesh document cannot be deleted"))?;
+        let spec: MeshSpec = serde_json::from_slice(body).map_err(|error| DocumentError::Body(error.to_string()))?;
+        if spec.term == 0 {
+            return Err(DocumentError::Malformed("terms begin with 1"));
+        }
+        Ok(Self { document, spec })
+    }
+
+    /// Its name, the same in each mesh.
+    #[must_use]
+    pub fn name() -> DocumentName {
+        DocumentName::cluster_wide(MESH_KIND, MESH_NAME)
+    }
+
+    /// Is it the first one of its term? Its hash is the fingerprint of the mesh.
+    #[must_use]
+    pub const fn is_first(&self) -> bool {
+        self.document.revision() == 1
+    }
+
+    pub(crate) const fn order(&self) -> (u64, (u64, Hash)) {
+        (self.spec.term, self.document.order())
+    }
+
+    /// Order of two recoveries that began the same term: the later one counts.
+    pub(crate) const fn recovery_order(&self) -> (i64, Hash) {
+        (self.document.signed_at(), self.document.hash())
+    }
+
+    /// Was it signed with the changes of `other`? A version names those before it, the last ones at least.
+    pub(crate) fn follows(&self, other: &Self) -> bool {
+        let (own, theirs) = (&self.document, &other.document);
+        self.spec.term > other.spec.term
+            || (self.spec.term == other.spec.term
+                && (own.has_seen(theirs.hash())
+                    || theirs.revision().saturating_add(own.seen().count() as u64) < own.revision()))
+    }
+}
+
+/// A certificate authority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Authority {
+    /// `root`, or the name of the enroller's node.
+    pub name: String,
+    /// Its certificate (DER).
+    #[serde(with = "base64_bytes")]
+    pub certificate: Vec<u8>,
+    /// Limits of an enroller; a root has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enroller: Option<Enroller>,
+    /// Set when the authority was removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removed: Option<Removed>,
+    /// Fields of later versions.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl Authority {
+    fn part(&self) -> String {
+        Hash::of(&self.certificate).to_string()
+    }
+}
+
+/// What is left of a removed authority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Removed {
+    /// Unix seconds.
+    pub at: u64,
+    /// Certificates that stay valid until they end (SHA-256 of the DER). Their nodes renew elsewhere.
+    pub valid: Vec<Hash>,
+}
+
+/// What an enroller may issue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Enroller {
+    /// Gossip key of its node.
+    pub gossip_key: PublicKey,
+    /// Services that it may grant.
+    pub services: Vec<ServicePattern>,
+    /// Longest lifetime of a certificate, in seconds.
+    pub max_lifetime_seconds: u64,
+}
+
+/// Someone who may sign documents or read remotely.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Administrator {
+    /// Name, for humans.
+    pub name: String,
+    /// Public key.
+    pub key: PublicKey,
+    /// Role.
+    pub role: Role,
+    /// Namespaces of an editor.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<String>,
+}
+
+impl Administrator {
+    /// The part that this right is.
+    fn part(&self) -> String {
+        format!("{} {:?} {}", self.key, self.role, self.namespaces.join(" "))
+    }
+}
+
+/// A change of a part of the `Mesh` document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// `default`, the hash of an authority's certificate, a right, or the key of a removed administrator.
+    pub part: String,
+    /// Random: tells changes of the same part apart.
+    pub id: u32,
+}
+
+impl Change {
+    /// The removal of an administrator: rights that are given elsewhere at the same time end, too. `id`: a random number.
+    #[must_use]
+    pub fn all_rights(of: PublicKey, id: u32) -> Self {
+        Self { part: of.to_string(), id }
+    }
+}
+
+/// Rights of an administrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Signs the documents of its namespaces.
+    Editor,
+    /// Signs join tokens and revocations.
+    Operator,
+    /// Reads remotely.
+    Auditor,
+    /// A role of a later version, which has no right here.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Defaults of authorization.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authorization {
+    /// What happens to a request that no document decides.
+    #[serde(default)]
+    pub default: DefaultAction,
+}
+
+/// What happens to a request that no document decides, the strictest last.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DefaultAction {
+    /// It is served.
+    #[default]
+    Allow,
+    /// It is served, counted and logged.
+    Audit,
+    /// It is refused. Also the meaning of values of later versions.
+    #[serde(other)]
+    Deny,
+}
+
+/// The bytes that an administrator signs to read the admin API of another node. The node chooses the nonce and accepts
+/// it once.
+#[must_use]
+pub fn read_message(nonce: &[u8], node: NodeId, path: &str) -> Vec<u8> {
+    [b"starling/read/1\0", nonce, &node.to_bytes(), path.as_bytes()].concat()
 }

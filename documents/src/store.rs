@@ -1,13 +1,20 @@
-use std::collections::BTreeMap;
+//! The documents of a node: which versions it keeps, which are in effect, and their exchange with another node, in
+//! which each sends what the other lacks.
 
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
 use sha2::{Digest, Sha256};
 use starling_proto::TrustDomain;
+use starling_proto::mesh::v1::{DocumentExchange, SignedDocument};
 
 use crate::document::{MAX_DOCUMENT, MAX_REVISION};
 use crate::mesh_history::MeshHistory;
 use crate::{
-    Authorization, Document, DocumentError, DocumentName, Draft, Hash, MESH_KIND, MeshDocument, MeshSpec, PublicKey,
-    REVOCATION_KIND, Revocation, Revocations, Signer,
+    Authorization, Document, DocumentError, DocumentName, Draft, Hash, MESH_KIND, MeshDocument, MeshSpec, Ordinary,
+    PublicKey, REVOCATION_KIND, Revocation, Revocations, Signer, TRIAL_KIND, TrialDocument,
 };
 
 /// Maximum number of names that a signer may use, and as many deleted ones. Of more, the first in byte order count.
@@ -20,6 +27,14 @@ const MAX_SEEN: usize = 200;
 const MAX_OWN_SEEN: usize = 16;
 /// Size of a hash in an encoded document, in bytes.
 const SEEN_SIZE: usize = 34;
+/// Length of the hash prefixes that name documents.
+const PREFIX: usize = 8;
+/// Maximum size of the documents of one message, in bytes. A larger difference takes several messages.
+const MAX_PAGE: usize = 2 << 20;
+/// Maximum number of documents of one message.
+const MAX_PAGE_COUNT: usize = 1_000;
+/// Maximum size of an encoded [`DocumentExchange`], in bytes: a page and the prefixes.
+pub const MAX_EXCHANGE: usize = 4 << 20;
 
 /// The documents of a node.
 ///
@@ -32,29 +47,6 @@ pub struct Store {
     mesh: MeshHistory,
     others: BTreeMap<DocumentName, BTreeMap<PublicKey, Document>>,
     hash: u64,
-}
-
-/// Result of [`Store::merge`].
-#[derive(Debug, Default)]
-pub struct Merged {
-    /// Did anything change?
-    pub changed: bool,
-    /// Refused documents.
-    pub refused: Vec<(DocumentName, DocumentError)>,
-    /// Documents beyond the limits of their signers.
-    pub dropped: Vec<DocumentName>,
-    /// Versions whose own signer replaced them without knowing them, as two hosts may that have the same key. Nobody has
-    /// them any more.
-    pub lost: Vec<Document>,
-}
-
-/// The version of a document that counts.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Effective<'s> {
-    /// The version in effect. It may be a deletion.
-    pub document: &'s Document,
-    /// Versions of other signers that its signer did not know.
-    pub conflicts: Vec<&'s Document>,
 }
 
 impl Store {
@@ -182,18 +174,6 @@ impl Store {
             versions.insert(signer, document);
         }
         Ok(is_newer)
-    }
-
-    /// Puts a version in the place of all others, in a store that is only read.
-    pub(crate) fn cover(&mut self, document: Document) {
-        self.others.insert(document.name().clone(), BTreeMap::from([(document.signer(), document)]));
-    }
-
-    /// The same for the defaults of authorization.
-    pub(crate) fn cover_authorization(&mut self, authorization: Authorization) {
-        if let Some(mesh) = self.mesh.current_mut() {
-            mesh.spec.authorization = authorization;
-        }
     }
 
     fn drop_without_right(&mut self) {
@@ -378,6 +358,92 @@ impl Store {
         let left = self.versions(name).filter(|one| after.may_sign(one.signer(), name));
         effective(left.collect::<Vec<_>>()).map(|found| found.document)
     }
+
+    /// Names all documents of this store, and `received` ones that are not in it yet.
+    #[must_use]
+    pub fn held<'d>(&'d self, received: impl IntoIterator<Item = &'d Document>) -> Bytes {
+        let all: BTreeSet<Prefix> = self.documents().chain(received).map(|document| document.hash().prefix()).collect();
+        write_prefixes(&all)
+    }
+
+    /// The response to a peer that named its documents with [`Self::held`].
+    #[must_use]
+    pub fn respond(&self, held: &[u8]) -> DocumentExchange {
+        let theirs = read_prefixes(held);
+        let own: BTreeSet<Prefix> = self.documents().map(|document| document.hash().prefix()).collect();
+        let Page { documents, more } = page(self.documents(), |prefix| !theirs.contains(prefix));
+        DocumentExchange { held: Bytes::new(), documents, wanted: write_prefixes(theirs.difference(&own)), more }
+    }
+
+    /// The documents that a peer wants, as far as they fit.
+    #[must_use]
+    pub fn wanted(&self, wanted: &[u8]) -> Page {
+        let wanted = read_prefixes(wanted);
+        page(self.documents(), |prefix| wanted.contains(prefix))
+    }
+
+    /// What holds without a trial. Of the `Mesh` document, a trial changes [`Authorization`] alone.
+    #[must_use]
+    pub fn ordinary(&self, name: &DocumentName) -> Ordinary {
+        if name.kind == MESH_KIND {
+            let body = self.mesh().and_then(|mesh| serde_json::to_vec(&mesh.spec.authorization).ok());
+            return Ordinary { revision: self.mesh().map_or(0, |mesh| mesh.document.revision()), body };
+        }
+        let found = self.effective(name).map(|found| Ordinary::of(found.document));
+        found.unwrap_or(Ordinary { revision: 0, body: None })
+    }
+
+    /// The last trial of a document.
+    #[must_use]
+    pub fn trial_of(&self, tried: &DocumentName) -> Option<TrialDocument> {
+        TrialDocument::read(self.effective(&TrialDocument::name(tried))?.document)
+    }
+
+    /// The last trial of each document.
+    pub fn trials(&self) -> impl Iterator<Item = TrialDocument> {
+        self.effective_of(TRIAL_KIND).filter_map(|found| TrialDocument::read(found.document))
+    }
+
+    /// The documents with the content of these trials, for reading alone: what is signed builds on the ordinary versions.
+    #[must_use]
+    pub fn with_trials(&self, is_meant: impl Fn(&TrialDocument) -> bool) -> Cow<'_, Self> {
+        let mut all = Cow::Borrowed(self);
+        for TrialDocument { document, tried, trial, .. } in self.trials().filter(is_meant) {
+            let body = trial.content.and_then(|content| serde_json::to_vec(&content).ok());
+            if tried.kind != MESH_KIND {
+                let version = document.as_version_of(tried.clone(), trial.covers.revision, body);
+                all.to_mut().others.insert(tried, BTreeMap::from([(version.signer(), version)]));
+            } else if let Some(Ok(authorization)) = body.map(|body| serde_json::from_slice::<Authorization>(&body))
+                && let Some(mesh) = all.to_mut().mesh.current_mut()
+            {
+                mesh.spec.authorization = authorization;
+            }
+        }
+        all
+    }
+}
+
+/// Result of [`Store::merge`].
+#[derive(Debug, Default)]
+pub struct Merged {
+    /// Did anything change?
+    pub changed: bool,
+    /// Refused documents.
+    pub refused: Vec<(DocumentName, DocumentError)>,
+    /// Documents beyond the limits of their signers.
+    pub dropped: Vec<DocumentName>,
+    /// Versions whose own signer replaced them without knowing them, as two hosts may that have the same key. Nobody has
+    /// them any more.
+    pub lost: Vec<Document>,
+}
+
+/// The version of a document that counts.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Effective<'s> {
+    /// The version in effect. It may be a deletion.
+    pub document: &'s Document,
+    /// Versions of other signers that its signer did not know.
+    pub conflicts: Vec<&'s Document>,
 }
 
 /// Did a signer replace its own version without knowing it? `signers`: those of the document. A version names those before
@@ -397,6 +463,38 @@ fn effective<'d>(versions: impl IntoIterator<Item = &'d Document, IntoIter: Clon
     let document = unfollowed.max_by_key(|document| (document.body().is_some(), document.order()))?;
     let unseen = |other: &&Document| other.hash() != document.hash() && !document.has_seen(other.hash());
     Some(Effective { document, conflicts: all.filter(unseen).collect() })
+}
+
+type Prefix = [u8; PREFIX];
+
+/// Documents that fit into one message.
+#[derive(Debug, Default, PartialEq)]
+pub struct Page {
+    /// The documents.
+    pub documents: Vec<SignedDocument>,
+    /// There are more.
+    pub more: bool,
+}
+
+fn read_prefixes(prefixes: &[u8]) -> BTreeSet<Prefix> {
+    prefixes.as_chunks().0.iter().copied().collect()
+}
+
+fn write_prefixes<'p>(prefixes: impl IntoIterator<Item = &'p Prefix>) -> Bytes {
+    prefixes.into_iter().flatten().copied().collect()
+}
+
+fn page<'d>(documents: impl Iterator<Item = &'d Document>, is_chosen: impl Fn(&Prefix) -> bool) -> Page {
+    let (mut page, mut size) = (Page::default(), 0);
+    for document in documents.filter(|document| is_chosen(&document.hash().prefix())) {
+        size += document.signed().encoded_len();
+        if page.documents.len() == MAX_PAGE_COUNT || (size > MAX_PAGE && !page.documents.is_empty()) {
+            page.more = true;
+            break;
+        }
+        page.documents.push(document.signed().clone());
+    }
+    page
 }
 
 #[cfg(test)]

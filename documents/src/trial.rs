@@ -1,7 +1,6 @@
 //! Changes on trial. A `Trial` has the new content of one document, for some hosts and for a time. Then the version that it
 //! covers holds again: each host decides that by itself, from its clocks and from what it knows by then.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Authorization, Document, DocumentName, Hash, MESH_KIND, MeshDocument, Store};
+use crate::{Document, DocumentName, Hash, MESH_KIND, MeshDocument, Store};
 
 /// Kind of the document.
 pub const TRIAL_KIND: &str = "Trial";
@@ -153,45 +152,6 @@ impl Ordinary {
     #[must_use]
     pub fn covered(&self) -> Covered {
         Covered { revision: self.revision, content: self.content() }
-    }
-}
-
-impl Store {
-    /// What holds without a trial. Of the `Mesh` document, a trial changes [`Authorization`] alone.
-    #[must_use]
-    pub fn ordinary(&self, name: &DocumentName) -> Ordinary {
-        if name.kind == MESH_KIND {
-            let body = self.mesh().and_then(|mesh| serde_json::to_vec(&mesh.spec.authorization).ok());
-            return Ordinary { revision: self.mesh().map_or(0, |mesh| mesh.document.revision()), body };
-        }
-        let found = self.effective(name).map(|found| Ordinary::of(found.document));
-        found.unwrap_or(Ordinary { revision: 0, body: None })
-    }
-
-    /// The last trial of a document.
-    #[must_use]
-    pub fn trial_of(&self, tried: &DocumentName) -> Option<TrialDocument> {
-        TrialDocument::read(self.effective(&TrialDocument::name(tried))?.document)
-    }
-
-    /// The last trial of each document.
-    pub fn trials(&self) -> impl Iterator<Item = TrialDocument> {
-        self.effective_of(TRIAL_KIND).filter_map(|found| TrialDocument::read(found.document))
-    }
-
-    /// The documents with the content of these trials, for reading alone: what is signed builds on the ordinary versions.
-    #[must_use]
-    pub fn with_trials(&self, is_meant: impl Fn(&TrialDocument) -> bool) -> Cow<'_, Self> {
-        let mut all = Cow::Borrowed(self);
-        for TrialDocument { document, tried, trial, .. } in self.trials().filter(is_meant) {
-            let body = trial.content.and_then(|content| serde_json::to_vec(&content).ok());
-            if tried.kind != MESH_KIND {
-                all.to_mut().cover(document.as_version_of(tried, trial.covers.revision, body));
-            } else if let Some(Ok(authorization)) = body.map(|body| serde_json::from_slice::<Authorization>(&body)) {
-                all.to_mut().cover_authorization(authorization);
-            }
-        }
-        all
     }
 }
 
