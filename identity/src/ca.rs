@@ -2,15 +2,10 @@
 //! issue`. Running nodes do not need it.
 
 mod administrator;
-mod enroller;
+pub(crate) mod enroller;
 mod files;
 mod issue;
-mod key_pair;
 mod mesh;
-mod permissions;
-mod recovery;
-mod renewal;
-mod rotation;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,18 +19,15 @@ use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use starling_proto::{SpiffeIdError, TrustDomain};
 use time::OffsetDateTime;
 
-pub use self::administrator::Administrator;
+pub use self::administrator::{Administrator, read_public_key, write_key_pair};
 pub use self::enroller::{EnrollerRequest, enroller};
-pub use self::files::FileError;
-pub use self::files::{Secret, read};
+pub use self::files::{FileError, FileWarning, Secret, check_permissions, read};
 pub(crate) use self::files::{directory, write};
-pub(crate) use self::issue::leaf_params;
 pub use self::issue::{IssueRequest, Issued, issue};
-pub use self::key_pair::{read_public_key, write_key_pair};
-pub use self::mesh::{MeshChange, RecoveryKey, change_mesh, open_store, read_documents, write_documents};
-pub use self::permissions::{FileWarning, check_permissions};
-pub use self::recovery::recover;
-pub use self::rotation::{RemoveRequest, remove, rotate};
+pub use self::mesh::{
+    MeshChange, RecoveryKey, RemoveRequest, change_mesh, open_store, read_documents, recover, remove, rotate,
+    write_documents,
+};
 use crate::group_key;
 
 /// File names in the directory of an authority, and (except the first and `ADMIN_KEY`) in that of an identity.

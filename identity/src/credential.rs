@@ -27,6 +27,15 @@ const MAX_CHAIN: usize = 4;
 const CLOCK_SKEW: Duration = Duration::from_mins(5);
 /// Domain separation: makes these signatures useless for any other purpose.
 const DOMAIN: &[u8] = b"starling credential v1\0";
+/// Signature schemes of TLS 1.3 (RFC 8446, section 4.2.3).
+const SCHEMES: &[SignatureScheme] = &[
+    SignatureScheme::ED25519,
+    SignatureScheme::ECDSA_NISTP256_SHA256,
+    SignatureScheme::ECDSA_NISTP384_SHA384,
+    SignatureScheme::RSA_PSS_SHA512,
+    SignatureScheme::RSA_PSS_SHA384,
+    SignatureScheme::RSA_PSS_SHA256,
+];
 
 /// Content of a verified credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,81 +117,64 @@ pub fn issue(
     Some(credential.encode_to_vec().into())
 }
 
-/// Signature schemes of TLS 1.3 (RFC 8446, section 4.2.3).
-const SCHEMES: &[SignatureScheme] = &[
-    SignatureScheme::ED25519,
-    SignatureScheme::ECDSA_NISTP256_SHA256,
-    SignatureScheme::ECDSA_NISTP384_SHA384,
-    SignatureScheme::RSA_PSS_SHA512,
-    SignatureScheme::RSA_PSS_SHA384,
-    SignatureScheme::RSA_PSS_SHA256,
-];
-
-impl Trust {
-    /// Verifies a credential: chain, validity, trust domain, name, and both signatures.
-    ///
-    /// # Errors
-    /// If any part is invalid; none of it may be used then.
-    pub fn verify_credential(&self, credential: &[u8], now: SystemTime) -> Result<VerifiedCredential, CredentialError> {
-        let bytes = Bytes::copy_from_slice(credential);
-        let credential: v1::Credential = decode::message("Credential", bytes, MAX_CREDENTIAL)?;
-        let chain: Vec<CertificateDer<'_>> =
-            credential.certificates.iter().map(|der| CertificateDer::from(&der[..])).collect();
-        let (leaf, intermediates) = match chain.split_first() {
-            Some((leaf, intermediates)) if chain.len() <= MAX_CHAIN => (leaf, intermediates),
-            _ => return Err(CredentialError::Chain(chain.len())),
-        };
-        let gossip_key: [u8; 32] = credential.gossip_key[..]
-            .try_into()
-            .map_err(|_| CredentialError::GossipKey(credential.gossip_key.len()))?;
-        let now = unix_time(now);
-        let ahead = credential.issued_at.saturating_sub(now.as_secs());
-        if ahead > CLOCK_SKEW.as_secs() {
-            return Err(CredentialError::Future(ahead));
-        }
-        let peer = self.check(leaf, intermediates, now, Role::Client)?;
-        let node_id = NodeId::from_public_key(&gossip_key);
-        if peer.key.is_some_and(|key| key != node_id) {
-            return Err(CredentialError::OtherKey);
-        }
-        if self.is_key_revoked(node_id) {
-            return Err(RefusedCertificate::revoked(&peer.spiffe).into());
-        }
-        let statement = statement(leaf, &gossip_key, credential.issued_at);
-        UnparsedPublicKey::new(&ED25519, &gossip_key)
-            .verify(&statement, &credential.by_gossip_key)
-            .map_err(|_| CredentialError::GossipSignature)?;
-        self.check_by_certificate(leaf, &statement, &credential)?;
-        Ok(VerifiedCredential {
-            spiffe: peer.spiffe,
-            services: peer.services,
-            gossip_key,
-            node_id,
-            issued_at: credential.issued_at,
-            not_after: peer.not_after,
-            issuer: peer.issuer,
-            fingerprint: peer.fingerprint,
-        })
+/// See [`Trust::verify_credential`].
+pub(crate) fn verify(trust: &Trust, credential: &[u8], now: SystemTime) -> Result<VerifiedCredential, CredentialError> {
+    let bytes = Bytes::copy_from_slice(credential);
+    let credential: v1::Credential = decode::message("Credential", bytes, MAX_CREDENTIAL)?;
+    let chain: Vec<CertificateDer<'_>> =
+        credential.certificates.iter().map(|der| CertificateDer::from(&der[..])).collect();
+    let (leaf, intermediates) = match chain.split_first() {
+        Some((leaf, intermediates)) if chain.len() <= MAX_CHAIN => (leaf, intermediates),
+        _ => return Err(CredentialError::Chain(chain.len())),
+    };
+    let gossip_key: [u8; 32] =
+        credential.gossip_key[..].try_into().map_err(|_| CredentialError::GossipKey(credential.gossip_key.len()))?;
+    let now = unix_time(now);
+    let ahead = credential.issued_at.saturating_sub(now.as_secs());
+    if ahead > CLOCK_SKEW.as_secs() {
+        return Err(CredentialError::Future(ahead));
     }
-
-    fn check_by_certificate(
-        &self,
-        leaf: &CertificateDer<'_>,
-        statement: &[u8],
-        credential: &v1::Credential,
-    ) -> Result<(), CredentialError> {
-        let unknown = CredentialError::Scheme(credential.certificate_scheme);
-        let scheme = u16::try_from(credential.certificate_scheme).map(SignatureScheme::from);
-        let Ok(scheme) = scheme else { return Err(unknown) };
-        if !SCHEMES.contains(&scheme) {
-            return Err(unknown);
-        }
-        // TLS 1.3 has one algorithm for each scheme, which comes first (rustls does the same).
-        let algorithm =
-            self.algorithms().mapping.iter().find(|(known, _)| *known == scheme).and_then(|(_, a)| a.first());
-        let Some(algorithm) = algorithm else { return Err(unknown) };
-        EndEntityCert::try_from(leaf)
-            .and_then(|leaf| leaf.verify_signature(*algorithm, statement, &credential.by_certificate_key))
-            .map_err(|_| CredentialError::CertificateSignature)
+    let peer = trust.check(leaf, intermediates, now, Role::Client)?;
+    let node_id = NodeId::from_public_key(&gossip_key);
+    if peer.key.is_some_and(|key| key != node_id) {
+        return Err(CredentialError::OtherKey);
     }
+    if trust.is_key_revoked(node_id) {
+        return Err(RefusedCertificate::revoked(&peer.spiffe).into());
+    }
+    let statement = statement(leaf, &gossip_key, credential.issued_at);
+    UnparsedPublicKey::new(&ED25519, &gossip_key)
+        .verify(&statement, &credential.by_gossip_key)
+        .map_err(|_| CredentialError::GossipSignature)?;
+    check_by_certificate(trust, leaf, &statement, &credential)?;
+    Ok(VerifiedCredential {
+        spiffe: peer.spiffe,
+        services: peer.services,
+        gossip_key,
+        node_id,
+        issued_at: credential.issued_at,
+        not_after: peer.not_after,
+        issuer: peer.issuer,
+        fingerprint: peer.fingerprint,
+    })
+}
+
+fn check_by_certificate(
+    trust: &Trust,
+    leaf: &CertificateDer<'_>,
+    statement: &[u8],
+    credential: &v1::Credential,
+) -> Result<(), CredentialError> {
+    let unknown = CredentialError::Scheme(credential.certificate_scheme);
+    let scheme = u16::try_from(credential.certificate_scheme).map(SignatureScheme::from);
+    let Ok(scheme) = scheme else { return Err(unknown) };
+    if !SCHEMES.contains(&scheme) {
+        return Err(unknown);
+    }
+    // TLS 1.3 has one algorithm for each scheme, which comes first (rustls does the same).
+    let algorithm = trust.algorithms().mapping.iter().find(|(known, _)| *known == scheme).and_then(|(_, a)| a.first());
+    let Some(algorithm) = algorithm else { return Err(unknown) };
+    EndEntityCert::try_from(leaf)
+        .and_then(|leaf| leaf.verify_signature(*algorithm, statement, &credential.by_certificate_key))
+        .map_err(|_| CredentialError::CertificateSignature)
 }

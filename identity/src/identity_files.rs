@@ -7,10 +7,9 @@ use starling_documents::{Document, PublicKey, Signer};
 use starling_proto::mesh::v1;
 use zeroize::Zeroizing;
 
-use crate::SigningKey;
 use crate::ca::{CaError, Secret, directory, name, read, write};
 use crate::group_key::{self, GroupKey};
-use crate::pem;
+use crate::{SigningKey, pem};
 
 /// A certificate with all that its node needs.
 #[derive(Debug)]
@@ -32,10 +31,6 @@ pub struct NewIdentity<'a> {
     /// Nodes to join through; empty: the file stays as it is.
     pub seeds: &'a [String],
 }
-
-/// Files of an identity as text. They can be used before they are on disk, which may be full or read-only.
-#[derive(Clone, Default)]
-pub struct IdentityFiles(Vec<(&'static str, Zeroizing<String>, Secret)>);
 
 impl NewIdentity<'_> {
     /// Writes the gossip key of a new node, before it is shown to anybody.
@@ -67,6 +62,10 @@ impl NewIdentity<'_> {
         IdentityFiles(files)
     }
 }
+
+/// Files of an identity as text. They can be used before they are on disk, which may be full or read-only.
+#[derive(Clone, Default)]
+pub struct IdentityFiles(Vec<(&'static str, Zeroizing<String>, Secret)>);
 
 impl IdentityFiles {
     /// A certificate (DER) and its key.
@@ -123,9 +122,7 @@ impl IdentityFiles {
         write(&dir.join(name::NODE_CERTIFICATE), certificate, Secret::No)?;
         Ok(write(&path, key, Secret::Yes)?)
     }
-}
 
-impl IdentityFiles {
     /// Is the gossip key on disk? A damaged one is replaced.
     fn has_gossip_key(&self, path: &Path) -> Result<bool, CaError> {
         let Some(own) = self.get(name::GOSSIP_KEY).filter(|_| path.exists()) else { return Ok(false) };

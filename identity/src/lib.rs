@@ -11,7 +11,6 @@
 pub mod ca;
 pub mod certificate;
 pub mod credential;
-mod enroller;
 pub mod enrollment;
 mod group_key;
 mod identity_files;
@@ -23,9 +22,9 @@ pub mod service_account;
 mod signing_key;
 pub mod trust;
 
+pub use ca::enroller::{CertificateRequest, Enroller};
 pub use certificate::{PeerIdentity, certificate_end};
 pub use credential::{CredentialError, MAX_CREDENTIAL, VerifiedCredential};
-pub use enroller::{CertificateRequest, Enroller};
 pub use identity_files::{IdentityFiles, NewIdentity};
 pub use join_token::{Grant, JoinToken, TokenError, TokenRequest};
 pub use node_identity::{Identity, IdentityError, IdentityMismatch, IdentityStore};

@@ -1,18 +1,19 @@
-//! Identity of this node, from the files that `starling ca issue` wrote.
-
-mod identity_store;
+//! Identity of this node, from the files that `starling ca issue` wrote, and the store of the one in use.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
+use arc_swap::{ArcSwap, Guard};
 use aws_lc_rs::encoding::{AsBigEndian, Curve25519SeedBin};
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 use starling_documents::{Authority, Document, Hash, MeshDocument, MeshSpec, Revocations};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId, TrustDomain};
+use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::ca::{CaError, FileError, name, read, read_documents, temporary_root};
@@ -24,7 +25,9 @@ use crate::pem::{self, PemError};
 use crate::refusal::{Refusal, RefusedCertificate};
 use crate::trust::{Role, Trust, unix_time};
 
-pub use identity_store::{IdentityMismatch, IdentityStore};
+const ISSUE_AGAIN: &str = "issue it again: `starling ca issue --force`";
+/// The same for a host that joined with a token: another key would make another node of it.
+const JOIN_AGAIN: &str = "replace it: `starling join --force` with a new token";
 
 /// A node's certificate, keys, and the roots of its mesh. Private keys are not accessible from outside, except the
 /// gossip seed and the group keys, which gossip needs.
@@ -44,41 +47,6 @@ pub struct Identity {
     credential: Bytes,
     documents: Vec<Document>,
 }
-
-/// Why an identity cannot be used. Names the file and a hint.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the error texts describe the variants")]
-pub enum IdentityError {
-    #[error(transparent)]
-    File(#[from] FileError),
-    #[error("{}: {reason}; {hint}", .path.display())]
-    Content { path: PathBuf, reason: String, hint: &'static str },
-}
-
-impl IdentityError {
-    /// The file and what is wrong with it, without the hint.
-    #[must_use]
-    pub fn cause(&self) -> String {
-        match self {
-            Self::File(error) => error.to_string(),
-            Self::Content { path, reason, .. } => format!("{}: {reason}", path.display()),
-        }
-    }
-
-    /// Is it the certificate or its own key? An enroller can replace both.
-    #[must_use]
-    pub fn is_of_certificate(&self) -> bool {
-        let path = match self {
-            Self::File(error) => error.path(),
-            Self::Content { path, .. } => path,
-        };
-        path.file_name().is_some_and(|file| file == name::NODE_CERTIFICATE || file == name::NODE_KEY)
-    }
-}
-
-const ISSUE_AGAIN: &str = "issue it again: `starling ca issue --force`";
-/// The same for a host that joined with a token: another key would make another node of it.
-const JOIN_AGAIN: &str = "replace it: `starling join --force` with a new token";
 
 impl Identity {
     /// Loads and checks the files of one node: `node.crt`, `node.key`, `ca.crt`, `gossip.key`, `group.keys`; and
@@ -259,9 +227,7 @@ impl Identity {
     pub fn is_from_enroller(&self) -> bool {
         let Some(mesh) = self.mesh() else { return false };
         let trust = Trust::from_mesh(self.trust_domain().clone(), &mesh, Revocations::default());
-        let (leaf, chain) = self.certified.cert.split_first().expect("a certificate has a chain");
-        let at = unix_time(self.this.not_before);
-        let issued = trust.ok().and_then(|trust| trust.check(leaf, chain, at, Role::Client).ok());
+        let issued = trust.ok().and_then(|trust| self.check_with(&trust, self.this.not_before).ok());
         let is_issuer = |this: &PeerIdentity, one: &Authority| one.enroller.is_some() && *one.name == *this.issuer;
         issued.is_some_and(|this| mesh.authorities.iter().any(|authority| is_issuer(&this, authority)))
     }
@@ -269,6 +235,169 @@ impl Identity {
     /// Signed documents of the identity directory. The first version of the latest term is the fingerprint of the mesh.
     pub fn documents(&self) -> &[Document] {
         &self.documents
+    }
+
+    fn check_with(&self, trust: &Trust, at: SystemTime) -> Result<PeerIdentity, RefusedCertificate> {
+        let (leaf, chain) = self.certified.cert.split_first().expect("a certificate has a chain");
+        trust.check(leaf, chain, unix_time(at), Role::Client)
+    }
+}
+
+impl std::fmt::Debug for Identity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Identity")
+            .field("spiffe", &self.this.spiffe)
+            .field("node_id", &self.node_id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Why an identity cannot be used. Names the file and a hint.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum IdentityError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{}: {reason}; {hint}", .path.display())]
+    Content { path: PathBuf, reason: String, hint: &'static str },
+}
+
+impl IdentityError {
+    /// The file and what is wrong with it, without the hint.
+    #[must_use]
+    pub fn cause(&self) -> String {
+        match self {
+            Self::File(error) => error.to_string(),
+            Self::Content { path, reason, .. } => format!("{}: {reason}", path.display()),
+        }
+    }
+
+    /// Is it the certificate or its own key? An enroller can replace both.
+    #[must_use]
+    pub fn is_of_certificate(&self) -> bool {
+        let path = match self {
+            Self::File(error) => error.path(),
+            Self::Content { path, .. } => path,
+        };
+        path.file_name().is_some_and(|file| file == name::NODE_CERTIFICATE || file == name::NODE_KEY)
+    }
+}
+
+/// The identity in use. TLS, the data plane and gossip read it from here, so that a renewed certificate takes effect
+/// without a restart. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct IdentityStore(Arc<Inner>);
+
+impl IdentityStore {
+    /// A store that holds this identity.
+    pub fn new(identity: Identity) -> Self {
+        let current = ArcSwap::from_pointee(identity);
+        Self(Arc::new(Inner { current, trust: Mutex::default(), replaced: watch::Sender::default() }))
+    }
+
+    /// The current identity. Do not hold the guard across an `.await`.
+    pub fn load(&self) -> Guard<Arc<Identity>> {
+        self.0.current.load()
+    }
+
+    /// The current identity.
+    pub fn load_full(&self) -> Arc<Identity> {
+        self.0.current.load_full()
+    }
+
+    /// Checks that an identity belongs to this node, whose name and gossip key cannot change while it runs, and that other
+    /// nodes accept its certificate now, unless it is the one in use.
+    pub fn check(&self, renewed: &Identity) -> Result<(), IdentityMismatch> {
+        let current = self.load();
+        if renewed.spiffe() != current.spiffe() || renewed.node_id() != current.node_id() {
+            return Err(IdentityMismatch::OtherNode {
+                found: renewed.spiffe().to_string(),
+                found_id: renewed.node_id().short(),
+                current: current.spiffe().to_string(),
+                current_id: current.node_id().short(),
+            });
+        }
+        if renewed.certificate() == current.certificate() {
+            return Ok(());
+        }
+        self.check_certificate(renewed).map_err(IdentityMismatch::Refused)
+    }
+
+    /// Do other nodes accept the certificate of an identity now?
+    pub fn check_certificate(&self, identity: &Identity) -> Result<(), RefusedCertificate> {
+        let trust = self.0.trust.lock().as_ref().map_or_else(|| identity.trust.clone(), |(trust, _)| trust.clone());
+        identity.check_with(&trust, SystemTime::now()).map(drop)
+    }
+
+    /// Uses a renewed identity for all new handshakes. Open connections continue.
+    ///
+    /// # Errors
+    /// As [`Self::check`]; nothing changes then.
+    pub fn replace(&self, renewed: Identity) -> Result<(), IdentityMismatch> {
+        self.check(&renewed)?;
+        self.store(renewed);
+        Ok(())
+    }
+
+    fn store(&self, mut identity: Identity) {
+        let trust = self.0.trust.lock();
+        if let Some((trust, _)) = &*trust {
+            identity.trust = trust.clone();
+            // If the authority was removed, the node renews its certificate elsewhere.
+            if let Ok(this) = identity.check_with(trust, SystemTime::now()) {
+                identity.this = this;
+            }
+        }
+        self.0.current.store(Arc::new(identity));
+        drop(trust);
+        self.0.replaced.send_replace(());
+    }
+
+    /// Trusts these authorities instead of those in `ca.crt`, for all new handshakes and credentials.
+    pub fn set_trust(&self, trust: Trust) {
+        *self.0.trust.lock() = Some((trust, Instant::now()));
+        self.store(Identity::clone(&self.load()));
+    }
+
+    /// When [`Self::set_trust`] was called last: certificates were accepted by other rules before.
+    pub fn trust_changed_at(&self) -> Option<Instant> {
+        self.0.trust.lock().as_ref().map(|(_, at)| *at)
+    }
+
+    /// Reports each replacement.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.replaced.subscribe()
+    }
+}
+
+#[derive(Debug)]
+struct Inner {
+    current: ArcSwap<Identity>,
+    /// Authorities of the `Mesh` document, with the time since when they count.
+    trust: Mutex<Option<(Trust, Instant)>>,
+    replaced: watch::Sender<()>,
+}
+
+/// Why this node does not use another identity.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum IdentityMismatch {
+    #[error(
+        "it belongs to another node: {found}, gossip key {found_id}; this agent runs as {current}, gossip key {current_id}"
+    )]
+    OtherNode { found: String, found_id: String, current: String, current_id: String },
+    #[error("other nodes refuse its certificate: {0}")]
+    Refused(RefusedCertificate),
+}
+
+impl IdentityMismatch {
+    /// What to do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::OtherNode { .. } => "restart the agent to run as another node",
+            Self::Refused(_) => "the one in use stays; `starling identity --renew` gets another one from an enroller",
+        }
     }
 }
 
@@ -418,14 +547,5 @@ impl Loader<'_> {
         let key = pem::private_key(&text).map_err(|error| self.bad_pem(name::GOSSIP_KEY, &error, hint))?;
         Ed25519KeyPair::from_pkcs8(key.secret_der())
             .map_err(|error| self.bad(name::GOSSIP_KEY, &format!("no Ed25519 key ({error})"), hint))
-    }
-}
-
-impl std::fmt::Debug for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity")
-            .field("spiffe", &self.this.spiffe)
-            .field("node_id", &self.node_id)
-            .finish_non_exhaustive()
     }
 }

@@ -231,4 +231,244 @@ const fn refusal(kind: &ErrorKind) -> PodTokenError {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::{SystemTime, UNIX_EPOCH};
+
+    use aws_lc_rs::encoding::AsDer;
+    use aws_lc_rs::hmac;
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::rsa::{KeyPair as RsaKeyPair, KeySize};
+    use aws_lc_rs::signature::{
+        ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, ECDSA_P521_SHA512_FIXED_SIGNING,
+        EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _, RSA_PKCS1_SHA256, RsaPublicKeyComponents,
+    };
+    use base64::Engine as _;
+    use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+
+    /// Keys of an API server.
+    struct Cluster {
+        ec: EcdsaKeyPair,
+        rsa: RsaKeyPair,
+    }
+
+    fn base64(bytes: impl AsRef<[u8]>) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    fn token(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8>) -> String {
+        let content = format!("{}.{}", base64(header.to_string()), base64(claims.to_string()));
+        let signature = base64(sign(content.as_bytes()));
+        format!("{content}.{signature}")
+    }
+
+    fn now() -> u64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
+    }
+
+    /// As the API server writes them.
+    fn claims() -> Value {
+        json!({
+            "aud": ["starling"],
+            "exp": now() + 3_607,
+            "iat": now(),
+            "iss": ISSUER,
+            "kubernetes.io": {
+                "namespace": "shop",
+                "node": { "name": "worker", "uid": "00000000-0000-4000-8000-000000000003" },
+                "pod": { "name": "orders-0", "uid": "00000000-0000-4000-8000-000000000001" },
+                "serviceaccount": { "name": "orders", "uid": "00000000-0000-4000-8000-000000000002" },
+            },
+            "nbf": now(),
+            "sub": "system:serviceaccount:shop:orders",
+        })
+    }
+
+    impl Cluster {
+        fn new() -> Self {
+            Self {
+                ec: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap(),
+                rsa: RsaKeyPair::generate(KeySize::Rsa2048).unwrap(),
+            }
+        }
+
+        fn key_set(&self) -> String {
+            let (x, y) = self.ec.public_key().as_ref()[1..].split_at(32);
+            let rsa = RsaPublicKeyComponents::<Vec<u8>>::from(self.rsa.public_key());
+            json!({ "keys": [
+            { "use": "sig", "kty": "EC", "kid": "ec", "alg": "ES256", "crv": "P-256", "x": base64(x), "y": base64(y) },
+            { "use": "sig", "kty": "RSA", "kid": "rsa", "alg": "RS256", "n": base64(rsa.n), "e": base64(rsa.e) },
+        ] })
+            .to_string()
+        }
+
+        fn es256(&self, claims: &Value) -> String {
+            self.signed(&json!({ "alg": "ES256", "kid": "ec" }), claims)
+        }
+
+        fn signed(&self, header: &Value, claims: &Value) -> String {
+            token(header, claims, |bytes| self.ec.sign(&SystemRandom::new(), bytes).unwrap().as_ref().to_vec())
+        }
+
+        fn rs256(&self, claims: &Value) -> String {
+            token(&json!({ "alg": "RS256", "kid": "rsa" }), claims, |bytes| {
+                let mut signature = vec![0; self.rsa.public_modulus_len()];
+                self.rsa.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), bytes, &mut signature).unwrap();
+                signature
+            })
+        }
+
+        fn verify(&self, token: &str) -> Result<Pod, PodTokenError> {
+            verify(token, ISSUER, &[AUDIENCE.to_owned(), format!("{AUDIENCE}:this-mesh")], &self.key_set())
+        }
+
+        /// The result for claims that differ in one place.
+        fn with(&self, path: &str, value: Value) -> Result<Pod, PodTokenError> {
+            let mut claims = claims();
+            *claims.pointer_mut(path).unwrap() = value;
+            self.verify(&self.es256(&claims))
+        }
+    }
+
+    #[test]
+    fn valid_token_names_the_pod_and_its_service_account() {
+        let cluster = Cluster::new();
+        let claims = claims();
+        for token in [cluster.es256(&claims), cluster.rs256(&claims)] {
+            let pod = cluster.verify(&token).unwrap();
+            assert_eq!(
+                (&*pod.namespace, &*pod.account, pod.expires),
+                ("shop", "orders", claims["exp"].as_u64().unwrap())
+            );
+        }
+        let first = cluster.verify(&cluster.es256(&claims)).unwrap().id;
+        assert_eq!(cluster.with("/kubernetes.io/pod/name", json!("other")).unwrap().id, first);
+        assert_ne!(cluster.with("/kubernetes.io/pod/uid", json!("other")).unwrap().id, first);
+    }
+
+    #[test]
+    fn elliptic_curves_of_every_size_are_accepted() {
+        let curves: [(&str, &str, &'static EcdsaSigningAlgorithm); 3] = [
+            ("ES256", "P-256", &ECDSA_P256_SHA256_FIXED_SIGNING),
+            ("ES384", "P-384", &ECDSA_P384_SHA384_FIXED_SIGNING),
+            ("ES512", "P-521", &ECDSA_P521_SHA512_FIXED_SIGNING),
+        ];
+        for (algorithm, curve, kind) in curves {
+            let key = EcdsaKeyPair::generate(kind).unwrap();
+            let point = &key.public_key().as_ref()[1..];
+            let (x, y) = point.split_at(point.len() / 2);
+            let jwk = json!({ "use": "sig", "kty": "EC", "kid": "1", "alg": algorithm, "crv": curve, "x": base64(x), "y": base64(y) });
+            let key_set = json!({ "keys": [jwk] }).to_string();
+            let sign = |bytes: &[u8]| key.sign(&SystemRandom::new(), bytes).unwrap().as_ref().to_vec();
+            let verify = |claims: &Value, sign: &dyn Fn(&[u8]) -> Vec<u8>| {
+                verify(
+                    &token(&json!({ "alg": algorithm, "kid": "1" }), claims, sign),
+                    ISSUER,
+                    &[AUDIENCE.to_owned()],
+                    &key_set,
+                )
+            };
+            assert_eq!(verify(&claims(), &sign).unwrap().account, "orders", "{algorithm}");
+            let mut other = claims();
+            other["aud"] = json!(["vault"]);
+            assert_eq!(verify(&other, &sign), Err(PodTokenError::Audience), "{algorithm}");
+            other["aud"] = json!(["starling"]);
+            other["exp"] = json!(now() - LEEWAY - 2);
+            assert_eq!(verify(&other, &sign), Err(PodTokenError::Expired), "{algorithm}");
+            let forged = |bytes: &[u8]| sign(&[bytes, b"x"].concat());
+            assert_eq!(verify(&claims(), &forged), Err(PodTokenError::Forged), "{algorithm}");
+            assert_eq!(verify(&claims(), &|_| Vec::new()), Err(PodTokenError::Forged), "{algorithm}");
+        }
+    }
+
+    #[test]
+    fn each_pod_has_a_node_name_of_its_own() {
+        let cluster = Cluster::new();
+        let name = |pod: &str, namespace: &str| {
+            let mut claims = claims();
+            *claims.pointer_mut("/kubernetes.io/pod/name").unwrap() = json!(pod);
+            *claims.pointer_mut("/kubernetes.io/namespace").unwrap() = json!(namespace);
+            let token = cluster.es256(&claims);
+            let name = cluster.verify(&token).unwrap().node_name();
+            assert_eq!(read_node_name(&token).as_deref(), Some(&*name));
+            let domain = "demo.example".parse().unwrap();
+            assert!(name.ends_with(POD_SUFFIX) && starling_proto::SpiffeId::try_new(domain, &name).is_ok(), "{name}");
+            name
+        };
+        assert_eq!(name("web-0", "shop"), "web-0.shop.pod");
+        assert_ne!(name("web-0", "shop"), name("web-0", "bank"));
+        let long = "orders-of-all-countries-7d4b9c8f6d".repeat(3);
+        assert_ne!(name(&format!("{long}-a"), "shop"), name(&format!("{long}-b"), "shop"));
+        assert_ne!(name(&long, "shop"), name(&long, "bank"));
+        assert_eq!(read_node_name("no token"), None);
+    }
+
+    #[test]
+    fn claims_of_another_time_server_or_issuer_are_refused() {
+        let cluster = Cluster::new();
+        assert_eq!(cluster.with("/exp", json!(now() - LEEWAY - 2)), Err(PodTokenError::Expired));
+        assert!(cluster.with("/exp", json!(now() - LEEWAY / 2)).is_ok(), "clocks differ a little");
+        assert_eq!(cluster.with("/nbf", json!(now() + LEEWAY + 60)), Err(PodTokenError::NotYetValid));
+        for audience in ["vault", "starling:other-mesh"] {
+            assert_eq!(cluster.with("/aud", json!([audience])), Err(PodTokenError::Audience));
+        }
+        assert!(cluster.with("/aud", json!(["starling:this-mesh"])).is_ok());
+        assert_eq!(cluster.with("/iss", json!("https://other.example")), Err(PodTokenError::Issuer));
+        assert_eq!(cluster.with("/kubernetes.io/pod", Value::Null), Err(PodTokenError::NoPod));
+        for claim in ["exp", "iss", "aud"] {
+            let mut claims = claims();
+            claims.as_object_mut().unwrap().remove(claim);
+            assert_eq!(cluster.verify(&cluster.es256(&claims)), Err(PodTokenError::Malformed), "without {claim}");
+        }
+    }
+
+    #[test]
+    fn signature_of_another_key_is_refused() {
+        let (cluster, other) = (Cluster::new(), Cluster::new());
+        assert_eq!(cluster.verify(&other.es256(&claims())), Err(PodTokenError::Forged));
+        assert_eq!(cluster.verify(&other.rs256(&claims())), Err(PodTokenError::Forged));
+        let unknown = other.signed(&json!({ "alg": "ES256", "kid": "new" }), &claims());
+        assert_eq!(cluster.verify(&unknown), Err(PodTokenError::UnknownKey("new".to_owned())));
+        let unnamed = cluster.signed(&json!({ "alg": "ES256" }), &claims());
+        assert_eq!(cluster.verify(&unnamed), Err(PodTokenError::UnknownKey(String::new())));
+        let mismatched = cluster.signed(&json!({ "alg": "ES256", "kid": "rsa" }), &claims());
+        assert_eq!(cluster.verify(&mismatched), Err(PodTokenError::Algorithm));
+    }
+
+    #[test]
+    fn unsigned_token_is_refused() {
+        let cluster = Cluster::new();
+        for algorithm in ["none", "None", ""] {
+            let unsigned = token(&json!({ "alg": algorithm, "kid": "ec" }), &claims(), |_| Vec::new());
+            assert_eq!(cluster.verify(&unsigned), Err(PodTokenError::Malformed));
+        }
+        let stripped = token(&json!({ "alg": "ES256", "kid": "ec" }), &claims(), |_| Vec::new());
+        assert_eq!(cluster.verify(&stripped), Err(PodTokenError::Forged));
+    }
+
+    #[test]
+    fn public_key_is_no_secret_of_a_symmetric_algorithm() {
+        let cluster = Cluster::new();
+        let der = AsDer::<aws_lc_rs::encoding::PublicKeyX509Der<'_>>::as_der(cluster.rsa.public_key()).unwrap();
+        let secrets = [
+            ("rsa", der.as_ref()),
+            ("rsa", cluster.rsa.public_key().as_ref()),
+            ("ec", cluster.ec.public_key().as_ref()),
+        ];
+        for (id, secret) in secrets {
+            let sign = |bytes: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), bytes).as_ref().to_vec();
+            let forged = token(&json!({ "alg": "HS256", "kid": id }), &claims(), sign);
+            assert_eq!(cluster.verify(&forged), Err(PodTokenError::Algorithm));
+        }
+    }
+
+    #[test]
+    fn damaged_key_set_is_named_as_the_cause() {
+        let refused = verify(&Cluster::new().es256(&claims()), ISSUER, &[], "<html>");
+        assert!(matches!(refused, Err(PodTokenError::KeySet(_))), "{refused:?}");
+    }
+}

@@ -1,10 +1,10 @@
-//! Administration of the group keys: the key that signs their changes, and the authority's copy, which `ca issue` gives
-//! to new nodes. Running nodes do not need it.
+//! Administrators: their key pairs, and the authority's copy of the group keys, whose changes they sign and which `ca
+//! issue` gives to new nodes. Running nodes do not need it.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use starling_documents::{MeshDocument, Signer};
+use starling_documents::{MeshDocument, PublicKey, Signer};
 use starling_proto::TrustDomain;
 use zeroize::Zeroizing;
 
@@ -151,4 +151,33 @@ impl Administrator {
     fn write_keys(&self, keys: Vec<GroupKey>) -> Result<(), CaError> {
         Ok(files::write(&self.dir.join(name::GROUP_KEYS), &group_key::write(keys), Secret::Yes)?)
     }
+}
+
+impl Signer for Administrator {
+    fn public_key(&self) -> PublicKey {
+        PublicKey(Self::public_key(self))
+    }
+
+    fn sign(&self, message: &[u8]) -> [u8; 64] {
+        Self::sign(self, message)
+    }
+}
+
+/// Writes a new private key to `path`, and its public half to the same name with `.pub`.
+///
+/// # Errors
+/// If a file exists or cannot be written.
+pub fn write_key_pair(path: &Path) -> Result<PublicKey, CaError> {
+    let key = SigningKey::generate();
+    files::create(path, &key.to_pem(), Secret::Yes)?;
+    files::write(&path.with_added_extension("pub"), &pem::write_public_key(&key.public_key().0), Secret::No)?;
+    Ok(key.public_key())
+}
+
+/// Reads a public key.
+pub fn read_public_key(path: &Path) -> Result<PublicKey, CaError> {
+    let hint = "`starling admin key` makes a key pair";
+    let keys = group_key::parse_administrators(&files::read(path)?);
+    let keys = keys.map_err(|reason| CaError::Unusable { path: path.to_owned(), reason, hint })?;
+    Ok(PublicKey(keys[0]))
 }

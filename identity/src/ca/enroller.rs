@@ -1,17 +1,90 @@
-//! Makes a node that can admit other nodes and renew certificates.
+//! Enrollers: nodes with an authority of their own, which admit other nodes and renew certificates while the mesh runs.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
+use rcgen::{Issuer, KeyPair, SubjectPublicKeyInfo};
 use serde_json::Map;
-use starling_documents::{Authority, Document, Enroller, Signer};
-use starling_proto::ServicePattern;
+use starling_documents::{Authority, Document, PublicKey, Signer};
+use starling_proto::{ServicePattern, SpiffeId};
+use zeroize::Zeroizing;
 
+use super::issue::{issue, leaf_params};
 use super::{
-    Administrator, CaError, IssueRequest, Issued, MeshChange, ROOT_LIFE, Secret, change_mesh, files, issue, name,
-    new_key, open_store, root_params,
+    Administrator, CaError, IssueRequest, Issued, MeshChange, ROOT_LIFE, Secret, change_mesh, files, name, new_key,
+    open_store, root_params,
 };
-use crate::{SigningKey, pem};
+use crate::pem::{self, PemError};
+use crate::{SigningKey, group_key};
+
+/// Shortest and longest lifetime of certificates of an enroller.
+const LIFETIMES: std::ops::RangeInclusive<Duration> = Duration::from_hours(1)..=Duration::from_hours(90 * 24);
+const DEFAULT_LIFETIME: Duration = Duration::from_hours(7 * 24);
+
+/// Signs certificates of nodes with the key that `starling ca enroller` made.
+pub struct Enroller {
+    issuer: Issuer<'static, KeyPair>,
+    certificate: Vec<u8>,
+}
+
+impl Enroller {
+    /// Loads `enroller.key` and `enroller.crt`; `None` if this node is no enroller.
+    pub fn load(dir: &Path) -> Result<Option<Self>, CaError> {
+        let (key_path, path) = (dir.join(name::ENROLLER_KEY), dir.join(name::ENROLLER_CERTIFICATE));
+        if !key_path.exists() {
+            return Ok(None);
+        }
+        let hint = "make it again: `starling ca enroller`";
+        let bad = |path: &Path, reason: String| CaError::Unusable { path: path.to_owned(), reason, hint };
+        let text = Zeroizing::new(files::read(&key_path)?);
+        let key = pem::private_key(&text).map_err(|PemError { reason, .. }| bad(&key_path, reason))?;
+        let key = KeyPair::try_from(key.secret_der()).map_err(|error| bad(&key_path, error.to_string()))?;
+        let certificates =
+            pem::certificates(&files::read(&path)?).map_err(|PemError { reason, .. }| bad(&path, reason))?;
+        let certificate = certificates[0].to_vec();
+        let issuer = Issuer::from_ca_cert_der(&certificates[0], key).map_err(|error| bad(&path, error.to_string()))?;
+        Ok(Some(Self { issuer, certificate }))
+    }
+
+    /// Its own certificate (DER), as the `Mesh` document names it.
+    #[must_use]
+    pub fn certificate(&self) -> &[u8] {
+        &self.certificate
+    }
+
+    /// Issues a certificate (DER).
+    ///
+    /// # Errors
+    /// If the name cannot stand in a certificate.
+    pub fn issue(&self, request: &CertificateRequest) -> Result<Vec<u8>, CaError> {
+        let CertificateRequest { spiffe, services, gossip_key, key, lifetime } = request;
+        let params = leaf_params(spiffe, services, &gossip_key.0, SystemTime::now(), *lifetime)?;
+        let key = SubjectPublicKeyInfo::from_der(&group_key::public_key_info(&key.0))?;
+        Ok(params.signed_by(&key, &self.issuer)?.der().to_vec())
+    }
+}
+
+impl fmt::Debug for Enroller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Enroller").finish_non_exhaustive()
+    }
+}
+
+/// A certificate to issue.
+#[derive(Debug, Clone)]
+pub struct CertificateRequest {
+    /// Name of the node.
+    pub spiffe: SpiffeId,
+    /// Services that it may run.
+    pub services: Vec<ServicePattern>,
+    /// Its gossip key.
+    pub gossip_key: PublicKey,
+    /// Key of the certificate.
+    pub key: PublicKey,
+    /// Validity from now on.
+    pub lifetime: Duration,
+}
 
 /// Request for an enroller.
 #[derive(Debug, Clone)]
@@ -29,11 +102,6 @@ pub struct EnrollerRequest {
     /// Take rights away that an existing enroller has. Certificates that need them are refused at once.
     pub force: bool,
 }
-
-/// Shortest and longest lifetime of certificates of an enroller.
-const LIFETIMES: std::ops::RangeInclusive<Duration> = Duration::from_hours(1)..=Duration::from_hours(90 * 24);
-
-const DEFAULT_LIFETIME: Duration = Duration::from_hours(7 * 24);
 
 /// Issues a node's identity with an authority of its own, and names that in the `Mesh` document. An existing enroller
 /// keeps its authority, so that the certificates that it has issued stay valid. `known`: documents of the running mesh.
@@ -71,7 +139,7 @@ pub fn enroller(request: &EnrollerRequest, known: Vec<Document>) -> Result<(Issu
     };
     let before = existing.and_then(|authority| authority.enroller.as_ref());
     let before = before.map(|entry| Duration::from_secs(entry.max_lifetime_seconds));
-    let entry = Enroller {
+    let entry = starling_documents::Enroller {
         gossip_key: SigningKey::read(&request.out.join(name::GOSSIP_KEY))?.public_key(),
         services: request.services.clone(),
         max_lifetime_seconds: request.lifetime.or(before).unwrap_or(DEFAULT_LIFETIME).as_secs(),

@@ -1,4 +1,4 @@
-//! Key files: written atomically, readable by their owner only.
+//! Key files: written atomically, and readable by their owner only. Also checks the permissions of existing ones.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
@@ -7,6 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use starling_proto::text_file;
+
+use super::name;
+
+/// Maximum size of a key or certificate file, in bytes.
+const MAX_FILE: u64 = 1 << 20;
+/// Maximum size of a file with signed documents, in bytes: all that a mesh may have.
+const MAX_DOCUMENTS_FILE: u64 = 256 << 20;
+const SECRETS: [&str; 6] =
+    [name::CA_KEY, name::ADMIN_KEY, name::NODE_KEY, name::GOSSIP_KEY, name::GROUP_KEYS, name::ENROLLER_KEY];
 
 /// A file could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -51,12 +60,6 @@ pub(crate) fn directory(path: &Path) -> Result<(), FileError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|error| FileError::new("make", path, error))
 }
-
-/// Maximum size of a key or certificate file, in bytes.
-const MAX_FILE: u64 = 1 << 20;
-
-/// Maximum size of a file with signed documents, in bytes: all that a mesh may have.
-const MAX_DOCUMENTS_FILE: u64 = 256 << 20;
 
 /// Reads a text file of keys or certificates.
 pub fn read(path: &Path) -> Result<String, FileError> {
@@ -134,4 +137,38 @@ fn put(path: &Path, text: &str, secret: Secret, name: impl FnOnce(&Path) -> io::
         let _ = fs::remove_file(&temporary);
         FileError::new("write", path, error)
     })
+}
+
+/// A secret file with wrong permissions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileWarning {
+    /// File.
+    pub path: PathBuf,
+    /// Problem.
+    pub what: String,
+    /// Command that fixes it.
+    pub hint: String,
+}
+
+/// Checks owner and mode of the secrets in the directory of an authority or an identity.
+#[must_use]
+pub fn check_permissions(dir: &Path) -> Vec<FileWarning> {
+    let Ok(owner) = fs::metadata(dir).map(|metadata| metadata.uid()) else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for path in SECRETS.map(|file| dir.join(file)) {
+        let Ok(metadata) = fs::metadata(&path) else { continue };
+        let (mode, uid) = (metadata.mode() & 0o7777, metadata.uid());
+        if mode & 0o006 != 0 {
+            let what = format!("every user of this host may read this secret (mode {mode:04o})");
+            let hint = format!("chmod 600 {}", path.display());
+            warnings.push(FileWarning { path, what, hint });
+        } else if uid != owner && mode & 0o040 == 0 {
+            let what = format!(
+                "it belongs to user {uid} and its directory to user {owner}: an agent that runs as the latter cannot read it"
+            );
+            let hint = format!("chown --reference={} {}", dir.display(), path.display());
+            warnings.push(FileWarning { path, what, hint });
+        }
+    }
+    warnings
 }

@@ -1,3 +1,5 @@
+//! `starling ca issue`: signs a node's certificate and writes its files. A renewal keeps gossip key and services.
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -8,13 +10,16 @@ use starling_proto::{NodeId, ServicePattern, SpiffeId};
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
-use super::renewal::{self, Replaced};
 use super::{CaError, HINT, ROOT_LIFE, Secret, common_name, files, name, new_key, uri, validity};
 use crate::certificate::{
-    GOSSIP_KEY_OID, MAX_SERVICES, SERVICES_OID, read_end, read_root, write_gossip_key, write_services,
+    GOSSIP_KEY_OID, MAX_SERVICES, SERVICES_OID, read_end, read_name_and_services, read_root, write_gossip_key,
+    write_services,
 };
 use crate::group_key;
 use crate::pem::{self, PemError};
+
+/// Minimum validity of a certificate.
+const MIN_TTL: Duration = Duration::from_mins(1);
 
 /// Request for a node's certificate.
 #[derive(Debug, Clone)]
@@ -52,9 +57,6 @@ pub struct Issued {
     pub replaced_node: Option<String>,
 }
 
-/// Minimum validity of a certificate.
-const MIN_TTL: Duration = Duration::from_mins(1);
-
 /// Signs a certificate for one node and writes all its files: `node.crt`, `node.key`, `ca.crt`, `gossip.key`,
 /// `group.keys`, `admin.pub`, and `group.signed` if the keys were ever rotated. Private ones get mode 0600.
 ///
@@ -72,7 +74,7 @@ pub fn issue(request: &IssueRequest) -> Result<Issued, CaError> {
         let hint = "--force renews it and keeps its gossip key";
         return Err(CaError::Exists { path: out(name::NODE_CERTIFICATE), hint });
     }
-    let replaced = renewal::replaced(request)?;
+    let replaced = replaced(request)?;
     let Replaced { services, .. } = &replaced;
     if services.len() > MAX_SERVICES {
         return Err(CaError::TooManyServices { limit: MAX_SERVICES, count: services.len() });
@@ -211,7 +213,7 @@ fn wrong_root(index: Option<usize>) -> (String, &'static str) {
 }
 
 /// Parameters of a node's certificate. `gossip_key`: its Ed25519 public key.
-pub(crate) fn leaf_params(
+pub(super) fn leaf_params(
     spiffe: &SpiffeId,
     services: &[ServicePattern],
     gossip_key: &[u8],
@@ -253,4 +255,59 @@ fn gossip_key(path: &Path, of_other_node: bool) -> Result<KeyPair, CaError> {
     let key = new_key()?;
     files::create(path, &key.serialize_pem(), Secret::Yes)?;
     Ok(key)
+}
+
+/// Existing files that a new identity replaces.
+#[derive(Debug, Default)]
+pub(super) struct Replaced {
+    /// The services of the new certificate.
+    pub(super) services: Vec<ServicePattern>,
+    /// Services of the node's old certificate that the new one lacks.
+    pub(super) dropped: Vec<ServicePattern>,
+    /// Name of the node that the files belong to, if it is not the requested one.
+    pub(super) other_node: Option<String>,
+}
+
+/// Reads the certificate in `request.out`. Services come from the request, or from the node's old certificate.
+pub(super) fn replaced(request: &IssueRequest) -> Result<Replaced, CaError> {
+    let old = request.out.join(name::NODE_CERTIFICATE);
+    let services = request.services.clone();
+    if !old.exists() {
+        check_no_gossip_key(&request.out)?;
+        return Ok(Replaced { services, ..Replaced::default() });
+    }
+    let (name, old_services) = match read_certificate(&old) {
+        Ok(read) => read,
+        Err(_) if !services.is_empty() => return Ok(Replaced { services, ..Replaced::default() }),
+        Err(reason) => {
+            let hint = "name the node's services with --service; if it has none, remove the file and gossip.key";
+            return Err(CaError::Unusable { path: old, reason, hint });
+        }
+    };
+    if name != request.name {
+        return Ok(Replaced { services, dropped: Vec::new(), other_node: Some(name) });
+    }
+    if services.is_empty() {
+        return Ok(Replaced { services: old_services, ..Replaced::default() });
+    }
+    let dropped = old_services.into_iter().filter(|service| !services.contains(service)).collect();
+    Ok(Replaced { services, dropped, other_node: None })
+}
+
+/// Without a certificate, the owner of a gossip key is unknown. It may be in use on another host.
+fn check_no_gossip_key(out: &Path) -> Result<(), CaError> {
+    let path = out.join(name::GOSSIP_KEY);
+    if !path.exists() {
+        return Ok(());
+    }
+    let reason = "a key without node.crt, which names its node".to_owned();
+    let hint =
+        "remove it to make a new key, or put node.crt of the same node beside it and use --force to keep the node's id";
+    Err(CaError::Unusable { path, reason, hint })
+}
+
+fn read_certificate(path: &Path) -> Result<(String, Vec<ServicePattern>), String> {
+    let text = files::read(path).map_err(|error| error.to_string())?;
+    let chain = pem::certificates(&text).map_err(|error| error.reason)?;
+    read_name_and_services(&chain[0]).map_err(|refused| refused.detail)
 }

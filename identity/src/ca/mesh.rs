@@ -1,29 +1,29 @@
-//! The `Mesh` document in the directory of an authority.
+//! The `Mesh` document in the directory of an authority, and its changes: new and removed authorities, and the recovery
+//! of a directory that was lost or stolen.
 
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use rustls_pki_types::CertificateDer;
 use serde_json::Map;
-use starling_documents::{Authority, Authorization, Document, MeshSpec, PublicKey, Signer, Store};
+use starling_documents::{
+    Authority, Authorization, Document, DocumentError, Hash, MeshSpec, PublicKey, Removed, Signer, Store,
+};
 use starling_proto::TrustDomain;
 use zeroize::Zeroizing;
 
-use super::{Administrator, CaError, Secret, files, name};
+use super::{Administrator, CaError, Secret, files, init, name, new_key, root_params};
 use crate::trust::unix_time;
 use crate::{SigningKey, group_key, pem};
 
-/// The key that begins a new term of the mesh if the owner's key is lost or stolen. Shown once and kept on paper.
-pub struct RecoveryKey {
-    seed: Zeroizing<[u8; 32]>,
-    key: SigningKey,
-}
-
 const RECOVERY_PREFIX: &str = "starling-recovery-v1.";
+/// A removed authority is listed for this time: the longest lifetime of a certificate of `starling ca issue` in use, and
+/// some time to renew it.
+const KEEP_REMOVED: Duration = Duration::from_hours(400 * 24);
 
 /// A new version of the `Mesh` document.
 #[derive(Debug)]
@@ -34,6 +34,12 @@ pub struct MeshChange {
     pub recovery_key: Option<RecoveryKey>,
     /// Documents that were signed again, because the change ends the rights of their signer.
     pub signed_again: Vec<Document>,
+}
+
+/// The key that begins a new term of the mesh if the owner's key is lost or stolen. Shown once and kept on paper.
+pub struct RecoveryKey {
+    seed: Zeroizing<[u8; 32]>,
+    key: SigningKey,
 }
 
 impl RecoveryKey {
@@ -81,14 +87,13 @@ impl Signer for RecoveryKey {
     }
 }
 
-impl Signer for Administrator {
-    fn public_key(&self) -> PublicKey {
-        PublicKey(Self::public_key(self))
-    }
-
-    fn sign(&self, message: &[u8]) -> [u8; 64] {
-        Self::sign(self, message)
-    }
+/// An authority to remove.
+#[derive(Debug, Clone)]
+pub struct RemoveRequest {
+    /// Its name.
+    pub name: String,
+    /// Certificates that stay valid until they end.
+    pub keep: Vec<Hash>,
 }
 
 /// Reads the documents of a directory; none if it has no such file.
@@ -172,9 +177,7 @@ pub fn change_mesh(
     spec.record_changes(&before, u32::from_be_bytes(*group_key::fresh().first_chunk().expect("it has 32 bytes")));
     let draft = store.draft_mesh(&spec, i64::try_from(now).unwrap_or(i64::MAX));
     let signed = Document::sign(draft, domain, administrator).map_err(|error| CaError::Mesh(error.to_string()))?;
-    if let Some((_, error)) = store.merge(vec![signed], now).refused.pop() {
-        return Err(CaError::Mesh(error.to_string()));
-    }
+    merge_all(&mut store, vec![signed], now)?;
     write_documents(administrator.dir(), &store)?;
     Ok(MeshChange { store, recovery_key, signed_again: Vec::new() })
 }
@@ -211,13 +214,139 @@ fn roots(dir: &Path) -> Result<Vec<Authority>, CaError> {
 }
 
 /// A root without limits.
-pub(super) fn root(name: String, certificate: &CertificateDer<'_>) -> Authority {
+fn root(name: String, certificate: &CertificateDer<'_>) -> Authority {
     Authority { name, certificate: certificate.to_vec(), enroller: None, removed: None, other: Map::new() }
 }
 
 /// `root`, or the next free one of `root-2`, `root-3`, …
-pub(super) fn free_root_name(known: &[Authority]) -> String {
+fn free_root_name(known: &[Authority]) -> String {
     let names = std::iter::once("root".to_owned()).chain((2..).map(|number| format!("root-{number}")));
     let mut free = names.filter(|name| known.iter().all(|authority| authority.name != *name));
     free.next().expect("there is always another number")
+}
+
+/// Makes a new root: `starling ca issue` uses it from now on, and nodes trust both. Returns its name.
+///
+/// # Errors
+/// As [`change_mesh`].
+pub fn rotate(dir: &Path, known: Vec<Document>) -> Result<(String, MeshChange), CaError> {
+    let administrator = Administrator::open(dir)?;
+    let key = new_key()?;
+    let certificate = root_params(administrator.trust_domain(), "Starling mesh", 1)?.self_signed(&key)?;
+    let mut name = String::new();
+    let change = change_mesh(&administrator, known, |spec| {
+        name = free_root_name(&spec.authorities);
+        spec.authorities.push(root(name.clone(), certificate.der()));
+        Ok(())
+    })?;
+    let path = dir.join(name::CA_CERTIFICATE);
+    // The new one first: it signs.
+    let roots = certificate.pem() + &files::read(&path)?;
+    files::write(&path, &roots, Secret::No)?;
+    files::write(&dir.join(name::CA_KEY), &key.serialize_pem(), Secret::Yes)?;
+    Ok((name, change))
+}
+
+/// Removes an authority. Certificates that it issued are refused, except those in `keep`.
+///
+/// # Errors
+/// If it is unknown or the only root left; as [`change_mesh`].
+pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Result<MeshChange, CaError> {
+    let administrator = Administrator::open(dir)?;
+    let now = unix_time(SystemTime::now()).as_secs();
+    let mut removed = None;
+    let change = change_mesh(&administrator, known, |spec| {
+        let is_active_root = |authority: &Authority| {
+            authority.enroller.is_none() && authority.removed.is_none() && authority.name != request.name
+        };
+        let has_root = spec.authorities.iter().any(is_active_root);
+        spec.authorities.retain(|authority| {
+            authority.removed.as_ref().is_none_or(|removed| removed.at + KEEP_REMOVED.as_secs() > now)
+        });
+        // A removed one may have had the same name.
+        let is_meant = |authority: &&mut Authority| authority.name == request.name && authority.removed.is_none();
+        let Some(authority) = spec.authorities.iter_mut().find(is_meant) else {
+            return Err(CaError::Mesh(format!("no authority is called '{}'", request.name)));
+        };
+        if authority.enroller.is_none() && !has_root {
+            return Err(CaError::Mesh("it is the only root; `starling ca rotate` makes another one first".to_owned()));
+        }
+        authority.removed = Some(Removed { at: now, valid: request.keep.clone() });
+        removed = Some(authority.certificate.clone());
+        Ok(())
+    })?;
+    remove_root(dir, &removed.unwrap_or_default())?;
+    Ok(change)
+}
+
+/// Removes a root from `ca.crt`, so that new identities do not name it.
+fn remove_root(dir: &Path, removed: &[u8]) -> Result<(), CaError> {
+    let path = dir.join(name::CA_CERTIFICATE);
+    let text = files::read(&path)?;
+    let certificates = pem::certificates(&text).unwrap_or_default();
+    let kept: Vec<_> = certificates.iter().filter(|certificate| certificate[..] != *removed).collect();
+    if kept.len() == certificates.len() || kept.is_empty() {
+        return Ok(());
+    }
+    let text: String = kept.into_iter().map(|certificate| pem::write_certificate(certificate)).collect();
+    Ok(files::write(&path, &text, Secret::No)?)
+}
+
+/// Creates a new authority in `dir`, and a new term of the `Mesh` document that names its owner. Authorities and
+/// administrators of the old term stay: certificates are still valid. So do the documents of the old owner, which the new
+/// one signs again.
+///
+/// `known`: documents of the running mesh. `group_keys`: its keys with their epochs.
+///
+/// # Errors
+/// If the recovery key is not that of the mesh, or `dir` contains an authority.
+pub fn recover(
+    dir: &Path,
+    domain: &TrustDomain,
+    known: Vec<Document>,
+    recovery: &RecoveryKey,
+    group_keys: Vec<(u32, [u8; 32])>,
+) -> Result<MeshChange, CaError> {
+    let now = unix_time(SystemTime::now()).as_secs();
+    let signed_at = i64::try_from(now).unwrap_or(i64::MAX);
+    let mut store = Store::of_trusted(domain.clone(), known, now);
+    let Some(current) = store.mesh().map(|mesh| mesh.spec.clone()) else {
+        return Err(CaError::Mesh("the mesh has no Mesh document, so it has no recovery key".to_owned()));
+    };
+    if current.recovery != recovery.public_key() {
+        return Err(CaError::Mesh("this is not the recovery key of the mesh".to_owned()));
+    }
+    init(dir, domain)?;
+    let next = RecoveryKey::generate();
+    let owner_key = SigningKey::read(&dir.join(name::ADMIN_KEY))?;
+    let owner = owner_key.public_key();
+    let path = dir.join(name::CA_CERTIFICATE);
+    let new_root = pem::certificates(&files::read(&path)?).map_err(|error| CaError::Mesh(error.reason))?.swap_remove(0);
+    let mut spec = MeshSpec { term: current.term + 1, owner, recovery: next.public_key(), ..current.clone() };
+    spec.authorities.push(root(free_root_name(&spec.authorities), &new_root));
+    let failed = |error: DocumentError| CaError::Mesh(error.to_string());
+    let first = Document::sign(store.draft_mesh(&spec, signed_at), domain, recovery).map_err(failed)?;
+    let signed_again = store.sign_again(&spec, &owner_key, |_| true).map_err(failed)?;
+    let all = std::iter::once(first).chain(signed_again.iter().cloned()).collect();
+    merge_all(&mut store, all, now)?;
+    keep_old_roots(dir, &current)?;
+    let administrators = [owner, current.owner].map(|key| pem::write_public_key(&key.0)).concat();
+    files::write(&dir.join(name::ADMIN_PUBLIC), &administrators, Secret::No)?;
+    let keys = group_keys.into_iter().map(|(epoch, key)| (epoch, Zeroizing::new(key))).collect();
+    files::write(&dir.join(name::GROUP_KEYS), &group_key::write(keys), Secret::Yes)?;
+    write_documents(dir, &store)?;
+    Ok(MeshChange { store, recovery_key: Some(next), signed_again })
+}
+
+/// New identities trust the old roots, too: other nodes still have certificates of them.
+fn keep_old_roots(dir: &Path, old: &MeshSpec) -> Result<(), CaError> {
+    let path = dir.join(name::CA_CERTIFICATE);
+    let roots = old.authorities.iter().filter(|one| one.enroller.is_none() && one.removed.is_none());
+    let old: String = roots.map(|one| pem::write_certificate(&one.certificate)).collect();
+    Ok(files::write(&path, &(files::read(&path)? + &old), Secret::No)?)
+}
+
+/// Fails if the store refuses one of the documents.
+fn merge_all(store: &mut Store, documents: Vec<Document>, now: u64) -> Result<(), CaError> {
+    store.merge(documents, now).refused.pop().map_or(Ok(()), |(_, error)| Err(CaError::Mesh(error.to_string())))
 }
