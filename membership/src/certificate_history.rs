@@ -9,7 +9,7 @@ use starling_gossip::{Certificate, View};
 use starling_proto::NodeId;
 
 use crate::data_dir::{CERTIFICATES, if_writable, read_limited, write_secret_atomically};
-use crate::documents::unix_now;
+use crate::unix_now;
 
 /// Maximum number of certificates: 500 hosts renew daily and keep each certificate for 7 days.
 const MAX_CERTIFICATES: usize = 8_192;

@@ -1,30 +1,59 @@
-use std::collections::BTreeSet;
+//! Input of the driver from other tasks and threads: commands with their responses and errors, and local updates.
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Instant;
 
 use bytes::Bytes;
-use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome};
+use parking_lot::Mutex;
+use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome, StatementError};
 use starling_proto::mesh::v1;
-use starling_proto::{MemberIdentity, NodeId, Seed, ServiceName};
-use tokio::sync::{mpsc, oneshot};
+use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
+use starling_transport::DialerError;
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{ChangeKeysError, MembershipError};
+use crate::counters::Counts;
+use crate::data_dir::DataDirError;
 use crate::replication::InboundMessage;
-use crate::status::Status;
 
-/// This node's state if the peer requested it, or the error for the peer.
-pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, v1::ControlError>;
+/// Sends commands to the driver.
+#[derive(Clone)]
+pub(crate) struct Commands {
+    pub(crate) queue: mpsc::Sender<Command>,
+    pub(crate) stop: CancellationToken,
+}
 
-/// What this node knows about some members and itself, for the connectivity check.
-pub(crate) struct Observations {
-    /// Time of the last gossip datagram of each member, in the order of the request.
-    pub(crate) last: Vec<Option<Instant>>,
-    /// Members that announced that they stop.
-    pub(crate) stopping: BTreeSet<NodeId>,
-    /// This node's group keys, the one in use first.
-    pub(crate) keys: Vec<HeldKey>,
-    pub(crate) own: MemberIdentity,
+impl Commands {
+    pub(crate) async fn send(&self, command: Command) -> Result<(), Ended> {
+        self.queue.send(command).await.map_err(|_| Ended)
+    }
+
+    /// Sends a command and waits for the response. Also ends when the driver ends: a command that is sent at that
+    /// moment is neither handled nor dropped.
+    pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Ended> {
+        let (reply, response) = oneshot::channel();
+        self.send(command(reply)).await?;
+        tokio::select! {
+            biased;
+            response = response => response.map_err(|_| Ended),
+            () = self.stop.cancelled() => Err(Ended),
+        }
+    }
+
+    /// Reads from the engine.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Engine) -> T + Send + 'static,
+    ) -> Result<T, Ended> {
+        self.ask(|reply| Command::Read(Box::new(move |engine| drop(reply.send(read(engine)))))).await
+    }
+
+    /// Passes an input to the engine. Returns when it is processed.
+    pub(crate) async fn apply(&self, input: Input) -> Result<(), Ended> {
+        self.send(Command::Input(input.into())).await?;
+        self.read(|_| ()).await
+    }
 }
 
 /// A request to the driver task.
@@ -115,16 +144,46 @@ pub(crate) enum Command {
     },
 }
 
-/// Sends commands to the driver.
-#[derive(Clone)]
-pub(crate) struct Commands {
-    pub(crate) queue: mpsc::Sender<Command>,
-    pub(crate) stop: CancellationToken,
+/// This node's state if the peer requested it, or the error for the peer.
+pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, v1::ControlError>;
+
+/// What this node knows about some members and itself, for the connectivity check.
+pub(crate) struct Observations {
+    /// Time of the last gossip datagram of each member, in the order of the request.
+    pub(crate) last: Vec<Option<Instant>>,
+    /// Members that announced that they stop.
+    pub(crate) stopping: BTreeSet<NodeId>,
+    /// This node's group keys, the one in use first.
+    pub(crate) keys: Vec<HeldKey>,
+    pub(crate) own: MemberIdentity,
 }
 
 /// The driver has ended.
 #[derive(Debug)]
 pub(crate) struct Ended;
+
+/// The driver failed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum MembershipError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The generation could not be written to disk, which is necessary before it is used.
+    #[error("generation: cannot write it to node.data_dir: {0}")]
+    Generation(std::io::Error),
+    #[error("mesh.gossip_port: cannot bind UDP {address}: {source}")]
+    Bind { address: SocketAddr, source: std::io::Error },
+    #[error(transparent)]
+    Dialer(#[from] DialerError),
+    /// The gossip key or a group key of the identity is not valid.
+    #[error("identity: {0}")]
+    Key(String),
+    /// chitchat could not be started.
+    #[error("catalog: {0}")]
+    Catalog(String),
+    #[error("the mesh driver has ended")]
+    Stopped,
+}
 
 impl From<Ended> for MembershipError {
     fn from(Ended: Ended) -> Self {
@@ -132,34 +191,119 @@ impl From<Ended> for MembershipError {
     }
 }
 
-impl Commands {
-    pub(crate) async fn send(&self, command: Command) -> Result<(), Ended> {
-        self.queue.send(command).await.map_err(|_| Ended)
-    }
+/// Status of the driver and the engine.
+#[derive(Debug, Clone)]
+pub struct Status {
+    /// Id of this node.
+    pub id: NodeId,
+    /// Generation of this node.
+    pub generation: Generation,
+    /// Counters of the driver.
+    pub counts: Counts,
+    /// Counters of the engine.
+    pub engine: starling_gossip::Counters,
+    /// Revision of the group keys.
+    pub key_revision: u64,
+    /// Epoch of the group key in use.
+    pub key_epoch: u32,
+    /// Hash of the service catalog: equal on all synchronized nodes.
+    pub catalog_hash: u64,
+    /// Protocol violations of listed members, by kind.
+    pub violations: BTreeMap<&'static str, u64>,
+    /// Number of entries in the engine's tables.
+    pub sizes: starling_gossip::Sizes,
+    /// Number of commands that wait for the driver.
+    pub queued_commands: usize,
+    /// Another node with this node's name or key, which other members use instead.
+    pub displaced_by: Option<MemberIdentity>,
+}
 
-    /// Sends a command and waits for the response. Also ends when the driver ends: a command that is sent at that
-    /// moment is neither handled nor dropped.
-    pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Ended> {
-        let (reply, response) = oneshot::channel();
-        self.send(command(reply)).await?;
-        tokio::select! {
-            biased;
-            response = response => response.map_err(|_| Ended),
-            () = self.stop.cancelled() => Err(Ended),
+/// The group keys were not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeKeysError {
+    /// The statement is not valid.
+    #[error(transparent)]
+    Refused(#[from] StatementError),
+    /// The mesh already has this newer revision.
+    #[error("revision {0} counts here already")]
+    Stale(u64),
+    /// The driver has ended.
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+}
+
+/// Number of data connections by node, and the load of this node. Only the latest values count, so they are stored in
+/// place, not queued.
+#[derive(Debug, Default)]
+pub(crate) struct LocalUpdates {
+    state: Mutex<Latest>,
+    changed: Notify,
+}
+
+impl LocalUpdates {
+    pub(crate) fn on_data_connection(&self, node: NodeId, open: bool) {
+        let mut state = self.state.lock();
+        let count = state.counts.entry(node).or_default();
+        *count = if open { count.saturating_add(1) } else { count.saturating_sub(1) };
+        if *count == 0 {
+            state.counts.remove(&node);
         }
+        drop(state);
+        self.changed.notify_one();
     }
 
-    /// Reads from the engine.
-    pub(crate) async fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Engine) -> T + Send + 'static,
-    ) -> Result<T, Ended> {
-        self.ask(|reply| Command::Read(Box::new(move |engine| drop(reply.send(read(engine)))))).await
+    pub(crate) fn set_load(&self, load: v1::LoadSummary) {
+        self.state.lock().load = Some(load);
+        self.changed.notify_one();
     }
 
-    /// Passes an input to the engine. Returns when it is processed.
-    pub(crate) async fn apply(&self, input: Input) -> Result<(), Ended> {
-        self.send(Command::Input(input.into())).await?;
-        self.read(|_| ()).await
+    /// Waits for a change.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub(crate) fn take(&self) -> Changes {
+        let mut state = self.state.lock();
+        let open: BTreeSet<NodeId> = state.counts.keys().copied().collect();
+        let mut connections: Vec<_> = open.difference(&state.reported).map(|node| (*node, true)).collect();
+        connections.extend(state.reported.difference(&open).map(|node| (*node, false)));
+        state.reported = open;
+        Changes { connections, load: state.load.take() }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Latest {
+    counts: BTreeMap<NodeId, u32>,
+    /// Connected nodes that the engine knows of.
+    reported: BTreeSet<NodeId>,
+    load: Option<v1::LoadSummary>,
+}
+
+/// Changes since the last call of [`LocalUpdates::take`].
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Changes {
+    pub(crate) connections: Vec<(NodeId, bool)>,
+    pub(crate) load: Option<v1::LoadSummary>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_connected_while_any_connection_is_open() {
+        let (connections, node) = (LocalUpdates::default(), NodeId::from_bytes([1; 16]));
+        connections.on_data_connection(node, true);
+        connections.on_data_connection(node, true);
+        assert_eq!(connections.take().connections, [(node, true)]);
+        connections.on_data_connection(node, false);
+        assert_eq!(connections.take(), Changes::default());
+        connections.on_data_connection(node, false);
+        connections.on_data_connection(node, false);
+        assert_eq!(connections.take().connections, [(node, false)]);
+        connections.on_data_connection(node, true);
+        connections.on_data_connection(node, false);
+        assert_eq!(connections.take(), Changes::default());
     }
 }

@@ -1,22 +1,21 @@
 //! Checks the connectivity between this node and others, for `starling check`: gossip in both directions, QUIC and TCP.
 //! Also compares clocks and group keys.
 
-mod restart;
-
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::seq::IteratorRandom;
-use starling_gossip::{HeldKey, Input, Member, State};
+use starling_gossip::{HeldKey, Input, Member, State, View};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 use starling_transport::{ConnectError, Refusal};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::command::{Command, Observations};
-use crate::error::MembershipError;
-use crate::handle::Membership;
+use crate::command::{Command, MembershipError, Observations};
+use crate::driver::Shared;
 use crate::peers::{Peers, RequestError};
 
 /// Number of datagrams sent to each member, so that a single loss is not reported as a blocked port.
@@ -29,6 +28,10 @@ const DATAGRAM_DELAY: Duration = Duration::from_millis(300);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of probed members that are down. One that responds is not really down.
 const MAX_DOWN_MEMBERS: usize = 8;
+/// Time for the mesh to suspect a member that was killed just before.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member is down or has refuted a suspicion within this time. A longer suspicion does not indicate a restart.
+const SUSPECT_MAX: Duration = Duration::from_secs(15);
 
 /// Which members this node reaches, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,23 @@ pub struct MemberProbe {
     pub tcp_error: Option<String>,
 }
 
+impl MemberProbe {
+    /// True if neither gossip nor a response over QUIC or TCP arrived.
+    fn is_unresponsive(&self) -> bool {
+        let is_unreachable = self.response.as_ref().is_err_and(|error| error.kind == ProbeErrorKind::Unreachable);
+        self.state.is_up() && !self.gossip_received && is_unreachable
+    }
+
+    /// `member`: its current state.
+    fn has_restarted(&self, member: Option<&Member>, now: Instant) -> bool {
+        let Some(member) = member else { return true };
+        let is_suspect = member.state == State::Suspect && now.saturating_duration_since(member.since) < SUSPECT_MAX;
+        member.generation != self.generation
+            || member.state.is_up() != self.state.is_up()
+            || (is_suspect && self.is_unresponsive())
+    }
+}
+
 /// A member did not respond over QUIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeError {
@@ -75,21 +95,6 @@ pub struct ProbeError {
     pub kind: ProbeErrorKind,
     /// The error message.
     pub text: String,
-}
-
-/// Reason why a member did not respond.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ProbeErrorKind {
-    /// Its certificate has expired or is not valid yet.
-    Expired,
-    /// One of the two nodes rejects the other's certificate.
-    Untrusted,
-    /// Another node responds at its address.
-    Replaced,
-    /// It does not accept this node as a member.
-    NotAdmitted,
-    /// No response.
-    Unreachable,
 }
 
 impl From<&RequestError> for ProbeError {
@@ -108,6 +113,21 @@ impl From<&RequestError> for ProbeError {
         };
         Self { kind, text: error.to_string() }
     }
+}
+
+/// Reason why a member did not respond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProbeErrorKind {
+    /// Its certificate has expired or is not valid yet.
+    Expired,
+    /// One of the two nodes rejects the other's certificate.
+    Untrusted,
+    /// Another node responds at its address.
+    Replaced,
+    /// It does not accept this node as a member.
+    NotAdmitted,
+    /// No response.
+    Unreachable,
 }
 
 /// Response of a member over QUIC. Older versions do not send all values.
@@ -134,84 +154,103 @@ pub struct ClockSkew {
     pub max_error_ms: i64,
 }
 
-impl Membership {
-    /// Probes up to `most` random members that are up, and some that are down. Takes some seconds.
-    pub async fn probe_members(&self, max_members: usize) -> Result<ConnectivityReport, MembershipError> {
-        let (targets, up) = self.targets(max_members);
-        let nodes: Vec<NodeId> = targets.iter().map(|member| member.id).collect();
-        let started = Instant::now();
-        for _ in 0..HEARTBEATS {
-            for node in &nodes {
-                self.inner.commands.send(Command::Input(Input::SendHeartbeat { node: *node }.into())).await?;
-            }
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+pub(crate) async fn probe_members(
+    shared: &Shared,
+    views: watch::Receiver<Arc<View>>,
+    max_members: usize,
+) -> Result<ConnectivityReport, MembershipError> {
+    let (targets, up) = choose_targets(shared, max_members);
+    let nodes: Vec<NodeId> = targets.iter().map(|member| member.id).collect();
+    let started = Instant::now();
+    for _ in 0..HEARTBEATS {
+        for node in &nodes {
+            shared.commands.send(Command::Input(Input::SendHeartbeat { node: *node }.into())).await?;
         }
-        let mut asking = JoinSet::new();
-        for member in &targets {
-            let (peers, at, node) = (Arc::clone(&self.inner.peers), member.address.quic(), member.id);
-            let up = member.state.is_up();
-            asking.spawn(async move {
-                let tcp = async { if up { peers.tcp_error(at).await } else { None } };
-                (node, tokio::join!(ping_member(&peers, at, node, started), tcp))
-            });
-        }
-        let mut responses = std::collections::BTreeMap::new();
-        let answered = async {
-            while let Some(answered) = asking.join_next().await {
-                responses.extend(answered.ok());
-            }
-        };
-        tokio::join!(answered, self.inner.peers.retry_quic(max_members));
-        tokio::time::sleep(DATAGRAM_DELAY).await;
-        let Observations { last: gossip_received, stopping, keys, own } =
-            self.inner.commands.ask(|reply| Command::Observations { nodes, reply }).await?;
-        let members = targets.into_iter().zip(gossip_received).filter_map(|(member, gossip_received)| {
-            let (response, tcp_error) = responses.remove(&member.id)?;
-            Some(MemberProbe {
-                gossip_received: gossip_received.is_some_and(|at| at >= started),
-                // If nothing reaches the member, TCP is not reported separately.
-                tcp_error: tcp_error.filter(|_| response.is_ok()),
-                response,
-                id: member.id,
-                name: member.name,
-                address: member.address,
-                state: member.state,
-                generation: member.generation,
-                restarts: false,
-            })
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+    }
+    let mut asking = JoinSet::new();
+    for member in &targets {
+        let (peers, at, node) = (Arc::clone(&shared.peers), member.address.quic(), member.id);
+        let up = member.state.is_up();
+        asking.spawn(async move {
+            let tcp = async { if up { peers.tcp_error(at).await } else { None } };
+            (node, tokio::join!(ping_member(&peers, at, node, started), tcp))
         });
-        let mut members: Vec<MemberProbe> = members.collect();
-        self.mark_restarts(&mut members, &stopping).await;
-        Ok(ConnectivityReport { own, keys, up, members })
     }
-
-    /// Milliseconds that this node's clock is ahead of those of up to `max_members` members that respond.
-    pub async fn clock_offsets(&self, max_members: usize) -> Vec<i64> {
-        let (targets, _) = self.targets(max_members);
-        let mut ahead = Vec::new();
-        for member in targets.iter().filter(|member| member.state.is_up()) {
-            let response = ping_member(&self.inner.peers, member.address.quic(), member.id, Instant::now()).await;
-            ahead.extend(
-                response
-                    .ok()
-                    .and_then(|response| response.clock_skew)
-                    .map(|clock_skew| clock_skew.ahead_ms.saturating_neg()),
-            );
+    let mut responses = std::collections::BTreeMap::new();
+    let answered = async {
+        while let Some(answered) = asking.join_next().await {
+            responses.extend(answered.ok());
         }
-        ahead
-    }
+    };
+    tokio::join!(answered, shared.peers.retry_quic(max_members));
+    tokio::time::sleep(DATAGRAM_DELAY).await;
+    let Observations { last: gossip_received, stopping, keys, own } =
+        shared.commands.ask(|reply| Command::Observations { nodes, reply }).await?;
+    let members = targets.into_iter().zip(gossip_received).filter_map(|(member, gossip_received)| {
+        let (response, tcp_error) = responses.remove(&member.id)?;
+        Some(MemberProbe {
+            gossip_received: gossip_received.is_some_and(|at| at >= started),
+            // If nothing reaches the member, TCP is not reported separately.
+            tcp_error: tcp_error.filter(|_| response.is_ok()),
+            response,
+            id: member.id,
+            name: member.name,
+            address: member.address,
+            state: member.state,
+            generation: member.generation,
+            restarts: false,
+        })
+    });
+    let mut members: Vec<MemberProbe> = members.collect();
+    mark_restarts(views, &mut members, &stopping).await;
+    Ok(ConnectivityReport { own, keys, up, members })
+}
 
-    /// The members to probe, sorted by name, and the number of other members that are up.
-    fn targets(&self, max_members: usize) -> (Vec<Member>, usize) {
-        let view = self.inner.view.load_full();
-        let others = || view.members.values().filter(|member| member.id != view.this);
-        let up = others().filter(|member| member.state.is_up()).count();
-        let mut rng = rand::rng();
-        let mut targets = others().filter(|member| member.state.is_up()).cloned().sample(&mut rng, max_members);
-        targets
-            .extend(others().filter(|member| member.state == State::Down).cloned().sample(&mut rng, MAX_DOWN_MEMBERS));
-        targets.sort_by(|a, b| a.name.cmp(&b.name));
-        (targets, up)
+pub(crate) async fn clock_offsets(shared: &Shared, max_members: usize) -> Vec<i64> {
+    let (targets, _) = choose_targets(shared, max_members);
+    let mut ahead = Vec::new();
+    for member in targets.iter().filter(|member| member.state.is_up()) {
+        let response = ping_member(&shared.peers, member.address.quic(), member.id, Instant::now()).await;
+        ahead.extend(
+            response
+                .ok()
+                .and_then(|response| response.clock_skew)
+                .map(|clock_skew| clock_skew.ahead_ms.saturating_neg()),
+        );
+    }
+    ahead
+}
+
+/// The members to probe, sorted by name, and the number of other members that are up.
+fn choose_targets(shared: &Shared, max_members: usize) -> (Vec<Member>, usize) {
+    let view = shared.view.load_full();
+    let others = || view.members.values().filter(|member| member.id != view.this);
+    let up = others().filter(|member| member.state.is_up()).count();
+    let mut rng = rand::rng();
+    let mut targets = others().filter(|member| member.state.is_up()).cloned().sample(&mut rng, max_members);
+    targets.extend(others().filter(|member| member.state == State::Down).cloned().sample(&mut rng, MAX_DOWN_MEMBERS));
+    targets.sort_by(|a, b| a.name.cmp(&b.name));
+    (targets, up)
+}
+
+/// Marks members that stopped or restarted since the probe began, or announced that they stop. Waits up to
+/// [`SUSPICION_TIMEOUT`] until silent members are suspected.
+async fn mark_restarts(
+    mut views: watch::Receiver<Arc<View>>,
+    members: &mut [MemberProbe],
+    stopping: &BTreeSet<NodeId>,
+) {
+    let restarts = |look: &MemberProbe, view: &View| {
+        stopping.contains(&look.id) || look.has_restarted(view.members.get(&look.id), Instant::now())
+    };
+
+    let noticed =
+        views.wait_for(|view| members.iter().filter(|look| look.is_unresponsive()).all(|look| restarts(look, view)));
+    tokio::time::timeout(SUSPICION_TIMEOUT, noticed).await.ok();
+    let view = Arc::clone(&views.borrow());
+    for look in members {
+        look.restarts = restarts(look, &view);
     }
 }
 

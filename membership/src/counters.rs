@@ -7,9 +7,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::diagnostics::Diagnostics;
-use crate::join_attempts::JoinAttempts;
-
 /// Minimum time between two log lines with the same source and reason, so that a peer cannot fill the log.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -20,8 +17,6 @@ macro_rules! counters {
         pub(super) struct Counters {
             $(pub(super) $name: AtomicU64,)*
             refused: Mutex<BTreeMap<(&'static str, &'static str), RejectionCount>>,
-            pub(super) diagnostics: Diagnostics,
-            pub(super) join_attempts: JoinAttempts,
         }
 
         /// A snapshot of the driver's counters.

@@ -24,16 +24,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_gossip::Snapshot;
 use starling_proto::Generation;
 use starling_proto::mesh::v1::{KeyringState, SignedValue};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
-pub(crate) use file::{if_writable, is_unwritable, read_limited, write_atomically, write_secret_atomically};
-use keyring_file::KeyringFile;
-use members_file::MembersFile;
-use records_file::RecordsFile;
+pub(crate) use self::file::{if_writable, is_unwritable, read_limited, write_atomically, write_secret_atomically};
+use self::keyring_file::KeyringFile;
+use self::members_file::MembersFile;
+use self::records_file::RecordsFile;
+use crate::counters::{Counters, increment};
 
 const LOCK: &str = "lock";
 const GENERATION: &str = "generation";
@@ -47,23 +51,8 @@ pub(crate) const ABSENCES: &str = "absences";
 pub(crate) const TRIALS: &str = "trials";
 /// Format version, the first word of the generation file.
 const FORMAT_VERSION: &str = "1";
-
-/// The data directory cannot be used.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the error texts describe the variants")]
-pub enum DataDirError {
-    #[error("{path} is in use by another node; give each node a node.data_dir of its own, or stop the other one")]
-    InUse { path: PathBuf },
-    #[error("{path}: {source}; node.data_dir must be a directory that this user may write to")]
-    Io { path: PathBuf, source: io::Error },
-}
-
-/// QUIC addresses of the members that a node knew last, from the files of a data directory that it may be using.
-#[must_use]
-pub fn known_addresses(data_dir: &Path) -> Vec<SocketAddr> {
-    let members = members_file::read(&data_dir.join(MEMBERS)).unwrap_or_default();
-    members.iter().map(|member| member.address.quic()).collect()
-}
+/// Time after which content that could not be written is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The data directory, locked until this value is dropped.
 #[derive(Debug)]
@@ -72,30 +61,6 @@ pub(super) struct DataDir {
     members: MembersFile,
     records: RecordsFile,
     keyring: KeyringFile,
-}
-
-/// The file with the generation, which only increases.
-#[derive(Debug)]
-pub(super) struct GenerationFile {
-    path: PathBuf,
-    written: Mutex<(Generation, u16)>,
-    /// Keeps the lock until the process ends. `None` if the file system is read-only or full, and has no lock file.
-    _lock: Option<File>,
-}
-
-/// Content of the data directory at start.
-#[derive(Debug, Default)]
-pub(super) struct StoredState {
-    /// The generation and the reserved `rejoin`.
-    pub(super) generation: Option<(Generation, u16)>,
-    /// Members of the last run: addresses to try. Damaged lines are skipped.
-    pub(super) members: Vec<starling_gossip::SnapshotMember>,
-    /// Catalog values of other nodes.
-    pub(super) records: Vec<SignedValue>,
-    /// Group key statements with their keys, the newest last.
-    pub(super) keys: Vec<KeyringState>,
-    /// Errors of damaged files, for the log.
-    pub(super) errors: Vec<String>,
 }
 
 impl DataDir {
@@ -163,6 +128,47 @@ impl DataDir {
     }
 }
 
+/// The data directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum DataDirError {
+    #[error("{path} is in use by another node; give each node a node.data_dir of its own, or stop the other one")]
+    InUse { path: PathBuf },
+    #[error("{path}: {source}; node.data_dir must be a directory that this user may write to")]
+    Io { path: PathBuf, source: io::Error },
+}
+
+/// Content of the data directory at start.
+#[derive(Debug, Default)]
+pub(super) struct StoredState {
+    /// The generation and the reserved `rejoin`.
+    pub(super) generation: Option<(Generation, u16)>,
+    /// Members of the last run: addresses to try. Damaged lines are skipped.
+    pub(super) members: Vec<starling_gossip::SnapshotMember>,
+    /// Catalog values of other nodes.
+    pub(super) records: Vec<SignedValue>,
+    /// Group key statements with their keys, the newest last.
+    pub(super) keys: Vec<KeyringState>,
+    /// Errors of damaged files, for the log.
+    pub(super) errors: Vec<String>,
+}
+
+/// QUIC addresses of the members that a node knew last, from the files of a data directory that it may be using.
+#[must_use]
+pub fn known_addresses(data_dir: &Path) -> Vec<SocketAddr> {
+    let members = members_file::read(&data_dir.join(MEMBERS)).unwrap_or_default();
+    members.iter().map(|member| member.address.quic()).collect()
+}
+
+/// The file with the generation, which only increases.
+#[derive(Debug)]
+pub(super) struct GenerationFile {
+    path: PathBuf,
+    written: Mutex<(Generation, u16)>,
+    /// Keeps the lock until the process ends. `None` if the file system is read-only or full, and has no lock file.
+    _lock: Option<File>,
+}
+
 impl GenerationFile {
     /// Writes the generation and the reserved `rejoin`. They are on disk when this returns.
     pub(super) fn raise(&self, generation: Generation, rejoin: u16) -> io::Result<()> {
@@ -185,13 +191,212 @@ fn read_generation(text: &str) -> Option<(Generation, u16)> {
     Some((Generation(generation.parse().ok()?), rejoin.parse().ok()?))
 }
 
+/// Writes files on another thread, so that a slow disk does not block the driver. Only the newest content of each file is
+/// written.
+#[derive(Debug, Default)]
+pub(crate) struct DiskWriter {
+    pending: Mutex<PendingWrites>,
+    changed: Notify,
+}
+
+impl DiskWriter {
+    /// The generation and the members.
+    pub(crate) fn write_snapshot(&self, snapshot: Snapshot) {
+        self.change(|pending| pending.snapshot = Some(snapshot));
+    }
+
+    /// Catalog values of other nodes.
+    pub(crate) fn write_records(&self, records: Vec<SignedValue>) {
+        self.change(|pending| pending.records = Some(records));
+    }
+
+    pub(crate) fn write_keys(&self, keys: KeyringState) {
+        self.change(|pending| pending.keys = Some(keys));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut PendingWrites)) {
+        change(&mut self.pending.lock());
+        self.changed.notify_one();
+    }
+
+    fn take(&self) -> PendingWrites {
+        std::mem::take(&mut self.pending.lock())
+    }
+
+    /// Keeps what was not written, unless it has changed since.
+    fn put_back(&self, PendingWrites { snapshot, records, keys }: PendingWrites) {
+        let mut pending = self.pending.lock();
+        pending.snapshot = pending.snapshot.take().or(snapshot);
+        pending.records = pending.records.take().or(records);
+        pending.keys = pending.keys.take().or(keys);
+    }
+
+    /// Writes pending content until `stop`, and then what is left. What cannot be written is tried again: a full disk may have
+    /// room later.
+    pub(crate) async fn run(self: Arc<Self>, mut data: DataDir, counters: Arc<Counters>, stop: CancellationToken) {
+        let (mut stopped, mut was_failing) = (false, false);
+        while !stopped {
+            tokio::select! {
+                () = self.changed.notified() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if was_failing => {}
+                () = stop.cancelled() => stopped = true,
+            }
+            let mut pending = self.take();
+            let write = tokio::task::spawn_blocking(move || {
+                let failed = write(&mut data, &mut pending);
+                (data, pending, failed)
+            });
+            let Ok((back, unwritten, failed)) = write.await else { return };
+            data = back;
+            self.put_back(unwritten);
+            // A full disk fails each time, but is logged once.
+            if let Some(error) = failed.first().filter(|_| !was_failing) {
+                tracing::warn!(%error, "cannot write to node.data_dir; going on without");
+            }
+            was_failing = !failed.is_empty();
+            for _ in &failed {
+                increment(&counters.unwritten);
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct PendingWrites {
+    snapshot: Option<Snapshot>,
+    records: Option<Vec<SignedValue>>,
+    keys: Option<KeyringState>,
+}
+
+/// Writes each file, even if another one fails. Leaves what was not written.
+fn write(data: &mut DataDir, pending: &mut PendingWrites) -> Vec<io::Error> {
+    let PendingWrites { snapshot, records, keys } = pending;
+    let written = [
+        write_one(keys, |keys| data.write_keys(keys)),
+        write_one(snapshot, |snapshot| data.write_snapshot(snapshot)),
+        write_one(records, |records| data.write_records(records)),
+    ];
+    written.into_iter().filter_map(Result::err).collect()
+}
+
+fn write_one<T>(content: &mut Option<T>, write: impl FnOnce(&T) -> io::Result<()>) -> io::Result<()> {
+    content.as_ref().map_or(Ok(()), write)?;
+    *content = None;
+    Ok(())
+}
+
+/// A process that writes all of it, over and over, and is killed while it does.
 #[cfg(test)]
-mod crash_tests;
+mod crash_tests {
+    use std::io::{BufRead as _, BufReader};
+    use std::net::Ipv4Addr;
+    use std::path::Path;
+    use std::process::{Command, Stdio};
+
+    use starling_gossip::{Snapshot, SnapshotMember};
+    use starling_proto::mesh::v1::{GroupKey, KeyringState, SignedKeyring, SignedValue};
+    use starling_proto::{Generation, NodeAddress, NodeId};
+
+    use super::DataDir;
+
+    const DIRECTORY_VARIABLE: &str = "TEST_DATA_DIR";
+    const WRITER_TEST: &str = "data_dir::crash_tests::write_until_killed";
+    /// Maximum number of writes of a process that is not killed.
+    const MAX_WRITES: u32 = 2_000;
+
+    fn members(n: u32) -> Vec<SnapshotMember> {
+        let member = |index: u8| SnapshotMember {
+            id: NodeId::from_bytes([index; 16]),
+            name: format!("web-{index}"),
+            address: NodeAddress { ip: Ipv4Addr::new(10, 0, 0, index).into(), gossip_port: 1, quic_port: 2 },
+            generation: Generation(n),
+        };
+        (1..=4).map(member).collect()
+    }
+
+    /// Two keys and one key in turn, so that the file is appended to and replaced.
+    fn keys(n: u32) -> KeyringState {
+        let key = |epoch| GroupKey { epoch, key: vec![0xaa; 32].into() };
+        let statement = [&n.to_be_bytes()[..], &[7; 60]].concat().into();
+        let signed = SignedKeyring { statement, ..SignedKeyring::default() };
+        KeyringState {
+            signed: Some(signed),
+            keys: if n.is_multiple_of(3) { vec![key(1)] } else { vec![key(1), key(2)] },
+        }
+    }
+
+    fn records(n: u32) -> Vec<SignedValue> {
+        let value = |key: &str| SignedValue {
+            owner: vec![1; 16].into(),
+            generation: n,
+            key: key.to_owned(),
+            body: vec![1; 900].into(),
+            signature: n.to_be_bytes().repeat(16).into(),
+            ..SignedValue::default()
+        };
+        if n.is_multiple_of(5) { vec![value("a")] } else { vec![value("a"), value("b")] }
+    }
+
+    #[test]
+    #[ignore = "is started by the test below, to be killed"]
+    fn write_until_killed() {
+        let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else { return };
+        let (mut data, stored) = DataDir::open(Path::new(&directory)).unwrap();
+        let first = stored.generation.map_or(0, |(generation, _)| generation.0);
+        for n in first + 1..first + MAX_WRITES {
+            data.write_keys(&keys(n)).unwrap();
+            data.write_records(&records(n)).unwrap();
+            let snapshot = Snapshot { generation: Generation(n), rejoin: 0, members: members(n) };
+            data.write_snapshot(&snapshot).unwrap();
+            println!("wrote {n}");
+        }
+    }
+
+    #[test]
+    fn data_survives_a_kill_at_any_moment() {
+        let dir = tempfile::tempdir().unwrap();
+        for round in 0..24 {
+            let mut command = Command::new(std::env::current_exe().unwrap());
+            command.args(["--exact", WRITER_TEST, "--ignored", "--nocapture"]).env(DIRECTORY_VARIABLE, dir.path());
+            let mut writer = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+            let lines = BufReader::new(writer.stdout.take().unwrap()).lines().map(Result::unwrap);
+            let mut told = lines.filter_map(|line| line.strip_prefix("wrote ")?.parse::<u32>().ok());
+            // The process is killed during the next write.
+            let last = told.by_ref().nth(round % 7).unwrap();
+            writer.kill().unwrap();
+            writer.wait().unwrap();
+            // The last write that the process reported.
+            let last = told.last().unwrap_or(last);
+            let (_, stored) = DataDir::open(dir.path()).unwrap();
+            assert_eq!(stored.errors, [""; 0], "round {round}");
+            let generation = stored.generation.unwrap().0.0;
+            assert!((last..=last + 1).contains(&generation), "round {round}: {generation} after {last}");
+            let n = u32::from_be_bytes(
+                stored.keys.last().unwrap().signed.as_ref().unwrap().statement[..4].try_into().unwrap(),
+            );
+            assert!((last..=last + 1).contains(&n), "round {round}: keys {n} after {last}");
+            assert_eq!(stored.keys.last(), Some(&keys(n)), "round {round}");
+            // Each member line and each record is from this write or the one before.
+            assert_eq!(stored.members.len(), 4, "round {round}");
+            let newest = |generation: u32| (last..=last + 1).contains(&generation);
+            assert!(
+                stored.members.iter().all(|member| newest(member.generation.0)),
+                "round {round}: {:?}",
+                stored.members
+            );
+            let values: Vec<SignedValue> = [last, last + 1].into_iter().flat_map(records).collect();
+            assert!(stored.records.iter().all(|value| values.contains(value)), "round {round}");
+            assert!(stored.records.iter().any(|value| value.key == "a"), "round {round}");
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use std::thread;
     use std::time::{Duration, Instant};
+
+    use starling_proto::Generation;
 
     use super::*;
 
@@ -244,5 +449,26 @@ mod tests {
         fs::write(&file, "").unwrap();
         let error = DataDir::open(&file.join("below")).unwrap_err().to_string();
         assert!(error.contains("node.data_dir"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn content_is_written_once_the_directory_is_writable_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, away) = (dir.path().join("data"), dir.path().join("away"));
+        let (data, _) = DataDir::open(&path).unwrap();
+        std::fs::rename(&path, &away).unwrap();
+        let (writer, counters, stop) =
+            (Arc::<DiskWriter>::default(), Arc::<Counters>::default(), CancellationToken::new());
+        let running = tokio::spawn(Arc::clone(&writer).run(data, Arc::clone(&counters), stop.clone()));
+        writer.write_snapshot(Snapshot { generation: Generation(7), ..Snapshot::default() });
+        while counters.unwritten.load(std::sync::atomic::Ordering::Relaxed) == 0 {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        std::fs::rename(&away, &path).unwrap();
+        while !path.join("generation").exists() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        stop.cancel();
+        running.await.unwrap();
     }
 }

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_documents::{Document, DocumentError, DocumentName, Hash, PublicKey, Store};
-use starling_identity::trust::unix_time;
+use starling_proto::NodeId;
 use starling_proto::mesh::v1::SignedDocument;
 use starling_transport::{Identity, IdentityStore, Trust};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -16,6 +16,7 @@ use crate::config::MembershipConfig;
 use crate::counters::{Counters, increment};
 use crate::data_dir::{DOCUMENTS, if_writable, write_secret_atomically};
 use crate::trials::Trials;
+use crate::unix_now;
 
 /// Maximum number of changes that wait. Senders wait for free space.
 const MAX_CHANGES: usize = 16;
@@ -31,46 +32,6 @@ pub struct Documents {
     changes: mpsc::Sender<Change>,
     confirmed: watch::Sender<bool>,
     trials: Arc<Trials>,
-    lost: Arc<Mutex<Vec<LostVersion>>>,
-}
-
-/// A version that another one of the same signer replaced, which did not know it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LostVersion {
-    /// Name of the document.
-    pub name: DocumentName,
-    /// Revision of the lost version.
-    pub revision: u64,
-    /// Its signer.
-    pub signer: PublicKey,
-    /// The version that replaced it.
-    pub by: Hash,
-}
-
-struct Change {
-    documents: Vec<SignedDocument>,
-    done: oneshot::Sender<DocumentsMerged>,
-}
-
-/// Result of [`Documents::merge`].
-#[derive(Debug, Default)]
-pub struct DocumentsMerged {
-    /// Did anything change?
-    pub changed: bool,
-    /// Refused documents; without a name if they could not be read.
-    pub refused: Vec<(Option<DocumentName>, DocumentError)>,
-    /// Lost versions.
-    pub lost: Vec<LostVersion>,
-}
-
-/// Owns the documents and their file.
-struct Keeper {
-    store: Arc<Store>,
-    path: PathBuf,
-    identity: IdentityStore,
-    counters: Arc<Counters>,
-    commands: Commands,
-    published: watch::Sender<Arc<Store>>,
     lost: Arc<Mutex<Vec<LostVersion>>>,
 }
 
@@ -140,6 +101,52 @@ impl Documents {
         tokio::spawn(async move { stop.run_until_cancelled(keeper.run(queue)).await });
         Self { current, changes, confirmed: watch::Sender::new(false), trials, lost }
     }
+
+    /// Does the `Mesh` document name this node as an enroller?
+    pub(crate) fn is_enroller(&self, node: NodeId) -> bool {
+        let store = self.load();
+        store.mesh().is_some_and(|mesh| mesh.spec.enrollers().any(|(_, entry)| entry.gossip_key.id() == node))
+    }
+}
+
+/// A version that another one of the same signer replaced, which did not know it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostVersion {
+    /// Name of the document.
+    pub name: DocumentName,
+    /// Revision of the lost version.
+    pub revision: u64,
+    /// Its signer.
+    pub signer: PublicKey,
+    /// The version that replaced it.
+    pub by: Hash,
+}
+
+struct Change {
+    documents: Vec<SignedDocument>,
+    done: oneshot::Sender<DocumentsMerged>,
+}
+
+/// Result of [`Documents::merge`].
+#[derive(Debug, Default)]
+pub struct DocumentsMerged {
+    /// Did anything change?
+    pub changed: bool,
+    /// Refused documents; without a name if they could not be read.
+    pub refused: Vec<(Option<DocumentName>, DocumentError)>,
+    /// Lost versions.
+    pub lost: Vec<LostVersion>,
+}
+
+/// Owns the documents and their file.
+struct Keeper {
+    store: Arc<Store>,
+    path: PathBuf,
+    identity: IdentityStore,
+    counters: Arc<Counters>,
+    commands: Commands,
+    published: watch::Sender<Arc<Store>>,
+    lost: Arc<Mutex<Vec<LostVersion>>>,
 }
 
 impl Keeper {
@@ -231,11 +238,6 @@ fn write(path: &Path, store: &Store) -> std::io::Result<()> {
 /// Owners of the mesh with their terms, who may change the group keys.
 pub(crate) fn owners(store: &Store) -> Vec<(u64, [u8; 32])> {
     store.owners().map(|(term, key)| (term, key.0)).collect()
-}
-
-/// Unix seconds.
-pub(crate) fn unix_now() -> u64 {
-    unix_time(SystemTime::now()).as_secs()
 }
 
 /// The documents at start. Damaged lines are left out: peers have the documents.

@@ -1,216 +1,175 @@
-//! The task that owns the gossip engine: it passes inputs to the engine and executes its outputs.
+//! The task that owns the gossip engine: it passes datagrams, timers and commands to the engine, and executes its
+//! outputs.
 
-mod commands;
-mod early_rounds;
-mod events;
-mod go_away;
-mod group_keys;
-mod outputs;
-mod resync;
-mod stored_values;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use starling_gossip::{BreakerEvent, Engine, Input, Seeds, View};
-use starling_proto::mesh::v1;
-use starling_proto::{Generation, NodeId, Seed, ServiceName};
+use prost::Message;
+use rand::RngExt;
+use starling_gossip::catalog::key::Key;
+use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
+use starling_proto::mesh::v1::{self, KeyringState};
+use starling_proto::{Generation, NodeId, ServiceName};
 use starling_transport::Tls;
 use tokio::net::UdpSocket;
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
-use crate::clock::unix_millis;
-use crate::command::Command;
-use crate::config::Timings;
+use crate::catalog_sync::{CatalogSync, LocalReplica};
+use crate::command::{
+    ChangeKeysError, Command, Commands, JoinReply, LocalUpdates, MembershipError, Observations, Status,
+};
+use crate::config::MembershipConfig;
 use crate::counters::{Counters, increment, increment_by};
-use crate::data_dir::GenerationFile;
-use crate::disk_writer::DiskWriter;
-use crate::error::MembershipError;
+use crate::data_dir::{DataDir, DiskWriter, GenerationFile};
+use crate::document_exchange::exchange_documents;
+use crate::documents::Documents;
+use crate::events::EventLog;
 use crate::heartbeat::Heartbeat;
-use crate::local_updates::LocalUpdates;
-use crate::member_index::SharedMemberIndex;
-use crate::peers::Peers;
+use crate::joins::{JoinAttempts, Joins};
+use crate::member_index::{MemberIndex, SharedMemberIndex};
+use crate::peers::{Peers, RequestError, join_state};
 use crate::previous_members::PreviousMembers;
-use crate::replication::{OutboundMessage, ReceivedValue, Replication, ReplicationConfig};
-use crate::resolver::Resolver;
-use early_rounds::EarlyRounds;
-use resync::Resync;
+use crate::replication::ReceivedValue;
+use crate::{unix_millis, unix_now};
 
-/// Maximum number of commands that wait for the driver. Senders wait for free space.
-pub(super) const MAX_QUEUED_COMMANDS: usize = 512;
 /// Maximum number of datagrams or values handled before other events get their turn.
 const MAX_BATCH: usize = 64;
 /// Maximum number of certificates verified before other events get their turn. Each takes some 200 microseconds.
 const MAX_CERTIFICATE_CHECKS: usize = 32;
 /// Buffer size in bytes, larger than any valid packet. A longer datagram is truncated, and the engine rejects it.
 const DATAGRAM_BUFFER: usize = 2_048;
-/// Maximum number of concurrent pulls. Each response contains at most the values of one node.
-const MAX_PULLS: usize = 32;
 /// Interval of closing idle connections and comparing catalogs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Members of the last run are forgotten if they were not seen for this time.
 const PREVIOUS_MEMBERS_TTL: Duration = Duration::from_hours(24);
-/// Delay before chitchat is started again after it stopped by a bug.
-const CHITCHAT_RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Minimum time to wait for the return of a member that stopped. Each node waits up to twice as long, so that usually one
+/// of them informs all others.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An event that the driver waits for.
-enum DriverEvent {
-    Command(Command),
-    Datagrams,
-    ReceivedValue(ReceivedValue),
-    LocalUpdates,
-    Timer,
-    ReplicationEnded(String),
-    Stop,
-}
-
-pub(super) struct Driver {
-    pub(super) engine: Engine,
-    pub(super) this: NodeId,
-    pub(super) zone: String,
-    pub(super) cluster: String,
-    pub(super) timings: Timings,
-    pub(super) socket: UdpSocket,
-    pub(super) commands: mpsc::Receiver<Command>,
-    pub(super) local_updates: Arc<LocalUpdates>,
-    pub(super) peers: Arc<Peers>,
-    pub(super) counters: Arc<Counters>,
-    pub(super) heartbeat: Arc<Heartbeat>,
-    pub(super) member_index: SharedMemberIndex,
-    pub(super) view: Arc<ArcSwap<View>>,
-    pub(super) views: watch::Sender<Arc<View>>,
-    /// Opened circuit breakers of other nodes.
-    pub(super) breaker_events: broadcast::Sender<(NodeId, BreakerEvent)>,
-    pub(super) disk_writer: Arc<DiskWriter>,
-    pub(super) generation: Arc<GenerationFile>,
-    pub(super) outbox: mpsc::Sender<OutboundMessage>,
-    pub(super) resolver: Arc<Resolver>,
-    pub(super) seeds: Seeds<Seed>,
-    pub(super) previous_members: PreviousMembers,
-    pub(super) stop: CancellationToken,
-    pub(super) tls: Tls,
-    pub(super) state: State,
-}
-
-type ReplicationEnd = Pin<Box<dyn Future<Output = String> + Send>>;
-
-/// State that only the driver uses.
-pub(super) struct State {
-    replication: Option<Replication>,
-    received_values: Option<mpsc::Receiver<ReceivedValue>>,
-    ended: Option<ReplicationEnd>,
-    restart_at: Option<Instant>,
-    joining: BTreeSet<SocketAddr>,
-    registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
-    draining: bool,
-    /// Members that announced that they stop, with their generation.
-    stopping_members: BTreeMap<NodeId, Generation>,
-    leaving: Option<(Instant, oneshot::Sender<()>)>,
-    early_rounds: EarlyRounds,
-    resync: Resync,
-    pulls: Arc<Semaphore>,
-    compare_at: Instant,
-    sweep_at: Instant,
+pub(crate) struct Driver {
+    engine: Engine,
+    this: NodeId,
+    zone: String,
+    leave_time: Duration,
+    socket: UdpSocket,
+    commands: mpsc::Receiver<Command>,
+    shared: Arc<Shared>,
+    views: watch::Sender<Arc<View>>,
+    tls: Tls,
+    joins: Joins,
+    catalog: CatalogSync,
+    disk_writer: Arc<DiskWriter>,
+    generation: Arc<GenerationFile>,
+    /// Hash of the catalog when it was last written to disk.
+    saved_hash: u64,
+    previous_members: PreviousMembers,
     forget_previous_members_at: Option<Instant>,
     /// The newest view was not checked for members of the last run.
     is_view_unchecked: bool,
-    /// Hash of the catalog when it was last written to disk.
-    saved_hash: u64,
-}
-
-impl State {
-    pub(super) fn new(now: Instant) -> Self {
-        Self {
-            replication: None,
-            received_values: None,
-            ended: None,
-            restart_at: None,
-            joining: BTreeSet::new(),
-            registered: BTreeMap::new(),
-            draining: false,
-            stopping_members: BTreeMap::new(),
-            leaving: None,
-            early_rounds: EarlyRounds::default(),
-            resync: Resync::default(),
-            pulls: Arc::new(Semaphore::new(MAX_PULLS)),
-            compare_at: now,
-            sweep_at: now + SWEEP_INTERVAL,
-            forget_previous_members_at: Some(now + PREVIOUS_MEMBERS_TTL),
-            is_view_unchecked: false,
-            saved_hash: 0,
-        }
-    }
+    registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
+    draining: bool,
+    leaving: Option<(Instant, oneshot::Sender<()>)>,
+    /// Members that announced that they stop, with their generation.
+    stopping_members: BTreeMap<NodeId, Generation>,
+    sweep_at: Instant,
 }
 
 impl Driver {
+    /// Starts the task on the current runtime. The receiver gets each new view.
+    pub(crate) async fn start(
+        config: MembershipConfig,
+        engine: Engine,
+        socket: UdpSocket,
+        commands: mpsc::Receiver<Command>,
+        shared: Arc<Shared>,
+        data: DataDir,
+        previous_members: PreviousMembers,
+    ) -> Result<watch::Receiver<Arc<View>>, MembershipError> {
+        let Shared { peers, counters, member_index, join_attempts, .. } = &*shared;
+        let mut catalog = CatalogSync::new(&config, Arc::clone(peers), Arc::clone(member_index), Arc::clone(counters));
+        let (generation, disk_writer) = (data.generation(), Arc::<DiskWriter>::default());
+        tokio::spawn(Arc::clone(&disk_writer).run(data, Arc::clone(counters), shared.commands.stop.clone()));
+        let hints = previous_members.addresses();
+        let joins = Joins::new(&config, hints, Arc::clone(peers), Arc::clone(join_attempts), Arc::clone(counters));
+        catalog.start(LocalReplica::of(&engine)).await?;
+        let ((views, receiver), now) = (watch::channel(shared.view.load_full()), Instant::now());
+        let driver = Self {
+            this: engine.identity().node_id,
+            engine,
+            zone: config.zone,
+            leave_time: config.timings.leave,
+            socket,
+            commands,
+            shared,
+            views,
+            tls: config.tls,
+            joins,
+            catalog,
+            disk_writer,
+            generation,
+            saved_hash: 0,
+            previous_members,
+            forget_previous_members_at: Some(now + PREVIOUS_MEMBERS_TTL),
+            is_view_unchecked: false,
+            registered: BTreeMap::new(),
+            draining: false,
+            leaving: None,
+            stopping_members: BTreeMap::new(),
+            sweep_at: now + SWEEP_INTERVAL,
+        };
+        tokio::spawn(driver.run());
+        Ok(receiver)
+    }
+
     /// Runs until the last handle is dropped or the node has left.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         // Callers must not wait for a response after the driver has ended.
-        let _stopped = self.stop.clone().drop_guard();
+        let _stopped = self.shared.commands.stop.clone().drop_guard();
         self.check_certificates().await;
         self.handle_input(Input::Tick).await;
         loop {
             let event = self.next().await;
-            self.heartbeat.next_iteration(Instant::now());
+            self.shared.heartbeat.next_iteration(Instant::now());
             match event {
                 DriverEvent::Command(command) => self.handle_command(command).await,
                 DriverEvent::Datagrams => self.handle_datagrams().await,
                 DriverEvent::ReceivedValue(value) => self.handle_values(value).await,
                 DriverEvent::LocalUpdates => self.handle_local_updates().await,
                 DriverEvent::Timer => {}
-                DriverEvent::ReplicationEnded(reason) => self.handle_replication_ended(&reason),
-                DriverEvent::Stop => return self.heartbeat.end(),
+                DriverEvent::Stop => return self.shared.heartbeat.end(),
             }
             if self.engine.are_documents_confirmed() {
-                self.peers.documents().confirm();
+                self.shared.documents.confirm();
             }
             if self.handle_timers().await {
-                return self.heartbeat.end();
+                return self.shared.heartbeat.end();
             }
         }
     }
 
     async fn next(&mut self) -> DriverEvent {
         let due = self.poll_timeout();
-        self.heartbeat.expect_by(due);
-        let Self { socket, commands, local_updates, stop, state, .. } = self;
-        let value = async {
-            match &mut state.received_values {
-                Some(received_values) => received_values.recv().await,
-                None => None,
-            }
-        };
-        let ended = async {
-            match &mut state.ended {
-                Some(ended) => ended.await,
-                None => std::future::pending().await,
-            }
-        };
+        self.shared.heartbeat.expect_by(due);
         tokio::select! {
-            () = stop.cancelled() => DriverEvent::Stop,
-            Some(command) = commands.recv() => DriverEvent::Command(command),
-            Some(value) = value => DriverEvent::ReceivedValue(value),
-            _ = socket.readable() => DriverEvent::Datagrams,
-            () = local_updates.changed() => DriverEvent::LocalUpdates,
-            reason = ended => DriverEvent::ReplicationEnded(reason),
+            () = self.shared.commands.stop.cancelled() => DriverEvent::Stop,
+            Some(command) = self.commands.recv() => DriverEvent::Command(command),
+            value = self.catalog.next_value() => value.map_or(DriverEvent::Timer, DriverEvent::ReceivedValue),
+            _ = self.socket.readable() => DriverEvent::Datagrams,
+            () = self.shared.local_updates.changed() => DriverEvent::LocalUpdates,
             () = tokio::time::sleep_until(due.into()) => DriverEvent::Timer,
         }
     }
 
     /// The earliest deadline.
     fn poll_timeout(&self) -> Instant {
-        let state = &self.state;
-        let leaving = state.leaving.as_ref().map(|(until, _)| *until);
-        let due = [self.engine.poll_timeout(), self.seeds.poll_timeout(), state.early_rounds.poll_timeout()];
-        let due = due.into_iter().chain([state.restart_at, state.forget_previous_members_at, leaving]).flatten();
-        due.fold(state.sweep_at, Instant::min)
+        let leaving = self.leaving.as_ref().map(|(until, _)| *until);
+        let due = [self.engine.poll_timeout(), self.joins.poll_timeout(), self.catalog.poll_timeout()];
+        due.into_iter().chain([self.forget_previous_members_at, leaving]).flatten().fold(self.sweep_at, Instant::min)
     }
 
     /// Handles expired deadlines. Returns true once the node has left.
@@ -219,43 +178,41 @@ impl Driver {
         if self.engine.poll_timeout().is_some_and(|due| due <= now) {
             self.handle_input(Input::Tick).await;
         }
-        if let Some((_, done)) = self.state.leaving.take_if(|(until, _)| *until <= now) {
+        if let Some((_, done)) = self.leaving.take_if(|(until, _)| *until <= now) {
             done.send(()).ok();
             return true;
         }
-        if self.state.restart_at.take_if(|due| *due <= now).is_some()
-            && let Err(error) = self.start_replication().await
-        {
-            self.handle_replication_ended(&error.to_string());
+        if self.catalog.poll_restart(now) {
+            self.catalog.restart(LocalReplica::of(&self.engine)).await;
         }
-        if self.state.forget_previous_members_at.take_if(|due| *due <= now).is_some() {
+        if self.forget_previous_members_at.take_if(|due| *due <= now).is_some() {
             self.previous_members.clear();
-            self.seeds.drop_hints();
+            self.joins.drop_hints();
         }
-        if std::mem::take(&mut self.state.is_view_unchecked) {
+        if std::mem::take(&mut self.is_view_unchecked) {
             self.restore_values().await;
         }
-        self.join_seeds(now);
-        self.start_early_rounds(now);
-        if self.state.sweep_at <= now {
-            self.state.sweep_at = now + SWEEP_INTERVAL;
+        self.joins.join_seeds(now);
+        self.catalog.start_early_rounds(&self.engine, now);
+        if self.sweep_at <= now {
+            self.sweep_at = now + SWEEP_INTERVAL;
             self.check_certificates().await;
-            self.peers.sweep();
-            self.peers.retry_quic_connections();
+            self.shared.peers.sweep();
+            self.shared.peers.retry_quic_connections();
             self.write_records();
-            self.pull_outdated(now);
+            self.catalog.pull_outdated(&self.engine, now);
         }
         false
     }
 
     async fn on_credential_renewed(&mut self, credential: Bytes) {
-        self.peers.on_credential_renewed();
+        self.shared.peers.on_credential_renewed();
         self.handle_input(Input::Credential(credential)).await;
     }
 
     /// Verifies the certificates of all members again, in steps between which gossip goes on.
     async fn on_trust_changed(&mut self) {
-        self.peers.on_credential_renewed();
+        self.shared.peers.on_credential_renewed();
         for members in self.engine.admitted().chunks(MAX_CERTIFICATE_CHECKS) {
             self.handle_input(Input::TrustChanged { members: members.to_vec() }).await;
             self.check_certificates().await;
@@ -267,12 +224,12 @@ impl Driver {
 
     /// Marks members with expired certificates as down and closes their connections.
     async fn check_certificates(&mut self) {
-        self.handle_input(Input::WallClock(unix_millis() / 1_000)).await;
+        self.handle_input(Input::WallClock(unix_now())).await;
         self.tls.close_refused(&self.engine.expired_certificates());
     }
 
     /// Passes an input to the engine and executes its outputs.
-    async fn handle_input(&mut self, input: Input) -> Option<starling_gossip::Refusal> {
+    async fn handle_input(&mut self, input: Input) -> Option<Refusal> {
         let outputs = self.engine.handle(input, Instant::now());
         self.execute(outputs).await
     }
@@ -282,8 +239,8 @@ impl Driver {
         for _ in 0..MAX_BATCH {
             match self.socket.try_recv_from(&mut buffer) {
                 Ok((len, from)) => {
-                    increment(&self.counters.datagrams_received);
-                    increment_by(&self.counters.bytes_received, len as u64);
+                    increment(&self.shared.counters.datagrams_received);
+                    increment_by(&self.shared.counters.bytes_received, len as u64);
                     let bytes = Bytes::copy_from_slice(&buffer[..len]);
                     self.handle_input(Input::Datagram { from, bytes }).await;
                 }
@@ -297,16 +254,15 @@ impl Driver {
     async fn handle_values(&mut self, first: ReceivedValue) {
         let (mut next, mut handled) = (Some(first), 0);
         while let Some(ReceivedValue { owner, key, value }) = next {
-            increment(&self.counters.values);
+            increment(&self.shared.counters.values);
             self.handle_input(Input::Value { owner, key, value }).await;
             handled += 1;
-            let more = self.state.received_values.as_mut().filter(|_| handled < MAX_BATCH);
-            next = more.and_then(|received_values| received_values.try_recv().ok());
+            next = if handled < MAX_BATCH { self.catalog.try_next_value() } else { None };
         }
     }
 
     async fn handle_local_updates(&mut self) {
-        let changes = self.local_updates.take();
+        let changes = self.shared.local_updates.take();
         for (node, up) in changes.connections {
             self.handle_input(Input::Link { node, up }).await;
         }
@@ -315,38 +271,370 @@ impl Driver {
         }
     }
 
-    /// Starts chitchat with the current generation and this node's values.
-    pub(super) async fn start_replication(&mut self) -> Result<(), MembershipError> {
-        self.state.replication = None;
-        let identity = *self.engine.identity();
-        let values = self.engine.catalog().values_of(self.this);
-        let own =
-            values.map(|value| (value.key.clone(), value.version, prost::Message::encode_to_vec(value))).collect();
-        let started = Replication::start(ReplicationConfig {
-            this: starling_gossip::catalog::wire::ReplicaId {
-                node: self.this,
-                generation: identity.generation.0.into(),
-                address: identity.address.quic(),
-            },
-            own,
-            cluster: self.cluster.clone(),
-            round: self.timings.catalog_round,
-            member_index: Arc::clone(&self.member_index),
-            counters: Arc::clone(&self.counters),
-            outbox: self.outbox.clone(),
+    async fn handle_command(&mut self, command: Command) {
+        match command {
+            Command::Input(input) => drop(self.handle_input(*input).await),
+            Command::Read(read) => read(&self.engine),
+            Command::Register(record) => self.register(record).await,
+            Command::Withdraw { service, instance } => {
+                self.registered.remove(&(service.clone(), instance));
+                self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() }).await;
+            }
+            Command::GoAway { reason, done } => {
+                // The next start uses these services until it has reached the mesh.
+                self.write_records();
+                self.go_away(&reason).await;
+                done.send(()).ok();
+            }
+            Command::Leave { reason, done } => {
+                self.write_records();
+                self.handle_input(Input::Leave { reason: reason.clone() }).await;
+                self.shared.peers.go_away(&reason);
+                self.leaving = Some((Instant::now() + self.leave_time, done));
+            }
+            Command::PeerStopping { node } => self.on_peer_stopping(node),
+            Command::PeerStopped { node } => self.on_peer_stopped(node).await,
+            Command::Status { reply } => drop(reply.send(self.status())),
+            Command::PeerState { peer, state, wants_state, reply } => {
+                let outcome = self.on_peer_state(peer, *state, wants_state).await;
+                reply.send(outcome).ok();
+            }
+            Command::JoinFinished { at } => self.joins.on_member_finished(at),
+            Command::SeedFinished { seed, outcome } => self.joins.on_seed_finished(&seed, outcome),
+            Command::Pulled { owner, values } => self.on_pulled(owner, values).await,
+            Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping).await)),
+            Command::Observations { nodes, reply } => {
+                let last = nodes.iter().map(|node| self.engine.last_heard(*node)).collect();
+                let stopping = nodes.into_iter().filter(|node| self.has_announced_stop(*node)).collect();
+                reply
+                    .send(Observations { last, stopping, keys: self.engine.held_keys(), own: *self.engine.identity() })
+                    .ok();
+            }
+            Command::SetCredential(credential) => self.on_credential_renewed(credential).await,
+            Command::SetSeeds(seeds) => self.joins.replace_seeds(seeds),
+            Command::SetHealth { service, instance, healthy } => self.set_health(service, instance, healthy).await,
+            Command::ExchangeKeys { from, state, reply } => {
+                let own = self.on_keys(from, state).await;
+                reply.map(|reply| reply.send(own));
+            }
+            Command::DocumentsChanged { hash, owners, changes_trust } => {
+                self.handle_input(Input::Documents { hash, owners }).await;
+                if changes_trust {
+                    self.on_trust_changed().await;
+                }
+            }
+            Command::ChangeKeys { state, reply } => drop(reply.send(self.change_keys(state).await)),
+            Command::Chitchat(message) => self.catalog.on_message(message),
+        }
+    }
+
+    async fn register(&mut self, mut record: v1::ServiceRecord) {
+        let service = match ServiceName::from_path(&record.service) {
+            Ok(service) => service,
+            Err(error) => {
+                tracing::error!(%error, "a service of this node is not offered");
+                return;
+            }
+        };
+        if record.zone.is_empty() {
+            record.zone.clone_from(&self.zone);
+        }
+        record.draining |= self.draining;
+        let key = Key::service(&service, record.instance).to_string();
+        let body = record.encode_to_vec().into();
+        self.registered.insert((service, record.instance), record);
+        self.handle_input(Input::Register { key, body }).await;
+    }
+
+    async fn go_away(&mut self, reason: &str) {
+        self.draining = true;
+        for record in self.registered.values().cloned().collect::<Vec<_>>() {
+            self.register(record).await;
+        }
+        self.shared.peers.go_away(reason);
+    }
+
+    fn status(&self) -> Status {
+        Status {
+            id: self.this,
+            generation: self.engine.identity().generation,
+            counts: self.shared.counters.snapshot(),
+            engine: self.engine.counters(),
+            violations: self.violations(),
+            sizes: self.engine.sizes(),
+            queued_commands: self.commands.len(),
+            key_revision: self.engine.key_revision(),
+            key_epoch: self.engine.held_keys().first().map_or(0, |key| key.epoch),
+            catalog_hash: self.engine.catalog().hash(),
+            displaced_by: self.engine.identity_conflict(Instant::now()),
+        }
+    }
+
+    fn violations(&self) -> BTreeMap<&'static str, u64> {
+        let mut violations = BTreeMap::new();
+        for (offence, count) in self.engine.violations().into_values().flatten() {
+            *violations.entry(offence.as_str()).or_default() += count;
+        }
+        violations
+    }
+
+    async fn on_peer_state(&mut self, peer: ConnectedPeer, state: v1::JoinState, wants_state: bool) -> JoinReply {
+        let node = state.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
+        match self.handle_input(Input::Joined { peer, state }).await {
+            Some(refusal) => Err(v1::ControlError { code: refusal.code().to_owned(), detail: refusal.to_string() }),
+            None => Ok(wants_state.then(|| Box::new(join_state(&self.engine, node)))),
+        }
+    }
+
+    async fn on_pulled(&mut self, owner: NodeId, values: Vec<v1::SignedValue>) {
+        increment(&self.shared.counters.pulls);
+        for value in values {
+            let (key, value) = (value.key.clone(), value.encode_to_vec().into());
+            self.handle_input(Input::Value { owner, key, value }).await;
+        }
+    }
+
+    /// Responds to a ping. The response also contains the data of the connectivity check.
+    async fn on_ping(&mut self, from: Option<NodeId>, ping: &v1::Ping) -> v1::Pong {
+        if let Some(from) = from.filter(|_| ping.suspected) {
+            self.handle_input(Input::Pinged { from, ping: ping.clone() }).await;
+        }
+        if let Some(node) = from.filter(|_| ping.nudge) {
+            self.handle_input(Input::SendHeartbeat { node }).await;
+        }
+        let heard = from.and_then(|node| self.engine.last_heard(node)).map(|at| at.elapsed().as_millis());
+        let keys = self.engine.held_keys();
+        v1::Pong {
+            clock: unix_millis(),
+            key_epochs: keys.iter().map(|key| key.epoch).collect(),
+            key_prints: keys.iter().filter_map(|key| key.fingerprint).collect(),
+            heard_ago_ms: heard.map(|ago| u64::try_from(ago).unwrap_or(u64::MAX)),
+            ..self.engine.pong(from)
+        }
+    }
+
+    async fn set_health(&mut self, service: ServiceName, instance: u32, healthy: bool) {
+        if let Some(record) = self.registered.get_mut(&(service.clone(), instance)) {
+            // A later registration must contain the same health.
+            record.healthy = healthy;
+        }
+        self.handle_input(Input::Health { service, instance, healthy }).await;
+    }
+
+    /// Executes outputs. Returns the refusal if they refuse a join.
+    async fn execute(&mut self, outputs: Vec<Output>) -> Option<Refusal> {
+        let mut refused = None;
+        let raised = outputs.iter().find_map(|output| match output {
+            Output::Event(Event::GenerationRaised { to, .. }) => Some(*to),
+            _ => None,
         });
-        let (replication, received_values) =
-            started.await.map_err(|error| MembershipError::Catalog(error.to_string()))?;
-        self.state.ended = Some(Box::pin(replication.ended()));
-        self.state.replication = Some(replication);
-        self.state.received_values = Some(received_values);
+        if let Some(generation) = raised {
+            // Before any packet with the new generation is sent.
+            if let Err(error) = self.generation.raise(generation, 0) {
+                increment(&self.shared.counters.unwritten);
+                tracing::error!(%error, %generation, "cannot write the generation to node.data_dir");
+            }
+            self.catalog.restart(LocalReplica::of(&self.engine)).await;
+        }
+        for output in outputs {
+            match output {
+                Output::Send { to, bytes } => self.send(to, &bytes),
+                Output::Resolve { ask, at, ids } => self.resolve(ask, at, ids),
+                Output::Pull { at, owner, keys, .. } => self.catalog.pull(at, owner, keys),
+                Output::ExchangeKeys { node, at } => self.exchange_keys(node, at),
+                Output::ExchangeDocuments { node, at } => self.exchange_documents(node, at),
+                Output::Keys(keys) => self.disk_writer.write_keys(keys),
+                Output::Dial { node, at } => self.joins.join_member(node, at),
+                Output::Ping { node, at, ping } => self.ping(node, at, ping),
+                Output::Refused { refusal, .. } => refused = Some(refusal),
+                Output::Value { key, value } => self.catalog.on_local_value(&key, &value, raised.is_some()).await,
+                // An error means that there are no subscribers yet.
+                Output::BreakerTripped { by, event } => drop(self.shared.breaker_events.send((by, event))),
+                Output::View(view) => self.publish(view),
+                Output::Event(event) => self.on_event(event),
+                Output::Persist(snapshot) => {
+                    let snapshot = self.previous_members.add_to(snapshot);
+                    self.disk_writer.write_snapshot(snapshot);
+                }
+            }
+        }
+        refused
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match &event {
+            Event::MemberDown { node, name } if self.has_announced_stop(*node) => {
+                tracing::info!(node = %node.short(), name, "member stopped");
+                return self.confirm_stop_later(*node);
+            }
+            Event::MemberDown { .. } | Event::MemberLeft { .. } => self.joins.on_member_lost(),
+            _ => {}
+        }
+        self.shared.events.on_event(event, &self.engine);
+    }
+
+    fn send(&self, to: SocketAddr, bytes: &Bytes) {
+        match self.socket.try_send_to(bytes, to) {
+            Ok(_) => {
+                increment(&self.shared.counters.datagrams_sent);
+                increment_by(&self.shared.counters.bytes_sent, bytes.len() as u64);
+            }
+            // Gossip tolerates loss. A queue would only delay packets.
+            Err(error) => {
+                increment(&self.shared.counters.datagrams_unsent);
+                if error.kind() != io::ErrorKind::WouldBlock {
+                    increment(&self.shared.counters.datagrams_refused);
+                    tracing::debug!(%to, %error, "datagram not sent");
+                }
+            }
+        }
+    }
+
+    fn publish(&mut self, view: Arc<View>) {
+        let member_index = MemberIndex::new(&self.engine, &view);
+        let before = self.shared.member_index.load();
+        let now = Instant::now();
+        // Both lists are sorted by id.
+        for (_, at) in member_index.alive.iter().filter(|entry| before.alive.binary_search(entry).is_err()) {
+            self.catalog.on_member_up(*at, now);
+            self.shared.peers.reset_backoff(*at);
+        }
+        self.shared.member_index.store(Arc::new(member_index));
+        self.is_view_unchecked = true;
+        self.shared.view.store(Arc::clone(&view));
+        self.views.send_replace(view);
+    }
+
+    fn resolve(&self, ask: NodeId, at: SocketAddr, ids: Vec<NodeId>) {
+        self.shared.peers.spawn(|peers| async move {
+            match peers.resolve(at, &ids).await {
+                Ok(members) => peers.report(Command::Input(Input::Resolved { members }.into())).await,
+                Err(error) => tracing::debug!(ask = %ask.short(), %error, "credentials not resolved"),
+            }
+        });
+    }
+
+    /// Pings a member over its control connection. The engine has at most one open ping per member.
+    fn ping(&self, node: NodeId, at: SocketAddr, ping: v1::Ping) {
+        self.shared.peers.spawn(|peers| async move {
+            let pong = peers.ping(at, node, ping).await;
+            let pong = pong.inspect_err(|error| tracing::debug!(node = %node.short(), %error, "no answer by stream"));
+            peers.report(Command::Input(Input::Pong { node, pong: pong.ok() }.into())).await;
+        });
+    }
+
+    /// A member announced that it stops. It may be the only one with some service, and may restart immediately. If it goes
+    /// down and does not return, it counts as left, not as down.
+    fn on_peer_stopping(&mut self, node: NodeId) {
+        let view = self.engine.view();
+        let Some(member) = view.members.get(&node).filter(|member| member.state.is_up()) else { return };
+        self.stopping_members.retain(|node, _| view.members.contains_key(node));
+        self.stopping_members.insert(member.id, member.generation);
+    }
+
+    fn has_announced_stop(&self, node: NodeId) -> bool {
+        let view = self.engine.view();
+        view.members.get(&node).is_some_and(|member| self.stopping_members.get(&node) == Some(&member.generation))
+    }
+
+    fn confirm_stop_later(&self, node: NodeId) {
+        let wait = RETURN_TIMEOUT.mul_f64(1.0 + rand::rng().random::<f64>());
+        self.shared.peers.spawn(|peers| async move {
+            tokio::time::sleep(wait).await;
+            peers.report(Command::PeerStopped { node }).await;
+        });
+    }
+
+    async fn on_peer_stopped(&mut self, node: NodeId) {
+        let is_down = self.engine.view().members.get(&node).is_some_and(|member| member.state == State::Down);
+        if is_down && self.has_announced_stop(node) {
+            self.handle_input(Input::ForceLeave { node, prune: false, reason: "it said that it stops".to_owned() })
+                .await;
+        }
+    }
+
+    /// Sends this node's group keys to a member and receives its keys.
+    fn exchange_keys(&self, node: NodeId, at: SocketAddr) {
+        let state = self.engine.keyring_state();
+        self.shared.peers.spawn(|peers| async move {
+            match peers.exchange_keys(at, state).await {
+                Ok((from, state)) => peers.report(Command::ExchangeKeys { from, state, reply: None }).await,
+                // An older version, which does not support this request.
+                Err(RequestError::Response(error)) => {
+                    tracing::debug!(node = %node.short(), code = error.code, "no group keys");
+                }
+                Err(error) => tracing::debug!(node = %node.short(), %error, "group keys not exchanged"),
+            }
+        });
+    }
+
+    /// Exchanges signed documents with a member.
+    fn exchange_documents(&self, node: NodeId, at: SocketAddr) {
+        self.shared.peers.spawn(|peers| async move {
+            if let Err(error) = exchange_documents(&peers, at).await {
+                tracing::debug!(node = %node.short(), %error, "signed documents not exchanged");
+            }
+        });
+    }
+
+    async fn on_keys(&mut self, from: Option<NodeId>, state: KeyringState) -> KeyringState {
+        self.handle_input(Input::Keys { from, state }).await;
+        self.engine.keyring_state()
+    }
+
+    async fn change_keys(&mut self, state: KeyringState) -> Result<(), ChangeKeysError> {
+        if self.engine.check_keys(&state)? {
+            self.handle_input(Input::Keys { from: None, state }).await;
+        } else if self.engine.keyring_state().signed != state.signed {
+            return Err(ChangeKeysError::Stale(self.engine.key_revision()));
+        }
         Ok(())
     }
 
-    fn handle_replication_ended(&mut self, reason: &str) {
-        tracing::error!(reason, "chitchat ended; starting it again");
-        self.state.replication = None;
-        self.state.ended = None;
-        self.state.restart_at = Some(Instant::now() + CHITCHAT_RESTART_DELAY);
+    /// Restores the values of members that have returned since the last run. The engine verifies them like received
+    /// values.
+    async fn restore_values(&mut self) {
+        let view = self.shared.view.load_full();
+        for (owner, value) in self.previous_members.take_records(&view) {
+            let (key, value) = (value.key.clone(), value.encode_to_vec().into());
+            self.handle_input(Input::Value { owner, key, value }).await;
+        }
     }
+
+    /// Writes the values of other nodes to disk if they have changed.
+    fn write_records(&mut self) {
+        let hash = self.engine.catalog().hash();
+        if std::mem::replace(&mut self.saved_hash, hash) == hash {
+            return;
+        }
+        let this = self.this.to_bytes();
+        let known = self.engine.catalog().values().filter(|value| value.owner != this);
+        self.disk_writer.write_records(self.previous_members.merge_records(known));
+    }
+}
+
+/// An event that the driver waits for.
+enum DriverEvent {
+    Command(Command),
+    Datagrams,
+    ReceivedValue(ReceivedValue),
+    LocalUpdates,
+    Timer,
+    Stop,
+}
+
+/// The parts that the driver shares with the handles and the tasks beside it.
+pub(crate) struct Shared {
+    pub(crate) commands: Commands,
+    pub(crate) local_updates: LocalUpdates,
+    pub(crate) view: Arc<ArcSwap<View>>,
+    pub(crate) member_index: SharedMemberIndex,
+    /// Opened circuit breakers of other nodes.
+    pub(crate) breaker_events: broadcast::Sender<(NodeId, BreakerEvent)>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) documents: Documents,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) events: EventLog,
+    pub(crate) join_attempts: Arc<JoinAttempts>,
+    pub(crate) heartbeat: Arc<Heartbeat>,
 }

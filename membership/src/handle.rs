@@ -1,55 +1,120 @@
+//! Start of the membership, and its interface for other crates.
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use starling_gossip::{BreakerEvent, Engine, Input, KeyReport, Services, View};
-use starling_proto::mesh::v1::{self, KeyringState};
-use starling_proto::{NodeId, Seed, ServiceName};
-use starling_transport::Connection;
-use tokio::sync::{broadcast, watch};
+use prost::Message as _;
+use starling_gossip::{
+    BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, Services, SigningKey,
+    VerifiedCredential as Verified, View, previous_services,
+};
+use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
+use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
+use starling_transport::{Connection, Dialer, Identity, IdentityStore, Limits};
+use tokio::net::UdpSocket;
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
-use crate::command::{Command, Commands};
+use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, MembershipError, Status};
+use crate::config::MembershipConfig;
+use crate::connectivity::{self, ConnectivityReport};
+use crate::control_server::ControlServer;
 use crate::counters::{Counters, Counts, increment};
-use crate::diagnostics::Diagnostic;
-use crate::documents::Documents;
-use crate::error::{ChangeKeysError, MembershipError};
+use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
+use crate::document_exchange::exchange_documents;
+use crate::documents::{self, Documents};
+use crate::driver::{Driver, Shared};
+use crate::enrollment::{TokenExchange, TokenUses};
+use crate::events::{Diagnostic, EventLog};
 use crate::heartbeat::Heartbeat;
-use crate::join_attempts::JoinAttempt;
-use crate::local_updates::LocalUpdates;
-use crate::peers::{AdminReader, Peers, RemoteReadError};
-use crate::status::Status;
+use crate::joins::JoinAttempt;
+use crate::member_index::SharedMemberIndex;
+use crate::peers::Peers;
+use crate::previous_members::PreviousMembers;
+use crate::remote_read::{AdminReader, RemoteReadError};
+use crate::unix_now;
+
+/// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
+/// delays this node's own breakers.
+const MAX_BREAKER_EVENTS: usize = 256;
+/// Maximum number of commands that wait for the driver. Senders wait for free space.
+const MAX_QUEUED_COMMANDS: usize = 512;
 
 /// Handle of a running driver. Cheap to clone; the driver ends when the last handle is dropped.
 #[derive(Clone)]
 pub struct Membership {
-    pub(crate) inner: Arc<Inner>,
-}
-
-pub(crate) struct Inner {
-    pub(crate) id: NodeId,
-    pub(crate) view: Arc<ArcSwap<View>>,
-    pub(crate) views: watch::Receiver<Arc<View>>,
-    pub(crate) breaker_events: broadcast::Sender<(NodeId, BreakerEvent)>,
-    pub(crate) commands: Commands,
-    pub(crate) local_updates: Arc<LocalUpdates>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) documents: Documents,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) heartbeat: Arc<Heartbeat>,
-    pub(crate) previous_services: Arc<Services>,
-    pub(crate) has_previous_members: bool,
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.commands.stop.cancel();
-    }
+    inner: Arc<Inner>,
 }
 
 impl Membership {
+    /// Starts the driver on the current runtime, which should be single-threaded and carry no traffic. When this
+    /// returns, the gossip port is bound, the generation is on disk, and seeds are being dialed.
+    pub async fn start(config: MembershipConfig) -> Result<Self, MembershipError> {
+        let (data, stored) = DataDir::open(&config.data_dir)?;
+        stored.errors.iter().for_each(|error| tracing::warn!("{error}; going on without"));
+        let socket = gossip_socket(&config).await?;
+        let generation = initial_generation(&stored);
+        store_generation(&data, generation)?;
+        let now = Instant::now();
+        let (queue, command_queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let counters = Arc::new(Counters::default());
+        let commands = Commands { queue, stop: CancellationToken::new() };
+        let documents = Documents::start(&config, &counters, &commands);
+        let engine = engine(&config, &stored.keys, documents::owners(&documents.load()), generation, now)?;
+        let this = engine.identity().node_id;
+        let limits = Limits { mode: config.carriers, ..Limits::default() };
+        let dialer = Dialer::bind(config.bind, &config.tls, &limits)?;
+        let token_uses = TokenUses::open(config.data_dir.join(TOKENS), &counters);
+        let server = ControlServer::new(&token_uses, &commands, &counters);
+        let member_index = SharedMemberIndex::default();
+        let peers = Peers::new(
+            dialer,
+            config.advertise.quic(),
+            Arc::clone(&member_index),
+            commands.clone(),
+            Arc::clone(&counters),
+            documents.clone(),
+            Arc::clone(&server),
+        );
+        let shared = Arc::new(Shared {
+            commands,
+            local_updates: LocalUpdates::default(),
+            view: Arc::new(ArcSwap::new(engine.view())),
+            member_index,
+            breaker_events: broadcast::channel(MAX_BREAKER_EVENTS).0,
+            peers: Arc::new(peers),
+            documents,
+            events: EventLog::new(Arc::clone(&counters)),
+            counters,
+            join_attempts: Arc::default(),
+            heartbeat: Arc::new(Heartbeat::new(now)),
+        });
+
+        let others: Vec<_> = stored.members.iter().filter(|member| member.id != this).cloned().collect();
+        let trust_domain = config.identity.load().trust_domain().clone();
+        let previous_services = Arc::new(previous_services(&others, &stored.records, &trust_domain));
+        let previous_members = PreviousMembers::new(stored.members, stored.records, this);
+        let has_previous_members = previous_members.addresses().next().is_some();
+        let views =
+            Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members).await?;
+        let tokens = TokenExchange::new(&shared, token_uses);
+        Ok(Self {
+            inner: Arc::new(Inner { id: this, shared, views, server, tokens, previous_services, has_previous_members }),
+        })
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
+    }
+
+    pub(crate) fn tokens(&self) -> &Arc<TokenExchange> {
+        &self.inner.tokens
+    }
+
     /// Id of this node.
     pub fn id(&self) -> NodeId {
         self.inner.id
@@ -57,12 +122,12 @@ impl Membership {
 
     /// The current view. Load it for each use.
     pub fn view(&self) -> Arc<ArcSwap<View>> {
-        Arc::clone(&self.inner.view)
+        Arc::clone(&self.shared().view)
     }
 
     /// The signed documents of this node.
     pub fn documents(&self) -> &Documents {
-        &self.inner.documents
+        &self.shared().documents
     }
 
     /// Were there other members before the start?
@@ -82,61 +147,61 @@ impl Membership {
 
     /// Registers or updates a service instance.
     pub async fn register(&self, record: v1::ServiceRecord) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.send(Command::Register(record)).await?)
+        Ok(self.shared().commands.send(Command::Register(record)).await?)
     }
 
     /// Withdraws a service instance.
     pub async fn withdraw(&self, service: &ServiceName, instance: u32) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.send(Command::Withdraw { service: service.clone(), instance }).await?)
+        Ok(self.shared().commands.send(Command::Withdraw { service: service.clone(), instance }).await?)
     }
 
     /// Distributes a new credential after the node's certificate was renewed.
     pub async fn renew_credential(&self, credential: Bytes) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.send(Command::SetCredential(credential)).await?)
+        Ok(self.shared().commands.send(Command::SetCredential(credential)).await?)
     }
 
     /// Replaces the seeds.
     pub async fn replace_seeds(&self, seeds: Vec<Seed>) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.send(Command::SetSeeds(seeds)).await?)
+        Ok(self.shared().commands.send(Command::SetSeeds(seeds)).await?)
     }
 
     /// Reports that a data connection to a node was opened or closed. Each thread reports its own connections. Never
     /// blocks.
     pub fn on_data_connection(&self, node: NodeId, is_open: bool) {
-        self.inner.local_updates.on_data_connection(node, is_open);
+        self.shared().local_updates.on_data_connection(node, is_open);
     }
 
     /// Sets the load of this node. Never blocks.
     pub fn set_load(&self, load: v1::LoadSummary) {
-        self.inner.local_updates.set_load(load);
+        self.shared().local_updates.set_load(load);
     }
 
     /// Broadcasts the health of a registered service instance.
     pub async fn set_health(&self, service: &ServiceName, instance: u32, healthy: bool) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.send(Command::SetHealth { service: service.clone(), instance, healthy }).await?)
+        Ok(self.shared().commands.send(Command::SetHealth { service: service.clone(), instance, healthy }).await?)
     }
 
     /// Broadcasts that a circuit breaker of this node opened. Never blocks; dropped if the driver is busy.
     pub fn on_breaker_opened(&self, event: BreakerEvent) {
-        if self.inner.commands.queue.try_send(Command::Input(Input::BreakerTripped(event).into())).is_err() {
-            increment(&self.inner.counters.inputs_dropped);
+        if self.shared().commands.queue.try_send(Command::Input(Input::BreakerTripped(event).into())).is_err() {
+            increment(&self.shared().counters.inputs_dropped);
         }
     }
 
     /// Subscribes to opened circuit breakers of other nodes.
     pub fn breaker_events(&self) -> broadcast::Receiver<(NodeId, BreakerEvent)> {
-        self.inner.breaker_events.subscribe()
+        self.shared().breaker_events.subscribe()
     }
 
     /// Removes a member that is down: it counts as left, or is not listed at all (`prune`). Ignored if the member is
     /// up. Returns when this node's view has changed.
     pub async fn force_leave(&self, node: NodeId, prune: bool, reason: &str) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.apply(Input::ForceLeave { node, prune, reason: reason.to_owned() }).await?)
+        Ok(self.shared().commands.apply(Input::ForceLeave { node, prune, reason: reason.to_owned() }).await?)
     }
 
     /// Lets administrators at other nodes read what `reader` responds.
     pub fn serve_admin(&self, reader: AdminReader) {
-        self.inner.peers.serve_admin(self.inner.id, reader);
+        self.inner.server.remote_reads().set_reader(self.inner.id, reader);
     }
 
     /// Sends the request of an administrator to a member at its QUIC address.
@@ -145,83 +210,83 @@ impl Membership {
         at: SocketAddr,
         read: v1::RemoteRead,
     ) -> Result<v1::RemoteResponse, RemoteReadError> {
-        self.inner.peers.read_remote(at, read).await
+        self.shared().peers.read_remote(at, read).await
     }
 
     /// Exchanges documents with a member at its QUIC address now.
     pub async fn exchange_documents(&self, at: SocketAddr) -> Result<(), String> {
-        self.inner.peers.exchange_documents(at).await.map_err(|error| error.to_string())
+        exchange_documents(&self.shared().peers, at).await.map_err(|error| error.to_string())
     }
 
     /// Heartbeat of the driver's loop.
     pub fn heartbeat(&self) -> Arc<Heartbeat> {
-        Arc::clone(&self.inner.heartbeat)
+        Arc::clone(&self.shared().heartbeat)
     }
 
     /// Recent problems that an operator should fix.
     pub fn diagnostics(&self) -> Vec<Diagnostic> {
-        self.inner.counters.diagnostics.current(Instant::now())
+        self.shared().events.diagnostics()
     }
 
     /// Services whose nodes are all down, with the names of these nodes.
     pub async fn unavailable_services(&self) -> Result<BTreeMap<ServiceName, Vec<String>>, MembershipError> {
-        Ok(self.inner.commands.read(Engine::unavailable_services).await?)
+        Ok(self.shared().commands.read(Engine::unavailable_services).await?)
     }
 
     /// Results of the latest attempts to join.
     pub fn join_attempts(&self) -> Vec<JoinAttempt> {
-        self.inner.counters.join_attempts.current(Instant::now())
+        self.shared().join_attempts.current(Instant::now())
     }
 
     /// Reason why this node cannot join, if every responder refuses it.
     pub fn join_refusal(&self) -> Option<String> {
-        let view = self.inner.view.load();
-        self.inner.counters.join_attempts.refusal(view.members.len() > 1, Instant::now())
+        let view = self.shared().view.load();
+        self.shared().join_attempts.refusal(view.members.len() > 1, Instant::now())
     }
 
     /// Serves a control connection that the data plane accepted. Never blocks.
     pub fn serve_control(&self, connection: Connection) {
-        self.inner.peers.serve(connection);
+        self.shared().peers.serve(connection);
     }
 
     /// Announces that this node drains: its services receive no new requests.
     pub async fn go_away(&self, reason: &str) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.ask(|done| Command::GoAway { reason: reason.to_owned(), done }).await?)
+        Ok(self.shared().commands.ask(|done| Command::GoAway { reason: reason.to_owned(), done }).await?)
     }
 
     /// Leaves the mesh. Returns after other members had time to distribute it ([`crate::Timings::leave`]).
     pub async fn leave(&self, reason: &str) -> Result<(), MembershipError> {
-        Ok(self.inner.commands.ask(|done| Command::Leave { reason: reason.to_owned(), done }).await?)
+        Ok(self.shared().commands.ask(|done| Command::Leave { reason: reason.to_owned(), done }).await?)
     }
 
     /// Counters of the driver. Never blocks.
     pub fn counts(&self) -> Counts {
-        self.inner.counters.snapshot()
+        self.shared().counters.snapshot()
     }
 
     /// Status of the driver and the engine.
     pub async fn status(&self) -> Result<Status, MembershipError> {
-        Ok(self.inner.commands.ask(|reply| Command::Status { reply }).await?)
+        Ok(self.shared().commands.ask(|reply| Command::Status { reply }).await?)
     }
 
     /// Returns which group keys this node has, and which ones other members have as far as it knows.
     pub async fn keys(&self) -> Result<KeyReport, MembershipError> {
-        Ok(self.inner.commands.read(Engine::key_report).await?)
+        Ok(self.shared().commands.read(Engine::key_report).await?)
     }
 
     /// Returns the group keys with their statement. Secret.
     pub async fn group_keys(&self) -> Result<KeyringState, MembershipError> {
-        Ok(self.inner.commands.read(Engine::keyring_state).await?)
+        Ok(self.shared().commands.read(Engine::keyring_state).await?)
     }
 
     /// Uses of join tokens that the enrollers know. Asks them.
     pub async fn token_uses(&self) -> Vec<v1::TokenUse> {
-        self.inner.peers.all_token_uses().await
+        self.inner.tokens.all_token_uses().await
     }
 
     /// Uses of join tokens that this node knows: the last ones of each enroller, and all if it is one.
     pub async fn known_token_uses(&self) -> Vec<v1::TokenUse> {
-        self.inner.peers.known_token_uses().await
+        self.inner.tokens.known_token_uses().await
     }
 
     /// Applies a signed change of the group keys and distributes it. Applying the same change twice is not an error.
@@ -229,7 +294,132 @@ impl Membership {
     /// # Errors
     /// If the statement is not valid, or older than the current one.
     pub async fn change_keys(&self, state: KeyringState) -> Result<(), ChangeKeysError> {
-        let changed = self.inner.commands.ask(|reply| Command::ChangeKeys { state, reply }).await;
+        let changed = self.shared().commands.ask(|reply| Command::ChangeKeys { state, reply }).await;
         changed.map_err(MembershipError::from)?
     }
+
+    /// Probes up to `max_members` random members that are up, and some that are down. Takes some seconds.
+    pub async fn probe_members(&self, max_members: usize) -> Result<ConnectivityReport, MembershipError> {
+        connectivity::probe_members(self.shared(), self.subscribe(), max_members).await
+    }
+
+    /// Milliseconds that this node's clock is ahead of those of up to `max_members` members that respond.
+    pub async fn clock_offsets(&self, max_members: usize) -> Vec<i64> {
+        connectivity::clock_offsets(self.shared(), max_members).await
+    }
+}
+
+struct Inner {
+    id: NodeId,
+    shared: Arc<Shared>,
+    views: watch::Receiver<Arc<View>>,
+    server: Arc<ControlServer>,
+    tokens: Arc<TokenExchange>,
+    previous_services: Arc<Services>,
+    has_previous_members: bool,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.shared.commands.stop.cancel();
+    }
+}
+
+/// Verifies credentials of other nodes with the roots of this node's identity.
+struct RootVerifier(IdentityStore);
+
+impl CredentialVerifier for RootVerifier {
+    fn verify(&self, credential: &[u8]) -> Result<Verified, String> {
+        let checked = self.0.load().trust().verify_credential(credential, SystemTime::now());
+        let checked = checked.map_err(|error| error.to_string())?;
+        Ok(Verified {
+            spiffe: checked.spiffe,
+            gossip_key: checked.gossip_key,
+            node_id: checked.node_id,
+            issued_at: checked.issued_at,
+            not_after: checked.not_after.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
+            services: checked.services,
+            issuer: checked.issuer,
+            fingerprint: checked.fingerprint.0,
+        })
+    }
+}
+
+async fn gossip_socket(config: &MembershipConfig) -> Result<UdpSocket, MembershipError> {
+    let address = SocketAddr::new(config.bind, config.advertise.gossip_port);
+    UdpSocket::bind(address).await.map_err(|source| MembershipError::Bind { address, source })
+}
+
+/// Higher than the last generation on disk and the clock. If other members know a higher one, the engine raises it
+/// later.
+fn initial_generation(stored: &StoredState) -> Generation {
+    Generation::at_boot(unix_now(), stored.generation.map(|(generation, _)| generation), None)
+}
+
+fn engine(
+    config: &MembershipConfig,
+    on_disk: &[KeyringState],
+    owners: Vec<(u64, [u8; 32])>,
+    generation: Generation,
+    now: Instant,
+) -> Result<Engine, MembershipError> {
+    let identity = &config.identity.load_full();
+    let key = |error: &dyn std::fmt::Display| MembershipError::Key(error.to_string());
+    let signing_key = SigningKey::from_seed(**identity.gossip_seed()).map_err(|error| key(&error))?;
+    let keyring = initial_keyring(identity, on_disk, owners)?;
+    let gossip = Config {
+        identity: MemberIdentity {
+            node_id: identity.node_id(),
+            address: config.advertise,
+            generation,
+            rejoin: 0,
+            cell: 0,
+        },
+        spiffe: identity.spiffe().clone(),
+        credential: identity.credential(),
+        signing_key,
+        keyring,
+        member_limit: config.member_limit,
+        zone: config.zone.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        shards: config.shards,
+        timings: config.timings.gossip.clone(),
+        lifeguard: Lifeguard::On,
+    };
+    // The thread's random generator is seeded by the operating system.
+    Ok(Engine::new(gossip, Box::new(RootVerifier(config.identity.clone())), rand::random(), now))
+}
+
+/// Writes the generation before any other node sees it. If the disk is read-only or full, the clock and the other members
+/// prevent that a generation is used twice.
+fn store_generation(data: &DataDir, generation: Generation) -> Result<(), MembershipError> {
+    match data.generation().raise(generation, 0) {
+        Err(error) if is_unwritable(&error) => {
+            tracing::warn!(%error, "node.data_dir cannot be written to; going on without: the next start finds the mesh by its seeds");
+            Ok(())
+        }
+        written => written.map_err(MembershipError::Generation),
+    }
+}
+
+/// The keyring at start: the keys of the identity, unless a statement of the identity or in the data directory is
+/// newer.
+fn initial_keyring(
+    identity: &Identity,
+    on_disk: &[KeyringState],
+    owners: Vec<(u64, [u8; 32])>,
+) -> Result<Keyring, MembershipError> {
+    let keyring = Keyring::try_new(identity.group_keys()).map_err(|error| MembershipError::Key(error.to_string()))?;
+    let mut keyring = keyring.with_administrators(identity.trust_domain().clone(), identity.administrators().to_vec());
+    keyring.set_owners(owners);
+    let filed = identity.group_statement().and_then(|signed| SignedKeyring::decode(signed).ok());
+    let keys = identity.group_keys().into_iter();
+    let keys = keys.map(|(epoch, key)| GroupKey { epoch, key: key.to_vec().into() }).collect();
+    let filed = filed.map(|signed| KeyringState { signed: Some(signed), keys });
+    for (state, place) in filed.iter().map(|state| (state, "identity")).chain(on_disk.iter().map(|s| (s, "data_dir"))) {
+        if let Err(error) = keyring.restore(state) {
+            tracing::warn!(place, %error, "a statement about the group keys is left out; peers tell what counts");
+        }
+    }
+    Ok(keyring)
 }

@@ -5,9 +5,11 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `handle` | start, and the interface for other crates |
 //! | `driver` | gossip socket, timers and commands -> `Engine::handle` -> outputs |
-//! | `peers` | one control connection per peer: joins, pings, catalog messages |
-//! | `replication` | replication of the service catalog by chitchat |
+//! | `joins` | attempts to join through seeds and members |
+//! | `peers`, `control_server` | one control connection per peer: requests of this node, and those of the peer |
+//! | `catalog_sync`, `replication` | replication of the service catalog: when it runs, and chitchat |
 //! | `documents` | signed documents: verified, on disk, in effect |
 //! | `trials` | changes on trial: since when, and which are over |
 //! | `enrollment` | certificates for new nodes, and renewed ones |
@@ -15,51 +17,58 @@
 //!
 //! Readers use the [`View`](starling_gossip::View) of [`Membership::view`], which never blocks.
 
+mod catalog_sync;
 mod certificate_history;
-mod clock;
 mod command;
 mod config;
 mod connectivity;
+mod control_server;
 mod counters;
 mod data_dir;
-mod diagnostics;
-mod disk_writer;
+mod document_exchange;
 mod documents;
 mod driver;
 mod enrollment;
-mod error;
-mod group_keys;
+mod events;
 mod handle;
 mod heartbeat;
-mod join_attempts;
-mod local_updates;
+mod joins;
 mod member_index;
 mod peers;
 mod previous_members;
+mod remote_read;
 mod replication;
 mod resolver;
-mod start;
-mod status;
 mod trials;
 
+pub use starling_gossip::Backoff;
+
 pub use certificate_history::{CertificateHistory, SeenCertificate};
+pub use command::{ChangeKeysError, MembershipError, Status};
 pub use config::{MembershipConfig, Timings};
 pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
 pub use counters::Counts;
 pub use data_dir::{DataDirError, known_addresses};
-pub use diagnostics::{Diagnostic, DiagnosticKind};
 pub use documents::{Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, EnrollmentConfig, EnrollmentServer, JoinRequest, PodJoinRequest, PodRules,
     RenewRequest, renew_own_certificate,
 };
-pub use error::{ChangeKeysError, MembershipError};
+pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;
 pub use heartbeat::Heartbeat;
-pub use join_attempts::{JoinAttempt, JoinOutcome};
-pub use peers::{AdminReader, RemoteReadError};
-pub use starling_gossip::Backoff;
-pub use status::Status;
+pub use joins::{JoinAttempt, JoinOutcome};
+pub use remote_read::{AdminReader, RemoteReadError};
 pub use trials::Trials;
+
+/// The wall clock in milliseconds since 1970.
+fn unix_millis() -> u64 {
+    u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The wall clock in seconds since 1970.
+fn unix_now() -> u64 {
+    unix_millis() / 1_000
+}

@@ -5,40 +5,34 @@
 //! passed on as [`ReceivedValue`]. The engine's catalog verifies and merges each value again. Liveness comes from SWIM, and
 //! the set of nodes from the member list.
 
-mod replica;
-mod socket;
-
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
+use chitchat::transport::{Socket, Transport};
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, DeletionStatus, FailureDetectorConfig, ListenerHandle, VersionedValue,
-    spawn_chitchat,
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, DeletionStatus, Deserializable,
+    FailureDetectorConfig, ListenerHandle, NodeState, Serializable, VersionedValue, spawn_chitchat,
 };
-use starling_gossip::catalog::wire::ReplicaId;
+use parking_lot::Mutex;
+use starling_gossip::catalog::wire::{self, Context, MemberLookup, Replica, ReplicaId};
 use starling_gossip::catalog::{RoundLimiter, text};
-use starling_proto::NodeId;
+use starling_proto::{NodeId, SpiffeId};
 use tokio::sync::mpsc;
+use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::counters::{Counters, increment};
+use crate::counters::{Counters, increment, increment_by};
 use crate::member_index::SharedMemberIndex;
-use replica::chitchat_id;
-use socket::{ChitchatTransport, SharedRounds, SocketConfig};
-pub(super) use socket::{InboundMessage, MAX_INBOUND_MESSAGES, MAX_OUTBOUND_MESSAGES, OutboundMessage};
 
 /// Maximum number of received values that wait for the engine: as many as the inbound queue can contain.
 const MAX_RECEIVED_VALUES: usize = 1 << 16;
-
-/// A value that is new to chitchat.
-#[derive(Debug)]
-pub(super) struct ReceivedValue {
-    pub(super) owner: NodeId,
-    pub(super) key: String,
-    /// An encoded `SignedValue`.
-    pub(super) value: Bytes,
-}
+/// Maximum number of messages that wait for the check.
+const MAX_INBOUND_MESSAGES: usize = 64;
+/// Maximum number of messages that wait for a control stream.
+pub(crate) const MAX_OUTBOUND_MESSAGES: usize = 128;
 
 /// A running chitchat instance, for one generation of this node.
 pub(super) struct Replication {
@@ -49,29 +43,17 @@ pub(super) struct Replication {
     _listener: ListenerHandle,
 }
 
-/// Parameters of [`Replication::start`].
-pub(super) struct ReplicationConfig {
-    pub(super) this: ReplicaId,
-    /// This node's values: key, version, encoded `SignedValue`.
-    pub(super) own: Vec<(String, u64, Vec<u8>)>,
-    pub(super) cluster: String,
-    pub(super) round: Duration,
-    pub(super) member_index: SharedMemberIndex,
-    pub(super) counters: Arc<Counters>,
-    pub(super) outbox: mpsc::Sender<OutboundMessage>,
-}
-
 impl Replication {
     /// Starts chitchat on the current runtime. The receiver returns values of other nodes.
     pub(super) async fn start(settings: ReplicationConfig) -> anyhow::Result<(Self, mpsc::Receiver<ReceivedValue>)> {
         let ReplicationConfig { this, own: values, cluster, round, member_index, counters, outbox } = settings;
         let (inbox, messages) = mpsc::channel(MAX_INBOUND_MESSAGES);
         let (received, received_values) = mpsc::channel(MAX_RECEIVED_VALUES);
-        let rounds = SharedRounds::new(RoundLimiter::new(round));
+        let rounds = Arc::new(Mutex::new(RoundLimiter::new(round)));
         let socket = SocketConfig { this, cluster: cluster.clone(), member_index, round, rounds: rounds.clone() };
         let transport = ChitchatTransport::new(socket, Arc::clone(&counters), outbox, messages);
         let chitchat = transport.chitchat();
-        let config = config(&this, cluster, round);
+        let config = chitchat_config(&this, cluster, round);
         let handle = spawn_chitchat(config, Vec::new(), &transport).await?;
         let running = handle.chitchat();
         let own = handle.chitchat_id().clone();
@@ -128,7 +110,44 @@ impl Drop for Replication {
     }
 }
 
-fn config(this: &ReplicaId, cluster: String, round: Duration) -> ChitchatConfig {
+/// Parameters of [`Replication::start`].
+pub(super) struct ReplicationConfig {
+    pub(super) this: ReplicaId,
+    /// This node's values: key, version, encoded `SignedValue`.
+    pub(super) own: Vec<(String, u64, Vec<u8>)>,
+    pub(super) cluster: String,
+    pub(super) round: Duration,
+    pub(super) member_index: SharedMemberIndex,
+    pub(super) counters: Arc<Counters>,
+    pub(super) outbox: mpsc::Sender<OutboundMessage>,
+}
+
+/// A value that is new to chitchat.
+#[derive(Debug)]
+pub(super) struct ReceivedValue {
+    pub(super) owner: NodeId,
+    pub(super) key: String,
+    /// An encoded `SignedValue`.
+    pub(super) value: Bytes,
+}
+
+/// A message of a member, not checked yet.
+#[derive(Debug)]
+pub(crate) struct InboundMessage {
+    /// The name in the certificate of the connection.
+    pub(crate) peer: SpiffeId,
+    /// The member's QUIC address, which the response is sent to.
+    pub(crate) from: SocketAddr,
+    pub(crate) bytes: Bytes,
+}
+
+#[derive(Debug)]
+pub(crate) struct OutboundMessage {
+    pub(crate) to: SocketAddr,
+    pub(crate) bytes: Vec<u8>,
+}
+
+fn chitchat_config(this: &ReplicaId, cluster: String, round: Duration) -> ChitchatConfig {
     ChitchatConfig {
         chitchat_id: chitchat_id(this),
         cluster_id: cluster,
@@ -159,4 +178,248 @@ fn restore(chitchat: &mut Chitchat, values: Vec<(String, u64, Vec<u8>)>) {
         (key, VersionedValue { value: text::encode(&value), version, status: DeletionStatus::Set })
     });
     chitchat.reset_node_state_if_update(&this, values, highest, 0);
+}
+
+/// The transport of chitchat: creates its only socket.
+struct ChitchatTransport(Mutex<Option<ChitchatSocket>>, SharedChitchat);
+
+impl ChitchatTransport {
+    fn new(
+        config: SocketConfig,
+        counters: Arc<Counters>,
+        outbox: mpsc::Sender<OutboundMessage>,
+        inbox: mpsc::Receiver<InboundMessage>,
+    ) -> Self {
+        let chitchat = SharedChitchat::default();
+        let shared = Arc::clone(&chitchat);
+        // Heartbeat values count seconds.
+        let mut heartbeats = tokio::time::interval(config.round.max(Duration::from_secs(1)));
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let wire = ChitchatSocket {
+            config,
+            counters,
+            chitchat,
+            outbox,
+            inbox,
+            pending: None,
+            started: Instant::now(),
+            heartbeats,
+        };
+        Self(Mutex::new(Some(wire)), shared)
+    }
+
+    /// Set this once chitchat runs.
+    fn chitchat(&self) -> SharedChitchat {
+        Arc::clone(&self.1)
+    }
+}
+
+#[async_trait]
+impl Transport for ChitchatTransport {
+    async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let wire = self.0.lock().take();
+        Ok(Box::new(wire.ok_or_else(|| anyhow::anyhow!("opened twice"))?))
+    }
+}
+
+struct SocketConfig {
+    this: ReplicaId,
+    cluster: String,
+    member_index: SharedMemberIndex,
+    round: Duration,
+    rounds: SharedRounds,
+}
+
+struct ChitchatSocket {
+    config: SocketConfig,
+    counters: Arc<Counters>,
+    chitchat: SharedChitchat,
+    outbox: mpsc::Sender<OutboundMessage>,
+    inbox: mpsc::Receiver<InboundMessage>,
+    /// Taken from `inbox`, but not checked yet.
+    pending: Option<Pending>,
+    started: Instant,
+    heartbeats: Interval,
+}
+
+impl ChitchatSocket {
+    /// A message with the heartbeats of all members that SWIM considers alive. So chitchat receives heartbeats even
+    /// without rounds.
+    async fn heartbeat_value(&self) -> Option<ChitchatMessage> {
+        let chitchat = self.chitchat.get().and_then(Weak::upgrade)?;
+        let chitchat = chitchat.lock().await;
+        let member_index = self.config.member_index.load();
+        let replica = LockedChitchat(&chitchat);
+        let alive = member_index.alive.iter().filter_map(|(node, address)| {
+            let generation = member_index.member_info(*node)?.generation.0.into();
+            Some(ReplicaId { node: *node, generation, address: *address })
+        });
+        let held = alive.chain([self.config.this]).map(|id| (id, replica.max_version(&id).unwrap_or(0)));
+        let syn = wire::syn(&self.config.cluster, held.collect());
+        let checked = wire::sanitize(&syn, &self.context(&**member_index, &replica)).ok()?;
+        ChitchatMessage::deserialize(&mut &checked.bytes[..]).ok()
+    }
+
+    fn context<'a>(&'a self, members: &'a dyn MemberLookup, replica: &'a dyn Replica) -> Context<'a> {
+        let SocketConfig { this, cluster, .. } = &self.config;
+        Context { this, cluster, members, replica, heartbeat: heartbeat_value(self.started) }
+    }
+
+    async fn check(&self, incoming: &InboundMessage) -> Option<ChitchatMessage> {
+        let chitchat = self.chitchat.get().and_then(Weak::upgrade)?;
+        // The lock is held only briefly: no holder awaits anything else.
+        let chitchat = chitchat.lock().await;
+        let member_index = self.config.member_index.load();
+        let replica = LockedChitchat(&chitchat);
+        let checked = match wire::sanitize(&incoming.bytes, &self.context(&**member_index, &replica)) {
+            Ok(checked) => checked,
+            Err(error) => {
+                let detail = format!("{error} (from {} at {})", incoming.peer, incoming.from);
+                self.counters.on_rejected("chitchat", error.reason(), &detail);
+                return None;
+            }
+        };
+        let skipped = &checked.skipped;
+        increment_by(&self.counters.chitchat_skipped, u64::from(skipped.unknown + skipped.stale + skipped.own));
+        for owner in &skipped.full {
+            let detail = format!("values of {} (from {})", owner.short(), incoming.peer);
+            self.counters.on_rejected("chitchat", "full", &detail);
+        }
+        // The check writes the message again, so it always decodes.
+        ChitchatMessage::deserialize(&mut &checked.bytes[..]).ok()
+    }
+}
+
+#[async_trait]
+impl Socket for ChitchatSocket {
+    /// Only queues the message: a slow peer must not delay rounds with other peers.
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        let bytes = message.serialize_to_vec();
+        if to == self.config.this.address {
+            // The response to this node's own heartbeat.
+            return Ok(());
+        }
+        if wire::is_syn(&bytes) && !self.config.rounds.lock().allow(to, Instant::now()) {
+            increment(&self.counters.chitchat_rounds_saved);
+            return Ok(());
+        }
+        if self.outbox.try_send(OutboundMessage { to, bytes }).is_err() {
+            increment(&self.counters.chitchat_dropped);
+        }
+        Ok(())
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        loop {
+            let received = match &self.pending {
+                None => {
+                    self.pending = tokio::select! {
+                        incoming = self.inbox.recv() => incoming.map(Pending::Message),
+                        _ = self.heartbeats.tick() => Some(Pending::Heartbeat),
+                    };
+                    if self.pending.is_none() {
+                        return std::future::pending().await;
+                    }
+                    continue;
+                }
+                Some(Pending::Heartbeat) => {
+                    self.heartbeat_value().await.map(|message| (self.config.this.address, message))
+                }
+                Some(Pending::Message(incoming)) => self.check(incoming).await.map(|message| {
+                    increment(&self.counters.chitchat_received);
+                    (incoming.from, message)
+                }),
+            };
+            self.pending = None;
+            if let Some(received) = received {
+                return Ok(received);
+            }
+        }
+    }
+}
+
+/// Work of `recv`. Stored in the socket because chitchat drops the future of `recv` when another event is due.
+enum Pending {
+    Message(InboundMessage),
+    Heartbeat,
+}
+
+/// Heartbeat value of all live nodes: seconds since `since`, plus 2.
+fn heartbeat_value(since: Instant) -> u64 {
+    since.elapsed().as_secs() + 2
+}
+
+/// Set once chitchat runs: its socket is created first.
+type SharedChitchat = Arc<OnceLock<Weak<tokio::sync::Mutex<Chitchat>>>>;
+
+/// The node id that chitchat uses.
+fn chitchat_id(id: &ReplicaId) -> ChitchatId {
+    ChitchatId::new(id.node.to_string(), id.generation, id.address)
+}
+
+/// Access to chitchat's state for the message check.
+struct LockedChitchat<'a>(&'a Chitchat);
+
+impl Replica for LockedChitchat<'_> {
+    fn ids(&self) -> usize {
+        self.0.node_states().len()
+    }
+
+    fn max_version(&self, id: &ReplicaId) -> Option<u64> {
+        self.0.node_state(&chitchat_id(id)).map(NodeState::max_version)
+    }
+
+    fn sizes(&self, id: &ReplicaId) -> BTreeMap<String, usize> {
+        let state = self.0.node_state(&chitchat_id(id));
+        state.into_iter().flat_map(NodeState::key_values).map(|(key, text)| (key.to_owned(), text.len())).collect()
+    }
+}
+
+/// Decides which rounds start. Shared by the chitchat task and the driver.
+type SharedRounds = Arc<Mutex<RoundLimiter>>;
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::{Generation, NodeId};
+    use tokio::sync::Mutex as AsyncMutex;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn message_is_kept_when_recv_is_cancelled() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 7947));
+        let this = ReplicaId { node: NodeId::from_bytes([1; 16]), generation: Generation(1).0.into(), address };
+        let round = Duration::from_hours(1);
+        let rounds = Arc::new(Mutex::new(RoundLimiter::new(round)));
+        let config = SocketConfig {
+            this,
+            cluster: "demo".to_owned(),
+            member_index: SharedMemberIndex::default(),
+            round,
+            rounds,
+        };
+        let ((outbox, _outgoing), (inbox, messages)) = (mpsc::channel(1), mpsc::channel(1));
+        let transport = ChitchatTransport::new(config, Arc::default(), outbox, messages);
+        let config = chitchat_config(&this, "demo".to_owned(), round);
+        let chitchat = Arc::new(AsyncMutex::new(Chitchat::with_chitchat_id_and_seeds(
+            config,
+            tokio::sync::watch::channel(std::collections::HashSet::new()).1,
+            Vec::new(),
+        )));
+        transport.chitchat().set(Arc::downgrade(&chitchat)).unwrap();
+        let mut socket = transport.open(address).await.unwrap();
+        let from = SocketAddr::from(([127, 0, 0, 2], 7947));
+        let peer = "spiffe://demo.example/node/b".parse().unwrap();
+        // The first heartbeat is due immediately.
+        assert_eq!(socket.recv().await.unwrap().0, address);
+        inbox.send(InboundMessage { peer, from, bytes: wire::syn("demo", Vec::new()).into() }).await.unwrap();
+        let busy = chitchat.lock().await;
+        tokio::select! {
+            biased;
+            received = socket.recv() => panic!("{:?}", received.map(|(from, _)| from)),
+            () = std::future::ready(()) => {}
+        }
+        drop(busy);
+        assert_eq!(socket.recv().await.unwrap().0, from);
+    }
 }

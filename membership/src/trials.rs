@@ -10,8 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_documents::{Arrivals, Hash, HostTime, Store};
 
-use crate::clock::unix_millis;
 use crate::data_dir::{TRIALS, read_limited, write_secret_atomically};
+use crate::unix_millis;
 
 /// Maximum size of the file, in bytes. A line has some 150.
 const MAX_FILE: u64 = 8 << 20;

@@ -5,21 +5,18 @@
 //! enroller turns out to have run in it.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_documents::MeshSpec;
+use starling_documents::{MeshSpec, Store};
 use starling_gossip::View;
-use tokio_util::sync::CancellationToken;
 
 use super::rules::Interval;
-use super::server::EnrollmentServer;
 use crate::data_dir::write_atomically;
-use crate::documents::unix_now;
+use crate::unix_now;
 
 /// Interval of writing that this enroller runs.
-const RECORD_INTERVAL: Duration = Duration::from_mins(10);
+pub(super) const RECORD_INTERVAL: Duration = Duration::from_mins(10);
 /// Shortest absence that is recorded.
 const MIN_ABSENCE: u64 = 3_600;
 /// Maximum number of recorded absences. The oldest is dropped.
@@ -33,6 +30,35 @@ pub(super) struct Absences {
     path: PathBuf,
     started: Instant,
     record: Mutex<Record>,
+}
+
+impl Absences {
+    pub(super) fn open(path: PathBuf) -> Self {
+        let mut record = Record::parse(&std::fs::read_to_string(&path).unwrap_or_default());
+        record.start(unix_now());
+        Self { path, started: Instant::now(), record: Mutex::new(record) }
+    }
+
+    /// Intervals in which no enroller ran. Drops the absences in which another one did.
+    pub(super) fn confirmed(&self, view: &View, store: &Store) -> Vec<Interval> {
+        let Some(mesh) = store.mesh() else { return Vec::new() };
+        let mut record = self.record.lock();
+        record.off.retain(|off| !has_other_run(view, &mesh.spec, *off));
+        if self.started.elapsed() < SETTLE_TIME { Vec::new() } else { record.off.clone() }
+    }
+
+    /// Writes that this enroller runs. Call it every [`RECORD_INTERVAL`].
+    pub(super) fn record_running(&self, view: &View, store: &Store) {
+        self.confirmed(view, store);
+        let text = {
+            let mut record = self.record.lock();
+            record.ran = unix_now();
+            record.to_text()
+        };
+        if let Err(error) = write_atomically(&self.path, text.as_bytes()) {
+            tracing::debug!(%error, "not written that this enroller runs");
+        }
+    }
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -70,21 +96,6 @@ impl Record {
     }
 }
 
-impl Absences {
-    pub(super) fn open(path: PathBuf) -> Self {
-        let mut record = Record::parse(&std::fs::read_to_string(&path).unwrap_or_default());
-        record.start(unix_now());
-        Self { path, started: Instant::now(), record: Mutex::new(record) }
-    }
-
-    /// Drops absences in which another enroller ran, and returns the others.
-    fn confirm(&self, view: &View, mesh: &MeshSpec) -> Vec<Interval> {
-        let mut record = self.record.lock();
-        record.off.retain(|off| !has_other_run(view, mesh, *off));
-        record.off.clone()
-    }
-}
-
 /// Has another enroller run in this interval? It shows in its start, and in the certificates of the members.
 fn has_other_run(view: &View, mesh: &MeshSpec, (from, until): Interval) -> bool {
     // The last certificates of this enroller itself are from the time after its last record.
@@ -100,50 +111,10 @@ fn has_other_run(view: &View, mesh: &MeshSpec, (from, until): Interval) -> bool 
     })
 }
 
-impl EnrollmentServer {
-    /// Records that this enroller runs, until `stop`.
-    pub async fn record_absences(self: Arc<Self>, stop: CancellationToken) {
-        let mut records = tokio::time::interval(RECORD_INTERVAL);
-        // A document may make this node an enroller.
-        let mut documents = self.membership.documents().subscribe();
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = records.tick() => {}
-                Ok(()) = documents.changed() => {}
-            }
-            let own = self.membership.id();
-            let is_enroller = self
-                .membership
-                .documents()
-                .load()
-                .mesh()
-                .is_some_and(|mesh| mesh.spec.enrollers().any(|(_, enroller)| enroller.gossip_key.id() == own));
-            if !is_enroller {
-                continue;
-            }
-            self.absences();
-            let text = {
-                let mut record = self.absences.record.lock();
-                record.ran = unix_now();
-                record.to_text()
-            };
-            if let Err(error) = write_atomically(&self.absences.path, text.as_bytes()) {
-                tracing::debug!(%error, "not written that this enroller runs");
-            }
-        }
-    }
-
-    /// Intervals in which no enroller ran.
-    pub(super) fn absences(&self) -> Vec<Interval> {
-        let (store, view) = (self.membership.documents().load(), self.membership.view().load_full());
-        let off = store.mesh().map(|mesh| self.absences.confirm(&view, &mesh.spec)).unwrap_or_default();
-        if self.absences.started.elapsed() < SETTLE_TIME { Vec::new() } else { off }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use starling_gossip::{Certificate, Member, State};
     use starling_proto::mesh::v1::LoadSummary;
     use starling_proto::{Generation, NodeAddress};

@@ -1,162 +1,59 @@
-//! A host asks an enroller for its first certificate or for the next one.
+//! A host asks an enroller for its first certificate or for the next one. It finds the enrollers and the `Mesh`
+//! document through seeds.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{FuturesUnordered, Stream};
 use prost::Message;
 use rand::RngExt;
+use rand::seq::SliceRandom;
 use rustls_pki_types::CertificateDer;
-use starling_documents::{Document, Hash, PublicKey, Signer, Store};
+use starling_documents::{Document, Hash, MeshSpec, PublicKey, Signer, Store};
 use starling_identity::ca::{CaError, name, read, read_documents};
 use starling_identity::certificate::{PeerIdentity, read_name_and_services, validity};
 use starling_identity::enrollment::{Binding, EnrollmentKeys, sign};
-use starling_identity::service_account;
 use starling_identity::trust::{Role, unix_time};
-use starling_identity::{IdentityFiles, JoinToken, NewIdentity, Refusal, RefusedCertificate, SigningKey, pem};
+use starling_identity::{
+    CertificateRequest, Enroller, IdentityFiles, JoinToken, NewIdentity, Refusal, RefusedCertificate, SigningKey,
+    Trust, pem, service_account,
+};
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
-use starling_proto::{Seed, TrustDomain};
-use starling_transport::{Dialer, DialerError, Expected, Identity, Limits, Tls, TlsError, TransportMode};
+use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TrustDomain};
+use starling_transport::{
+    CloseReason, ConnectError, Connection, Dialer, DialerError, Expected, Identity, Limits, StreamError, Tls, TlsError,
+    TransportMode,
+};
+use tokio::time::Instant;
 
-use super::find_mesh::{Failures, Mesh, minutes_ahead};
-use crate::documents::unix_now;
-use crate::peers::{RequestError, enroll_request};
+use super::rules::MAX_CLOCK_OFFSET;
+use crate::document_exchange::{enroll_request, mesh_request};
+use crate::peers::RequestError;
 use crate::resolver::Resolver;
+use crate::unix_now;
 
 /// Timeout of a connection. An enroller may be far away.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a host that joins tries again while nobody responds: its network may be new, too.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(10);
 /// The same while the enrollers are busy, because many hosts join at once.
 const BUSY_FOR: Duration = Duration::from_mins(1);
 /// Time between two attempts. Doubles up to the maximum, with jitter.
 const RETRY_DELAY: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
+const NO_MESH: &str = "the identity names no Mesh document, so the mesh had no enroller when it was made; copy the file \
+                       `documents` from another host, or issue it again with `starling ca issue --force`";
+/// Time between the first requests to two seeds. The first response is usually enough, so the others are not asked.
+const SEED_SPACING: Duration = Duration::from_millis(200);
+/// Time for the responses of other seeds, if nobody has said which version of the `Mesh` document is current.
+const OTHER_SEEDS: Duration = Duration::from_secs(1);
 
 /// Asks enrollers for certificates. Needs no identity.
 pub struct EnrollClient {
-    pub(super) dialer: Dialer,
-    pub(super) resolver: Resolver,
-}
-
-/// A new host joins.
-#[derive(Debug)]
-pub struct JoinRequest<'r> {
-    /// The right to join.
-    pub token: &'r JoinToken,
-    /// Name of the node.
-    pub name: &'r str,
-    /// Directory for its identity.
-    pub dir: &'r Path,
-    /// Make another gossip key if the one in the directory is revoked. Only an operator may decide that.
-    pub replace_revoked_key: bool,
-}
-
-/// A pod joins with its service account token.
-#[derive(Debug)]
-pub struct PodJoinRequest<'r> {
-    /// The projected token.
-    pub token: &'r str,
-    /// Fingerprint of the mesh.
-    pub fingerprint: Hash,
-    /// Nodes to ask for enrollers.
-    pub seeds: &'r [Seed],
-    /// Name of the node, if the token names no pod.
-    pub name: &'r str,
-    /// Directory for its identity.
-    pub dir: &'r Path,
-}
-
-/// A node renews its certificate, which may have expired.
-#[derive(Debug)]
-pub struct RenewRequest {
-    /// The last certificate (DER).
-    pub certificate: Bytes,
-    /// The gossip key in it, which proves that the certificate is the node's.
-    pub gossip_key: SigningKey,
-    /// The certificate's own key, for certificates of version 0.2.0, which name no gossip key.
-    pub key: Option<SigningKey>,
-    /// Documents that the node knows.
-    pub documents: Vec<Document>,
-    /// Nodes to ask for enrollers.
-    pub seeds: Vec<Seed>,
-}
-
-/// A new certificate.
-#[derive(Debug)]
-pub struct Enrolled {
-    /// What the certificate says.
-    pub peer: PeerIdentity,
-    /// The enroller's address.
-    pub enroller: SocketAddr,
-    /// The certificate with all that the node needs.
-    pub files: IdentityFiles,
-}
-
-/// Why there is no new certificate.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the error texts describe the variants")]
-pub enum EnrollError {
-    #[error(transparent)]
-    Dialer(#[from] DialerError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error(transparent)]
-    File(#[from] CaError),
-    /// The identity cannot be renewed.
-    #[error("{0}")]
-    Identity(String),
-    #[error("no node of the mesh responds: {0}")]
-    Unreachable(String),
-    #[error("the mesh is too busy to respond: {0}")]
-    Busy(String),
-    #[error("the mesh has no enroller that is up; `starling ca enroller` makes one")]
-    NoEnroller,
-    #[error("the nodes that respond know an older version of the Mesh document than this host or its token")]
-    Outdated,
-    #[error("{detail}")]
-    Refused {
-        /// Stable name of the reason.
-        code: String,
-        detail: String,
-    },
-    #[error("the clock of this host is {0}; set the wrong one first")]
-    Clock(String),
-}
-
-impl EnrollError {
-    /// Time after the first attempt until which another one may succeed.
-    const fn lasts_for(&self) -> Duration {
-        match self {
-            Self::Busy(_) => BUSY_FOR,
-            Self::Unreachable(_) | Self::NoEnroller | Self::Outdated => UNREACHABLE_FOR,
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Is the reason in the request, so that no enroller accepts it?
-    fn is_of_request(&self) -> bool {
-        matches!(self, Self::Refused { code, .. } if !matches!(&**code, "clock" | "no-enroller" | "internal"))
-    }
-}
-
-impl RenewRequest {
-    /// Reads the identity of a node that does not run.
-    pub fn read(dir: &Path, seeds: Vec<Seed>) -> Result<Self, EnrollError> {
-        let path = dir.join(name::NODE_CERTIFICATE);
-        let found = pem::certificates(&read(&path).map_err(CaError::from)?);
-        let found = found.map_err(|error| EnrollError::Identity(format!("{}: {error}", path.display())))?;
-        let documents = read_documents(dir, &domain_of(&found[0])?)?;
-        let gossip_key = SigningKey::read(&dir.join(name::GOSSIP_KEY))?;
-        let key = SigningKey::read(&dir.join(name::NODE_KEY)).ok();
-        Ok(Self { certificate: Bytes::copy_from_slice(&found[0]), gossip_key, key, documents, seeds })
-    }
-
-    /// Has the certificate ended?
-    #[must_use]
-    pub fn has_expired(&self) -> bool {
-        validity(&self.certificate).is_some_and(|(_, not_after)| not_after <= SystemTime::now())
-    }
+    dialer: Dialer,
+    resolver: Resolver,
 }
 
 impl EnrollClient {
@@ -310,10 +207,256 @@ impl EnrollClient {
             }
         }
     }
+
+    /// Gets the `Mesh` document from any seed, and the addresses of enrollers.
+    ///
+    /// `at_least`: term and revision of a version that somebody trustworthy knew. An older one may name an enroller that was
+    /// removed since. `None`: the newest version of all seeds that respond counts. `trusted`: enrollers in that version, which
+    /// can be trusted although they know an older one.
+    async fn find_mesh(
+        &self,
+        seeds: &[Seed],
+        mut store: Store,
+        fingerprint: Hash,
+        at_least: Option<(u64, u64)>,
+        trusted: &[NodeId],
+    ) -> Result<Mesh, EnrollError> {
+        let (mut enrollers, mut clocks, mut has_right_clock) = (Vec::new(), Vec::new(), false);
+        let (mut failures, mut until) = (Failures::default(), None);
+        let (addresses, known) = (self.addresses(seeds).await, store.clone());
+        let known: Vec<&Document> = known.mesh_documents().collect();
+        let spacing = if at_least.is_some() { SEED_SPACING } else { Duration::ZERO };
+        let mut responses = self.ask_seeds(&addresses, &known, fingerprint, spacing);
+        loop {
+            let next = responses.next();
+            let next = match until {
+                Some(until) => tokio::time::timeout_at(until, next).await.unwrap_or(None),
+                None => next.await,
+            };
+            let response = match next {
+                Some((at, Ok(response))) => {
+                    match minutes_ahead(response.clock) {
+                        Some(ahead) => clocks.push((ahead, at)),
+                        None => has_right_clock = true,
+                    }
+                    response
+                }
+                Some((at, Err(error))) => {
+                    failures.add(at, &error);
+                    continue;
+                }
+                None => break,
+            };
+            merge(&mut store, response.documents);
+            enrollers.extend(response.enrollers);
+            if has_right_clock && !enrollers.is_empty() {
+                match at_least {
+                    Some(version) if version_of(&store) >= version => break,
+                    Some(_) => {}
+                    None => until = until.or_else(|| Some(Instant::now() + OTHER_SEEDS)),
+                }
+            }
+        }
+        drop(responses);
+        if !has_right_clock {
+            return Err(if clocks.is_empty() { failures.into_error() } else { wrong_clock(clocks) });
+        }
+        let is_outdated = at_least.is_some_and(|version| version_of(&store) < version);
+        let spec = store.mesh().map(|mesh| mesh.spec.clone());
+        let Some(spec) = spec else { return Err(EnrollError::NoEnroller) };
+        let trust = Trust::from_mesh(store.domain().clone(), &spec, store.revocations())
+            .map_err(|error| EnrollError::Identity(format!("the authorities of the mesh cannot be used: {error}")))?;
+        let found = enrollers.iter().filter_map(|identity| MemberIdentity::try_from(identity).ok());
+        let found = found.filter(|member| !is_outdated || trusted.contains(&member.node_id));
+        let mut found: Vec<_> =
+            found.filter_map(|member| Some((key_of(&spec, member.node_id)?, member.address.quic()))).collect();
+        found.sort();
+        found.dedup();
+        found.shuffle(&mut rand::rng());
+        if found.is_empty() {
+            return Err(if is_outdated { EnrollError::Outdated } else { EnrollError::NoEnroller });
+        }
+        Ok(Mesh { store, spec, trust, enrollers: found })
+    }
+
+    /// Name of the mesh with this fingerprint.
+    async fn find_domain(&self, seeds: &[Seed], fingerprint: Hash) -> Result<TrustDomain, EnrollError> {
+        let (addresses, mut failures) = (self.addresses(seeds).await, Failures::default());
+        let mut responses = self.ask_seeds(&addresses, &[], fingerprint, SEED_SPACING);
+        while let Some((at, response)) = responses.next().await {
+            match response.map(|response| domain_in(&response.documents, fingerprint)) {
+                Ok(Some(domain)) => return Ok(domain),
+                Ok(None) => failures.add(at, &RequestError::UnexpectedResponse),
+                Err(error) => failures.add(at, &error),
+            }
+        }
+        drop(responses);
+        Err(failures.into_error())
+    }
+
+    async fn addresses(&self, seeds: &[Seed]) -> Vec<SocketAddr> {
+        let mut addresses = Vec::new();
+        for seed in seeds {
+            let found = self.resolver.addresses(seed).await;
+            addresses.extend(found.into_iter().filter(|at| !addresses.contains(at)).collect::<Vec<_>>());
+        }
+        addresses
+    }
+
+    /// Responses in the order of their arrival. One seed that is down delays the others by `spacing` only.
+    fn ask_seeds<'a>(
+        &'a self,
+        addresses: &'a [SocketAddr],
+        known: &'a [&'a Document],
+        fingerprint: Hash,
+        spacing: Duration,
+    ) -> impl Stream<Item = (SocketAddr, Result<v1::MeshResponse, RequestError>)> + Unpin + 'a {
+        let ask = move |(at, delay)| {
+            Box::pin(async move {
+                tokio::time::sleep(delay).await;
+                let response = self.ask_mesh(at, Expected::Anyone, known, fingerprint).await;
+                (at, response.map(|(_, response)| response))
+            })
+        };
+        let delays = (0..).map(move |index| spacing * index);
+        addresses.iter().copied().zip(delays).map(ask).collect::<FuturesUnordered<_>>()
+    }
+
+    async fn ask_mesh(
+        &self,
+        at: SocketAddr,
+        expected: Expected<'_>,
+        known: &[&Document],
+        fingerprint: Hash,
+    ) -> Result<(Connection, v1::MeshResponse), RequestError> {
+        let connection = self.dialer.connect_anonymously(at, expected, CONNECT_TIMEOUT).await?;
+        let request = enroll_request::Kind::Mesh(mesh_request(fingerprint, known.iter().copied()));
+        match enroll_request(&connection, request).await? {
+            enroll_response::Kind::Mesh(response) => Ok((connection, response)),
+            _ => Err(RequestError::UnexpectedResponse),
+        }
+    }
 }
 
-const NO_MESH: &str = "the identity names no Mesh document, so the mesh had no enroller when it was made; copy the file \
-                       `documents` from another host, or issue it again with `starling ca issue --force`";
+/// A new host joins.
+#[derive(Debug)]
+pub struct JoinRequest<'r> {
+    /// The right to join.
+    pub token: &'r JoinToken,
+    /// Name of the node.
+    pub name: &'r str,
+    /// Directory for its identity.
+    pub dir: &'r Path,
+    /// Make another gossip key if the one in the directory is revoked. Only an operator may decide that.
+    pub replace_revoked_key: bool,
+}
+
+/// A pod joins with its service account token.
+#[derive(Debug)]
+pub struct PodJoinRequest<'r> {
+    /// The projected token.
+    pub token: &'r str,
+    /// Fingerprint of the mesh.
+    pub fingerprint: Hash,
+    /// Nodes to ask for enrollers.
+    pub seeds: &'r [Seed],
+    /// Name of the node, if the token names no pod.
+    pub name: &'r str,
+    /// Directory for its identity.
+    pub dir: &'r Path,
+}
+
+/// A node renews its certificate, which may have expired.
+#[derive(Debug)]
+pub struct RenewRequest {
+    /// The last certificate (DER).
+    pub certificate: Bytes,
+    /// The gossip key in it, which proves that the certificate is the node's.
+    pub gossip_key: SigningKey,
+    /// The certificate's own key, for certificates of version 0.2.0, which name no gossip key.
+    pub key: Option<SigningKey>,
+    /// Documents that the node knows.
+    pub documents: Vec<Document>,
+    /// Nodes to ask for enrollers.
+    pub seeds: Vec<Seed>,
+}
+
+impl RenewRequest {
+    /// Reads the identity of a node that does not run.
+    pub fn read(dir: &Path, seeds: Vec<Seed>) -> Result<Self, EnrollError> {
+        let path = dir.join(name::NODE_CERTIFICATE);
+        let found = pem::certificates(&read(&path).map_err(CaError::from)?);
+        let found = found.map_err(|error| EnrollError::Identity(format!("{}: {error}", path.display())))?;
+        let documents = read_documents(dir, &domain_of(&found[0])?)?;
+        let gossip_key = SigningKey::read(&dir.join(name::GOSSIP_KEY))?;
+        let key = SigningKey::read(&dir.join(name::NODE_KEY)).ok();
+        Ok(Self { certificate: Bytes::copy_from_slice(&found[0]), gossip_key, key, documents, seeds })
+    }
+
+    /// Has the certificate ended?
+    #[must_use]
+    pub fn has_expired(&self) -> bool {
+        validity(&self.certificate).is_some_and(|(_, not_after)| not_after <= SystemTime::now())
+    }
+}
+
+/// A new certificate.
+#[derive(Debug)]
+pub struct Enrolled {
+    /// What the certificate says.
+    pub peer: PeerIdentity,
+    /// The enroller's address.
+    pub enroller: SocketAddr,
+    /// The certificate with all that the node needs.
+    pub files: IdentityFiles,
+}
+
+/// Why there is no new certificate.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error texts describe the variants")]
+pub enum EnrollError {
+    #[error(transparent)]
+    Dialer(#[from] DialerError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    File(#[from] CaError),
+    /// The identity cannot be renewed.
+    #[error("{0}")]
+    Identity(String),
+    #[error("no node of the mesh responds: {0}")]
+    Unreachable(String),
+    #[error("the mesh is too busy to respond: {0}")]
+    Busy(String),
+    #[error("the mesh has no enroller that is up; `starling ca enroller` makes one")]
+    NoEnroller,
+    #[error("the nodes that respond know an older version of the Mesh document than this host or its token")]
+    Outdated,
+    #[error("{detail}")]
+    Refused {
+        /// Stable name of the reason.
+        code: String,
+        detail: String,
+    },
+    #[error("the clock of this host is {0}; set the wrong one first")]
+    Clock(String),
+}
+
+impl EnrollError {
+    /// Time after the first attempt until which another one may succeed.
+    const fn lasts_for(&self) -> Duration {
+        match self {
+            Self::Busy(_) => BUSY_FOR,
+            Self::Unreachable(_) | Self::NoEnroller | Self::Outdated => UNREACHABLE_FOR,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Is the reason in the request, so that no enroller accepts it?
+    fn is_of_request(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if !matches!(&**code, "clock" | "no-enroller" | "internal"))
+    }
+}
 
 /// Repeats an attempt to join that failed for a reason which passes.
 async fn patiently(mut attempt: impl AsyncFnMut() -> Result<Enrolled, EnrollError>) -> Result<Enrolled, EnrollError> {
@@ -341,12 +484,12 @@ fn gossip_key(dir: &Path) -> Result<SigningKey, EnrollError> {
 }
 
 /// Hash of the first version of the first known term.
-pub(super) fn first_hash(documents: &[Document]) -> Option<Hash> {
+fn first_hash(documents: &[Document]) -> Option<Hash> {
     let first = documents.iter().find(|document| *document.name() == starling_documents::MeshDocument::name());
     first.filter(|first| first.revision() == 1).map(Document::hash)
 }
 
-pub(super) fn domain_of(certificate: &[u8]) -> Result<TrustDomain, EnrollError> {
+fn domain_of(certificate: &[u8]) -> Result<TrustDomain, EnrollError> {
     starling_identity::certificate::read_domain(certificate).map_err(|error| EnrollError::Identity(error.detail))
 }
 
@@ -365,4 +508,146 @@ fn files(mesh: &Mesh, enrolled: &v1::Enrolled, keys: &EnrollmentKeys, seeds: &[S
         seeds,
     };
     identity.files().with_gossip_key(&keys.gossip)
+}
+
+/// What the mesh says of itself.
+struct Mesh {
+    store: Store,
+    spec: MeshSpec,
+    trust: Trust,
+    /// Enrollers that are up, with their gossip keys.
+    enrollers: Vec<(PublicKey, SocketAddr)>,
+}
+
+impl Mesh {
+    /// Leaves out enrollers that may not grant the service of a service account, if another one may: whoever gets the
+    /// token could join with it elsewhere.
+    fn keep_enrollers_of(&mut self, token: &str) {
+        let Some(service) = service_account::read_service(token) else { return };
+        let may_grant =
+            |enroller: &starling_documents::Enroller| enroller.services.iter().any(|allowed| allowed.covers(&service));
+        let able: Vec<_> =
+            self.spec.enrollers().filter(|(_, entry)| may_grant(entry)).map(|(_, entry)| entry.gossip_key).collect();
+        if !able.is_empty() {
+            self.enrollers.retain(|(key, _)| able.contains(key));
+        }
+    }
+}
+
+/// Requests that failed.
+#[derive(Default)]
+struct Failures {
+    texts: Vec<String>,
+    is_busy: bool,
+}
+
+impl Failures {
+    fn add(&mut self, at: SocketAddr, error: &RequestError) {
+        // Somebody is there, but did not respond to the end.
+        self.is_busy |= match error {
+            RequestError::Connect(error) => matches!(error, ConnectError::Busy),
+            RequestError::CloseReason(reason) | RequestError::Stream(StreamError::ConnectionLost(reason)) => {
+                !matches!(reason, CloseReason::LocallyClosed)
+            }
+            RequestError::Timeout(_) | RequestError::Stream(_) | RequestError::Silent => true,
+            _ => false,
+        };
+        self.texts.push(format!("{at}: {error}"));
+    }
+
+    const fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    fn into_error(self) -> EnrollError {
+        let text = if self.texts.is_empty() { "no seed has an address".to_owned() } else { self.texts.join("; ") };
+        if self.is_busy { EnrollError::Busy(text) } else { EnrollError::Unreachable(text) }
+    }
+}
+
+/// The fingerprint proves the document, which names the mesh. Signatures are checked later.
+fn domain_in(documents: &[v1::SignedDocument], fingerprint: Hash) -> Option<TrustDomain> {
+    let first = documents.iter().find(|one| Hash::of(&one.document) == fingerprint)?;
+    v1::Document::decode(first.document.clone()).ok()?.mesh.parse().ok()
+}
+
+fn merge(store: &mut Store, documents: Vec<v1::SignedDocument>) {
+    let domain = store.domain().clone();
+    let verified = documents.into_iter().filter_map(|document| Document::verify(document, &domain).ok());
+    store.merge(verified.collect(), unix_now());
+}
+
+/// Term and revision of the `Mesh` document.
+fn version_of(store: &Store) -> (u64, u64) {
+    store.mesh().map_or((0, 0), |mesh| (mesh.spec.term, mesh.document.revision()))
+}
+
+fn key_of(spec: &MeshSpec, node: NodeId) -> Option<PublicKey> {
+    spec.enrollers().map(|(_, enroller)| enroller.gossip_key).find(|key| key.id() == node)
+}
+
+/// How far this host's clock is ahead of another one, if that is too much: valid certificates look expired or not valid yet
+/// then.
+fn minutes_ahead(theirs: u64) -> Option<i64> {
+    let ahead = unix_now().cast_signed().saturating_sub(theirs.cast_signed());
+    (theirs != 0 && ahead.unsigned_abs() > MAX_CLOCK_OFFSET.as_secs()).then_some(ahead / 60)
+}
+
+/// All seeds have another time than this host: it is wrong about it, or the only seed is.
+fn wrong_clock(mut clocks: Vec<(i64, SocketAddr)>) -> EnrollError {
+    clocks.sort_unstable();
+    let (ahead, _) = clocks[clocks.len() / 2];
+    let how = if ahead < 0 { "behind" } else { "ahead of" };
+    let seeds: Vec<_> = clocks.iter().map(|(_, at)| at.to_string()).collect();
+    EnrollError::Clock(format!("{} minutes {how} the mesh ({})", ahead.abs(), seeds.join(", ")))
+}
+
+/// Issues a new certificate to an enroller that was off for longer than its certificate lasts, with the authority in its
+/// directory: all enrollers of the mesh may have been off. `None` if the node is no enroller, as far as its documents tell.
+/// Other nodes check that again.
+pub fn renew_own_certificate(dir: &Path, request: &RenewRequest) -> Result<Option<IdentityFiles>, EnrollError> {
+    let RenewRequest { certificate, gossip_key, documents, .. } = request;
+    let Some(enroller) = Enroller::load(dir)? else { return Ok(None) };
+    let identity = |detail: String| EnrollError::Identity(detail);
+    let (node, services) = read_name_and_services(certificate).map_err(|error| identity(error.detail))?;
+    let domain = domain_of(certificate)?;
+    let mut store = Store::new(domain.clone(), Vec::new(), first_hash(documents));
+    store.merge(documents.clone(), unix_now());
+    let entry = store.mesh().and_then(|mesh| {
+        let mut enrollers = mesh.spec.enrollers();
+        enrollers.find(|(authority, _)| authority.certificate == enroller.certificate()).map(|(_, entry)| entry.clone())
+    });
+    let Some(entry) = entry else { return Ok(None) };
+    let key = SigningKey::generate();
+    let issued = enroller.issue(&CertificateRequest {
+        spiffe: SpiffeId::try_new(domain, &node).map_err(|error| identity(error.to_string()))?,
+        services,
+        gossip_key: gossip_key.public_key(),
+        key: key.public_key(),
+        lifetime: Duration::from_secs(entry.max_lifetime_seconds),
+    })?;
+    Ok(Some(IdentityFiles::of_certificate(&issued, &key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn difference_of_clocks_counts_from_five_minutes_on() {
+        let now = unix_now();
+        for (theirs, ahead) in [
+            (0, None),
+            (now - 200, None),
+            (now + 200, None),
+            (now - 7_230, Some(120)),
+            (now + 610, Some(-10)),
+            (1 << 63, Some(i64::MAX / 60)),
+        ] {
+            assert_eq!(minutes_ahead(theirs), ahead);
+        }
+        let seed = |port| SocketAddr::from(([10, 0, 0, 1], port));
+        let error = wrong_clock(vec![(-60, seed(1)), (2, seed(2)), (-61, seed(3))]).to_string();
+        assert!(error.starts_with("the clock of this host is 60 minutes behind the mesh (10.0.0.1:3, "), "{error}");
+    }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::NodeId;
-use starling_proto::mesh::v1::TokenUse;
+use starling_proto::mesh::v1::{self, TokenUse};
 
 use crate::counters::Counters;
 use crate::data_dir::write_atomically;
@@ -35,16 +35,6 @@ pub(crate) struct TokenUses {
     written: tokio::sync::Mutex<u64>,
 }
 
-#[derive(Default)]
-struct Known {
-    /// By token and gossip key.
-    uses: BTreeMap<(Bytes, Bytes), TokenUse>,
-    /// The order of uses that were withdrawn: an enroller that answers late may still tell them.
-    withdrawn: BTreeMap<(Bytes, Bytes), u64>,
-    /// Rises with each change.
-    version: u64,
-}
-
 impl TokenUses {
     /// Reads the file. Damaged lines are left out.
     pub(crate) fn open(path: PathBuf, counters: &Arc<Counters>) -> Arc<Self> {
@@ -55,12 +45,12 @@ impl TokenUses {
         Arc::new(Self { path, counters: Arc::clone(counters), known, written: tokio::sync::Mutex::default() })
     }
 
-    pub(crate) fn all(&self) -> Vec<TokenUse> {
+    pub(super) fn all(&self) -> Vec<TokenUse> {
         self.known.lock().uses.values().cloned().collect()
     }
 
     /// Uses of one token, the first one first.
-    pub(crate) fn of(&self, token: &[u8]) -> Vec<TokenUse> {
+    pub(super) fn of(&self, token: &[u8]) -> Vec<TokenUse> {
         let mut uses: Vec<_> = self.known.lock().of(token).cloned().collect();
         uses.sort_by(|a, b| (a.order, &a.gossip_key).cmp(&(b.order, &b.gossip_key)));
         uses
@@ -85,7 +75,7 @@ impl TokenUses {
     }
 
     /// Adds what another enroller knows. Returns whether anything is news.
-    pub(crate) fn merge(&self, uses: impl IntoIterator<Item = TokenUse>) -> bool {
+    pub(super) fn merge(&self, uses: impl IntoIterator<Item = TokenUse>) -> bool {
         let mut known = self.known.lock();
         let before = known.version;
         uses.into_iter().for_each(|one| known.insert(one, &self.counters));
@@ -113,7 +103,7 @@ impl TokenUses {
     }
 
     /// Writes all uses that are known now. They are on disk when this returns without an error.
-    pub(crate) async fn save(self: &Arc<Self>) -> io::Result<()> {
+    pub(super) async fn save(self: &Arc<Self>) -> io::Result<()> {
         let wanted = self.known.lock().version;
         // Others that wait here find their uses written, too.
         let mut written = self.written.lock().await;
@@ -130,6 +120,37 @@ impl TokenUses {
         *written = writing.await.map_err(io::Error::other)??;
         Ok(())
     }
+
+    /// Responds to another node. Only the uses that an enroller sends count.
+    pub(crate) async fn respond(self: &Arc<Self>, is_enroller: bool, request: v1::TokenUses) -> v1::TokenUses {
+        if !request.uses.is_empty() {
+            if is_enroller {
+                self.merge_and_save(request.uses).await;
+            } else {
+                self.counters.count_rejected("control", "no-enroller");
+            }
+        }
+        let uses = if request.token.is_empty() { self.all() } else { self.of(&request.token) };
+        v1::TokenUses { uses, token: request.token }
+    }
+
+    pub(super) async fn merge_and_save(self: &Arc<Self>, uses: Vec<TokenUse>) {
+        if self.merge(uses)
+            && let Err(error) = self.save().await
+        {
+            tracing::warn!(%error, "uses of tokens cannot be written to node.data_dir");
+        }
+    }
+}
+
+#[derive(Default)]
+struct Known {
+    /// By token and gossip key.
+    uses: BTreeMap<(Bytes, Bytes), TokenUse>,
+    /// The order of uses that were withdrawn: an enroller that answers late may still tell them.
+    withdrawn: BTreeMap<(Bytes, Bytes), u64>,
+    /// Rises with each change.
+    version: u64,
 }
 
 impl Known {
@@ -192,7 +213,7 @@ pub(super) fn catalog_key(place: usize) -> String {
 }
 
 /// Reads a value of the catalog; `None` if it is something else.
-pub(crate) fn from_catalog(key: &str, body: &Bytes) -> Option<TokenUse> {
+pub(super) fn from_catalog(key: &str, body: &Bytes) -> Option<TokenUse> {
     key.starts_with(KEY).then(|| TokenUse::decode(body.clone()).ok())?
 }
 

@@ -1,0 +1,333 @@
+//! Serves the requests and messages of peers. Their connections are limited in total and per peer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message;
+use starling_gossip::Engine;
+use starling_gossip::catalog::wire;
+use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
+use starling_proto::{ErrorCode, NodeId, SpiffeId};
+use starling_transport::{Connection, RecvHalf, SendHalf, StreamError};
+use tokio::sync::Semaphore;
+
+use crate::command::{Command, Commands};
+use crate::counters::{Counters, increment};
+use crate::document_exchange::documents_response;
+use crate::enrollment::TokenUses;
+use crate::peers::{MAX_RESPONSE, NOT_ADMITTED, Peers, RequestError, UNKNOWN_REQUEST, connected};
+use crate::remote_read::RemoteReads;
+use crate::replication::InboundMessage;
+
+/// Timeout of a control stream.
+pub(crate) const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a one-way message in bytes: a chitchat message and its field header.
+const MAX_MESSAGE: usize = wire::MAX_MESSAGE + 16;
+/// Maximum size of a response to a pull, in bytes: the limit of one node's values.
+const MAX_PULL_RESPONSE: usize = 128 << 10;
+/// Maximum number of nodes in a `Resolve` request.
+const MAX_RESOLVE: usize = 512;
+/// Maximum number of requests served at a time, in total and per connection. Each may hold a state of several MB.
+const MAX_REQUESTS: usize = 16;
+const MAX_REQUESTS_PER_CONNECTION: usize = 2;
+/// Maximum number of one-way messages received at a time, in total and per connection. Each has at most 66 KiB.
+const MAX_MESSAGES: usize = 128;
+const MAX_MESSAGES_PER_CONNECTION: usize = 8;
+/// Maximum number of control connections: one from each side for each member, and some of nodes that are joining.
+const MAX_CONNECTIONS: usize = 2_048;
+/// Maximum number of connections per peer. Some may be dead, which is not noticed immediately.
+const MAX_CONNECTIONS_EACH: usize = 6;
+
+/// Serves the control connections, whichever side has dialed them.
+pub(crate) struct ControlServer {
+    connections: Mutex<InboundConnections<Connection>>,
+    request_permits: Semaphore,
+    message_permits: Semaphore,
+    remote_reads: RemoteReads,
+    token_uses: Arc<TokenUses>,
+    commands: Commands,
+    counters: Arc<Counters>,
+}
+
+impl ControlServer {
+    pub(crate) fn new(token_uses: &Arc<TokenUses>, commands: &Commands, counters: &Arc<Counters>) -> Arc<Self> {
+        Arc::new(Self {
+            connections: Mutex::default(),
+            request_permits: Semaphore::new(MAX_REQUESTS),
+            message_permits: Semaphore::new(MAX_MESSAGES),
+            remote_reads: RemoteReads::default(),
+            token_uses: Arc::clone(token_uses),
+            commands: commands.clone(),
+            counters: Arc::clone(counters),
+        })
+    }
+
+    pub(crate) const fn remote_reads(&self) -> &RemoteReads {
+        &self.remote_reads
+    }
+
+    /// Serves the streams of a peer until the connection is closed.
+    pub(crate) fn serve(self: &Arc<Self>, peers: &Arc<Peers>, connection: Connection) {
+        let peer = holder(&connection);
+        let added = self.connections.lock().add(&peer, connection.id(), connection.clone());
+        match added {
+            Ok(None) => {}
+            Ok(Some(replaced)) => replaced.close(ErrorCode::Cancelled, "replaced by a newer connection"),
+            Err(TooManyConnections) => {
+                self.counters.on_rejected("control", "too-many-connections", &peer.0);
+                connection.close(ErrorCode::Overloaded, "too many control connections");
+                return;
+            }
+        }
+        peers.adopt_inbound(&connection);
+        let this = Arc::clone(self);
+        peers.spawn(|peers| async move {
+            tokio::select! {
+                () = this.accept_requests(&peers, &connection) => {}
+                () = this.accept_messages(&peers, &connection) => {}
+                () = this.commands.stop.cancelled() => {}
+            }
+            peers.forget_connection(&connection);
+            this.connections.lock().remove(&peer, connection.id());
+        });
+    }
+
+    /// While a permit is awaited, no streams are accepted, so the peer is slowed down.
+    async fn accept_requests(self: &Arc<Self>, peers: &Arc<Peers>, connection: &Connection) {
+        let own = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
+        loop {
+            let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
+            let Some((send, recv)) = connection.accept().await else { return };
+            let (this, from) = (Arc::clone(self), connection.clone());
+            peers.spawn(|peers| async move {
+                let Ok(_all) = this.request_permits.acquire().await else { return };
+                this.touch(&peers, &from);
+                this.with_timeout(this.respond(&peers, &from, send, recv)).await;
+                drop(permit);
+            });
+        }
+    }
+
+    async fn accept_messages(self: &Arc<Self>, peers: &Arc<Peers>, connection: &Connection) {
+        let own = Arc::new(Semaphore::new(MAX_MESSAGES_PER_CONNECTION));
+        loop {
+            let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
+            let Some(recv) = connection.accept_uni().await else { return };
+            let (this, from) = (Arc::clone(self), connection.clone());
+            peers.spawn(|peers| async move {
+                let Ok(_all) = this.message_permits.acquire().await else { return };
+                this.touch(&peers, &from);
+                this.with_timeout(this.receive_message(&peers, &from, recv)).await;
+                drop(permit);
+            });
+        }
+    }
+
+    /// Marks a connection as used.
+    fn touch(&self, peers: &Peers, connection: &Connection) {
+        self.connections.lock().touch(&holder(connection), connection.id());
+        peers.touch(connection);
+    }
+
+    async fn with_timeout(&self, stream: impl Future<Output = Result<(), RequestError>>) {
+        let is_ok = tokio::time::timeout(STREAM_TIMEOUT, stream).await.is_ok_and(|outcome| outcome.is_ok());
+        increment(if is_ok { &self.counters.control_requests } else { &self.counters.control_failed });
+    }
+
+    async fn respond(
+        &self,
+        peers: &Arc<Peers>,
+        from: &Connection,
+        mut send: SendHalf,
+        mut recv: RecvHalf,
+    ) -> Result<(), RequestError> {
+        let request: v1::ControlRequest =
+            recv.recv_head(MAX_RESPONSE).await.inspect_err(|error| self.on_malformed(from, error))?;
+        let member = peers.member_id(from.peer());
+        let kind = match request.kind {
+            Some(control_request::Kind::Join(state)) => {
+                let (peer, state) = (connected(from.peer()), Box::new(state));
+                let received = |reply| Command::PeerState { peer, state, wants_state: true, reply };
+                let outcome = self.commands.ask(received).await?;
+                peers.adopt_inbound(from);
+                match outcome {
+                    Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
+                    Err(error) => Some(control_response::Kind::Error(error)),
+                }
+            }
+            Some(_) if member.is_none() => Some(error_response(NOT_ADMITTED, "join first")),
+            Some(control_request::Kind::Resolve(resolve)) => {
+                let ids = resolve.node_ids.iter().take(MAX_RESOLVE);
+                let ids: Vec<_> = ids.filter_map(|id| NodeId::try_from(&id[..]).ok()).collect();
+                Some(control_response::Kind::Resolved(self.commands.read(move |engine| engine.resolve(&ids)).await?))
+            }
+            Some(control_request::Kind::Ping(ping)) => {
+                let pong = self.commands.ask(|reply| Command::Ping { from: member, ping, reply }).await?;
+                Some(control_response::Kind::Pong(pong))
+            }
+            Some(control_request::Kind::Pull(pull)) => {
+                let pulled = self.commands.read(move |engine| pull_response(engine, &pull)).await?;
+                Some(control_response::Kind::Pulled(pulled))
+            }
+            Some(control_request::Kind::Keyring(state)) => {
+                let received = |reply| Command::ExchangeKeys { from: member, state, reply: Some(reply) };
+                Some(control_response::Kind::Keyring(self.commands.ask(received).await?))
+            }
+            Some(control_request::Kind::Documents(exchange)) => {
+                Some(control_response::Kind::Documents(documents_response(peers.documents(), exchange).await))
+            }
+            Some(control_request::Kind::RemoteRead(read)) => {
+                Some(self.remote_reads.respond(read, &peers.documents().load(), &self.counters).await)
+            }
+            Some(control_request::Kind::TokenUses(uses)) => {
+                let is_enroller = member.is_some_and(|node| peers.documents().is_enroller(node));
+                Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses).await))
+            }
+            None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
+        };
+        send.send_head(&v1::ControlResponse { kind }).await?;
+        send.finish()?;
+        Ok(())
+    }
+
+    async fn receive_message(&self, peers: &Peers, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {
+        let push: v1::ControlPush =
+            recv.recv_head(MAX_MESSAGE).await.inspect_err(|error| self.on_malformed(from, error))?;
+        match push.kind {
+            Some(control_push::Kind::Chitchat(bytes)) => {
+                match peers.member_address(from.peer()) {
+                    Some(address) => {
+                        let peer = from.peer().spiffe.clone();
+                        self.commands.send(Command::Chitchat(InboundMessage { peer, from: address, bytes })).await?;
+                    }
+                    // Usually the peer has accepted this node, and this node is about to accept the peer.
+                    None => self.counters.count_rejected("chitchat", "not-admitted"),
+                }
+            }
+            Some(control_push::Kind::GoAway(_)) => {
+                increment(&self.counters.go_aways);
+                from.on_draining();
+                if let Some(node) = peers.member_id(from.peer()) {
+                    self.commands.send(Command::PeerStopping { node }).await?;
+                }
+                tracing::info!(peer = %from.peer().spiffe, "peer drains");
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn on_malformed(&self, from: &Connection, error: &StreamError) {
+        if matches!(error, StreamError::MalformedStream(_)) {
+            self.counters.on_rejected("control", "malformed", &format_args!("{error} (from {})", from.peer().spiffe));
+        }
+    }
+}
+
+fn pull_response(engine: &Engine, pull: &v1::Pull) -> v1::Pulled {
+    let Ok(owner) = NodeId::try_from(&pull.owner[..]) else { return v1::Pulled::default() };
+    let mut room = MAX_PULL_RESPONSE;
+    let fits = |value: &v1::SignedValue| {
+        room = room.saturating_sub(value.encoded_len());
+        room > 0
+    };
+    v1::Pulled { values: engine.records_of(owner, &pull.keys).into_iter().take_while(fits).collect() }
+}
+
+fn error_response(code: &str, detail: &str) -> control_response::Kind {
+    control_response::Kind::Error(v1::ControlError { code: code.to_owned(), detail: detail.to_owned() })
+}
+
+/// Whose places a connection takes: the name and the gossip key in the certificate.
+type Holder = (SpiffeId, Option<NodeId>);
+
+fn holder(connection: &Connection) -> Holder {
+    (connection.peer().spiffe.clone(), connection.peer().key)
+}
+
+/// Connections of each peer with their ids, the least recently used first.
+#[derive(Debug)]
+struct InboundConnections<C>(BTreeMap<Holder, Vec<(usize, C)>>);
+
+impl<C> InboundConnections<C> {
+    /// Adds a connection. If the peer has too many, returns its least recently used one, which should be closed:
+    /// connections of a killed process look alive until they time out.
+    fn add(&mut self, peer: &Holder, id: usize, connection: C) -> Result<Option<C>, TooManyConnections> {
+        let all: usize = self.0.values().map(Vec::len).sum();
+        let is_full = |known: &Vec<_>| known.len() >= MAX_CONNECTIONS_EACH;
+        let replaced = match self.0.get_mut(peer).filter(|known| is_full(known)) {
+            Some(known) => Some(known.remove(0).1),
+            None if all >= MAX_CONNECTIONS => return Err(TooManyConnections),
+            None => None,
+        };
+        self.0.entry(peer.clone()).or_default().push((id, connection));
+        Ok(replaced)
+    }
+
+    /// Marks a connection as recently used.
+    fn touch(&mut self, peer: &Holder, id: usize) {
+        if let Some(known) = self.0.get_mut(peer)
+            && let Some(at) = known.iter().position(|(known, _)| *known == id)
+        {
+            known[at..].rotate_left(1);
+        }
+    }
+
+    fn remove(&mut self, peer: &Holder, id: usize) {
+        if let Some(known) = self.0.get_mut(peer) {
+            known.retain(|(known, _)| *known != id);
+            if known.is_empty() {
+                self.0.remove(peer);
+            }
+        }
+    }
+}
+
+impl<C> Default for InboundConnections<C> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+/// The limit of all connections is reached.
+#[derive(Debug, PartialEq, Eq)]
+struct TooManyConnections;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(n: usize) -> Holder {
+        (format!("spiffe://demo.example/node/n{n}").parse().unwrap(), None)
+    }
+
+    #[test]
+    fn least_recently_used_connection_of_a_restarted_peer_is_replaced() {
+        let mut inbound_connections = InboundConnections::default();
+        for id in 0..MAX_CONNECTIONS_EACH {
+            assert_eq!(inbound_connections.add(&name(1), id, id), Ok(None));
+        }
+        inbound_connections.touch(&name(1), 0);
+        assert_eq!(inbound_connections.add(&name(1), 100, 100), Ok(Some(1)), "the one in use stays");
+        assert_eq!(inbound_connections.add(&name(1), 101, 101), Ok(Some(2)));
+        // Removing a connection that was already replaced changes nothing.
+        inbound_connections.remove(&name(1), 1);
+        assert_eq!(inbound_connections.add(&name(1), 102, 102), Ok(Some(3)));
+        inbound_connections.remove(&name(1), 0);
+        assert_eq!(inbound_connections.add(&name(1), 103, 103), Ok(None));
+        assert_eq!(inbound_connections.add(&name(2), 0, 0), Ok(None), "each peer has places of its own");
+    }
+
+    #[test]
+    fn total_number_of_connections_is_limited() {
+        let mut inbound_connections = InboundConnections::default();
+        for n in 0..MAX_CONNECTIONS {
+            assert_eq!(inbound_connections.add(&name(n), n, ()), Ok(None));
+        }
+        assert_eq!(inbound_connections.add(&name(MAX_CONNECTIONS), 0, ()), Err(TooManyConnections));
+        inbound_connections.remove(&name(0), 0);
+        assert_eq!(inbound_connections.add(&name(MAX_CONNECTIONS), 0, ()), Ok(None));
+    }
+}

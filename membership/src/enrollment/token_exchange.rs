@@ -1,0 +1,262 @@
+//! Enrollers tell each other which tokens were used, so that no other node joins with them at any enroller. Other nodes
+//! read the uses there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use starling_documents::PublicKey;
+use starling_gossip::Input;
+use starling_identity::enrollment::{Proof, VerifiedEnrollment};
+use starling_proto::mesh::v1::{self, TokenUse, control_request, control_response};
+use starling_proto::{Generation, NodeId};
+use starling_transport::IdentityStore;
+use tokio::task::JoinSet;
+
+use super::rules::{self, PodGrant, Refused, UsedToken};
+use super::token_uses::{TokenUses, catalog_key, from_catalog};
+use crate::driver::Shared;
+use crate::peers::{RequestError, UNKNOWN_REQUEST};
+use crate::{unix_millis, unix_now};
+
+/// Interval of looking for enrollers that do not know all uses of tokens.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Uses of join tokens in the catalog, for enrollers of older versions and for those that are off now: other hosts keep
+/// the catalog. The oldest is replaced.
+const MAX_USES_IN_CATALOG: usize = 32;
+/// Timeout of an exchange. A host that joins waits for it.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Keeps the uses of tokens equal on all enrollers.
+pub(crate) struct TokenExchange {
+    shared: Arc<Shared>,
+    uses: Arc<TokenUses>,
+    /// Starts of the enrollers that know all uses of this one.
+    informed: Mutex<BTreeMap<NodeId, Generation>>,
+    /// Number of uses that were registered in the catalog.
+    registered: AtomicUsize,
+}
+
+impl TokenExchange {
+    pub(crate) fn new(shared: &Arc<Shared>, uses: Arc<TokenUses>) -> Arc<Self> {
+        Arc::new(Self { shared: Arc::clone(shared), uses, informed: Mutex::default(), registered: AtomicUsize::new(0) })
+    }
+
+    pub(super) fn uses(&self) -> &TokenUses {
+        &self.uses
+    }
+
+    /// Gossip keys that have used the token of a request, as far as this enroller knows. The first one comes first.
+    pub(super) async fn uses_of(
+        &self,
+        request: &VerifiedEnrollment,
+        pod: &Result<PodGrant, Refused>,
+        identity: &IdentityStore,
+    ) -> Vec<PublicKey> {
+        let token = match (&request.proof, pod) {
+            (Proof::Grant(grant), _) => grant.id(),
+            (_, Ok(grant)) => grant.pod.id,
+            _ => return Vec::new(),
+        };
+        let now = unix_now();
+        let registered = self.token_uses_in_catalog().await;
+        self.uses.merge(registered.into_iter().filter(|one| one.expires > now));
+        let identity = identity.load_full();
+        self.uses.expire(now, |key| identity.trust().is_key_revoked(key));
+        self.keys_of(token)
+    }
+
+    fn keys_of(&self, token: NodeId) -> Vec<PublicKey> {
+        let uses = self.uses.of(token.as_bytes());
+        uses.iter().filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey)).collect()
+    }
+
+    /// Records the use of a token before anybody gets a certificate for it: on disk, and at the other enrollers that
+    /// respond.
+    pub(super) async fn record_use(
+        self: &Arc<Self>,
+        request: &VerifiedEnrollment,
+        name: &str,
+        token: &UsedToken,
+    ) -> Result<(), (&'static str, String)> {
+        let one = v1::TokenUse {
+            token: token.id.to_bytes(),
+            gossip_key: Bytes::copy_from_slice(&request.gossip_key.0),
+            name: name.to_owned(),
+            expires: token.expires,
+            pod: token.namespace.is_some(),
+            namespace: token.namespace.clone().unwrap_or_default(),
+            signer: token.signer.map(|signer| Bytes::copy_from_slice(&signer.0)).unwrap_or_default(),
+            order: 0,
+        };
+        let (one, is_new) = self.uses.add(one, unix_millis());
+        if let Err(error) = self.uses.save().await {
+            if is_new {
+                self.uses.remove(&one);
+            }
+            return Err(("internal", format!("the use of the token cannot be written to disk: {error}")));
+        }
+        self.spread(self.uses.of(&one.token), &one.token).await;
+        // Another host may have used it at the same time, or at an enroller that this one had not met yet.
+        if let Err(first) = rules::check_uses(request, token.max_uses, &self.keys_of(token.id)) {
+            if is_new {
+                self.uses.remove(&one);
+                let token = one.token.clone();
+                self.spread(vec![v1::TokenUse { expires: 0, ..one }], &token).await;
+            }
+            return Err(("spent", format!("the token was used already, by the node with the id {first}")));
+        }
+        if !one.pod {
+            self.register(&one).await;
+        }
+        Ok(())
+    }
+
+    /// The UID of a pod stays used while its node renews the certificate: the pod gets new tokens all the time.
+    pub(super) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
+        let known = self.uses.all().into_iter().find(|one| one.pod && one.gossip_key[..] == key.0[..]);
+        let Some(known) = known else { return };
+        let (this, one) = (Arc::clone(self), v1::TokenUse { expires: unix_now() + lifetime.as_secs(), ..known });
+        self.shared.peers.spawn(|_| async move {
+            this.uses.merge([one.clone()]);
+            if let Err(error) = this.uses.save().await {
+                tracing::warn!(%error, "another node may join with the token of a pod");
+            }
+            let token = one.token.clone();
+            this.spread(vec![one], &token).await;
+        });
+    }
+
+    /// Sends uses to all other enrollers at once, and adds those of the token that they know.
+    async fn spread(self: &Arc<Self>, uses: Vec<v1::TokenUse>, token: &[u8]) {
+        let request = v1::TokenUses { uses, token: Bytes::copy_from_slice(token) };
+        let mut exchanges = JoinSet::new();
+        for enroller in self.other_enrollers() {
+            let (this, request) = (Arc::clone(self), request.clone());
+            exchanges.spawn(async move { (enroller.0, this.exchange(enroller, request).await) });
+        }
+        let mut silent = Vec::new();
+        while let Some(Ok((node, outcome))) = exchanges.join_next().await {
+            match outcome {
+                Ok(uses) => _ = self.uses.merge(uses),
+                Err(error) => {
+                    tracing::debug!(node = %node.short(), %error, "uses of tokens not exchanged");
+                    silent.push(node);
+                }
+            }
+        }
+        self.informed.lock().retain(|node, _| !silent.contains(node));
+    }
+
+    /// Registers the use of a join token in the catalog.
+    async fn register(&self, one: &v1::TokenUse) {
+        let place = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
+        let input = Input::Register { key: catalog_key(place), body: one.encode_to_vec().into() };
+        // Without the driver there is no catalog.
+        let _ = self.shared.commands.apply(input).await;
+    }
+
+    /// Exchanges all uses with each enroller that has started, or missed some.
+    pub(super) async fn keep_uses_equal(&self) {
+        let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|one| !one.pod).collect();
+        tokens.sort_by_key(|one| std::cmp::Reverse(one.order));
+        for one in tokens.iter().take(MAX_USES_IN_CATALOG).filter(|one| one.expires > unix_now()) {
+            self.register(one).await;
+        }
+        let mut interval = tokio::time::interval(SYNC_INTERVAL);
+        loop {
+            interval.tick().await;
+            self.inform_enrollers().await;
+        }
+    }
+
+    async fn inform_enrollers(&self) {
+        let view = self.shared.view.load_full();
+        if !self.shared.documents.is_enroller(view.this) {
+            return;
+        }
+        for (node, at) in self.other_enrollers() {
+            let Some(generation) = view.members.get(&node).map(|member| member.generation) else { continue };
+            if self.informed.lock().get(&node) == Some(&generation) {
+                continue;
+            }
+            let all = v1::TokenUses { uses: self.uses.all(), token: Bytes::new() };
+            match self.exchange((node, at), all).await {
+                Ok(uses) => {
+                    self.informed.lock().insert(node, generation);
+                    self.uses.merge_and_save(uses).await;
+                }
+                Err(error) => tracing::debug!(node = %node.short(), %error, "uses of tokens not exchanged"),
+            }
+        }
+    }
+
+    /// Other enrollers that are up, with their QUIC addresses.
+    fn other_enrollers(&self) -> Vec<(NodeId, SocketAddr)> {
+        let members = self.shared.member_index.load();
+        members.alive.iter().filter(|(node, _)| self.shared.documents.is_enroller(*node)).copied().collect()
+    }
+
+    /// Sends uses to an enroller, and gets those that it knows.
+    async fn exchange(
+        &self,
+        (node, at): (NodeId, SocketAddr),
+        request: v1::TokenUses,
+    ) -> Result<Vec<TokenUse>, RequestError> {
+        let exchange = self.shared.peers.request(at, control_request::Kind::TokenUses(request));
+        match tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await {
+            Ok(Ok((peer, control_response::Kind::TokenUses(known))))
+                if self.shared.peers.member_id(&peer) == Some(node) =>
+            {
+                Ok(known.uses)
+            }
+            Ok(Ok(_)) => Err(RequestError::UnexpectedResponse),
+            // An older version, which reads the catalog.
+            Ok(Err(RequestError::Response(error))) if error.code == UNKNOWN_REQUEST => Ok(Vec::new()),
+            Ok(Err(error)) => Err(error),
+            Err(_) => Err(RequestError::Timeout(EXCHANGE_TIMEOUT)),
+        }
+    }
+
+    /// Uses that enrollers have registered in the catalog: all of those of older versions, and the last ones of others.
+    async fn token_uses_in_catalog(&self) -> Vec<TokenUse> {
+        let store = self.shared.documents.load();
+        let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+        // What a removed enroller has recorded still counts.
+        let enrollers: BTreeSet<_> =
+            authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id().to_bytes())).collect();
+        let is_theirs = move |value: &&v1::SignedValue| enrollers.contains(&value.owner);
+        let read = self.shared.commands.read(move |engine| {
+            let values = engine.catalog().values().filter(is_theirs);
+            values.filter_map(|value| from_catalog(&value.key, &value.body)).collect()
+        });
+        // Without the driver there are no other enrollers.
+        read.await.unwrap_or_default()
+    }
+
+    /// Uses that this node knows.
+    pub(crate) async fn known_token_uses(&self) -> Vec<TokenUse> {
+        let mut uses = self.uses.all();
+        uses.extend(self.token_uses_in_catalog().await);
+        uses
+    }
+
+    /// Uses that the enrollers know.
+    pub(crate) async fn all_token_uses(self: &Arc<Self>) -> Vec<TokenUse> {
+        let mut uses = self.known_token_uses().await;
+        let mut exchanges = JoinSet::new();
+        for enroller in self.other_enrollers() {
+            let this = Arc::clone(self);
+            exchanges.spawn(async move { this.exchange(enroller, v1::TokenUses::default()).await });
+        }
+        while let Some(Ok(known)) = exchanges.join_next().await {
+            uses.extend(known.unwrap_or_default());
+        }
+        uses
+    }
+}
