@@ -147,6 +147,7 @@ impl Joiner {
                     self.on_admitted(seed, at);
                     SeedOutcome::Joined
                 }
+                // The seed is this node.
                 Err(RequestError::Response(error)) if error.code == "self" => {
                     self.attempts.on_member_up(at);
                     SeedOutcome::AlreadyMember
