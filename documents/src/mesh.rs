@@ -15,11 +15,11 @@ const MESH_NAME: &str = "mesh";
 const MAX_CHANGES: usize = 200;
 /// The part with the default of authorization.
 const DEFAULT: &str = "default";
-/// Calls of the last hour.
+/// Admin route with the calls of the last hour.
 pub const CALLS_PATH: &str = "/v1/calls";
-/// Certificates of members, also of former ones.
+/// Admin route with the certificates of members, also of former ones.
 pub const CERTIFICATES_PATH: &str = "/v1/certificates";
-/// Changes on trial, and the requests that met them.
+/// Admin route with the changes on trial, and the requests that met them.
 pub const TRIALS_PATH: &str = "/v1/trials";
 
 /// Body of the `Mesh` document. Fields that this version does not know are kept.

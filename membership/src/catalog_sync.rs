@@ -31,7 +31,7 @@ const FANOUT: usize = 3;
 const CHANGE_DELAY: Duration = Duration::from_millis(10);
 /// Minimum time between two early rounds.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// A shorter difference is a normal delay.
+/// Time for which a member's values must differ before they are pulled. A shorter difference is a normal delay.
 const MIN_DIFFERENCE_TIME: Duration = Duration::from_secs(10);
 /// Minimum time between two pulls from one member.
 const MIN_PULL_INTERVAL: Duration = Duration::from_mins(1);

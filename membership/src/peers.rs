@@ -47,7 +47,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a response in bytes: the state of 500 members with many records.
 pub(crate) const MAX_RESPONSE: usize = 8 << 20;
-/// Longer than a handshake on a busy host, so that a slow host is not reported as a firewall.
+/// Timeout of a dial for `starling check`. Longer than a handshake on a busy host, which must not look like a firewall.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before QUIC is tried again. Doubles each time.
 const MIN_QUIC_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -519,7 +519,8 @@ impl Peers {
         });
     }
 
-    /// The error if a peer is not reachable by TCP. `None` if this node does not use TCP.
+    /// The error if a peer is not reachable by TCP, for `starling check`: the fallback is not used otherwise while UDP
+    /// works. `None` if this node does not use TCP.
     pub(crate) async fn tcp_error(&self, at: SocketAddr) -> Option<String> {
         if self.dialer.mode() != TransportMode::Both {
             return None;

@@ -96,7 +96,7 @@ impl ConnectionPool {
         shared.dialer.connect_tcp(target.address, Some(&target.spiffe), Alpn::Data, shared.connect_timeout()).await
     }
 
-    /// The connection over TCP for bulk transfers to this peer. If there is none, returns `None` and dials one for
+    /// A working connection over TCP for bulk transfers to this peer. If there is none, returns `None` and dials one for
     /// later requests. Call it on the worker thread's runtime.
     pub fn bulk_connection(&self, target: &PoolTarget) -> Option<Connection> {
         let shared = &self.0.shared;
