@@ -1,5 +1,6 @@
+//! The mesh as the data plane sees it: endpoints, their protocols, and the directory of all services and nodes.
+
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -7,27 +8,33 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{NodeId, Route, ServiceName, SpiffeId};
+use crate::{Generation, NodeId, Route, ServiceName, SpiffeId};
+
+/// Label of a service instance whose program responds, but reports in its health check that it is unhealthy. A label,
+/// since released nodes refuse catalog records with unknown fields.
+pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
 
 /// Endpoints of each service, sorted by key.
 pub type Services = BTreeMap<ServiceName, Arc<[Endpoint]>>;
 
-/// Application protocol of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    /// HTTP; the application gets HTTP/1.1.
-    Http,
-    /// HTTP; the application gets HTTP/2 without TLS (RFC 9113, section 3.3: prior knowledge).
-    Http2,
-    /// gRPC over HTTP/2; errors of the mesh have a gRPC status.
-    Grpc,
-    /// Opaque bytes over TCP.
-    Tcp,
-    /// UDP datagrams.
-    Udp,
-    /// Detected for each connection from its first bytes: HTTP/1.1, HTTP/2 or opaque bytes.
-    Detect,
+crate::labels! {
+    /// Application protocol of a service.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Protocol {
+        /// HTTP; the application gets HTTP/1.1.
+        Http = "http",
+        /// HTTP; the application gets HTTP/2 without TLS (RFC 9113, section 3.3: prior knowledge).
+        Http2 = "http2",
+        /// gRPC over HTTP/2; errors of the mesh have a gRPC status.
+        Grpc = "grpc",
+        /// Opaque bytes over TCP.
+        Tcp = "tcp",
+        /// UDP datagrams.
+        Udp = "udp",
+        /// Detected for each connection from its first bytes: HTTP/1.1, HTTP/2 or opaque bytes.
+        Detect = "detect",
+    }
 }
 
 /// An unsupported protocol.
@@ -45,32 +52,10 @@ impl FromStr for Protocol {
 }
 
 impl Protocol {
-    /// All protocols.
-    pub const ALL: &'static [Self] = &[Self::Http, Self::Http2, Self::Grpc, Self::Tcp, Self::Udp, Self::Detect];
-
-    /// Name in configurations, logs and tables.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Http2 => "http2",
-            Self::Grpc => "grpc",
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Detect => "detect",
-        }
-    }
-
     /// Is it HTTP of any version?
     #[must_use]
     pub const fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Http2 | Self::Grpc)
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 
@@ -143,14 +128,65 @@ pub struct Endpoint {
     pub route: Arc<Route>,
 }
 
-/// Label of a service instance whose program responds, but reports in its health check that it is unhealthy. A label,
-/// since released nodes refuse catalog records with unknown fields.
-pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
-
 impl Endpoint {
     /// Does its program respond? It may be unhealthy by its own report.
     #[must_use]
     pub fn responds(&self) -> bool {
         self.healthy || self.labels.contains_key(CHECK_FAILS_LABEL)
+    }
+}
+
+/// The read-only view of the mesh that the proxy gets.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ServiceDirectory {
+    /// All nodes, this one included.
+    pub nodes: BTreeMap<NodeId, NodeStatus>,
+    /// The endpoints of each service. The same `Arc` until one of them changes.
+    pub services: Arc<Services>,
+}
+
+impl ServiceDirectory {
+    /// The nodes by the names in their certificates. Of several with one name: one that is up, else the one that started last.
+    #[must_use]
+    pub fn by_name(&self) -> BTreeMap<&SpiffeId, NodeId> {
+        let rank = |node: &NodeStatus| (node.liveness.is_up(), node.generation);
+        let mut named: BTreeMap<&SpiffeId, (NodeId, &NodeStatus)> = BTreeMap::new();
+        for (id, node) in &self.nodes {
+            let known = named.entry(&node.spiffe).or_insert((*id, node));
+            if rank(node) > rank(known.1) {
+                *known = (*id, node);
+            }
+        }
+        named.into_iter().map(|(name, (id, _))| (name, id)).collect()
+    }
+}
+
+/// What the proxy needs to know of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The name in its certificate.
+    pub spiffe: SpiffeId,
+    /// Changes when the node restarts.
+    pub generation: Generation,
+    /// Result of the latest probes.
+    pub liveness: Liveness,
+}
+
+/// State of a node according to the probes of the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    /// Responds to probes.
+    Up,
+    /// Missed a probe. Counts as up until declared down.
+    Suspect,
+    /// Declared down, or left.
+    Down,
+}
+
+impl Liveness {
+    /// Whether it counts as up.
+    #[must_use]
+    pub const fn is_up(self) -> bool {
+        matches!(self, Self::Up | Self::Suspect)
     }
 }

@@ -1,16 +1,15 @@
-//! Header messages of requests and responses between nodes (`mesh/v1/hop.proto`). HTTP headers are encoded directly
-//! from the HTTP library's data, with header compression.
+//! Header messages of requests and responses between nodes (`mesh/v1/hop.proto`): encoder and decoder. HTTP headers are
+//! encoded directly from the HTTP library's data, with header compression.
 
-mod decode;
 mod header_compression;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-pub use self::decode::DecodeHeader;
 pub use self::header_compression::HeaderCompression;
 use self::header_compression::HeaderEncoding;
+use crate::decode::{self, DecodeError, MAX_FIELDS};
 use crate::mesh::v1;
 
 /// Field number of the table index in [`v1::Header`].
@@ -166,5 +165,473 @@ fn put_acknowledged(buffer: &mut BytesMut, tag: u32, compression: &mut HeaderCom
     }
 }
 
+/// A header message that can be decoded.
+pub trait DecodeHeader: Sized {
+    /// Decodes a message of at most `limit` bytes. Its `Bytes` fields share the input.
+    ///
+    /// # Errors
+    /// If it is longer, or invalid.
+    fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError>;
+}
+
+/// Messages without header compression.
+macro_rules! plain {
+    ($($head:ident)*) => {$(
+        impl DecodeHeader for v1::$head {
+            fn read(bytes: Bytes, limit: usize, _: &mut HeaderCompression) -> Result<Self, DecodeError> {
+                decode::message(stringify!($head), bytes, limit)
+            }
+        }
+    )*};
+}
+plain!(ControlRequest ControlResponse ControlPush EnrollRequest EnrollResponse TakeOver);
+
+impl DecodeHeader for v1::StreamHeader {
+    fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
+        let what = "StreamHeader";
+        let mut head = Self::default();
+        let mut parts = FieldReader::new(what, bytes, limit)?;
+        while let Some((tag, part)) = parts.next()? {
+            match tag {
+                1 => head.protocol = parts.signed(part)?,
+                2 => head.source = parts.text(part)?,
+                3 => head.destination = parts.text(part)?,
+                4 => head.destination_port = parts.number(part)?,
+                5 => head.method = parts.bytes(part)?,
+                6 => head.target = parts.bytes(part)?,
+                7 => head.authority = parts.bytes(part)?,
+                8 => {
+                    let line = parts.line(part, compression)?;
+                    match &line.name[..] {
+                        b":source" => head.source = parts.utf8(&line.value)?,
+                        b":destination" => head.destination = parts.utf8(&line.value)?,
+                        b":authority" => head.authority = line.value,
+                        _ => head.headers.push(line),
+                    }
+                }
+                9 => head.deadline_ms = parts.number(part)?,
+                10 => head.attempt = parts.number(part)?,
+                11 => head.depth = parts.number(part)?,
+                12 => head.priority = parts.number(part)?,
+                13 => head.trace = parts.bytes(part)?,
+                14 => head.no_body = parts.long(part)? != 0,
+                15 => head.content_length = parts.long(part)?,
+                16 => head.has_content_length = parts.long(part)? != 0,
+                17 => head.instance = parts.number(part)?,
+                18 => head.upgrade = parts.bytes(part)?,
+                19 => head.takes_interim = parts.long(part)? != 0,
+                20 => head.relay = parts.fixed(part)?,
+                21 => head.takes_over = parts.long(part)? != 0,
+                23 => head.time_runs = parts.long(part)? != 0,
+                25 => head.tells_taken = parts.long(part)? != 0,
+                26 => head.client_connection = parts.long(part)?,
+                REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
+                _ => {}
+            }
+        }
+        Ok(head)
+    }
+}
+
+impl DecodeHeader for v1::ResponseHead {
+    fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
+        let mut head = Self::default();
+        let mut parts = FieldReader::new("ResponseHead", bytes, limit)?;
+        while let Some((tag, part)) = parts.next()? {
+            match tag {
+                1 => head.status = parts.number(part)?,
+                2 => head.headers.push(parts.line(part, compression)?),
+                3 => head.error = parts.text(part)?,
+                4 => head.detail = parts.text(part)?,
+                5 => head.no_body = parts.long(part)? != 0,
+                6 => head.content_length = parts.long(part)?,
+                7 => head.has_content_length = parts.long(part)? != 0,
+                8 => head.load = Some(parts.load(part)?),
+                10 => head.taken = parts.long(part)? != 0,
+                11 => head.denied = parts.long(part)? != 0,
+                RESPONSE_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
+                _ => {}
+            }
+        }
+        Ok(head)
+    }
+}
+
+struct FieldReader {
+    what: &'static str,
+    bytes: Bytes,
+    at: usize,
+    /// End of the current message, which may be nested.
+    end: usize,
+    /// Fields read of the current message.
+    fields: usize,
+    /// Total length of headers decoded from the table, to limit the decompressed size.
+    named: usize,
+    limit: usize,
+}
+
+#[derive(Clone, Copy)]
+enum FieldValue {
+    Number(u64),
+    /// Eight bytes.
+    Fixed(u64),
+    /// Four bytes; no known field has this type.
+    Short,
+    Bytes {
+        from: usize,
+        to: usize,
+    },
+}
+
+impl FieldReader {
+    fn new(what: &'static str, bytes: Bytes, limit: usize) -> Result<Self, DecodeError> {
+        let (size, end) = (bytes.len(), bytes.len());
+        if size > limit {
+            return Err(DecodeError::TooLarge { what, size, limit });
+        }
+        Ok(Self { what, bytes, at: 0, end, fields: 0, named: 0, limit })
+    }
+
+    #[cold]
+    fn malformed(&self, reason: &str) -> DecodeError {
+        DecodeError::Malformed { what: self.what, reason: reason.to_owned() }
+    }
+
+    /// The next field of the current message: number and value.
+    fn next(&mut self) -> Result<Option<(u32, FieldValue)>, DecodeError> {
+        if self.at >= self.end {
+            return Ok(None);
+        }
+        self.fields += 1;
+        if self.fields > MAX_FIELDS {
+            return Err(DecodeError::TooMany { what: self.what, limit: MAX_FIELDS });
+        }
+        let key = self.varint()?;
+        let tag = u32::try_from(key).ok().map(|key| key >> 3).filter(|tag| *tag > 0);
+        let tag = tag.ok_or_else(|| self.malformed("a field has no number"))?;
+        let part = match key & 7 {
+            0 => FieldValue::Number(self.varint()?),
+            1 => FieldValue::Fixed(u64::from_le_bytes(self.chunk()?)),
+            2 => {
+                let len = self.varint()?;
+                let from = self.at;
+                let to = usize::try_from(len).ok().and_then(|len| from.checked_add(len)).filter(|to| *to <= self.end);
+                self.at = to.ok_or_else(|| self.malformed("a field is longer than the message"))?;
+                FieldValue::Bytes { from, to: self.at }
+            }
+            5 => self.chunk::<4>().map(|_| FieldValue::Short)?,
+            _ => return Err(self.malformed("a field is of no known kind")),
+        };
+        Ok(Some((tag, part)))
+    }
+
+    fn varint(&mut self) -> Result<u64, DecodeError> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
+            let Some(byte) = self.bytes[..self.end].get(self.at) else { break };
+            self.at += 1;
+            if shift == 63 && *byte > 1 {
+                break;
+            }
+            value |= u64::from(byte & 0x7f) << shift;
+            if *byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(self.malformed("a number has no end"))
+    }
+
+    fn chunk<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let chunk = self.bytes[self.at..self.end].first_chunk::<N>().copied();
+        self.at += N;
+        chunk.ok_or_else(|| self.malformed("a number is cut"))
+    }
+
+    fn long(&self, part: FieldValue) -> Result<u64, DecodeError> {
+        match part {
+            FieldValue::Number(number) => Ok(number),
+            _ => Err(self.malformed("a field is of another kind")),
+        }
+    }
+
+    fn fixed(&self, part: FieldValue) -> Result<u64, DecodeError> {
+        match part {
+            FieldValue::Fixed(number) => Ok(number),
+            _ => Err(self.malformed("a field is of another kind")),
+        }
+    }
+
+    /// Truncated to 32 bits, as in protobuf.
+    #[allow(clippy::cast_possible_truncation)]
+    fn number(&self, part: FieldValue) -> Result<u32, DecodeError> {
+        self.long(part).map(|number| number as u32)
+    }
+
+    #[allow(clippy::cast_possible_truncation)]
+    fn signed(&self, part: FieldValue) -> Result<i32, DecodeError> {
+        self.long(part).map(|number| number as i32)
+    }
+
+    fn range(&self, part: FieldValue) -> Result<std::ops::Range<usize>, DecodeError> {
+        match part {
+            FieldValue::Bytes { from, to } => Ok(from..to),
+            _ => Err(self.malformed("a field is of another kind")),
+        }
+    }
+
+    fn bytes(&self, part: FieldValue) -> Result<Bytes, DecodeError> {
+        Ok(self.bytes.slice(self.range(part)?))
+    }
+
+    fn text(&self, part: FieldValue) -> Result<String, DecodeError> {
+        self.utf8(&self.bytes[self.range(part)?])
+    }
+
+    fn utf8(&self, bytes: &[u8]) -> Result<String, DecodeError> {
+        std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| self.malformed("a text is not UTF-8"))
+    }
+
+    /// Decodes a header, literal or by table index.
+    fn line(&mut self, part: FieldValue, compression: &mut HeaderCompression) -> Result<v1::Header, DecodeError> {
+        let range = self.range(part)?;
+        let outer = (self.at, self.end, self.fields);
+        (self.at, self.end, self.fields) = (range.start, range.end, 0);
+        let (mut name, mut value, mut place) = (0..0, 0..0, None);
+        while let Some((tag, part)) = self.next()? {
+            match tag {
+                1 => name = self.range(part)?,
+                2 => value = self.range(part)?,
+                INDEX_TAG => place = Some(self.long(part)?),
+                _ => {}
+            }
+        }
+        (self.at, self.end, self.fields) = outer;
+        if let Some(place) = place {
+            let (name, value) = (&self.bytes[name.clone()], &self.bytes[value.clone()]);
+            if name.is_empty() {
+                let (name, value) = compression.decoder.entry(place).map_err(|why| self.malformed(why))?;
+                self.named += name.len() + value.len();
+                if self.named > self.limit {
+                    return Err(DecodeError::TooLarge { what: self.what, size: self.named, limit: self.limit });
+                }
+                return Ok(v1::Header { name: name.clone(), value: value.clone() });
+            }
+            compression.decoder.define(place, name, value).map_err(|why| self.malformed(why))?;
+        }
+        Ok(v1::Header { name: self.bytes.slice(name), value: self.bytes.slice(value) })
+    }
+
+    fn load(&self, part: FieldValue) -> Result<v1::Load, DecodeError> {
+        v1::Load::decode(&self.bytes[self.range(part)?]).map_err(|error| self.malformed(&error.to_string()))
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::frame::MAX_HEAD;
+
+    type Field = (Vec<u8>, Vec<u8>);
+
+    fn some_bytes() -> impl Strategy<Value = Vec<u8>> {
+        prop_oneof![Just(Vec::new()), prop::collection::vec(any::<u8>(), 1..300)]
+    }
+
+    /// Few distinct fields, so that they repeat.
+    fn some_fields() -> impl Strategy<Value = Vec<Field>> {
+        let field = ("[a-c]{1,2}", prop_oneof![Just(Vec::new()), prop::collection::vec(0_u8..3, 1..3), some_bytes()]);
+        prop::collection::vec(field.prop_map(|(name, value)| (name.into_bytes(), value)), 0..5)
+    }
+
+    fn headers(fields: &[Field]) -> Vec<v1::Header> {
+        let header = |(name, value): &Field| v1::Header { name: name.clone().into(), value: value.clone().into() };
+        fields.iter().map(header).collect()
+    }
+
+    fn borrowed(fields: &[Field]) -> impl Iterator<Item = (&[u8], &[u8])> {
+        fields.iter().map(|(name, value)| (&name[..], &value[..]))
+    }
+
+    fn encoded(head: impl EncodeHeader, compression: &mut HeaderCompression) -> Bytes {
+        let mut buffer = BytesMut::new();
+        head.encode_to(&mut buffer, compression);
+        buffer.freeze()
+    }
+
+    fn load() -> impl Strategy<Value = v1::Load> {
+        any::<(u32, u32, u32, u32, u32, u32)>().prop_map(|numbers| {
+            let (in_flight, latency_us, limit, epoch, retry_permille, retry_tiers) = numbers;
+            v1::Load { in_flight, latency_us, limit, epoch, retry_permille, retry_tiers }
+        })
+    }
+
+    prop_compose! {
+        fn request()(
+            (source, destination) in ("[a-z/]{0,20}", "[a-z/]{0,200}"),
+            (destination_port, instance, deadline_ms, attempt) in any::<(u16, u32, u32, u32)>(),
+            (depth, priority) in any::<(u32, u32)>(),
+            (method, target, authority, trace) in (some_bytes(), some_bytes(), some_bytes(), some_bytes()),
+            fields in some_fields(),
+            (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
+            (content_length, client_connection) in any::<(Option<u64>, u64)>(),
+            upgrade in some_bytes(),
+        ) -> v1::StreamHeader {
+            v1::StreamHeader {
+                protocol: v1::Protocol::Http2.into(),
+                source,
+                destination,
+                destination_port: destination_port.into(),
+                method: method.into(),
+                target: target.into(),
+                authority: authority.into(),
+                headers: headers(&fields),
+                deadline_ms,
+                attempt,
+                depth,
+                priority,
+                trace: trace.into(),
+                no_body,
+                content_length: content_length.unwrap_or(0),
+                has_content_length: content_length.is_some(),
+                instance,
+                upgrade: upgrade.into(),
+                takes_interim,
+                relay: 0,
+                takes_over: false,
+                time_runs,
+                tells_taken,
+                client_connection,
+            }
+        }
+    }
+
+    fn write_request(message: &v1::StreamHeader, compression: &mut HeaderCompression) -> Bytes {
+        let head = RequestHeaderFields {
+            protocol: message.protocol(),
+            source: &message.source,
+            destination: &message.destination,
+            destination_port: u16::try_from(message.destination_port).unwrap(),
+            instance: message.instance,
+            method: &message.method,
+            target: &message.target,
+            authority: &message.authority,
+            headers: message.headers.iter().map(|line| (&line.name[..], &line.value[..])),
+            deadline_ms: message.deadline_ms,
+            attempt: message.attempt,
+            depth: message.depth,
+            priority: message.priority,
+            trace: &message.trace,
+            no_body: message.no_body,
+            content_length: message.has_content_length.then_some(message.content_length),
+            upgrade: &message.upgrade,
+            takes_interim: message.takes_interim,
+            time_runs: message.time_runs,
+            tells_taken: message.tells_taken,
+            client_connection: message.client_connection,
+        };
+        encoded(head, compression)
+    }
+
+    proptest! {
+        /// Header messages of one connection, some of them lost or reordered.
+        #[test]
+        fn messages_round_trip_with_compression(
+            requests in prop::collection::vec((request(), some_fields(), load(), 0_u8..4), 1..40),
+        ) {
+            let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+            let mut late = Vec::new();
+            for (request, fields, load, fate) in requests {
+                let written = write_request(&request, &mut here);
+                match fate {
+                    0 => continue,
+                    1 => late.push((request, written)),
+                    _ => prop_assert_eq!(v1::StreamHeader::read(written, MAX_HEAD, &mut there).unwrap(), request),
+                }
+                let answer = ResponseHeaderFields { status: 200, headers: borrowed(&fields), no_body: false, content_length: None, load };
+                let read = v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
+                prop_assert_eq!((read.headers, read.load), (headers(&fields), Some(load)));
+            }
+            for (request, written) in late {
+                prop_assert_eq!(v1::StreamHeader::read(written, MAX_HEAD, &mut there).unwrap(), request);
+            }
+        }
+
+        #[test]
+        fn decoder_agrees_with_prost_on_valid_messages(
+            request in request(),
+            status in any::<u32>(),
+            fields in some_fields(),
+            (error, detail) in ("[a-z]{0,9}", "[a-zé]{0,200}"),
+            load in proptest::option::of(load()),
+            (relay, takes_over) in any::<(u64, bool)>(),
+        ) {
+            let request = v1::StreamHeader { relay, takes_over, ..request };
+            let compression = &mut HeaderCompression::default();
+            prop_assert_eq!(&v1::StreamHeader::read(encoded(&request, compression), MAX_HEAD, compression).unwrap(), &request);
+            let answer = v1::ResponseHead { status, headers: headers(&fields), error, detail, load, ..Default::default() };
+            prop_assert_eq!(&v1::ResponseHead::read(encoded(&answer, compression), MAX_HEAD, compression).unwrap(), &answer);
+        }
+
+        /// Both accept the same messages without table entries; nothing panics.
+        #[test]
+        fn decoder_agrees_with_prost_on_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+            let (bytes, compression) = (Bytes::from(bytes), &mut HeaderCompression::default());
+            let read = v1::StreamHeader::read(bytes.clone(), MAX_HEAD, compression);
+            if decode::message::<v1::StreamHeader>("StreamHeader", bytes.clone(), MAX_HEAD).is_err() {
+                prop_assert!(read.is_err() , "{:?}", read);
+            }
+            let _ = v1::ResponseHead::read(bytes, MAX_HEAD, compression);
+        }
+    }
+
+    #[test]
+    fn repeated_request_is_short() {
+        let field = |name: &'static str, value: &'static str| v1::Header { name: name.into(), value: value.into() };
+        let request = v1::StreamHeader {
+            protocol: v1::Protocol::Http.into(),
+            source: "ns/default/svc/web".into(),
+            destination: "ns/default/svc/orders".into(),
+            method: "GET".into(),
+            target: "/".into(),
+            authority: "orders.mesh".into(),
+            headers: vec![
+                field("user-agent", "Mozilla/5.0 (X11; Linux x86_64)"),
+                field("accept", "text/html,*/*;q=0.8"),
+            ],
+            trace: vec![7; 25].into(),
+            ..Default::default()
+        };
+        let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+        let mut sizes = Vec::new();
+        for _ in 0..12 {
+            let written = write_request(&request, &mut here);
+            sizes.push(written.len());
+            assert_eq!(v1::StreamHeader::read(written, MAX_HEAD, &mut there).unwrap(), request);
+            let load = v1::Load::default();
+            let answer = ResponseHeaderFields {
+                status: 200,
+                headers: std::iter::empty(),
+                no_body: true,
+                content_length: None,
+                load,
+            };
+            v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
+        }
+        assert!(sizes[0] > 190 && sizes[11] < 60, "{sizes:?}");
+    }
+
+    #[test]
+    fn decompressed_size_is_limited() {
+        const KEY: u8 = 3 * 8;
+        let mut compression = HeaderCompression::default();
+        let line = v1::Header { name: "a".into(), value: vec![b'b'; 900].into() };
+        let mut buffer = BytesMut::new();
+        // Field 8 with name, value and index; then many with the index alone.
+        bytes(&mut buffer, 8, &[line.encode_to_vec(), vec![KEY, 0]].concat());
+        (0..1_000).for_each(|_| bytes(&mut buffer, 8, &[KEY, 0]));
+        let error = v1::StreamHeader::read(buffer.freeze(), MAX_HEAD, &mut compression).unwrap_err();
+        assert!(matches!(error, decode::DecodeError::TooLarge { limit: MAX_HEAD, .. }), "{error}");
+    }
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::text_type::text_type;
+use crate::macros::text_type;
 
 /// End of the names of pods' nodes, such as `web-0.shop.pod`. Hosts that join with a token cannot have such a name.
 pub const POD_SUFFIX: &str = ".pod";

@@ -1,6 +1,14 @@
+//! Generated protobuf messages.
+
 use std::fmt;
 
-use crate::mesh::v1::{GroupKey, JoinToken};
+use v1::{GroupKey, JoinToken};
+
+/// Version 1.
+#[allow(missing_docs, clippy::all, clippy::pedantic)]
+pub mod v1 {
+    include!(concat!(env!("OUT_DIR"), "/mesh.v1.rs"));
+}
 
 /// Omits the key, since messages may be logged.
 impl fmt::Debug for GroupKey {
