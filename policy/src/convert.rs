@@ -4,12 +4,9 @@
 //! policy that cannot do without them, such as a Deny policy, is not converted.
 
 mod account;
-mod fields;
 mod istio;
 mod linkerd;
-mod resource;
-mod routes;
-mod selector;
+mod manifest;
 mod spec;
 
 use std::collections::BTreeSet;
@@ -17,11 +14,9 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::action::Action;
-use crate::authorization_policy::AuthorizationPolicy;
-use crate::problem::Effect as ProblemEffect;
-use fields::{Gap, list};
-use resource::{Resource, is_policy};
+use crate::authorization_policy::{AuthorizationPolicy, Effect as ProblemEffect};
+use crate::decision::Action;
+use manifest::{Gap, Resource, is_policy, list};
 pub use spec::{Operation, PolicySpec, Rule, Source};
 
 /// Result of a conversion.
@@ -187,7 +182,7 @@ fn convert_one(resource: &Resource<'_>, conversion: &mut Conversion) {
             let converted = istio::convert(resource, &mut gaps);
             conversion.add(resource, converted, gaps);
         }
-        _ if routes::is_route(resource) && routes::servers(resource).next().is_none() => {
+        _ if linkerd::is_route(resource) && linkerd::servers(resource).next().is_none() => {
             conversion.note(resource, Gap::new("spec.parentRefs", "it belongs to no Server; ignored"), Effect::None);
         }
         _ if linkerd::is_known(resource) => {}

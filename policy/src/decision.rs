@@ -1,7 +1,9 @@
+//! Result of an authorization, and the action and mode of the rule that gave it.
+
 use std::fmt;
 use std::sync::Arc;
 
-use crate::action::Action;
+use serde::Serialize;
 
 /// Whether a request is served, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,4 +52,24 @@ impl fmt::Display for Reason {
             Self::Default => f.write_str("the default of the mesh"),
         }
     }
+}
+
+/// What a matching rule does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub enum Action {
+    /// The request is served, unless a Deny rule matches.
+    #[default]
+    Allow,
+    /// The request is refused.
+    Deny,
+}
+
+/// Whether a document counts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub enum Mode {
+    /// It counts.
+    #[default]
+    Enforce,
+    /// It does not: what it would change is counted and logged.
+    Audit,
 }

@@ -10,7 +10,6 @@
 //! A condition that cannot be decided matches in a Deny rule and not in an Allow rule: see [`Match`]. So does one that this
 //! version cannot read.
 
-mod action;
 mod authorization_policy;
 pub mod authorize;
 mod conditions;
@@ -18,19 +17,11 @@ pub mod convert;
 mod decision;
 mod path;
 mod policies;
-mod policy_test;
-mod problem;
-mod reader;
-mod rule_index;
 mod service_policy;
-mod test_case;
 
-pub use action::{Action, Mode};
-pub use authorization_policy::{AuthorizationPolicy, KIND};
+pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, Problem, key_hint};
 pub use conditions::{Caller, Match, Request};
-pub use decision::{Decision, Reason};
+pub use decision::{Action, Decision, Mode, Reason};
 pub use path::{ComparablePath, PathPattern, comparable};
-pub use policies::Policies;
-pub use policy_test::{TestFailure, run_tests};
-pub use problem::{Effect, Problem, key_hint};
+pub use policies::{Policies, TestFailure, run_tests};
 pub use service_policy::ServicePolicy;

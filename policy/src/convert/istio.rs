@@ -3,11 +3,9 @@
 use serde_json::Value;
 
 use super::account::Accounts;
-use super::fields::{Gap, alternatives, filled, list, only, text};
-use super::resource::Resource;
-use super::selector;
+use super::manifest::{Gap, Resource, alternatives, filled, list, only, selected_services, service_name, text};
 use super::spec::{Operation, PolicySpec, Rule, Source};
-use crate::action::{Action, Mode};
+use crate::decision::{Action, Mode};
 use crate::path::PathPattern;
 
 /// Namespace whose policies apply to the whole mesh, unless `meshConfig.rootNamespace` is set.
@@ -69,7 +67,7 @@ fn services(policy: &Resource<'_>) -> Result<Vec<String>, Gap> {
     let mut targets: Vec<_> = list(&spec["targetRefs"], "spec.targetRefs")?.iter().collect();
     targets.extend(Some(&spec["targetRef"]).filter(|target| !target.is_null()));
     if targets.is_empty() {
-        return selector::services(policy.namespace, &spec["selector"], "spec.selector");
+        return selected_services(policy.namespace, &spec["selector"], "spec.selector");
     }
     if !spec["selector"].is_null() {
         return Err(Gap::new("spec.selector", "Istio refuses a selector beside targetRefs"));
@@ -82,7 +80,7 @@ fn services(policy: &Resource<'_>) -> Result<Vec<String>, Gap> {
         if target["kind"] != "Service" || !is_core || !is_own {
             return Err(Gap::new(place, "only a Service of the policy's namespace has a counterpart"));
         }
-        selector::service(policy.namespace, text(&target["name"], place)?, place)
+        service_name(policy.namespace, text(&target["name"], place)?, place)
     };
     targets.into_iter().map(of_target).collect()
 }

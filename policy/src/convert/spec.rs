@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::action::{Action, Mode};
+use crate::decision::{Action, Mode};
 
 /// Fields of the document, in the order of the reference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
