@@ -5,40 +5,271 @@
 //! - [`original_destination`], [`redirect_works`], [`answer_probe`]: used by the agent, without privileges
 //! - [`VirtualIpListeners`]: one listener for each virtual IP and port where the redirect is missing
 
-mod install;
-mod lookup;
-mod original_destination;
-mod own_address;
-mod port_owner;
-mod probe;
+mod nftables;
+mod redirect;
 mod redirect_lease;
 mod registration;
-mod remembered;
-mod reserved_ports;
 mod resolv_conf;
 mod resolver;
 mod ruleset;
 mod selection;
-mod shut;
-mod systemd_resolved;
-mod table;
 mod virtual_ip_listeners;
 
-pub use install::{CaptureConfig, CaptureError, Report, Status, install, rules, shut_ports, status, uninstall};
-pub use lookup::{agent_name, answers_for_services};
-pub use original_destination::original_destination;
-pub use own_address::{has_address, is_own_address};
-pub use port_owner::{PortOwner, find_port_owner};
-pub use probe::{answer_probe, is_probe, redirect_works};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::PathBuf;
+
+use crate::dns::VirtualIpRange;
+pub use crate::loopback::{has_address, is_own_address};
+use crate::netns::Netns;
+pub use crate::sock_diag::{PortOwner, find_port_owner};
+pub use nftables::NftError;
+pub use redirect::{
+    CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,
+};
 pub use redirect_lease::{AddressFamilies, RedirectLease};
 pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datagrams, withdraw_datagrams};
-pub use remembered::{Remembered, RememberedFile};
-pub use reserved_ports::{CAPTURE_PORT, DNS_PORT, reserved_port};
-pub use resolv_conf::ResolvConf;
-pub use resolv_conf::is_stub;
-pub use resolver::{ResolverError, ResolverKind, ResolverPaths, has_resolver_entry};
-pub use ruleset::NftError;
-pub use selection::network;
-pub use selection::{InstalledRules, Selection};
-pub use shut::is_shut;
+pub use resolv_conf::{ResolvConf, is_stub};
+pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
+pub use ruleset::{InstalledRules, is_shut};
+pub use selection::{Remembered, RememberedFile, Selection, network};
 pub use virtual_ip_listeners::{ListenerChanges, VirtualIpBindError, VirtualIpListeners};
+
+/// Settings of the traffic capture.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CaptureConfig {
+    /// TCP connections to these addresses are redirected.
+    pub range: VirtualIpRange,
+    /// Port of the node for captured connections, `127.0.0.1:4150`.
+    pub listen: SocketAddrV4,
+    /// DNS port of the node, `127.0.0.1:5391`.
+    pub dns: SocketAddrV4,
+    /// Users who run the agent, besides root: nobody else may receive its traffic.
+    pub agents: BTreeSet<u32>,
+    /// Domain of the mesh, `mesh`.
+    pub suffix: String,
+    /// Location of the resolver entry; `None` leaves the host's resolver unchanged.
+    pub resolver: Option<ResolverPaths>,
+    /// Traffic captured in addition to virtual IPs.
+    pub selection: Selection,
+    /// Network namespace; `None` for the current one. The resolver of another namespace is left unchanged.
+    pub netns: Option<PathBuf>,
+    /// File with the options of this installation, for its removal.
+    pub remembered: Option<RememberedFile>,
+    /// The `nft` program.
+    pub nft: PathBuf,
+}
+
+impl Default for CaptureConfig {
+    fn default() -> Self {
+        Self {
+            range: VirtualIpRange::default(),
+            listen: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4150),
+            dns: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5391),
+            agents: BTreeSet::new(),
+            suffix: "mesh".to_owned(),
+            resolver: Some(ResolverPaths::default()),
+            selection: Selection::default(),
+            netns: None,
+            remembered: None,
+            nft: find_nft(),
+        }
+    }
+}
+
+impl CaptureConfig {
+    /// Port that DNS is redirected to.
+    const fn reserved_dns(&self) -> u16 {
+        reserved_port(self.dns.port(), DNS_PORT)
+    }
+
+    /// Port that connections are redirected to.
+    const fn reserved_listen(&self) -> u16 {
+        reserved_port(self.listen.port(), CAPTURE_PORT)
+    }
+
+    fn resolver(&self) -> Option<&ResolverPaths> {
+        self.resolver.as_ref().filter(|_| self.netns.is_none())
+    }
+}
+
+/// Result of [`install`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// TCP connections to this range are redirected.
+    pub range: VirtualIpRange,
+    /// Address of the DNS server, port 53.
+    pub nameserver: Ipv4Addr,
+    /// Resolver that uses it; `None` if left unchanged.
+    pub resolver: Option<ResolverKind>,
+    /// Why some programs do not reach the mesh: those that query all DNS servers at once, and those that send datagrams
+    /// to ports in use. Older versions of `nft` or the kernel lack the required features.
+    pub limits: Option<String>,
+}
+
+/// Result of [`status`].
+#[derive(Debug)]
+pub struct Status {
+    /// Is the redirect installed? Listing it requires privileges; [`redirect_works`] does not.
+    pub redirect: Result<bool, NftError>,
+    /// Other installed rules, if visible.
+    pub standing: InstalledRules,
+    /// Is the resolver entry installed? `None` if the resolver is left unchanged.
+    pub resolver: Option<Result<bool, ResolverError>>,
+}
+
+/// Why the installation failed. Partial changes are undone.
+#[derive(Debug, thiserror::Error)]
+pub enum CaptureError {
+    /// The node must listen on 127.0.0.1, where redirects of local traffic end.
+    #[error("{key}: the redirect ends at 127.0.0.1, and {address} does not listen there")]
+    Address {
+        /// Configuration key.
+        key: &'static str,
+        /// Its value.
+        address: SocketAddrV4,
+    },
+    /// The redirect could not be installed.
+    #[error(transparent)]
+    Redirect(#[from] NftError),
+    /// The resolver entry could not be installed.
+    #[error(transparent)]
+    Resolver(#[from] ResolverError),
+    /// The network namespace cannot be entered.
+    #[error("the namespace '{}' cannot be entered: {source}", path.display())]
+    Namespace {
+        /// Path.
+        path: PathBuf,
+        /// Error of the system.
+        source: io::Error,
+    },
+}
+
+/// The PATH of ordinary users often lacks its directory.
+fn find_nft() -> PathBuf {
+    let usual = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].map(PathBuf::from);
+    usual.into_iter().find(|path| path.exists()).unwrap_or_else(|| "nft".into())
+}
+
+/// Installs the redirect and the resolver entry. Requires privileges; the node itself does not. Idempotent: other
+/// settings replace the earlier ones. The redirect is lost on reboot.
+pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
+    for (key, address) in [("capture.listen", config.listen), ("dns.listen", config.dns)] {
+        if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].contains(address.ip()) || address.port() == 0 {
+            return Err(CaptureError::Address { key, address });
+        }
+    }
+    let limits = within(config, |config| ruleset::load(&config.nft, config))??;
+    let nameserver = config.range.dns_address();
+    match config.resolver().map(|resolver| resolver.install(&config.suffix, nameserver)).transpose() {
+        Ok(resolver) => {
+            Ok(Report { range: config.range, nameserver, resolver, limits: limits.map(|error| error.to_string()) })
+        }
+        Err(error) => {
+            // The first error is reported.
+            let _undone = uninstall(config, true);
+            Err(error.into())
+        }
+    }
+}
+
+/// Shuts the ports of the selection, and changes nothing else: for the time before the network is up.
+pub fn shut_ports(config: &CaptureConfig) -> Result<(), CaptureError> {
+    Ok(within(config, |config| ruleset::load_shut(&config.nft, config))??)
+}
+
+/// Removes everything that [`install`] created, from any state; both parts are attempted. `keep_shut`: ports stay shut.
+pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureError> {
+    if let Err(error) = forget(config, keep_shut) {
+        tracing::warn!(%error, "the options of earlier installations are still remembered");
+    }
+    // The resolver entry first, so that no queries are sent to a missing server.
+    let resolver = config.resolver().map_or(Ok(()), ResolverPaths::uninstall);
+    match within(config, move |config| ruleset::unload(&config.nft, keep_shut)) {
+        // The rules of a deleted namespace are gone.
+        Err(CaptureError::Namespace { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
+        unloaded => unloaded??,
+    }
+    Ok(resolver?)
+}
+
+/// Removes the options of this installation from its file, which may not be that of the current configuration.
+fn forget(config: &CaptureConfig, keep_shut: bool) -> io::Result<()> {
+    let files: BTreeSet<PathBuf> =
+        config.remembered.iter().map(|file| file.path().to_owned()).chain(status(config).standing.remembered).collect();
+    for file in files.into_iter().map(RememberedFile::at) {
+        let mut left = Remembered::default();
+        if keep_shut {
+            let before = file.read(config.netns.as_deref())?;
+            left.selection.blocked_ports = before.selection.blocked_ports;
+            left.configured = before.configured;
+        }
+        file.write(config.netns.as_deref(), &left)?;
+    }
+    Ok(())
+}
+
+/// Installed parts on this host.
+pub fn status(config: &CaptureConfig) -> Status {
+    let found = within(config, |config| ruleset::installed(&config.nft));
+    let found = found.map_err(|error| NftError::Failed(error.to_string())).and_then(|found| found);
+    let (redirect, standing) = match found {
+        Ok((redirect, standing)) => (Ok(redirect), standing),
+        Err(error) => (Err(error), InstalledRules::default()),
+    };
+    Status { redirect, standing, resolver: config.resolver().map(ResolverPaths::is_installed) }
+}
+
+/// The rules that [`install`] would load, as input for `nft -j -f -`.
+pub fn rules(config: &CaptureConfig) -> String {
+    ruleset::text(config)
+}
+
+/// Runs `work` in the configured namespace.
+fn within<R: Send + 'static>(
+    config: &CaptureConfig,
+    work: impl FnOnce(&CaptureConfig) -> R + Send + 'static,
+) -> Result<R, CaptureError> {
+    let Some(path) = &config.netns else { return Ok(work(config)) };
+    let failed = |source| CaptureError::Namespace { path: path.clone(), source };
+    let config = config.clone();
+    Netns::enter(path).and_then(|netns| netns.run(move || work(&config))).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_listen_address_is_refused_before_any_change() {
+        for (listen, dns, key) in [
+            ("10.0.0.1:4150", "127.0.0.1:5391", "capture.listen"),
+            ("127.0.0.1:4150", "127.0.0.2:5391", "dns.listen"),
+            ("127.0.0.1:0", "127.0.0.1:5391", "capture.listen"),
+        ] {
+            let config = CaptureConfig {
+                listen: listen.parse().unwrap(),
+                dns: dns.parse().unwrap(),
+                resolver: None,
+                nft: "/nonexistent/nft".into(),
+                ..CaptureConfig::default()
+            };
+            let error = install(&config).unwrap_err();
+            assert!(matches!(error, CaptureError::Address { key: found, .. } if found == key), "{error}");
+        }
+    }
+
+    #[test]
+    fn missing_nft_is_reported_and_the_resolver_stays_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let resolv_conf = directory.path().join("resolv.conf");
+        std::fs::write(&resolv_conf, "nameserver 10.0.0.2\n").unwrap();
+        let resolver = ResolverPaths { resolv_conf: resolv_conf.clone(), ..ResolverPaths::default() };
+        let config =
+            CaptureConfig { resolver: Some(resolver), nft: "/nonexistent/nft".into(), ..CaptureConfig::default() };
+        let error = install(&config).unwrap_err().to_string();
+        assert!(error.contains("nftables"), "{error}");
+        assert_eq!(std::fs::read_to_string(&resolv_conf).unwrap(), "nameserver 10.0.0.2\n");
+    }
+}

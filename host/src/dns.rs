@@ -8,26 +8,16 @@
 //! - [`OnDemandListeners`]: opens listeners when a service is looked up
 //! - [`DnsServer`]: the sockets
 
-mod failover;
 mod host_resolver;
-mod on_demand_listeners;
-mod query_counts;
 mod rebinding;
 mod server;
-mod task_limit;
-#[cfg(test)]
-pub mod testing;
 mod upstream;
-mod virtual_ip_range;
-mod virtual_ip_table;
+mod virtual_ip;
 mod zone;
 
 pub use host_resolver::HostResolver;
-pub use on_demand_listeners::{ListenerRequest, OnDemandListeners};
-pub use query_counts::DnsCounts;
 pub use rebinding::{LeadsIntoMesh, RebindingGuard};
-pub use server::DnsServer;
+pub use server::{DnsCounts, DnsServer, ListenerRequest, OnDemandListeners};
 pub use upstream::Upstreams;
-pub use virtual_ip_range::{VirtualIpRange, VirtualIpRangeError};
-pub use virtual_ip_table::{TableChanges, VirtualIpTable};
+pub use virtual_ip::{TableChanges, VirtualIpRange, VirtualIpRangeError, VirtualIpTable};
 pub use zone::{AGENT_NAME, Zone, ZoneError, ZoneResponse};

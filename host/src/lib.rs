@@ -4,7 +4,7 @@
 //! - [`dns`]: names and virtual IPs of services
 //! - [`sock_diag`]: user and process of a connection
 //! - [`fd_store`]: listening sockets that survive a restart of the agent
-//! - [`loopback`]: listeners that only this host reaches
+//! - [`loopback`]: this host's addresses, and listeners that only it reaches
 //! - [`memory`]: the only unsafe code
 
 pub mod capture;

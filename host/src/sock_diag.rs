@@ -1,21 +1,27 @@
-//! Owner of a local TCP or UDP socket: queried by netlink (`NETLINK_SOCK_DIAG`), or from the tables in `/proc` if netlink is
-//! refused.
+//! User, process and control group of a local TCP or UDP socket. Queried by netlink (`NETLINK_SOCK_DIAG`); if that is
+//! refused, from the tables in `/proc`, which must be read completely.
 //!
 //! Both need no privileges, and cover the network namespace of the calling thread.
 
-mod groups;
 mod message;
-mod proc_table;
 
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
-use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
-pub use groups::{control_groups, is_within};
+/// Maximum number of directories searched below one control group.
+const MAX_DIRECTORIES: usize = 4096;
+
+/// `TCP_LISTEN`.
+const LISTENING: &str = "0A";
+/// `TCP_CLOSE`: an unconnected UDP socket.
+const UNCONNECTED: &str = "07";
 
 /// Owner of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +84,7 @@ thread_local! {
 pub fn owner_of(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
     match query(tuple, Transport::Tcp) {
         Some(Ok(found)) => Ok(found),
-        _ => proc_table::find(tuple),
+        _ => connection_in_proc(tuple),
     }
 }
 
@@ -89,7 +95,7 @@ pub fn owner_of(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
 pub fn datagram_owner_of(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
     match query(tuple, Transport::Udp) {
         Some(Ok(found)) => Ok(found),
-        _ => proc_table::find_datagram_socket(tuple),
+        _ => datagram_socket_in_proc(tuple),
     }
 }
 
@@ -97,7 +103,7 @@ pub fn datagram_owner_of(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
 /// connections the host has.
 #[must_use]
 pub fn receivers(transport: Transport) -> Vec<Receiver> {
-    SockDiag::open().and_then(|diag| diag.receivers(transport)).unwrap_or_else(|_| proc_table::receivers(transport))
+    SockDiag::open().and_then(|diag| diag.receivers(transport)).unwrap_or_else(|_| receivers_in_proc(transport))
 }
 
 /// Ports of [`receivers`].
@@ -184,9 +190,180 @@ impl SockDiag {
     }
 }
 
+/// Mount point of control groups (version 2): `/sys/fs/cgroup`, or `/sys/fs/cgroup/unified` beside version 1.
+pub fn control_groups() -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
+    mounted(&mounts)
+}
+
+fn mounted(mounts: &str) -> Option<PathBuf> {
+    let mount = mounts.lines().find_map(|line| {
+        let mut words = line.split(' ').skip(1);
+        let (point, kind) = (words.next()?, words.next()?);
+        (kind == "cgroup2").then_some(point)
+    })?;
+    Some(PathBuf::from(mount.replace("\\040", " ")))
+}
+
+/// Is the control group with this id, the inode of its directory, `top` or below it? False for deleted groups.
+pub fn is_within(top: &Path, number: u64) -> bool {
+    let mut left = vec![top.to_owned()];
+    for _ in 0..MAX_DIRECTORIES {
+        let Some(directory) = left.pop() else { return false };
+        let Ok(found) = fs::metadata(&directory) else { continue };
+        if found.ino() == number {
+            return true;
+        }
+        let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+        left.extend(
+            entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()),
+        );
+    }
+    tracing::warn!(group = %top.display(), "has more control groups below it than are looked through");
+    false
+}
+
+/// The program that listens on a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortOwner {
+    /// Address that it is bound to, such as `0.0.0.0:80`.
+    pub address: SocketAddr,
+    /// Process id and name, if visible to this user.
+    pub process: Option<(u32, String)>,
+}
+
+impl fmt::Display for PortOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.process {
+            Some((pid, program)) => write!(f, "{program} (process {pid}) on {}", self.address),
+            None => write!(f, "a program of another user on {}", self.address),
+        }
+    }
+}
+
+/// The program that prevents `address` from being bound: a listener on this address or on all addresses. Reads the
+/// descriptors of all processes; call it only after a failure, and on a thread that may block.
+pub fn find_port_owner(address: SocketAddr) -> Option<PortOwner> {
+    let blocks = |held: SocketAddr| {
+        held.port() == address.port() && (held.ip().to_canonical() == address.ip() || held.ip().is_unspecified())
+    };
+    let listener = receivers(Transport::Tcp).into_iter().find(|listener| blocks(listener.address))?;
+    Some(PortOwner { address: listener.address, process: process_of(Path::new("/proc"), listener.inode) })
+}
+
+fn process_of(proc: &Path, inode: u64) -> Option<(u32, String)> {
+    let socket = format!("socket:[{inode}]");
+    for entry in fs::read_dir(proc).ok()?.flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        // Processes of other users, or that have just ended, are not visible.
+        let Ok(descriptors) = fs::read_dir(entry.path().join("fd")) else { continue };
+        let holds = descriptors.flatten().any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to.as_os_str() == &*socket));
+        if holds {
+            let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
+            return Some((pid, name.trim().to_owned()));
+        }
+    }
+    None
+}
+
+fn connection_in_proc(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
+    search_proc(["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"], |line| owner(line, tuple))
+}
+
+/// The UDP socket at `tuple.local` that sends to `tuple.remote`. Both may be unset: then it has any address.
+fn datagram_socket_in_proc(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
+    let tables = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
+    let fits = |field: &str, address: SocketAddr| {
+        let found = socket_address(field)?;
+        let ip = found.ip().to_canonical();
+        let is_any = ip.is_unspecified() && (found.port() == 0 || found.port() == address.port());
+        Some(is_any || (ip, found.port()) == (address.ip(), address.port()))
+    };
+    search_proc(tables, |line| {
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let (local, remote) = (fields.next()?, fields.next()?);
+        let is_it = socket_address(local)?.port() == tuple.local.port()
+            && fits(local, tuple.local)?
+            && fits(remote, tuple.remote)?;
+        is_it.then(|| owner_in_fields(fields))?
+    })
+}
+
+fn search_proc(tables: [&str; 2], owner: impl Fn(&str) -> Option<SocketOwner>) -> io::Result<Option<SocketOwner>> {
+    let mut failed = None;
+    for table in tables {
+        match fs::read_to_string(table) {
+            Ok(text) => {
+                if let Some(owner) = text.lines().find_map(&owner) {
+                    return Ok(Some(owner));
+                }
+            }
+            // Hosts without IPv6 have no second table.
+            Err(error) => failed = failed.or_else(|| (!table.ends_with('6')).then_some(error)),
+        }
+    }
+    failed.map_or(Ok(None), Err)
+}
+
+/// Sockets that receive without a peer.
+fn receivers_in_proc(transport: Transport) -> Vec<Receiver> {
+    let (tables, state) = match transport {
+        Transport::Tcp => (["tcp", "tcp6"], LISTENING),
+        Transport::Udp => (["udp", "udp6"], UNCONNECTED),
+    };
+    let read = |table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
+    tables.map(read).iter().flat_map(|table| table.lines()).filter_map(|line| receiver(line, state)).collect()
+}
+
+fn receiver(line: &str, wanted: &str) -> Option<Receiver> {
+    let mut fields = line.split_ascii_whitespace().skip(1);
+    let local = fields.next()?;
+    let state = fields.nth(1)?;
+    let inode = fields.nth(5)?.parse().ok()?;
+    if state == wanted { Some(Receiver { address: socket_address(local)?, inode }) } else { None }
+}
+
+/// Parses `0100007F:0050` as 127.0.0.1:80: 32-bit words in the machine's byte order, then the port.
+fn socket_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+    let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let ip: IpAddr = match address.len() {
+        8 => Ipv4Addr::from(word(0)?).into(),
+        32 => {
+            let mut bytes = [0; 16];
+            for (part, at) in bytes.chunks_exact_mut(4).zip([0, 8, 16, 24]) {
+                part.copy_from_slice(&word(at)?);
+            }
+            Ipv6Addr::from(bytes).into()
+        }
+        _ => return None,
+    };
+    Some(SocketAddr::new(ip, port))
+}
+
+/// The owner in a line, if it shows this connection.
+fn owner(line: &str, tuple: Tuple) -> Option<SocketOwner> {
+    let mut fields = line.split_ascii_whitespace().skip(1);
+    let same = |field: &str, address: SocketAddr| {
+        socket_address(field)
+            .is_some_and(|found| (found.ip().to_canonical(), found.port()) == (address.ip(), address.port()))
+    };
+    let fits = same(fields.next()?, tuple.local) && same(fields.next()?, tuple.remote);
+    let mut rest = fields.clone();
+    if !fits || rest.next()? == LISTENING { None } else { owner_in_fields(fields) }
+}
+
+/// The owner in the fields after the addresses.
+fn owner_in_fields<'l>(mut fields: impl Iterator<Item = &'l str>) -> Option<SocketOwner> {
+    let uid = fields.nth(4)?.parse().ok()?;
+    let inode: u64 = fields.nth(1)?.parse().ok()?;
+    Some(SocketOwner { uid, cgroup: None, orphaned: inode == 0 })
+}
+
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+    use std::net::{TcpListener, TcpStream, UdpSocket};
 
     use super::*;
 
@@ -220,7 +397,7 @@ mod tests {
         connected.connect("127.0.0.1:9").unwrap();
         let udp = [free.local_addr(), connected.local_addr()].map(Result::unwrap);
         let tcp = [ipv4.local_addr(), ipv6.local_addr(), client.local_addr()].map(Result::unwrap);
-        for list in [|transport| SockDiag::open().unwrap().receivers(transport).unwrap(), proc_table::receivers] {
+        for list in [|transport| SockDiag::open().unwrap().receivers(transport).unwrap(), receivers_in_proc] {
             let has = |transport, address| list(transport).iter().any(|found| found.address == address);
             assert_eq!(tcp.map(|address| has(Transport::Tcp, address)), [true, true, false]);
             assert_eq!(udp.map(|address| has(Transport::Udp, address)), [true, false]);
@@ -247,7 +424,7 @@ mod tests {
         let remote = "127.0.0.1:9".parse().unwrap();
         let tuple = Tuple::new(listener.local_addr().unwrap(), remote);
         assert_eq!(SockDiag::open().unwrap().find(tuple, Transport::Tcp).unwrap(), None);
-        assert_eq!(proc_table::find(tuple).unwrap(), None);
+        assert_eq!(connection_in_proc(tuple).unwrap(), None);
     }
 
     #[test]
@@ -255,7 +432,7 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let (client, _server) = pair(address);
             let found = SockDiag::open().unwrap().find(tuple(&client), Transport::Tcp).unwrap().unwrap();
-            let read = proc_table::find(tuple(&client)).unwrap().unwrap();
+            let read = connection_in_proc(tuple(&client)).unwrap().unwrap();
             assert_eq!(read, SocketOwner { cgroup: None, ..found }, "{address}");
         }
     }
@@ -280,7 +457,7 @@ mod tests {
             let find = || {
                 let tuple = Tuple::new(local, remote);
                 let found = SockDiag::open().unwrap().find(tuple, Transport::Udp).unwrap();
-                [found, proc_table::find_datagram_socket(tuple).unwrap()].map(|owner| owner.map(|owner| owner.uid))
+                [found, datagram_socket_in_proc(tuple).unwrap()].map(|owner| owner.map(|owner| owner.uid))
             };
             assert_eq!(find(), [Some(nix::unistd::geteuid().as_raw()); 2], "{address} {is_connected}");
             drop(socket);
@@ -298,6 +475,60 @@ mod tests {
         drop(pairs);
         for tuple in gone {
             assert!(owner_of(tuple).unwrap().is_none_or(|owner| owner.orphaned), "{tuple:?}");
+        }
+    }
+
+    #[test]
+    fn hierarchy_is_found_among_the_mounts() {
+        let mounts = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
+        assert_eq!(mounted(mounts), Some("/sys/fs/cgroup/unified".into()));
+        assert_eq!(mounted("proc /proc proc rw 0 0\n"), None);
+    }
+
+    #[test]
+    fn group_is_found_only_below_its_parent() {
+        let top = tempfile::tempdir().unwrap();
+        let deep = top.path().join("web.service/a/b");
+        fs::create_dir_all(&deep).unwrap();
+        fs::create_dir(top.path().join("web.service2")).unwrap();
+        let number = |path: &str| fs::metadata(top.path().join(path)).unwrap().ino();
+        let web = top.path().join("web.service");
+        assert!(is_within(&web, number("web.service")));
+        assert!(is_within(&web, number("web.service/a/b")));
+        assert!(!is_within(&web, number("web.service2")), "whole names count");
+        assert!(!is_within(&top.path().join("gone"), number("web.service")));
+    }
+
+    #[test]
+    fn program_on_all_addresses_is_found() {
+        let listener = TcpListener::bind("0.0.0.0:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let holder = find_port_owner(SocketAddr::new([127, 77, 3, 4].into(), port)).unwrap();
+        assert_eq!(holder.address, SocketAddr::new([0, 0, 0, 0].into(), port));
+        assert_eq!(holder.process.as_ref().unwrap().0, std::process::id());
+        assert!(holder.to_string().contains(&format!("process {}", std::process::id())), "{holder}");
+    }
+
+    #[test]
+    fn port_on_another_address_does_not_conflict() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert_eq!(
+            find_port_owner(SocketAddr::new([127, 77, 3, 4].into(), listener.local_addr().unwrap().port())),
+            None
+        );
+    }
+
+    #[test]
+    fn listener_is_parsed_from_proc_net_tcp() {
+        let listener = |line: &str| receiver(line, LISTENING).map(|found| (found.address, found.inode));
+        let line = "   1: 0100007F:0050 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000 100 0 0 10 0";
+        assert_eq!(listener(line), Some(("127.0.0.1:80".parse().unwrap(), 4711)));
+        assert_eq!(listener(&line.replace(" 0A ", " 01 ")), None, "a connection");
+        assert_eq!(listener("  sl  local_address rem_address   st tx_queue rx_queue"), None);
+        let line = "   0: 00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 12 1 0 100 0 0 10 0";
+        assert_eq!(listener(line), Some(("[::]:8080".parse().unwrap(), 12)));
+        for bad in ["", "0:", "0: zz:1 a 0A", "0: 0100007F 0 0A 0 0 0 0 0 1", "0: 0100:0050 0 0A 0 0 0 0 0 1"] {
+            assert_eq!(listener(bad), None, "{bad}");
         }
     }
 }

@@ -11,8 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, UdpSocket};
 
 use socket2::SockRef;
 
-use super::probe::was_dropped;
-use super::{CaptureConfig, reserved_ports};
+use super::redirect::was_dropped;
+use super::{CaptureConfig, redirect};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
 
@@ -140,7 +140,7 @@ fn guard(config: &CaptureConfig, others: &str) -> String {
         )
     };
     let configured = ports(config.dns.port(), config.listen.port(), "meta protocol @unprivileged ");
-    if reserved_ports::are_open_to_all() {
+    if redirect::reserved_ports_are_open_to_all() {
         let reserved = ports(config.reserved_dns(), config.reserved_listen(), "");
         return format!("{configured}\n    {reserved}");
     }

@@ -1,119 +1,79 @@
-use std::io::{self, Write};
-use std::net::Ipv4Addr;
+//! The nftables rules of `starling capture install`: redirects of virtual IPs and of selected traffic, and shut ports.
+//!
+//! They are written as libnftables-json(5), which `--dry-run` prints. Only the rules of [`registration`] are a script: the
+//! JSON of nft 1.0.6 (Debian 12) has no statement that updates a map.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
 
-use serde::Serialize;
-use serde_json::Value;
+use ipnet::IpNet;
+use serde_json::{Value, json};
+use starling_proto::SOCKET_MARK;
 
-use super::selection::{self, InstalledRules, Selection};
-use super::{CaptureConfig, registration, shut};
+use super::nftables::{self, NftError, Table, differs, equals, meta, one_of, payload, run, run_script};
+use super::redirect::was_dropped;
+use super::{CaptureConfig, Selection, registration};
 
-/// A separate table: the host's other firewall rules are unchanged.
-const FAMILY: &str = "ip";
-const TABLE: &str = "starling";
-const CHAIN: &str = "vips";
-
+/// Table for virtual IPs and DNS, and its chain of redirects.
+const VIRTUAL_IPS: Table = Table { family: "ip", name: "starling" };
+const VIPS_CHAIN: &str = "vips";
 /// Before `NF_IP_PRI_NAT_DST` (-100), the usual priority of redirects, such as those of containers with the same port.
 pub(super) const PRIORITY: i32 = -101;
-
 /// Maximum length of a comment in bytes (`NFTNL_UDATA_COMMENT_MAXLEN`).
 const MAX_COMMENT: usize = 127;
 
-/// Why an nftables command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum NftError {
-    /// `nft` is not installed.
-    #[error("the program '{}' is missing: install the package nftables", .0.display())]
-    Missing(PathBuf),
-    /// Requires root or `CAP_NET_ADMIN`.
-    #[error("nftables refuses: {0}; run this as root")]
-    NoPrivilege(String),
-    /// Other output of `nft`.
-    #[error("nft failed: {0}")]
-    Failed(String),
-    /// `nft` could not be started.
-    #[error("nft could not be run")]
-    Run(#[from] io::Error),
+/// Table for traffic captured in addition to virtual IPs.
+pub(super) const SELECTED: Table = Table { family: "inet", name: "starling" };
+/// Set of the address families served by a node. Nothing is redirected while it is empty.
+pub(super) const ACTIVE: &str = "active";
+/// Those of them whose node may not use the reserved port.
+pub(super) const UNPRIVILEGED: &str = "unprivileged";
+/// Chain that captured connections end in.
+const REDIRECTS_CHAIN: &str = "redirects";
+
+/// Table for ports that reject connections of other hosts, so that these must use the mesh. Separate, since the ports are
+/// shut before the network is up, and stay so while redirects are replaced or removed.
+const SHUT: Table = Table { family: "inet", name: "starling-shut" };
+/// Chain that packets for this host pass last, which shows the ports in the output of `nft`.
+const LAST_SHUT_CHAIN: &str = "input";
+/// UDP port at which the rules drop the number of a port that is shut (port 2 was compressnet).
+const QUESTION_PORT: u16 = 2;
+
+/// Rules found in a rule set.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct InstalledRules {
+    /// Are there redirects in addition to those of virtual IPs?
+    pub captures: bool,
+    /// Does a node keep them active, for IPv4 or IPv6?
+    pub active: bool,
+    /// Ports blocked for other hosts.
+    pub blocked_ports: BTreeSet<u16>,
+    /// File with the options of the installation.
+    pub remembered: Option<PathBuf>,
 }
 
-/// Commands of libnftables-json(5), applied atomically.
-#[derive(Serialize)]
-struct Document {
-    nftables: Vec<Verb>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Verb {
-    Add(Object),
-    Delete(Object),
-    /// Commands of the other table, which depend on the selection.
-    #[serde(untagged)]
-    Other(Value),
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Object {
-    Table {
-        family: &'static str,
-        name: &'static str,
-    },
-    Chain {
-        family: &'static str,
-        table: &'static str,
-        name: &'static str,
-        #[serde(rename = "type")]
-        kind: &'static str,
-        hook: &'static str,
-        prio: i32,
-        policy: &'static str,
-    },
-    Rule {
-        family: &'static str,
-        table: &'static str,
-        chain: &'static str,
-        expr: Vec<Expression>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        comment: Option<String>,
-    },
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Expression {
-    Match { op: &'static str, left: Field, right: Operand },
-    Redirect { port: u16 },
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Field {
-    Payload { protocol: &'static str, field: &'static str },
-    Meta { key: &'static str },
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Operand {
-    Number(u16),
-    Word(&'static str),
-    Address(Ipv4Addr),
-    Prefix { prefix: Prefix },
-}
-
-#[derive(Serialize)]
-struct Prefix {
-    addr: Ipv4Addr,
-    len: u8,
+impl InstalledRules {
+    /// Parses the output of `nft -j list ruleset`.
+    fn of(ruleset: &Value) -> Self {
+        let chain = |table: Table, name| table.find("rule", ruleset).filter(move |rule| rule["chain"] == name);
+        // Version 0.2.0 had a chain in the other table.
+        let shut = chain(SHUT, LAST_SHUT_CHAIN).chain(chain(SELECTED, "shut"));
+        let has_elements = |set: &Value| set["elem"].as_array().is_some_and(|elements| !elements.is_empty());
+        Self {
+            captures: SELECTED.find("rule", ruleset).any(is_redirect),
+            active: SELECTED.find("set", ruleset).any(|set| set["name"] == ACTIVE && has_elements(set)),
+            blocked_ports: shut.flat_map(expressions).flat_map(|one| tcp_ports(&one["match"])).collect(),
+            remembered: chain(VIRTUAL_IPS, VIPS_CHAIN).find_map(|rule| rule["comment"].as_str().map(PathBuf::from)),
+        }
+    }
 }
 
 /// Installs our tables, replacing older ones atomically.
 ///
 /// Returns a reason if the rules that the agent configures ([`registration`]) are not supported by the kernel or `nft`.
 pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<Option<NftError>, NftError> {
-    run_for_any_kernel(nft, |rejects_early| document(config, rejects_early))?;
+    run_for_any_kernel(nft, |rejects_early| commands(config, rejects_early))?;
     // Optional: some hosts have no IPv6.
     let ipv6 = run_script(nft, &registration::script_of_ipv6(config));
     let limits = run_script(nft, &registration::script(config)).err();
@@ -126,160 +86,206 @@ pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<Option<NftError
 
 /// Shuts ports, and changes nothing else.
 pub(super) fn load_shut(nft: &Path, config: &CaptureConfig) -> Result<(), NftError> {
-    run_for_any_kernel(nft, |rejects_early| Document { nftables: shut_ports(config, rejects_early).collect() })
+    run_for_any_kernel(nft, |rejects_early| shut(&config.selection, rejects_early))
 }
 
 /// Removes our tables, if present. `keep_shut`: but not that of shut ports.
 pub(super) fn unload(nft: &Path, keep_shut: bool) -> Result<(), NftError> {
     // If privileges are missing, the following command fails, too.
     let _ipv6 = run_script(nft, registration::REMOVAL_OF_IPV6);
-    // Deleting a missing table is an error; adding an existing one is not.
-    let mut commands = vec![Verb::Add(table()), Verb::Delete(table())];
-    commands.extend(selection::TABLE.removal().map(Verb::Other));
-    if !keep_shut {
-        commands.extend(shut::TABLE.removal().map(Verb::Other));
-    }
-    run(nft, &Document { nftables: commands })
+    let tables = [VIRTUAL_IPS, SELECTED].into_iter().chain((!keep_shut).then_some(SHUT));
+    run(nft, &tables.flat_map(Table::removal).collect::<Vec<_>>())
 }
 
-/// Is our redirect installed, and which other rules?
-pub(super) fn standing(nft: &Path) -> Result<(bool, InstalledRules), NftError> {
-    let output = spawn(nft, &["-j", "list", "ruleset"], &[])?;
-    let ruleset: Value = serde_json::from_slice(&output.stdout).map_err(|error| NftError::Failed(error.to_string()))?;
-    let remembered = our_rules(&ruleset).find_map(|rule| rule["comment"].as_str().map(PathBuf::from));
-    Ok((has_redirect(&ruleset), InstalledRules { remembered, ..InstalledRules::of(&ruleset) }))
+/// Is the redirect of virtual IPs installed, and which other rules?
+pub(super) fn installed(nft: &Path) -> Result<(bool, InstalledRules), NftError> {
+    nftables::list(nft).map(|ruleset| (has_redirect(&ruleset), InstalledRules::of(&ruleset)))
+}
+
+/// Is this TCP port shut? Listing the rules needs privileges; this does not.
+pub fn is_shut(port: u16) -> bool {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
+    socket.is_ok_and(|socket| was_dropped(&socket.send_to(&port.to_be_bytes(), (Ipv4Addr::LOCALHOST, QUESTION_PORT))))
 }
 
 /// Input for `nft -j -f -`.
 pub(super) fn text(config: &CaptureConfig) -> String {
-    serde_json::to_string_pretty(&document(config, true)).unwrap_or_default()
+    format!("{:#}", json!({"nftables": commands(config, true)}))
 }
 
-fn has_redirect(ruleset: &Value) -> bool {
-    let mut expressions = our_rules(ruleset).filter_map(|rule| rule["expr"].as_array()).flatten();
-    expressions.any(|one| !one["redirect"].is_null())
-}
-
-fn our_rules(ruleset: &Value) -> impl Iterator<Item = &Value> {
-    let rules = ruleset["nftables"].as_array().into_iter().flatten().map(|object| &object["rule"]);
-    rules.filter(|rule| rule["family"] == FAMILY && rule["table"] == TABLE && rule["chain"] == CHAIN)
-}
-
-/// `rejects_early`: see [`shut::commands`].
-fn document(config: &CaptureConfig, rejects_early: bool) -> Document {
-    let range = config.range.net();
-    let dns = || Operand::Address(config.range.dns_address());
-    let vips = Operand::Prefix { prefix: Prefix { addr: range.network(), len: range.prefix_len() } };
-    let mut rules = [
-        rule([to(dns()), port("udp"), Expression::Redirect { port: config.reserved_dns() }]),
-        rule([to(dns()), port("tcp"), Expression::Redirect { port: config.reserved_dns() }]),
-        rule([to(vips), is_tcp(), Expression::Redirect { port: config.reserved_listen() }]),
-    ];
-    if let Object::Rule { comment, .. } = &mut rules[0] {
-        *comment = config
-            .remembered
-            .as_ref()
-            .and_then(|file| file.path().to_str())
-            .filter(|path| path.len() <= MAX_COMMENT)
-            .map(str::to_owned);
-    }
-    let mut commands = vec![Verb::Add(table()), Verb::Delete(table()), Verb::Add(table()), Verb::Add(chain())];
-    commands.extend(rules.map(Verb::Add));
-    let captured = config.selection.commands(config.reserved_listen(), config.listen.port());
-    commands.extend(captured.into_iter().map(Verb::Other));
-    commands.extend(shut_ports(config, rejects_early));
-    Document { nftables: commands }
-}
-
-fn shut_ports(config: &CaptureConfig, rejects_early: bool) -> impl Iterator<Item = Verb> {
-    let Selection { blocked_ports, blocked_udp_ports, .. } = &config.selection;
-    shut::commands(blocked_ports, blocked_udp_ports, rejects_early).into_iter().map(Verb::Other)
-}
-
-/// Loads a document for a kernel that rejects packets early, else one for older kernels.
-fn run_for_any_kernel(nft: &Path, document: impl Fn(bool) -> Document) -> Result<(), NftError> {
-    match run(nft, &document(true)) {
-        Err(error @ NftError::Failed(_)) => run(nft, &document(false)).map_err(|_| error),
+/// Runs the commands for a kernel that rejects packets early, else those for older kernels.
+fn run_for_any_kernel(nft: &Path, commands: impl Fn(bool) -> Vec<Value>) -> Result<(), NftError> {
+    match run(nft, &commands(true)) {
+        Err(error @ NftError::Failed(_)) => run(nft, &commands(false)).map_err(|_| error),
         done => done,
     }
 }
 
-const fn table() -> Object {
-    Object::Table { family: FAMILY, name: TABLE }
+fn commands(config: &CaptureConfig, rejects_early: bool) -> Vec<Value> {
+    let selected = selected(&config.selection, config.reserved_listen(), config.listen.port());
+    [virtual_ips(config), selected, shut(&config.selection, rejects_early)].concat()
 }
 
-const fn chain() -> Object {
-    Object::Chain {
-        family: FAMILY,
-        table: TABLE,
-        name: CHAIN,
-        kind: "nat",
-        hook: "output",
-        prio: PRIORITY,
-        policy: "accept",
+/// Replaces the redirects of DNS and virtual IPs. The comment of the first one names the file with the options.
+fn virtual_ips(config: &CaptureConfig) -> Vec<Value> {
+    let address = payload("ip", "daddr");
+    let dns = |protocol| {
+        let (server, port) = (equals(&address, config.range.dns_address()), equals(&port_of(protocol), 53));
+        VIRTUAL_IPS.rule(VIPS_CHAIN, &[server, port, redirect(config.reserved_dns())])
+    };
+    let mut first = dns("udp");
+    let file = config.remembered.as_ref().and_then(|file| file.path().to_str());
+    if let Some(file) = file.filter(|file| file.len() <= MAX_COMMENT) {
+        first["add"]["rule"]["comment"] = file.into();
     }
+    let range = equals(&address, prefix(config.range.net().into()));
+    let mut commands = VIRTUAL_IPS.removal();
+    commands.extend([
+        VIRTUAL_IPS.create(),
+        VIRTUAL_IPS.base_chain(VIPS_CHAIN, "nat", "output", PRIORITY),
+        first,
+        dns("tcp"),
+        VIRTUAL_IPS.rule(VIPS_CHAIN, &[range, is_tcp(), redirect(config.reserved_listen())]),
+    ]);
+    commands
 }
 
-fn rule(expressions: impl Into<Vec<Expression>>) -> Object {
-    Object::Rule { family: FAMILY, table: TABLE, chain: CHAIN, expr: expressions.into(), comment: None }
-}
-
-const fn to(destination: Operand) -> Expression {
-    let left = Field::Payload { protocol: "ip", field: "daddr" };
-    Expression::Match { op: "==", left, right: destination }
-}
-
-const fn port(protocol: &'static str) -> Expression {
-    let left = Field::Payload { protocol, field: "dport" };
-    Expression::Match { op: "==", left, right: Operand::Number(53) }
-}
-
-const fn is_tcp() -> Expression {
-    Expression::Match { op: "==", left: Field::Meta { key: "l4proto" }, right: Operand::Word("tcp") }
-}
-
-fn run(nft: &Path, document: &Document) -> Result<(), NftError> {
-    let text = serde_json::to_vec(document).map_err(|error| NftError::Failed(error.to_string()))?;
-    spawn(nft, &["-j", "-f", "-"], &text).map(drop)
-}
-
-/// Commands in the syntax of nft(8), applied atomically.
-fn run_script(nft: &Path, script: &str) -> Result<(), NftError> {
-    spawn(nft, &["-f", "-"], script.as_bytes()).map(drop)
-}
-
-fn spawn(nft: &Path, arguments: &[&str], input: &[u8]) -> Result<Output, NftError> {
-    let spawned =
-        Command::new(nft).args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = spawned.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => NftError::Missing(nft.to_owned()),
-        _ => NftError::Run(error),
-    })?;
-    // Closed at once, so that nft sees the end of its input; an early exit shows in its status.
-    let _sent = child.stdin.take().map(|mut stdin| stdin.write_all(input));
-    let output = child.wait_with_output()?;
-    if output.status.success() { Ok(output) } else { Err(failure(&output.stderr)) }
-}
-
-fn failure(stderr: &[u8]) -> NftError {
-    let text = String::from_utf8_lossy(stderr);
-    let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("no reason given").trim().to_owned();
-    if text.contains("Operation not permitted") || text.contains("you must be root") {
-        NftError::NoPrivilege(line)
-    } else {
-        NftError::Failed(line)
+/// Replaces the redirects of selected traffic. `configured` is the port of a node that may not use the reserved one.
+fn selected(selection: &Selection, reserved: u16, configured: u16) -> Vec<Value> {
+    let mut commands = SELECTED.removal();
+    if !selection.captures() {
+        return commands;
     }
+    let set = |name| SELECTED.add("set", json!({"name": name, "type": "nf_proto", "flags": ["timeout"]}));
+    commands.extend([
+        SELECTED.create(),
+        set(ACTIVE),
+        set(UNPRIVILEGED),
+        SELECTED.add("chain", json!({"name": REDIRECTS_CHAIN})),
+        SELECTED.base_chain("capture", "nat", "output", -100),
+        // nft requires the protocol here, although all of it is TCP.
+        SELECTED.rule(REDIRECTS_CHAIN, &[family_in(UNPRIVILEGED), is_tcp(), redirect(configured)]),
+        SELECTED.rule(REDIRECTS_CHAIN, &[is_tcp(), redirect(reserved)]),
+    ]);
+    commands.extend(exclusions(selection).map(|traffic| SELECTED.rule("capture", &[traffic, json!({"return": null})])));
+    let ports = any_of(&port_of("tcp"), &selection.ports).filter(|_| !selection.all);
+    let owners = [any_of(&meta("skuid"), &selection.users), any_of(&meta("skgid"), &selection.groups)];
+    let mut owners: Vec<_> = owners.into_iter().filter(|owner| owner.is_some() && !selection.all).collect();
+    if owners.is_empty() {
+        owners.push(None);
+    }
+    for owner in owners {
+        let mut rule: Vec<_> = ports.iter().cloned().chain(owner).collect();
+        rule.extend([family_in(ACTIVE), json!({"jump": {"target": REDIRECTS_CHAIN}})]);
+        commands.push(SELECTED.rule("capture", &rule));
+    }
+    commands
+}
+
+/// Matches for traffic that is never captured: the node's own, local traffic, and what the options exclude.
+fn exclusions(selection: &Selection) -> impl Iterator<Item = Value> {
+    let nets = IpNet::aggregate(&selection.exclude_nets);
+    let to_nets = |protocol, is_ipv4| {
+        let nets: Vec<_> = nets.iter().copied().filter(|net| net.addr().is_ipv4() == is_ipv4).map(prefix).collect();
+        (!nets.is_empty()).then(|| one_of(&payload(protocol, "daddr"), nets))
+    };
+    let always = [differs(&meta("l4proto"), "tcp"), equals(&meta("mark"), SOCKET_MARK), equals(&meta("oifname"), "lo")];
+    let (users, ports) = (&selection.agent_users, &selection.exclude_ports);
+    let chosen =
+        [any_of(&meta("skuid"), users), any_of(&port_of("tcp"), ports), to_nets("ip", true), to_nets("ip6", false)];
+    always.into_iter().chain(chosen.into_iter().flatten())
+}
+
+/// Shuts the ports of the selection, and opens all others. `rejects_early`: does the kernel reject packets before it
+/// redirects them (Linux 5.9)? Otherwise it only drops them.
+fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
+    let mut commands = SHUT.removal();
+    let Some(tcp) = any_of(&port_of("tcp"), &selection.blocked_ports) else { return commands };
+    // Published ports of containers are redirected at -100, after connection tracking at -200.
+    commands.extend([
+        SHUT.create(),
+        SHUT.base_chain("prerouting", "filter", "prerouting", -150),
+        SHUT.base_chain(LAST_SHUT_CHAIN, "filter", "input", 0),
+        SHUT.base_chain("question", "filter", "output", 0),
+    ]);
+    let (drop, reset) = (json!({"drop": null}), json!({"reject": {"type": "tcp reset"}}));
+    let mut reject = |port: &Value, is_request: &Value, rejection: &Value| {
+        let request = [differs(&meta("iifname"), "lo"), port.clone(), is_request.clone()];
+        let to_this_host = equals(&json!({"fib": {"result": "type", "flags": ["daddr"]}}), "local");
+        let early = if rejects_early { rejection } else { &drop };
+        commands.push(SHUT.rule("prerouting", &[&request[..], &[to_this_host, early.clone()]].concat()));
+        // Ports that are redirected to one of this host.
+        commands.push(SHUT.rule(LAST_SHUT_CHAIN, &[&request[..], std::slice::from_ref(rejection)].concat()));
+    };
+    // Responses to connections of this host pass.
+    let tracked = equals(&json!({"ct": {"key": "direction"}}), "original");
+    reject(&tcp, &tracked, &reset);
+    // A firewall may exclude packets from connection tracking (`notrack`): then the flags of the first packet tell.
+    let (syn, ack) = (0x02, 0x10);
+    reject(&tcp, &equals(&json!({"&": [payload("tcp", "flags"), syn | ack]}), syn), &reset);
+    if let Some(udp) = any_of(&port_of("udp"), &selection.blocked_udp_ports) {
+        reject(&udp, &tracked, &json!({"reject": {"type": "icmpx", "expr": "port-unreachable"}}));
+    }
+    let number = one_of(&json!({"payload": {"base": "th", "offset": 64, "len": 16}}), &selection.blocked_ports);
+    let to_localhost = equals(&payload("ip", "daddr"), Ipv4Addr::LOCALHOST);
+    commands.push(SHUT.rule("question", &[to_localhost, equals(&port_of("udp"), QUESTION_PORT), number, drop]));
+    commands
+}
+
+/// `None` for an empty set, which nft refuses.
+fn any_of<T: serde::Serialize>(left: &Value, set: &BTreeSet<T>) -> Option<Value> {
+    (!set.is_empty()).then(|| one_of(left, set))
+}
+
+fn port_of(protocol: &str) -> Value {
+    payload(protocol, "dport")
+}
+
+fn prefix(net: IpNet) -> Value {
+    json!({"prefix": {"addr": net.addr(), "len": net.prefix_len()}})
+}
+
+fn is_tcp() -> Value {
+    equals(&meta("l4proto"), "tcp")
+}
+
+fn family_in(set: &str) -> Value {
+    equals(&meta("nfproto"), format!("@{set}"))
+}
+
+fn redirect(port: u16) -> Value {
+    json!({"redirect": {"port": port}})
+}
+
+fn has_redirect(ruleset: &Value) -> bool {
+    VIRTUAL_IPS.find("rule", ruleset).any(|rule| rule["chain"] == VIPS_CHAIN && is_redirect(rule))
+}
+
+fn is_redirect(rule: &Value) -> bool {
+    expressions(rule).any(|one| !one["redirect"].is_null())
+}
+
+fn expressions(rule: &Value) -> impl Iterator<Item = &Value> {
+    rule["expr"].as_array().into_iter().flatten()
+}
+
+/// nft prints a set with one element as that element.
+fn tcp_ports(matched: &Value) -> Vec<u16> {
+    if matched["left"] != port_of("tcp") {
+        return Vec::new();
+    }
+    let right = &matched["right"];
+    let listed = right["set"].as_array().map_or_else(|| std::slice::from_ref(right), Vec::as_slice);
+    listed.iter().filter_map(|port| u16::try_from(port.as_u64()?).ok()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn document_replaces_our_table() {
-        let document = serde_json::to_value(document(&CaptureConfig::default(), true)).unwrap();
+        let document = serde_json::from_str::<Value>(&text(&CaptureConfig::default())).unwrap();
         let commands = document["nftables"].as_array().unwrap();
         let table = json!({"table": {"family": "ip", "name": "starling"}});
         assert_eq!(commands[..3], [json!({"add": table}), json!({"delete": table}), json!({"add": table})]);
@@ -312,13 +318,110 @@ mod tests {
         assert!(!has_redirect(&json!({})));
     }
 
+    fn rules(selection: &Selection) -> Vec<Value> {
+        let rules = selected(selection, 16, 4150).into_iter().map(|command| command["add"]["rule"].clone());
+        rules.filter(|rule| rule["chain"] == "capture").map(|rule| rule["expr"].clone()).collect()
+    }
+
     #[test]
-    fn missing_nft_or_privilege_is_reported_with_a_hint() {
-        let missing = unload(Path::new("/nonexistent/nft"), false).unwrap_err();
-        assert!(missing.to_string().contains("package nftables"), "{missing}");
-        let denied =
-            failure(b"Operation not permitted (you must be root)\nnetlink: Error: cache initialization failed\n");
-        assert!(denied.to_string().contains("run this as root"), "{denied}");
-        assert!(matches!(failure(b"\n<stdin>: syntax error"), NftError::Failed(text) if text.contains("syntax")));
+    fn empty_selection_only_removes_earlier_rules() {
+        assert_eq!(selected(&Selection::default(), 16, 4150), SELECTED.removal());
+        let only_excluded = Selection { exclude_ports: [22].into(), ..Selection::default() };
+        assert_eq!(selected(&only_excluded, 16, 4150), SELECTED.removal());
+    }
+
+    #[test]
+    fn ports_and_users_must_both_match() {
+        let selection = Selection { ports: [5432].into(), users: [7, 8].into(), ..Selection::default() };
+        let last = rules(&selection).pop().unwrap();
+        assert_eq!(
+            last,
+            json!([
+                {"match": {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": {"set": [5432]}}},
+                {"match": {"op": "==", "left": {"meta": {"key": "skuid"}}, "right": {"set": [7, 8]}}},
+                {"match": {"op": "==", "left": {"meta": {"key": "nfproto"}}, "right": "@active"}},
+                {"jump": {"target": "redirects"}},
+            ])
+        );
+    }
+
+    #[test]
+    fn either_user_or_group_must_match() {
+        let selection = Selection { users: [7].into(), groups: [9].into(), ..Selection::default() };
+        let catching = |selection: &Selection| {
+            let catches = |rule: &Value| rule.as_array().is_some_and(|all| !all[all.len() - 1]["jump"].is_null());
+            rules(selection).into_iter().filter(catches).collect::<Vec<_>>()
+        };
+        assert_eq!(catching(&selection).len(), 2);
+        let all = catching(&Selection { all: true, ..selection });
+        assert_eq!(all.len(), 1);
+        assert_eq!(all[0].as_array().unwrap().len(), 2, "no port and no user is asked for");
+    }
+
+    #[test]
+    fn exclusions_come_before_redirects() {
+        let selection = Selection {
+            all: true,
+            exclude_ports: [22].into(),
+            exclude_nets: vec![
+                "10.0.0.0/8".parse().unwrap(),
+                "10.1.0.0/16".parse().unwrap(),
+                "fd00::/8".parse().unwrap(),
+            ],
+            agent_users: [65_534].into(),
+            ..Selection::default()
+        };
+        let rules = rules(&selection);
+        assert_eq!(rules.len(), 8);
+        assert!(rules[..7].iter().all(|rule| !rule[1].is_null() && rule[1].get("return").is_some()), "{rules:?}");
+        assert_eq!(rules[1][0]["match"]["right"], 0x77);
+        assert_eq!(rules[5][0]["match"]["right"]["set"].as_array().unwrap().len(), 1, "one lies within the other");
+    }
+
+    #[test]
+    fn installed_rules_are_parsed_from_nft() {
+        let rule = |table: &str, chain: &str, expr: Value| json!({"rule": {"family": "inet", "table": table, "chain": chain, "expr": expr}});
+        let dport = |right: Value| json!([{"match": {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": right}}]);
+        let set = |elements: Value| json!({"set": {"family": "inet", "table": "starling", "name": "active", "elem": elements}});
+        let of = |objects: Vec<Value>| InstalledRules::of(&json!({"nftables": objects}));
+        assert_eq!(of(vec![]), InstalledRules::default());
+        let standing = of(vec![
+            rule("starling", "redirects", json!([{"redirect": {"port": 1}}])),
+            rule("starling-shut", "input", dport(json!(8080))),
+            rule("starling", "shut", dport(json!({"set": [1, 2]}))),
+            rule("other", "input", dport(json!(9090))),
+            set(json!([{"elem": {"val": "ipv4", "timeout": 5}}])),
+        ]);
+        let blocked_ports = [1, 2, 8080].into();
+        assert_eq!(standing, InstalledRules { captures: true, active: true, blocked_ports, remembered: None });
+    }
+
+    fn verdicts(chain: &str, rejects_early: bool) -> Vec<Value> {
+        let selection =
+            Selection { blocked_ports: [5353, 8080].into(), blocked_udp_ports: [5353].into(), ..Selection::default() };
+        let commands = shut(&selection, rejects_early);
+        let rules = commands.into_iter().map(|command| command["add"]["rule"].clone());
+        let expressions = rules.filter(|rule| rule["chain"] == chain).map(|rule| rule["expr"].clone());
+        expressions.map(|expressions| expressions.as_array().unwrap().last().unwrap().clone()).collect()
+    }
+
+    #[test]
+    fn port_is_shut_before_and_after_packets_are_redirected() {
+        for chain in ["prerouting", LAST_SHUT_CHAIN] {
+            let verdicts = verdicts(chain, true);
+            assert_eq!(verdicts.len(), 3, "tracked, untracked, and UDP");
+            assert!(verdicts.iter().all(|verdict| !verdict["reject"].is_null()), "{chain}: {verdicts:?}");
+        }
+        assert!(verdicts("prerouting", false).iter().all(|verdict| verdict.get("drop").is_some()), "Linux 5.4");
+    }
+
+    #[test]
+    fn without_shut_ports_the_table_is_removed() {
+        assert_eq!(shut(&Selection::default(), true), SHUT.removal());
+    }
+
+    #[test]
+    fn port_is_open_without_rules() {
+        assert!(!is_shut(47));
     }
 }

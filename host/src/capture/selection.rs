@@ -1,24 +1,22 @@
-use std::collections::BTreeSet;
+//! Options of `starling capture install`, and the file beside the configuration that remembers them.
+//!
+//! A later call without options repeats them: after somebody has removed all rules (`nft flush ruleset`), ports are shut
+//! again and the same traffic is captured.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use starling_proto::SOCKET_MARK;
+const FILE: &str = "capture.json";
 
-use super::shut;
-use super::table::{FAMILY, Table, matches, meta, one_of};
-
-/// Table for traffic captured in addition to virtual IPs.
-pub(super) const TABLE: Table = Table("starling");
-/// Set of the address families served by a node. Nothing is redirected while it is empty.
-pub(super) const ACTIVE: &str = "active";
-/// Those of them whose node may not use the reserved port.
-pub(super) const UNPRIVILEGED: &str = "unprivileged";
-/// Chain that captured connections end in.
-const REDIRECTS: &str = "redirects";
+/// The network namespace of the first process is that of the host.
+const OF_HOST: &str = "/proc/1/ns/net";
+const CURRENT: &str = "/proc/self/ns/net";
 
 /// Traffic captured in addition to virtual IPs, and ports blocked for other hosts.
 ///
@@ -51,122 +49,6 @@ impl Selection {
     pub fn captures(&self) -> bool {
         self.all || !self.ports.is_empty() || !self.users.is_empty() || !self.groups.is_empty()
     }
-
-    /// Commands that install the redirects, replacing earlier ones (libnftables-json). `configured` is the port of a node
-    /// that may not use the reserved one.
-    pub(super) fn commands(&self, reserved: u16, configured: u16) -> Vec<Value> {
-        let mut commands = TABLE.removal().to_vec();
-        if self.captures() {
-            commands.push(TABLE.add());
-            commands.extend([ACTIVE, UNPRIVILEGED].map(|name| {
-                json!({"add": {"set": {
-                    "family": FAMILY, "table": TABLE.0, "name": name, "type": "nf_proto", "flags": ["timeout"]
-                }}})
-            }));
-            commands.push(json!({"add": {"chain": {"family": FAMILY, "table": TABLE.0, "name": REDIRECTS}}}));
-            commands.push(TABLE.chain("capture", "nat", "output", -100));
-            // nft requires the protocol here, although all of it is TCP.
-            let redirect = |port| [matches("==", meta("l4proto"), json!("tcp")), json!({"redirect": {"port": port}})];
-            let unprivileged = matches("==", meta("nfproto"), json!(format!("@{UNPRIVILEGED}")));
-            commands.push(TABLE.rule(REDIRECTS, &[&[unprivileged], &redirect(configured)[..]].concat()));
-            commands.push(TABLE.rule(REDIRECTS, &redirect(reserved)));
-            commands.extend(self.choices().into_iter().map(|expressions| TABLE.rule("capture", &expressions)));
-        }
-        commands
-    }
-
-    /// Exceptions first, then captured connections. The node's own traffic and local traffic are excluded.
-    fn choices(&self) -> Vec<Vec<Value>> {
-        let pass = || json!({"return": null});
-        let tcp_port = || json!({"payload": {"protocol": "tcp", "field": "dport"}});
-        let mut rules = vec![
-            vec![matches("!=", meta("l4proto"), json!("tcp")), pass()],
-            vec![matches("==", meta("mark"), json!(SOCKET_MARK)), pass()],
-            vec![matches("==", meta("oifname"), json!("lo")), pass()],
-        ];
-        if !self.agent_users.is_empty() {
-            rules.push(vec![one_of(meta("skuid"), &self.agent_users), pass()]);
-        }
-        if !self.exclude_ports.is_empty() {
-            rules.push(vec![one_of(tcp_port(), &self.exclude_ports), pass()]);
-        }
-        for (protocol, nets) in self.excluded() {
-            let address = json!({"payload": {"protocol": protocol, "field": "daddr"}});
-            rules.push(vec![matches("==", address, json!({"set": nets})), pass()]);
-        }
-        let active = matches("==", meta("nfproto"), json!(format!("@{ACTIVE}")));
-        let catch = [active, json!({"jump": {"target": REDIRECTS}})];
-        let ports = (!self.ports.is_empty() && !self.all).then(|| one_of(tcp_port(), &self.ports));
-        let mut owners = Vec::new();
-        if !self.all {
-            owners.extend((!self.users.is_empty()).then(|| one_of(meta("skuid"), &self.users)));
-            owners.extend((!self.groups.is_empty()).then(|| one_of(meta("skgid"), &self.groups)));
-        }
-        let owners = if owners.is_empty() { vec![None] } else { owners.into_iter().map(Some).collect() };
-        rules.extend(owners.into_iter().map(|owner| ports.iter().cloned().chain(owner).chain(catch.clone()).collect()));
-        rules
-    }
-
-    /// Excluded addresses by family.
-    fn excluded(&self) -> impl Iterator<Item = (&'static str, Vec<Value>)> {
-        let nets = IpNet::aggregate(&self.exclude_nets);
-        let prefix = |net: &IpNet| json!({"prefix": {"addr": net.addr(), "len": net.prefix_len()}});
-        let of =
-            |ipv4: bool| nets.iter().filter(move |net| net.addr().is_ipv4() == ipv4).map(prefix).collect::<Vec<_>>();
-        [("ip", of(true)), ("ip6", of(false))].into_iter().filter(|(_, nets)| !nets.is_empty())
-    }
-}
-
-/// Rules found in a rule set.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct InstalledRules {
-    /// Are there redirects in addition to those of virtual IPs?
-    pub captures: bool,
-    /// Does a node keep them active, for IPv4 or IPv6?
-    pub active: bool,
-    /// Ports blocked for other hosts.
-    pub blocked_ports: BTreeSet<u16>,
-    /// File with the options of the installation.
-    pub remembered: Option<PathBuf>,
-}
-
-impl InstalledRules {
-    /// Parses the output of `nft -j list ruleset`.
-    pub(super) fn of(ruleset: &Value) -> Self {
-        let objects = ruleset["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let is_in = |object: &Value, table: Table| object["family"] == FAMILY && object["table"] == table.0;
-        let mut standing = Self::default();
-        for object in objects {
-            let (rule, set) = (&object["rule"], &object["set"]);
-            if is_in(rule, TABLE) {
-                standing.captures |= expressions(rule).any(|one| !one["redirect"].is_null());
-            }
-            // Version 0.2.0 had a chain in the other table.
-            if (is_in(rule, shut::TABLE) && rule["chain"] == shut::LAST_CHAIN)
-                || (is_in(rule, TABLE) && rule["chain"] == "shut")
-            {
-                standing.blocked_ports.extend(expressions(rule).flat_map(|one| ports(&one["match"])));
-            }
-            if is_in(set, TABLE) && set["name"] == ACTIVE {
-                standing.active |= set["elem"].as_array().is_some_and(|elements| !elements.is_empty());
-            }
-        }
-        standing
-    }
-}
-
-fn expressions(rule: &Value) -> impl Iterator<Item = &Value> {
-    rule["expr"].as_array().into_iter().flatten()
-}
-
-/// nft prints a set with one element as that element.
-fn ports(matched: &Value) -> Vec<u16> {
-    if matched["left"]["payload"] != json!({"protocol": "tcp", "field": "dport"}) {
-        return Vec::new();
-    }
-    let right = &matched["right"];
-    let listed = right["set"].as_array().map_or_else(|| std::slice::from_ref(right), Vec::as_slice);
-    listed.iter().filter_map(|port| u16::try_from(port.as_u64()?).ok()).collect()
 }
 
 /// A network or a single address.
@@ -178,92 +60,135 @@ pub fn network(text: &str) -> Result<IpNet, String> {
         .map_err(|_| format!("'{text}' is no network: write 10.0.0.0/8, or one address"))
 }
 
+/// Options of the last installation.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Remembered {
+    /// Traffic and ports that options have selected.
+    pub selection: Selection,
+    /// Ports that the configuration has shut: they stay shut while it has errors.
+    pub configured: BTreeSet<u16>,
+}
+
+/// The file of one configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RememberedFile(PathBuf);
+
+impl RememberedFile {
+    /// The file beside this main configuration file.
+    pub fn beside(config: &Path) -> Self {
+        Self(config.with_file_name(FILE))
+    }
+
+    /// A file that an installation has named.
+    pub(super) const fn at(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    /// Path of the file.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// What is remembered for this network namespace; `None`: the current one.
+    ///
+    /// # Errors
+    /// If the file exists and cannot be read.
+    pub fn read(&self, netns: Option<&Path>) -> io::Result<Remembered> {
+        Ok(self.all()?.remove(&place(netns)).unwrap_or_default())
+    }
+
+    /// Remembers options, or removes them if there are none.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write(&self, netns: Option<&Path>, remembered: &Remembered) -> io::Result<()> {
+        // A malformed file is replaced.
+        let (before, place) = (self.all().unwrap_or_default(), place(netns));
+        let mut all = before.clone();
+        if *remembered == Remembered::default() {
+            all.remove(&place);
+        } else {
+            all.insert(place, remembered.clone());
+        }
+        if all.is_empty() {
+            return fs::remove_file(&self.0).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) });
+        }
+        if all == before {
+            return Ok(());
+        }
+        let directory = self.0.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
+        fs::create_dir_all(directory)?;
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        serde_json::to_writer_pretty(&mut file, &all)?;
+        file.write_all(b"\n")?;
+        file.as_file().sync_all()?;
+        file.persist(&self.0)?;
+        Ok(())
+    }
+
+    fn all(&self) -> io::Result<BTreeMap<String, Remembered>> {
+        match fs::read(&self.0) {
+            Ok(text) => Ok(serde_json::from_slice(&text)?),
+            Err(error) if is_missing(&error) => Ok(BTreeMap::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound
+}
+
+/// Several namespaces may share a file system: each has its own options.
+fn place(netns: Option<&Path>) -> String {
+    let current = || {
+        let [current, host] = [CURRENT, OF_HOST].map(|path| fs::read_link(path).ok());
+        if current == host || host.is_none() { "host".into() } else { current.unwrap_or_default() }
+    };
+    netns.map_or_else(current, Path::to_owned).display().to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn rules(selection: &Selection) -> Vec<Value> {
-        let rules = selection.commands(16, 4150).into_iter().map(|command| command["add"]["rule"].clone());
-        rules.filter(|rule| rule["chain"] == "capture").map(|rule| rule["expr"].clone()).collect()
-    }
-
-    #[test]
-    fn empty_selection_only_removes_earlier_rules() {
-        assert_eq!(Selection::default().commands(16, 4150), TABLE.removal());
-        let only_excluded = Selection { exclude_ports: [22].into(), ..Selection::default() };
-        assert_eq!(only_excluded.commands(16, 4150), TABLE.removal());
-    }
-
-    #[test]
-    fn ports_and_users_must_both_match() {
-        let selection = Selection { ports: [5432].into(), users: [7, 8].into(), ..Selection::default() };
-        let last = rules(&selection).pop().unwrap();
-        assert_eq!(
-            last,
-            json!([
-                {"match": {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": {"set": [5432]}}},
-                {"match": {"op": "==", "left": {"meta": {"key": "skuid"}}, "right": {"set": [7, 8]}}},
-                {"match": {"op": "==", "left": {"meta": {"key": "nfproto"}}, "right": "@active"}},
-                {"jump": {"target": "redirects"}},
-            ])
-        );
-    }
-
-    #[test]
-    fn either_user_or_group_must_match() {
-        let selection = Selection { users: [7].into(), groups: [9].into(), ..Selection::default() };
-        let catching = |selection: &Selection| {
-            let catches = |rule: &Value| rule.as_array().is_some_and(|all| !all[all.len() - 1]["jump"].is_null());
-            rules(selection).into_iter().filter(catches).collect::<Vec<_>>()
-        };
-        assert_eq!(catching(&selection).len(), 2);
-        let all = catching(&Selection { all: true, ..selection });
-        assert_eq!(all.len(), 1);
-        assert_eq!(all[0].as_array().unwrap().len(), 2, "no port and no user is asked for");
-    }
-
-    #[test]
-    fn exclusions_come_before_redirects() {
-        let selection = Selection {
-            all: true,
-            exclude_ports: [22].into(),
-            exclude_nets: vec![
-                "10.0.0.0/8".parse().unwrap(),
-                "10.1.0.0/16".parse().unwrap(),
-                "fd00::/8".parse().unwrap(),
-            ],
-            agent_users: [65_534].into(),
-            ..Selection::default()
-        };
-        let rules = rules(&selection);
-        assert_eq!(rules.len(), 8);
-        assert!(rules[..7].iter().all(|rule| !rule[1].is_null() && rule[1].get("return").is_some()), "{rules:?}");
-        assert_eq!(rules[1][0]["match"]["right"], 0x77);
-        assert_eq!(rules[5][0]["match"]["right"]["set"].as_array().unwrap().len(), 1, "one lies within the other");
-    }
-
-    #[test]
-    fn installed_rules_are_parsed_from_nft() {
-        let rule = |table: &str, chain: &str, expr: Value| json!({"rule": {"family": "inet", "table": table, "chain": chain, "expr": expr}});
-        let dport = |right: Value| json!([{"match": {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": right}}]);
-        let set = |elements: Value| json!({"set": {"family": "inet", "table": "starling", "name": "active", "elem": elements}});
-        let of = |objects: Vec<Value>| InstalledRules::of(&json!({"nftables": objects}));
-        assert_eq!(of(vec![]), InstalledRules::default());
-        let standing = of(vec![
-            rule("starling", "redirects", json!([{"redirect": {"port": 1}}])),
-            rule("starling-shut", "input", dport(json!(8080))),
-            rule("starling", "shut", dport(json!({"set": [1, 2]}))),
-            rule("other", "input", dport(json!(9090))),
-            set(json!([{"elem": {"val": "ipv4", "timeout": 5}}])),
-        ]);
-        let blocked_ports = [1, 2, 8080].into();
-        assert_eq!(standing, InstalledRules { captures: true, active: true, blocked_ports, remembered: None });
-    }
 
     #[test]
     fn network_may_be_a_single_address() {
         assert_eq!(network("10.1.2.3/8").unwrap().to_string(), "10.0.0.0/8");
         assert_eq!(network("::1").unwrap().to_string(), "::1/128");
         assert!(network("home").is_err());
+    }
+
+    #[test]
+    fn options_are_remembered_for_each_namespace_until_they_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RememberedFile::beside(&directory.path().join("starling.toml"));
+        let web = Some(Path::new("/run/netns/web"));
+        let selection = Selection {
+            ports: [5432].into(),
+            exclude_nets: vec!["10.0.0.0/8".parse().unwrap()],
+            blocked_ports: [8080].into(),
+            ..Selection::default()
+        };
+        let remembered = Remembered { selection, configured: [9090].into() };
+        assert_eq!(file.read(None).unwrap(), Remembered::default());
+        file.write(None, &remembered).unwrap();
+        assert_eq!((file.read(None).unwrap(), file.read(web).unwrap()), (remembered.clone(), Remembered::default()));
+        file.write(web, &remembered).unwrap();
+        file.write(None, &Remembered::default()).unwrap();
+        assert_eq!((file.read(None).unwrap(), file.read(web).unwrap()), (Remembered::default(), remembered));
+        file.write(web, &Remembered::default()).unwrap();
+        assert!(!file.path().exists());
+    }
+
+    #[test]
+    fn malformed_file_is_an_error_and_can_be_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RememberedFile::beside(&directory.path().join("starling.toml"));
+        fs::write(file.path(), "{").unwrap();
+        assert!(file.read(None).is_err());
+        file.write(None, &Remembered { configured: [80].into(), ..Remembered::default() }).unwrap();
+        assert_eq!(file.read(None).unwrap().configured, [80].into());
     }
 }

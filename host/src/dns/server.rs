@@ -1,19 +1,23 @@
+//! The DNS server: its sockets, limits and counters, and lookups that wait for the listeners of a service.
+
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use arc_swap::ArcSwap;
 use hickory_proto::op::ResponseCode;
+use parking_lot::Mutex;
 use starling_proto::ServiceName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::failover::Answered;
-use super::query_counts::QueryResult;
-use super::task_limit::{Place, TaskLimit};
-use super::upstream::Forwarded;
-use super::{DnsCounts, OnDemandListeners, RebindingGuard, Upstreams, Zone, ZoneResponse};
+use super::upstream::{Answered, Forwarded};
+use super::{RebindingGuard, Upstreams, Zone, ZoneResponse};
 use crate::{capture, loopback};
 
 /// Maximum size of a query in bytes (RFC 6891 suggests 4096).
@@ -31,24 +35,17 @@ const TCP_IDLE: Duration = Duration::from_secs(5);
 /// Delay after a socket error such as "too many open files", to avoid a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
 
+/// Maximum number of lookups that wait for listeners.
+const MAX_WAITING: usize = 256;
+
+/// Timeout of a lookup that waits for the listeners of a service.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// DNS server for the mesh's names, on a UDP and a TCP port. Responds to local clients only.
 pub struct DnsServer {
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
     handler: Arc<QueryHandler>,
-}
-
-struct QueryHandler {
-    zone: Zone,
-    upstreams: Upstreams,
-    /// `None` if virtual IPs always lead into the mesh.
-    openings: Option<Arc<OnDemandListeners>>,
-    guard: Arc<RebindingGuard>,
-    /// Bound to a loopback address.
-    is_loopback: bool,
-    forwarding: TaskLimit,
-    connections: TaskLimit,
-    counts: Arc<DnsCounts>,
 }
 
 impl DnsServer {
@@ -219,6 +216,19 @@ enum Pending {
     Open(Vec<u8>, ServiceName),
 }
 
+struct QueryHandler {
+    zone: Zone,
+    upstreams: Upstreams,
+    /// `None` if virtual IPs always lead into the mesh.
+    openings: Option<Arc<OnDemandListeners>>,
+    guard: Arc<RebindingGuard>,
+    /// Bound to a loopback address.
+    is_loopback: bool,
+    forwarding: TaskLimit,
+    connections: TaskLimit,
+    counts: Arc<DnsCounts>,
+}
+
 impl QueryHandler {
     /// Redirected queries of this host come from its other addresses.
     fn is_local(&self, client: SocketAddr) -> bool {
@@ -352,5 +362,406 @@ fn is_loopback(client: SocketAddr) -> bool {
     client.ip().to_canonical().is_loopback()
 }
 
+/// Counters of DNS queries by result: `starling_dns_queries_total{result}`.
+#[derive(Debug, Default)]
+pub struct DnsCounts([AtomicU64; QueryResult::ALL.len()]);
+
+impl DnsCounts {
+    fn on(&self, what: QueryResult) {
+        if let Some(count) = self.0.get(what as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Publishes the sum of several servers' counters with the macros of `metrics`.
+    pub fn publish<'a>(servers: &(impl Iterator<Item = &'a Self> + Clone)) {
+        for (what, result) in QueryResult::ALL {
+            let count = servers.clone().filter_map(|counts| counts.0.get(what as usize));
+            let sum = count.map(|count| count.load(Ordering::Relaxed)).sum();
+            metrics::counter!("starling_dns_queries_total", "result" => result).absolute(sum);
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum QueryResult {
+    Answered,
+    NoName,
+    Rejected,
+    Forwarded,
+    /// No DNS server of the host responded.
+    Unanswered,
+    /// Sent by another host.
+    Foreign,
+    Overload,
+    /// A DNS server of the host responded with an address that leads into the mesh.
+    Rebinding,
+}
+
+impl QueryResult {
+    const ALL: [(Self, &'static str); 8] = [
+        (Self::Answered, "answered"),
+        (Self::NoName, "no_name"),
+        (Self::Rejected, "rejected"),
+        (Self::Forwarded, "forwarded"),
+        (Self::Unanswered, "unanswered"),
+        (Self::Foreign, "foreign"),
+        (Self::Overload, "overload"),
+        (Self::Rebinding, "rebinding"),
+    ];
+
+    /// Result for a response of the zone.
+    const fn of(code: ResponseCode) -> Self {
+        match code {
+            ResponseCode::NoError => Self::Answered,
+            ResponseCode::NXDomain => Self::NoName,
+            _ => Self::Rejected,
+        }
+    }
+}
+
+/// Limits concurrent tasks. At the limit, the oldest one makes room: it is the least likely to get a response, and one
+/// program cannot take all places.
+#[derive(Debug)]
+struct TaskLimit {
+    most: usize,
+    /// Oldest first. Closed once the task has ended.
+    running: Mutex<VecDeque<oneshot::Sender<()>>>,
+}
+
+/// The place of a task, free once this is dropped. Completes when another task takes it.
+type Place = oneshot::Receiver<()>;
+
+impl TaskLimit {
+    fn new(most: usize) -> Self {
+        Self { most, running: Mutex::default() }
+    }
+
+    /// A place, and whether another task had to make room.
+    fn enter(&self) -> (Place, bool) {
+        let mut running = self.running.lock();
+        if running.len() >= self.most {
+            running.retain(|task| !task.is_closed());
+        }
+        let oldest = if running.len() >= self.most { running.pop_front() } else { None };
+        let made_room = oldest.is_some_and(|task| task.send(()).is_ok());
+        let (task, place) = oneshot::channel();
+        running.push_back(task);
+        (place, made_room)
+    }
+}
+
+/// Tracks whether the virtual IPs of services lead into the mesh on this host.
+///
+/// With a redirect they all do. Without it, the agent opens listeners when a program looks up a service, since each
+/// listener takes a port that another program may need.
+#[derive(Debug)]
+pub struct OnDemandListeners {
+    known: ArcSwap<BTreeMap<ServiceName, bool>>,
+    wanted: mpsc::Sender<ListenerRequest>,
+}
+
+impl OnDemandListeners {
+    /// Also returns the receiver of requests.
+    pub fn new() -> (Arc<Self>, mpsc::Receiver<ListenerRequest>) {
+        let (wanted, openings) = mpsc::channel(MAX_WAITING);
+        (Arc::new(Self { known: ArcSwap::default(), wanted }), openings)
+    }
+
+    /// Sets for each known service whether its virtual IP leads into the mesh.
+    pub fn set(&self, known: BTreeMap<ServiceName, bool>) {
+        self.known.store(Arc::new(known));
+    }
+
+    /// `None` if listeners must be requested first.
+    pub fn get(&self, service: &ServiceName) -> Option<bool> {
+        self.known.load().get(service).copied()
+    }
+
+    /// Waits until the state is known; `None` after a timeout.
+    async fn open(&self, service: &ServiceName) -> Option<bool> {
+        let (done, told) = oneshot::channel();
+        if self.wanted.try_send(ListenerRequest { service: service.clone(), done }).is_err() {
+            return None;
+        }
+        let _dropped = tokio::time::timeout(OPEN_TIMEOUT, told).await;
+        self.get(service)
+    }
+}
+
+/// A program looked up a service without listeners.
+#[derive(Debug)]
+pub struct ListenerRequest {
+    /// Service.
+    pub service: ServiceName,
+    /// Drop it after calling [`OnDemandListeners::set`].
+    pub done: oneshot::Sender<()>,
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use hickory_proto::op::{Message, MessageType, OpCode, Query};
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{Name, RData, Record, RecordType};
+
+    use super::*;
+    use crate::dns::{VirtualIpRange, VirtualIpTable};
+
+    #[test]
+    fn oldest_task_makes_room_only_at_the_limit() {
+        let limit = TaskLimit::new(2);
+        let ((mut first, _), (second, _)) = (limit.enter(), limit.enter());
+        drop(second);
+        let (mut third, made_room) = limit.enter();
+        assert!(!made_room && first.try_recv().is_err(), "the second task has ended");
+        let (_fourth, made_room) = limit.enter();
+        assert!(made_room && first.try_recv().is_ok() && third.try_recv().is_err());
+    }
+
+    const DEADLINE: Duration = Duration::from_secs(10);
+
+    async fn start(upstreams: Upstreams) -> (SocketAddr, CancellationToken) {
+        let vips = Arc::new(VirtualIpTable::in_memory(VirtualIpRange::default()));
+        vips.observe(&["orders".parse().unwrap()], SystemTime::now());
+        let zone = Zone::try_new("mesh", vips).unwrap();
+        let server = DnsServer::bind("127.0.0.1:0".parse().unwrap(), zone, upstreams).await.unwrap();
+        let (address, stop) = (server.local_address().unwrap(), CancellationToken::new());
+        tokio::spawn(server.run(stop.clone()));
+        (address, stop)
+    }
+
+    fn query(name: &str) -> Vec<u8> {
+        let mut message = Message::new(99, MessageType::Query, OpCode::Query);
+        message.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+        message.to_vec().unwrap()
+    }
+
+    async fn by_udp(server: SocketAddr, query: &[u8]) -> Message {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        socket.send_to(query, server).await.unwrap();
+        let mut reply = [0; 2048];
+        let received = tokio::time::timeout(DEADLINE, socket.recv(&mut reply)).await.expect("a reply in time").unwrap();
+        Message::from_vec(&reply[..received]).unwrap()
+    }
+
+    async fn by_tcp(server: SocketAddr, query: &[u8]) -> Message {
+        let mut stream = TcpStream::connect(server).await.unwrap();
+        stream.write_u16(query.len().try_into().unwrap()).await.unwrap();
+        stream.write_all(query).await.unwrap();
+        let mut reply = vec![0; stream.read_u16().await.unwrap().into()];
+        stream.read_exact(&mut reply).await.unwrap();
+        Message::from_vec(&reply).unwrap()
+    }
+
+    /// A DNS server that returns the same address for every name, over UDP and TCP.
+    async fn resolver() -> SocketAddr {
+        resolver_with(Ipv4Addr::new(192, 0, 2, 1)).await
+    }
+
+    async fn resolver_with(found: Ipv4Addr) -> SocketAddr {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        let udp = UdpSocket::bind(address).await.unwrap();
+        let answer = move |bytes: &[u8]| {
+            let mut message = Message::from_vec(bytes).unwrap().into_response();
+            let name = message.queries[0].name().clone();
+            message.add_answer(Record::from_rdata(name, 60, RData::A(A(found))));
+            message.to_vec().unwrap()
+        };
+        tokio::spawn(async move {
+            let mut buffer = [0; 2048];
+            while let Ok((length, client)) = udp.recv_from(&mut buffer).await {
+                // A forged response with another id, then the real one.
+                let mut forged = answer(&buffer[..length]);
+                forged[0] ^= 0xff;
+                udp.send_to(&forged, client).await.unwrap();
+                udp.send_to(&answer(&buffer[..length]), client).await.unwrap();
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = tcp.accept().await {
+                let mut query = vec![0; stream.read_u16().await.unwrap().into()];
+                stream.read_exact(&mut query).await.unwrap();
+                let reply = answer(&query);
+                stream.write_u16(reply.len().try_into().unwrap()).await.unwrap();
+                stream.write_all(&reply).await.unwrap();
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn service_resolves_over_udp_and_tcp() {
+        let (server, _stop) = start(Upstreams::Refuse).await;
+        for answer in [by_udp(server, &query("orders.mesh.")).await, by_tcp(server, &query("orders.mesh.")).await] {
+            assert_eq!(answer.metadata.id, 99);
+            assert_eq!(answer.answers.len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn other_names_are_refused_without_upstreams() {
+        let (server, _stop) = start(Upstreams::Refuse).await;
+        assert_eq!(by_udp(server, &query("example.com.")).await.metadata.response_code, ResponseCode::Refused);
+    }
+
+    #[tokio::test]
+    async fn other_names_are_forwarded() {
+        let (server, _stop) = start(Upstreams::Servers(vec![resolver().await])).await;
+        for answer in [by_udp(server, &query("example.com.")).await, by_tcp(server, &query("example.com.")).await] {
+            assert_eq!(answer.metadata.id, 99);
+            assert_eq!(answer.answers.len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn other_name_gets_no_address_of_a_service() {
+        let (server, _stop) = start(Upstreams::Servers(vec![resolver_with(Ipv4Addr::new(127, 77, 3, 4)).await])).await;
+        for answer in [by_udp(server, &query("page.example.")).await, by_tcp(server, &query("page.example.")).await] {
+            assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 0));
+        }
+    }
+
+    #[tokio::test]
+    async fn unreachable_resolver_is_skipped() {
+        let gone = {
+            let closed = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            closed.local_addr().unwrap()
+        };
+        let (server, _stop) = start(Upstreams::Servers(vec![gone, resolver().await])).await;
+        assert_eq!(by_udp(server, &query("example.com.")).await.answers.len(), 1);
+        let (server, _stop) = start(Upstreams::Servers(vec![gone])).await;
+        assert_eq!(by_udp(server, &query("example.com.")).await.metadata.response_code, ResponseCode::ServFail);
+    }
+
+    #[tokio::test]
+    async fn upstreams_come_from_resolv_conf() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "nameserver 192.0.2.7\n").unwrap();
+        let (server, _stop) = start(Upstreams::system(file.path(), VirtualIpRange::default())).await;
+        // Without our entry in the file, no client uses us as a resolver, and queries are not forwarded.
+        assert_eq!(by_udp(server, &query("example.com.")).await.metadata.response_code, ResponseCode::Refused);
+    }
+
+    #[tokio::test]
+    async fn clients_of_other_hosts_get_no_response() {
+        let (server, _stop) = start(Upstreams::Refuse).await;
+        let desk_is_local = |address: &str| {
+            let vips = Arc::new(VirtualIpTable::in_memory(VirtualIpRange::default()));
+            let desk = QueryHandler {
+                zone: Zone::try_new("mesh", vips).unwrap(),
+                upstreams: Upstreams::Refuse,
+                openings: None,
+                guard: Arc::new(RebindingGuard::new(&[], Box::new(|_| false))),
+                is_loopback: true,
+                forwarding: TaskLimit::new(1),
+                connections: TaskLimit::new(1),
+                counts: Arc::default(),
+            };
+            desk.is_local(address.parse().unwrap())
+        };
+        assert!(desk_is_local(&server.to_string()));
+        assert!(desk_is_local("[::1]:53"));
+        assert!(desk_is_local("[::ffff:127.0.0.1]:53"));
+        assert!(!desk_is_local("192.0.2.7:53"));
+    }
+
+    #[tokio::test]
+    async fn failing_resolver_is_followed_by_the_next_one() {
+        let failing = {
+            let (server, stop) = start(Upstreams::Servers(vec![])).await;
+            // It refuses foreign names while the test runs.
+            drop(stop);
+            server
+        };
+        let (server, _stop) = start(Upstreams::Servers(vec![failing, resolver().await])).await;
+        assert_eq!(by_udp(server, &query("example.com.")).await.answers.len(), 1);
+        let (server, _stop) = start(Upstreams::Servers(vec![failing])).await;
+        assert_eq!(by_udp(server, &query("example.com.")).await.metadata.response_code, ResponseCode::Refused);
+    }
+
+    #[tokio::test]
+    async fn unanswered_lookups_of_one_program_do_not_stop_others() {
+        let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (server, _stop) = start(Upstreams::Servers(vec![resolver.local_addr().unwrap()])).await;
+        let crawler = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let mut buffer = [0; 2048];
+        for _ in 0..=MAX_FORWARDED {
+            crawler.send_to(&query("silent.example."), server).await.unwrap();
+            // It has been forwarded, and gets no response.
+            tokio::time::timeout(DEADLINE, resolver.recv(&mut buffer)).await.expect("a query in time").unwrap();
+        }
+        let answer = async {
+            let (length, client) = resolver.recv_from(&mut buffer).await.unwrap();
+            let mut message = Message::from_vec(&buffer[..length]).unwrap().into_response();
+            let name = message.queries[0].name().clone();
+            message.add_answer(Record::from_rdata(name, 60, RData::A(A(Ipv4Addr::new(192, 0, 2, 1)))));
+            resolver.send_to(&message.to_vec().unwrap(), client).await.unwrap();
+        };
+        let question = query("example.com.");
+        let (answered, ()) = tokio::join!(by_udp(server, &question), answer);
+        assert_eq!(answered.answers.len(), 1);
+        // The oldest lookup made room.
+        let mut reply = [0; 2048];
+        let length = tokio::time::timeout(DEADLINE, crawler.recv(&mut reply)).await.expect("a reply in time").unwrap();
+        assert_eq!(Message::from_vec(&reply[..length]).unwrap().metadata.response_code, ResponseCode::ServFail);
+    }
+
+    #[test]
+    fn server_is_not_its_own_upstream() {
+        let own = "127.0.0.1:53".parse().unwrap();
+        let text = |upstreams: Upstreams| match upstreams.excluding(own) {
+            Upstreams::Servers(servers) => servers,
+            _ => Vec::new(),
+        };
+        let other: SocketAddr = "10.0.0.2:53".parse().unwrap();
+        assert_eq!(text(Upstreams::Servers(vec![own, other])), [other]);
+    }
+
+    #[tokio::test]
+    async fn service_resolves_only_if_its_address_leads_into_the_mesh() {
+        let vips = Arc::new(VirtualIpTable::in_memory(VirtualIpRange::default()));
+        vips.observe(&["orders".parse().unwrap(), "web".parse().unwrap()], SystemTime::now());
+        let zone = Zone::try_new("mesh", vips).unwrap();
+        let (openings, mut looked_up) = OnDemandListeners::new();
+        let server = DnsServer::bind("127.0.0.1:0".parse().unwrap(), zone, Upstreams::Refuse).await.unwrap();
+        let address = server.local_address().unwrap();
+        tokio::spawn(server.with_openings(Arc::clone(&openings)).run(CancellationToken::new()));
+        tokio::spawn(async move {
+            // Another program uses the port of `web`.
+            while let Some(opening) = looked_up.recv().await {
+                let leads = opening.service.name() == "orders";
+                openings.set([(opening.service, leads)].into());
+            }
+        });
+        for _ in 0..2 {
+            assert_eq!(by_udp(address, &query("orders.mesh.")).await.answers.len(), 1);
+        }
+        for _ in 0..2 {
+            let answer = by_tcp(address, &query("web.mesh.")).await;
+            assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 0));
+        }
+    }
+
+    #[tokio::test]
+    async fn redirected_query_is_not_forwarded_to_a_local_server() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "nameserver 127.0.0.1\nnameserver 192.0.2.7\n").unwrap();
+        let Upstreams::System(system) = Upstreams::of_host(file.path(), VirtualIpRange::default()) else {
+            unreachable!()
+        };
+        let servers = |was_leaving| system.servers(was_leaving).iter().map(ToString::to_string).collect::<Vec<_>>();
+        assert_eq!(servers(false), ["127.0.0.1:53", "192.0.2.7:53"]);
+        assert_eq!(servers(true), ["192.0.2.7:53"]);
+    }
+
+    #[tokio::test]
+    async fn server_stops_when_cancelled() {
+        let (server, stop) = start(Upstreams::Refuse).await;
+        stop.cancel();
+        let until_refused = async { while TcpStream::connect(server).await.is_ok() {} };
+        tokio::time::timeout(DEADLINE, until_refused).await.expect("the port is closed");
+    }
+}

@@ -1,0 +1,105 @@
+//! Redirected connections: the ports that they lead to, their original destination, and a probe of the redirect.
+//!
+//! Only root and programs with `CAP_NET_BIND_SERVICE` can listen on ports below 1024. So while the agent is stopped, no
+//! other user can take its traffic. An agent that may not use them either receives traffic at its configured ports while
+//! it is registered (see [`super::registration`]).
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::os::fd::AsFd;
+use std::time::Duration;
+use std::{fs, io};
+
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::{Ip6tOriginalDst, OriginalDst};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::dns::VirtualIpRange;
+
+/// Port for captured connections over TCP. IANA assigns it to nobody.
+pub const CAPTURE_PORT: u16 = 16;
+/// Port for DNS over UDP and TCP. IANA assigns it to nobody.
+pub const DNS_PORT: u16 = 14;
+
+/// The first port that every user may listen on, by default.
+const FIRST_UNPRIVILEGED: u16 = 1024;
+const FIRST_UNPRIVILEGED_FILE: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
+
+/// A port that only the redirect uses (port 1 was tcpmux, RFC 1078).
+const PROBE_PORT: u16 = 1;
+const GREETING: &[u8; 16] = b"starling capture";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The port that traffic is redirected to: the configured one if it is reserved itself, else `reserved`.
+pub const fn reserved_port(configured: u16, reserved: u16) -> u16 {
+    if configured < FIRST_UNPRIVILEGED { configured } else { reserved }
+}
+
+/// May every user of this network namespace listen on the reserved ports? Containers often allow it.
+pub(super) fn reserved_ports_are_open_to_all() -> bool {
+    let first = fs::read_to_string(FIRST_UNPRIVILEGED_FILE).ok().and_then(|text| text.trim().parse::<u16>().ok());
+    first.is_some_and(|first| first <= CAPTURE_PORT)
+}
+
+/// Original destination of a redirected connection (`SO_ORIGINAL_DST`, from connection tracking).
+///
+/// Accepts any TCP socket. For a connection that was not redirected, returns `NotFound` or its local address: compare
+/// the result with the virtual IP range.
+pub fn original_destination(stream: &impl AsFd) -> io::Result<SocketAddr> {
+    let fd = stream.as_fd();
+    match getsockopt(&fd, OriginalDst) {
+        Ok(address) => {
+            let ip = Ipv4Addr::from_bits(u32::from_be(address.sin_addr.s_addr));
+            Ok(SocketAddrV4::new(ip, u16::from_be(address.sin_port)).into())
+        }
+        Err(error) => match getsockopt(&fd, Ip6tOriginalDst) {
+            Ok(address) => {
+                let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
+                Ok(SocketAddrV6::new(ip, u16::from_be(address.sin6_port), 0, address.sin6_scope_id).into())
+            }
+            // The first error is reported.
+            Err(_) => Err(error.into()),
+        },
+    }
+}
+
+/// Do connections to virtual IPs reach a node? Listing nftables requires privileges, so the node connects to the
+/// reserved [`VirtualIpRange::probe_address`], and the receiver must respond with [`answer_probe`].
+///
+/// False if the redirect is missing, or no node responds within a second.
+pub async fn redirect_works(range: VirtualIpRange) -> bool {
+    let greeted = async {
+        let mut stream = TcpStream::connect((range.probe_address(), PROBE_PORT)).await?;
+        let mut greeting = [0; GREETING.len()];
+        stream.read_exact(&mut greeting).await?;
+        io::Result::Ok(greeting == *GREETING)
+    };
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, greeted).await, Ok(Ok(true)))
+}
+
+/// Is this the original destination of a connection from [`redirect_works`]?
+pub fn is_probe(range: VirtualIpRange, destination: SocketAddrV4) -> bool {
+    *destination.ip() == range.probe_address()
+}
+
+/// Responds to a connection for which [`is_probe`] is true.
+pub async fn answer_probe(mut stream: TcpStream) -> io::Result<()> {
+    stream.write_all(GREETING).await?;
+    stream.shutdown().await
+}
+
+/// Did a rule drop a packet? The sender sees it as an error.
+pub(super) fn was_dropped(sent: &io::Result<usize>) -> bool {
+    matches!(sent, Err(error) if error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_user_may_take_a_configured_port_but_not_the_one_that_traffic_leads_to() {
+        assert_eq!(reserved_port(4150, CAPTURE_PORT), 16);
+        assert_eq!(reserved_port(53, DNS_PORT), 53);
+    }
+}

@@ -1,0 +1,723 @@
+//! Virtual IPs: their range, the address of each service, and the file that keeps these over restarts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs, io};
+
+use arc_swap::ArcSwap;
+use ipnet::Ipv4Net;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use starling_proto::{ServiceName, Services};
+use tokio::sync::Notify;
+
+/// Maximum number of services, which limits the file and the memory of the table (about 2 MB when full).
+const MAX_SERVICES: usize = 16_384;
+
+/// Time for which the name of a vanished service still resolves: the mesh forgets a dead member after a day.
+const RETENTION: Duration = Duration::from_hours(24);
+
+/// Time for which an address counts as used after the last lookup or connection. Some programs look up a name only at
+/// their start.
+const IN_USE: Duration = Duration::from_hours(7 * 24);
+
+/// Minimum interval between updates of the time of use, to limit disk writes.
+const USE_INTERVAL: Duration = Duration::from_hours(1);
+
+/// Minimum interval between disk writes.
+const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum size of the file in bytes; a full table takes about 3 MB.
+const MAX_FILE: u64 = 8 << 20;
+
+const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+const LOCALHOST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 24);
+/// Maximum prefix length: the range must contain the DNS address at offset 53.
+const MAX_PREFIX_LEN: u8 = 26;
+const DNS_OFFSET: u32 = 53;
+const PROBE_OFFSET: u32 = 1;
+
+/// Mapping of services to virtual IPs.
+///
+/// Addresses are chosen by a hash of the service's name, so that nodes usually agree, and persisted, so that they
+/// survive restarts. Lock-free for readers; writers ([`VirtualIpTable::observe`]) take turns.
+pub struct VirtualIpTable {
+    range: VirtualIpRange,
+    most: usize,
+    path: Option<PathBuf>,
+    vips: ArcSwap<Vips>,
+    /// Services of the mesh. Not persisted.
+    services: ArcSwap<Services>,
+    writing: Mutex<()>,
+    changed: Notify,
+    /// All services are known: other names do not exist.
+    complete: AtomicBool,
+}
+
+impl VirtualIpTable {
+    /// An empty table without a file.
+    pub fn in_memory(range: VirtualIpRange) -> Self {
+        Self::with(range, None, Vips::default())
+    }
+
+    /// Loads the table from this file (`<data_dir>/vips.json`); blocking. A missing or damaged file, or one for another
+    /// range, only costs the stability of addresses: the error is logged, and usable entries are kept.
+    pub fn open(range: VirtualIpRange, path: PathBuf) -> Self {
+        let vips = load(&path, range, MAX_SERVICES);
+        Self::with(range, Some(path), vips)
+    }
+
+    fn with(range: VirtualIpRange, path: Option<PathBuf>, vips: Vips) -> Self {
+        let most = MAX_SERVICES.min(range.capacity());
+        Self {
+            range,
+            most,
+            path,
+            vips: ArcSwap::from_pointee(vips),
+            services: ArcSwap::default(),
+            writing: Mutex::new(()),
+            changed: Notify::new(),
+            complete: AtomicBool::new(true),
+        }
+    }
+
+    /// Sets whether all services of the mesh are known. Until then, unknown names may exist.
+    pub fn set_complete(&self, complete: bool) {
+        self.complete.store(complete, Ordering::Relaxed);
+    }
+
+    /// Are all services of the mesh known?
+    pub fn is_complete(&self) -> bool {
+        self.complete.load(Ordering::Relaxed)
+    }
+
+    /// Records that a local program uses the address of this service.
+    pub fn note_use(&self, service: &ServiceName, now: SystemTime) {
+        let now = unix(now);
+        let is_noted = |vip: &Vip| vip.used_at.is_some_and(|at| now.abs_diff(at) < USE_INTERVAL.as_secs());
+        if self.vips.load().of_service.get(service).is_none_or(is_noted) {
+            return;
+        }
+        let _turn = self.writing.lock();
+        let mut vips = Vips::clone(&self.vips.load());
+        if let Some(vip) = vips.of_service.get_mut(service) {
+            vip.used_at = Some(now);
+        }
+        self.vips.store(Arc::new(vips));
+        self.changed.notify_one();
+    }
+
+    /// Marks all addresses as used if the table comes from a version that did not record this.
+    pub fn assume_uses(&self, now: SystemTime) {
+        let _turn = self.writing.lock();
+        if !self.vips.load().lacks_uses {
+            return;
+        }
+        let mut vips = Vips::clone(&self.vips.load());
+        vips.lacks_uses = false;
+        vips.of_service.values_mut().for_each(|vip| vip.used_at = Some(unix(now)));
+        self.vips.store(Arc::new(vips));
+        self.changed.notify_one();
+    }
+
+    /// Services whose addresses local programs used within the last week.
+    pub fn in_use(&self, now: SystemTime) -> BTreeSet<ServiceName> {
+        let (now, vips) = (unix(now), self.vips.load());
+        let is_used = |vip: &Vip| {
+            vip.is_resolvable(now) && vip.used_at.is_some_and(|at| now < at.saturating_add(IN_USE.as_secs()))
+        };
+        vips.of_service.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Range of the addresses.
+    pub const fn range(&self) -> VirtualIpRange {
+        self.range
+    }
+
+    /// The address of a service, if it has one.
+    pub fn address_of(&self, service: &ServiceName) -> Option<Ipv4Addr> {
+        self.vips.load().of_service.get(service).map(|vip| vip.address)
+    }
+
+    /// The service at an address. It may no longer exist; the client then gets the mesh's error.
+    pub fn service_of(&self, address: Ipv4Addr) -> Option<ServiceName> {
+        self.vips.load().of_address.get(&address).cloned()
+    }
+
+    /// The address that a name resolves to: for services that exist, or did within the last day.
+    pub fn resolve(&self, service: &ServiceName, now: SystemTime) -> Option<Ipv4Addr> {
+        self.vips.load().of_service.get(service).filter(|vip| vip.is_resolvable(unix(now))).map(|vip| vip.address)
+    }
+
+    /// Does any name in this namespace resolve?
+    pub fn has_namespace(&self, namespace: &str, now: SystemTime) -> bool {
+        let (now, vips) = (unix(now), self.vips.load());
+        vips.of_service.iter().any(|(name, vip)| name.namespace() == namespace && vip.is_resolvable(now))
+    }
+
+    /// Sets the services of the mesh with their ports.
+    pub fn set_services(&self, services: Arc<Services>) {
+        self.services.store(services);
+    }
+
+    /// Ports of a service in ascending order; empty if nobody offers it.
+    pub fn ports_of(&self, service: &ServiceName) -> Vec<u16> {
+        let services = self.services.load();
+        let ports: BTreeSet<u16> = services
+            .get(service)
+            .into_iter()
+            .flat_map(|endpoints| endpoints.iter())
+            .map(|endpoint| endpoint.port)
+            .collect();
+        ports.into_iter().collect()
+    }
+
+    /// Number of services with an address.
+    pub fn len(&self) -> usize {
+        self.vips.load().of_service.len()
+    }
+
+    /// Is the table empty?
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// All services with their addresses.
+    pub fn entries(&self) -> Vec<(ServiceName, Ipv4Addr)> {
+        self.vips.load().of_service.iter().map(|(name, vip)| (name.clone(), vip.address)).collect()
+    }
+
+    /// Updates the set of existing services: new ones get an address, missing ones keep theirs. If the table is full,
+    /// new services replace those that have been missing longest.
+    pub fn observe<'a>(&self, known: impl IntoIterator<Item = &'a ServiceName>, now: SystemTime) -> TableChanges {
+        let _turn = self.writing.lock();
+        let known: BTreeSet<&ServiceName> = known.into_iter().collect();
+        if self.vips.load().knows_just(&known) {
+            return TableChanges::default();
+        }
+        let mut vips = Vips::clone(&self.vips.load());
+        let (new, changed) = vips.mark(&known, unix(now));
+        let mut observed = TableChanges::default();
+        for name in new {
+            match vips.place(self.range, self.most, name) {
+                Some(address) => observed.added.push((name.clone(), address)),
+                None => observed.refused += 1,
+            }
+        }
+        if changed || !observed.added.is_empty() {
+            self.vips.store(Arc::new(vips));
+            self.changed.notify_one();
+        }
+        observed
+    }
+
+    /// Writes the table to its file atomically; blocking. Does nothing without a file.
+    pub fn persist(&self) -> io::Result<()> {
+        let vips = self.vips.load_full();
+        self.path.as_ref().map_or(Ok(()), |path| store(path, self.range, &vips))
+    }
+
+    /// Writes the table after each change, on another thread. Runs until dropped; errors are logged and retried at the
+    /// next change. Call [`VirtualIpTable::persist`] once more before the process ends.
+    pub async fn keep_persisted(self: Arc<Self>) {
+        loop {
+            self.changed.notified().await;
+            tokio::time::sleep(PERSIST_INTERVAL).await;
+            let table = Arc::clone(&self);
+            match tokio::task::spawn_blocking(move || table.persist()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, path = ?self.path, "the addresses of services were not saved"),
+                Err(error) => tracing::error!(%error, "saving the addresses of services broke off"),
+            }
+        }
+    }
+}
+
+/// Changes of one call of [`VirtualIpTable::observe`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TableChanges {
+    /// Services with a new address.
+    pub added: Vec<(ServiceName, Ipv4Addr)>,
+    /// Number of services without an address, because the range is full.
+    pub refused: usize,
+}
+
+#[derive(Clone, Default)]
+struct Vips {
+    of_service: BTreeMap<ServiceName, Vip>,
+    of_address: BTreeMap<Ipv4Addr, ServiceName>,
+    /// Loaded from an older version, which did not record the use of addresses.
+    lacks_uses: bool,
+}
+
+impl Vips {
+    fn insert(&mut self, name: ServiceName, vip: Vip) {
+        self.of_address.insert(vip.address, name.clone());
+        self.of_service.insert(name, vip);
+    }
+
+    /// Does each of these have an address, and is every other one marked as missing?
+    fn knows_just(&self, known: &BTreeSet<&ServiceName>) -> bool {
+        let present = self.of_service.iter().filter(|(_, vip)| vip.absent_since.is_none()).map(|(name, _)| name);
+        present.eq(known.iter().copied())
+    }
+
+    /// Marks unknown services as missing, and only those. Returns services without an address, and whether any mark
+    /// changed.
+    fn mark<'a>(&mut self, known: &BTreeSet<&'a ServiceName>, now: u64) -> (Vec<&'a ServiceName>, bool) {
+        let (mut new, mut changed) = (Vec::new(), false);
+        // Both are sorted by name.
+        let mut addressed = self.of_service.iter_mut().peekable();
+        for service in known {
+            while let Some((_, vip)) = addressed.next_if(|(name, _)| name < service) {
+                changed |= vip.miss(now);
+            }
+            match addressed.next_if(|(name, _)| name == service) {
+                Some((_, vip)) => changed |= vip.absent_since.take().is_some(),
+                None => new.push(*service),
+            }
+        }
+        for (_, vip) in addressed {
+            changed |= vip.miss(now);
+        }
+        (new, changed)
+    }
+
+    fn place(&mut self, range: VirtualIpRange, most: usize, name: &ServiceName) -> Option<Ipv4Addr> {
+        if self.of_service.len() >= most {
+            self.evict_longest_missing()?;
+        }
+        let (start, size) = (hash(name), range.size());
+        let address = (0..size)
+            .map(|step| range.address_at(start.wrapping_add(step) % size))
+            .find(|address| range.is_assignable(*address) && !self.of_address.contains_key(address))?;
+        self.insert(name.clone(), Vip { address, absent_since: None, used_at: None });
+        Some(address)
+    }
+
+    fn evict_longest_missing(&mut self) -> Option<()> {
+        let missing = self.of_service.iter().filter_map(|(name, vip)| Some((vip.absent_since?, name)));
+        let name = missing.min()?.1.clone();
+        let vip = self.of_service.remove(&name)?;
+        self.of_address.remove(&vip.address);
+        Some(())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Vip {
+    address: Ipv4Addr,
+    /// Unix seconds since which the service is missing; `None` while it exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    absent_since: Option<u64>,
+    /// Unix seconds of the last lookup or connection by a local program, to the hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    used_at: Option<u64>,
+}
+
+impl Vip {
+    /// Marks it as missing since `now`; false if it was missing before.
+    fn miss(&mut self, now: u64) -> bool {
+        let was_known = self.absent_since.is_none();
+        self.absent_since.get_or_insert(now);
+        was_known
+    }
+
+    fn is_resolvable(&self, now: u64) -> bool {
+        self.absent_since.is_none_or(|since| now < since.saturating_add(RETENTION.as_secs()))
+    }
+}
+
+/// FNV-1a hash of the name's path, folded to 32 bits: identical on all nodes and in all releases.
+fn hash(name: &ServiceName) -> u32 {
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    for byte in name.path().bytes() {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    }
+    // Any 32 bits of the hash are sufficient.
+    #[allow(clippy::cast_possible_truncation)]
+    let folded = (hash ^ (hash >> 32)) as u32;
+    folded ^ (folded >> 16)
+}
+
+fn unix(now: SystemTime) -> u64 {
+    now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    range: Ipv4Net,
+    services: BTreeMap<ServiceName, Vip>,
+    /// Does it record the use of addresses? Older versions did not.
+    #[serde(default)]
+    has_uses: bool,
+}
+
+/// Loads valid entries: at most `most`, each with a unique address in the range.
+fn load(path: &Path, range: VirtualIpRange, most: usize) -> Vips {
+    let stored = match read(path) {
+        Ok(Some(stored)) => stored,
+        Ok(None) => return Vips::default(),
+        Err(error) => {
+            tracing::warn!(%error, path = %path.display(), "services get new addresses: their file can't be read");
+            return Vips::default();
+        }
+    };
+    let mut vips = Vips::default();
+    let count = stored.services.len();
+    vips.lacks_uses = !stored.has_uses;
+    for (name, vip) in stored.services.into_iter().take(most) {
+        if range.is_assignable(vip.address) && !vips.of_address.contains_key(&vip.address) {
+            vips.insert(name, vip);
+        }
+    }
+    let unusable = count - vips.of_service.len();
+    if unusable > 0 {
+        tracing::warn!(unusable, path = %path.display(), stored_range = %stored.range, %range, "some services get new addresses");
+    }
+    vips
+}
+
+fn read(path: &Path) -> io::Result<Option<Stored>> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut text = Vec::new();
+    file.take(MAX_FILE).read_to_end(&mut text)?;
+    Ok(Some(serde_json::from_slice(&text)?))
+}
+
+fn store(path: &Path, range: VirtualIpRange, vips: &Vips) -> io::Result<()> {
+    let text = serde_json::to_vec(&Stored { range: range.net(), services: vips.of_service.clone(), has_uses: true })?;
+    let draft = path.with_extension("json.new");
+    let mut file = File::create(&draft)?;
+    file.write_all(&text)?;
+    file.sync_all()?;
+    fs::rename(&draft, path)?;
+    // Syncs the rename to disk.
+    if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Loopback range of virtual IPs, `127.77.0.0/16` by default.
+///
+/// Its first and last address, [`VirtualIpRange::dns_address`] and [`VirtualIpRange::probe_address`] are reserved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct VirtualIpRange(Ipv4Net);
+
+/// Why a range cannot be used for virtual IPs.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VirtualIpRangeError {
+    /// Outside `127.0.0.0/8`: packets would leave the host if the redirect is missing.
+    #[error("{0} is not within 127.0.0.0/8: choose a loopback range such as 127.77.0.0/16")]
+    NotLoopback(Ipv4Net),
+    /// Contains addresses used by the host (`127.0.0.1`, and `127.0.0.53` of systemd-resolved).
+    #[error("{0} takes in 127.0.0.0/24, which the host itself uses: choose a range such as 127.77.0.0/16")]
+    HoldsLocalhost(Ipv4Net),
+    /// Fewer than 64 addresses.
+    #[error("{0} is too small: a prefix of at most /26 is needed")]
+    TooSmall(Ipv4Net),
+}
+
+impl VirtualIpRange {
+    /// Host bits are cleared.
+    pub fn try_new(net: Ipv4Net) -> Result<Self, VirtualIpRangeError> {
+        let net = net.trunc();
+        if !LOOPBACK.contains(&net) {
+            return Err(VirtualIpRangeError::NotLoopback(net));
+        }
+        if net.contains(&LOCALHOST) || LOCALHOST.contains(&net) {
+            return Err(VirtualIpRangeError::HoldsLocalhost(net));
+        }
+        if net.prefix_len() > MAX_PREFIX_LEN {
+            return Err(VirtualIpRangeError::TooSmall(net));
+        }
+        Ok(Self(net))
+    }
+
+    /// The range as a network.
+    pub const fn net(&self) -> Ipv4Net {
+        self.0
+    }
+
+    /// Address of the DNS server once the capture is installed, port 53: `127.77.0.53`.
+    pub fn dns_address(&self) -> Ipv4Addr {
+        self.address_at(DNS_OFFSET)
+    }
+
+    /// Address for testing the redirect: `127.77.0.1`.
+    pub fn probe_address(&self) -> Ipv4Addr {
+        self.address_at(PROBE_OFFSET)
+    }
+
+    /// Can this address be assigned to a service?
+    pub fn is_assignable(&self, address: Ipv4Addr) -> bool {
+        let reserved = [self.0.network(), self.0.broadcast(), self.dns_address(), self.probe_address()];
+        self.0.contains(&address) && !reserved.contains(&address)
+    }
+
+    /// Is the address in the range, reserved ones included?
+    pub fn contains(&self, address: Ipv4Addr) -> bool {
+        self.0.contains(&address)
+    }
+
+    /// Number of assignable addresses.
+    pub fn capacity(&self) -> usize {
+        self.size() as usize - 4
+    }
+
+    /// Number of addresses, reserved ones included; at most 2^24.
+    pub fn size(self) -> u32 {
+        1 << (32 - self.0.prefix_len())
+    }
+
+    /// The address at this offset.
+    pub fn address_at(self, offset: u32) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.0.network().to_bits() + offset)
+    }
+}
+
+impl Default for VirtualIpRange {
+    fn default() -> Self {
+        Self(Ipv4Net::new_assert(Ipv4Addr::new(127, 77, 0, 0), 16))
+    }
+}
+
+impl fmt::Display for VirtualIpRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Debug for VirtualIpRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "VipRange({})", self.0)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::prelude::*;
+    use starling_proto::testing::endpoint;
+    use starling_proto::{Endpoint, Protocol};
+
+    use super::*;
+
+    /// These services, each offered on these ports by separate nodes.
+    pub(in crate::dns) fn offered(services: &[(&str, &[u16])]) -> Arc<Services> {
+        let service = |(name, ports): &(&str, &[u16])| {
+            let endpoint =
+                |(n, port): (u8, &u16)| Endpoint { port: *port, protocol: Protocol::Tcp, ..endpoint(name, n) };
+            (name.parse().unwrap(), (1..).zip(*ports).map(endpoint).collect())
+        };
+        Arc::new(services.iter().map(service).collect())
+    }
+
+    fn at(seconds: u64) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(seconds)
+    }
+
+    fn names(text: &[&str]) -> BTreeSet<ServiceName> {
+        text.iter().map(|name| name.parse().unwrap()).collect()
+    }
+
+    fn numbered(count: usize) -> BTreeSet<ServiceName> {
+        (0..count).map(|n| format!("s{n}").parse().unwrap()).collect()
+    }
+
+    /// Path of a file that does not exist yet.
+    fn file() -> (tempfile::TempDir, PathBuf) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("vips.json");
+        (directory, path)
+    }
+
+    #[test]
+    fn nodes_choose_the_same_address() {
+        let (one, other) = (
+            VirtualIpTable::in_memory(VirtualIpRange::default()),
+            VirtualIpTable::in_memory(VirtualIpRange::default()),
+        );
+        one.observe(&names(&["orders", "stock", "web.shop"]), at(0));
+        other.observe(&names(&["orders"]), at(5));
+        let orders = "orders".parse().unwrap();
+        assert!(one.address_of(&orders).is_some());
+        assert_eq!(one.address_of(&orders), other.address_of(&orders));
+        assert_eq!(one.service_of(one.address_of(&orders).unwrap()), Some(orders));
+    }
+
+    #[test]
+    fn each_port_is_listed_once() {
+        let table = VirtualIpTable::in_memory(VirtualIpRange::default());
+        table.observe(&names(&["a", "orders", "web.shop"]), at(0));
+        table.set_services(offered(&[("b", &[1]), ("orders", &[80, 80, 8]), ("web.shop", &[2])]));
+        assert_eq!(table.ports_of(&"orders".parse().unwrap()), [8, 80]);
+        assert_eq!(table.ports_of(&"a".parse().unwrap()), [0; 0], "nobody offers it now");
+    }
+
+    #[test]
+    fn address_is_the_same_in_every_release() {
+        let table = VirtualIpTable::in_memory(VirtualIpRange::default());
+        table.observe(&names(&["orders", "orders.shop"]), at(0));
+        let placed: Vec<String> = table.entries().iter().map(|(name, vip)| format!("{name} {vip}")).collect();
+        assert_eq!(placed, ["orders 127.77.180.59", "orders.shop 127.77.71.166"]);
+    }
+
+    #[test]
+    fn missing_service_keeps_its_address_and_resolves_for_a_day() {
+        let table = VirtualIpTable::in_memory(VirtualIpRange::default());
+        let orders = "orders".parse().unwrap();
+        table.observe(&names(&["orders"]), at(100));
+        let vip = table.address_of(&orders);
+        assert_eq!(table.observe(&names(&[]), at(200)), TableChanges::default());
+        assert_eq!(table.resolve(&orders, at(200 + 86_399)), vip);
+        assert_eq!(table.resolve(&orders, at(200 + 86_400)), None);
+        assert_eq!(table.address_of(&orders), vip);
+        table.observe(&names(&["orders"]), at(500_000));
+        assert_eq!(table.resolve(&orders, at(900_000)), vip);
+    }
+
+    #[test]
+    fn addresses_survive_a_restart() {
+        let (_directory, path) = file();
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        table.observe(&numbered(50), at(1));
+        table.observe(&numbered(40), at(2));
+        table.persist().unwrap();
+        let again = VirtualIpTable::open(VirtualIpRange::default(), path);
+        assert_eq!(again.entries(), table.entries());
+        assert_eq!(again.resolve(&"s49".parse().unwrap(), at(2 + 86_400)), None);
+        assert_eq!(again.resolve(&"s1".parse().unwrap(), at(2 + 86_400)), table.address_of(&"s1".parse().unwrap()));
+    }
+
+    #[test]
+    fn damaged_or_foreign_file_is_ignored() {
+        let (_directory, path) = file();
+        fs::write(&path, b"{\"range\":").unwrap();
+        assert!(VirtualIpTable::open(VirtualIpRange::default(), path.clone()).is_empty());
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        table.observe(&names(&["orders"]), at(1));
+        table.persist().unwrap();
+        let other = VirtualIpRange::try_new("127.90.0.0/24".parse().unwrap()).unwrap();
+        assert!(VirtualIpTable::open(other, path.clone()).is_empty());
+        fs::write(
+        &path,
+        br#"{"range":"127.77.0.0/16","services":{"a":{"address":"127.77.0.9"},"b":{"address":"127.77.0.9"},"c":{"address":"127.77.0.53"}}}"#,
+    )
+    .unwrap();
+        assert_eq!(
+            VirtualIpTable::open(VirtualIpRange::default(), path).entries(),
+            [("a".parse().unwrap(), "127.77.0.9".parse().unwrap())]
+        );
+    }
+
+    #[test]
+    fn full_range_refuses_new_services() {
+        let range = VirtualIpRange::try_new("127.90.0.0/26".parse().unwrap()).unwrap();
+        let table = VirtualIpTable::in_memory(range);
+        assert_eq!(table.observe(&numbered(62), at(1)).refused, 2);
+        assert_eq!(table.len(), range.capacity());
+        let known: BTreeSet<_> = table.entries().into_iter().map(|(name, _)| name).skip(1).collect();
+        table.observe(&known, at(2));
+        let mut grown = known.clone();
+        grown.insert("late".parse().unwrap());
+        assert_eq!(table.observe(&grown, at(3)).added.len(), 1);
+        assert_eq!(table.observe(&numbered(70), at(4)).refused, 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_is_persisted() {
+        let (_directory, path) = file();
+        let table = Arc::new(VirtualIpTable::open(VirtualIpRange::default(), path.clone()));
+        let keeper = tokio::spawn(Arc::clone(&table).keep_persisted());
+        table.observe(&names(&["orders"]), at(1));
+        tokio::time::timeout(Duration::from_secs(10), async {
+            while !path.exists() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        })
+        .await
+        .expect("the file appears");
+        keeper.abort();
+    }
+
+    proptest! {
+        #[test]
+        fn addresses_are_unique_and_stable(
+            steps in prop::collection::vec(prop::collection::btree_set(0_usize..90, 0..50), 1..20)
+        ) {
+            let range = VirtualIpRange::try_new("127.90.0.0/25".parse().unwrap()).unwrap();
+            let table = VirtualIpTable::in_memory(range);
+            let mut placed: BTreeMap<ServiceName, Ipv4Addr> = BTreeMap::new();
+            for (step, numbers) in steps.iter().enumerate() {
+                let known: BTreeSet<ServiceName> = numbers.iter().map(|n| format!("s{n}").parse().unwrap()).collect();
+                prop_assert_eq!(table.observe(&known, at(step as u64)).refused, 0);
+                for (name, vip) in table.entries() {
+                    prop_assert!(range.is_assignable(vip));
+                    prop_assert_eq!(*placed.entry(name.clone()).or_insert(vip), vip);
+                    prop_assert_eq!(table.service_of(vip), Some(name));
+                }
+                let distinct: BTreeSet<_> = placed.values().collect();
+                prop_assert_eq!(distinct.len(), placed.len());
+            }
+        }
+    }
+
+    #[test]
+    fn address_is_in_use_for_a_week_after_a_lookup() {
+        let (_directory, path) = file();
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        let orders: ServiceName = "orders".parse().unwrap();
+        table.observe(&names(&["orders", "web"]), at(0));
+        assert!(table.in_use(at(0)).is_empty());
+        table.note_use(&orders, at(10));
+        table.persist().unwrap();
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path);
+        table.assume_uses(at(20));
+        assert_eq!(table.in_use(at(20)), [orders].into());
+        assert!(table.in_use(at(8 * 24 * 3600)).is_empty());
+    }
+
+    #[test]
+    fn addresses_of_an_older_version_count_as_used() {
+        let (_directory, path) = file();
+        std::fs::write(&path, r#"{"range":"127.77.0.0/16","services":{"orders":{"address":"127.77.3.4"}}}"#).unwrap();
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path);
+        assert!(table.in_use(at(20)).is_empty());
+        table.assume_uses(at(20));
+        assert_eq!(table.in_use(at(20)).len(), 1);
+    }
+
+    #[test]
+    fn default_range_reserves_four_addresses() {
+        let range = VirtualIpRange::default();
+        assert_eq!(range.dns_address(), Ipv4Addr::new(127, 77, 0, 53));
+        assert_eq!(range.capacity(), 65_532);
+        for reserved in ["127.77.0.0", "127.77.255.255", "127.77.0.53", "127.77.0.1", "127.78.0.5"] {
+            assert!(!range.is_assignable(reserved.parse().unwrap()), "{reserved}");
+        }
+        assert!(range.is_assignable("127.77.0.2".parse().unwrap()));
+    }
+
+    #[test]
+    fn invalid_range_is_refused_with_a_hint() {
+        let refused = |net: &str| VirtualIpRange::try_new(net.parse().unwrap()).unwrap_err();
+        assert!(matches!(refused("10.0.0.0/16"), VirtualIpRangeError::NotLoopback(_)));
+        assert!(matches!(refused("127.0.0.0/8"), VirtualIpRangeError::HoldsLocalhost(_)));
+        assert!(matches!(refused("127.0.0.0/16"), VirtualIpRangeError::HoldsLocalhost(_)));
+        assert!(matches!(refused("127.0.0.64/26"), VirtualIpRangeError::HoldsLocalhost(_)));
+        assert!(matches!(refused("127.9.0.0/27"), VirtualIpRangeError::TooSmall(_)));
+        assert!(VirtualIpRange::try_new("127.9.0.0/26".parse().unwrap()).is_ok());
+        assert!(VirtualIpRange::try_new("127.128.0.0/9".parse().unwrap()).is_ok());
+    }
+}
