@@ -112,7 +112,7 @@ pub fn enable_redirect_keepalive(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// The same by host name.
+/// [`connect_local`] by host name.
 ///
 /// # Errors
 /// The error of the last address.
@@ -122,7 +122,7 @@ pub async fn connect_local_by_name(host: &str, port: u16) -> io::Result<TcpStrea
 }
 
 /// Connects to the first of a host's addresses that accepts. The next one is tried when the last one has failed, or after
-/// [`CONNECT_ATTEMPT_DELAY`], while the others continue (RFC 8305).
+/// 250 ms, while the others continue (RFC 8305).
 ///
 /// # Errors
 /// The last error, if all addresses fail.
