@@ -7,33 +7,51 @@ use std::time::{Duration, Instant};
 use starling_proto::{MemberIdentity, NodeId};
 
 use crate::admission::Admission;
+use crate::rate_limit::{RateLimit, TokenBucket};
 
-/// Time from the return of a member to the query, so that the other members behind a partition are up again by then.
+/// Time from the failure or return of a member to the query, so that one query covers all members behind a partition.
 const QUERY_DELAY: Duration = Duration::from_secs(2);
+/// Reported departures of all members together, `force-leave` notices included. Otherwise a flood of such notices would
+/// get past the limit of its author by way of the members that accepted other parts of it.
+const REPORT_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_secs(2) };
 
 /// Schedules the queries, and remembers pruned members for the queries of other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
-    /// A member that returned, and when to ask it.
-    returned: Option<(Instant, NodeId)>,
+    query_at: Option<Instant>,
+    /// A member that returned since the last query.
+    returned: Option<NodeId>,
+    reports: TokenBucket,
     last_asked: Option<NodeId>,
     /// Members removed with `force-leave --prune`, with the time.
     pruned: BTreeMap<NodeId, (MemberIdentity, Instant)>,
 }
 
 impl Departures {
+    /// A member went down: it may have left while this node was cut off.
+    pub(crate) fn on_down(&mut self, now: Instant) {
+        self.query_at.get_or_insert(now + QUERY_DELAY);
+    }
+
     /// A member that was down is up: it may have been on the other side of a partition.
     pub(crate) fn on_returned(&mut self, node: NodeId, now: Instant) {
-        self.returned.get_or_insert((now + QUERY_DELAY, node));
+        self.query_at.get_or_insert(now + QUERY_DELAY);
+        self.returned = Some(node);
     }
 
-    pub(crate) fn next(&self) -> Option<Instant> {
-        self.returned.map(|(due, _)| due)
+    pub(crate) const fn next(&self) -> Option<Instant> {
+        self.query_at
     }
 
-    /// The returned member to ask now.
-    pub(crate) fn take_due(&mut self, now: Instant) -> Option<NodeId> {
-        self.returned.take_if(|(due, _)| *due <= now).map(|(_, node)| node)
+    /// The member to ask now.
+    pub(crate) fn take_due(&mut self, this: NodeId, admission: &Admission, now: Instant) -> Option<NodeId> {
+        self.query_at.take_if(|due| *due <= now)?;
+        self.returned.take().or_else(|| self.next_in_turn(this, admission))
+    }
+
+    /// Counts a departure that another member caused or reported. False above the limit.
+    pub(crate) fn count_report(&mut self, now: Instant) -> bool {
+        self.reports.try_take(REPORT_RATE, now)
     }
 
     /// The member for a periodic query: each that is up in turn. Starts after `this`, which spreads the queries.

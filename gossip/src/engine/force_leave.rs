@@ -38,6 +38,7 @@ impl Engine {
             return;
         }
         if self.admission.get_mut(by).is_some_and(|author| author.limits.allow_force_leave(now)) {
+            self.departures.count_report(now);
             self.on_force_left(by, identity, prune, reason, now);
         } else {
             self.report_violation(by, Violation::ForceLeaveFlood, now);
@@ -79,7 +80,7 @@ impl Engine {
             rank(&identity) >= rank(&peer.identity) && (peer.state == State::Down || pruned && !peer.state.is_up())
         });
         let Some(reporter) = self.admission.get_mut(by).filter(|_| is_news) else { return };
-        if !reporter.limits.allow_force_leave(now) {
+        if !reporter.limits.allow_force_leave(now) || !self.departures.count_report(now) {
             return;
         }
         let reason = format!("reported by {}", reporter.name());

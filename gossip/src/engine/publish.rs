@@ -65,6 +65,7 @@ impl Engine {
         if state == State::Down {
             let up = 1 + self.admission.up();
             self.reconnects.on_down(node, up, &self.timings, &mut self.rng, now);
+            self.departures.on_down(now);
         } else if self.reconnects.remove(node) && state.is_up() {
             self.departures.on_returned(node, now);
         }
