@@ -66,10 +66,10 @@ impl Engine {
         self.on_forgotten(identity.node_id, now);
     }
 
-    /// Asks a member how it lists the members that have one of these states here.
-    pub(super) fn query_departures(&mut self, ask: NodeId, is_meant: fn(State) -> bool, now: Instant) {
+    /// Asks a member how it lists the members that are not up here. Those that have left may have been pruned since.
+    pub(super) fn query_departures(&mut self, ask: NodeId, now: Instant) {
         let Some(peer) = self.admission.get(ask).filter(|peer| peer.state.is_up()) else { return };
-        let ids = self.admission.iter().filter(|(_, peer)| is_meant(peer.state)).map(|(node, _)| node).collect();
+        let ids = self.admission.iter().filter(|(_, peer)| !peer.state.is_up()).map(|(node, _)| node).collect();
         self.request_credentials(ask, peer.identity.address.quic(), ids, now);
     }
 

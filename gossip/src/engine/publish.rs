@@ -216,7 +216,7 @@ impl Engine {
         }
         self.departures.expire(forget_after, now);
         if let Some(ask) = self.departures.next_in_turn(self.local.node(), &self.admission) {
-            self.query_departures(ask, |state| state == State::Down, now);
+            self.query_departures(ask, now);
         }
     }
 

@@ -46,8 +46,7 @@ impl Engine {
         self.send_broadcasts(now);
         self.reconnect_down_members(now);
         if let Some(ask) = self.departures.take_due(self.local.node(), &self.admission, now) {
-            // Members that have left may have been pruned since.
-            self.query_departures(ask, |state| !state.is_up(), now);
+            self.query_departures(ask, now);
         }
         self.sweep(now);
     }

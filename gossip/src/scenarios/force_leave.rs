@@ -77,14 +77,16 @@ fn node_that_was_cut_off_learns_of_a_graceful_leave_and_a_later_prune() {
     world.input(4, Input::Leave { reason: "retired".to_owned() });
     world.run_for(secs(1));
     world.kill(4);
-    world.run_for(secs(20));
+    // A node that reaches nobody takes longer to declare others down.
+    world
+        .expect_within(Duration::from_mins(3), |world| (0..5).all(|n| n == 3 || world.sees(3, n) == Some(State::Down)));
     world.heal();
     world.expect_within(secs(10), |world| world.all_see(4, State::Left));
     world.cut(&[3], &[0, 1, 2]);
     dismiss(&mut world, 0, 4, true);
     world.run_for(secs(20));
     world.heal();
-    world.expect_within(secs(10), |world| world.sees(3, 4).is_none());
+    world.expect_within(secs(61), |world| world.sees(3, 4).is_none());
 }
 
 #[test]

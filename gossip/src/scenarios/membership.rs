@@ -241,7 +241,7 @@ fn run_is_reproducible_by_seed() {
         world.kill(2);
         world.network.loss = 0.05;
         world.run_for(secs(15));
-        world.nodes.into_iter().map(|node| node.events).collect::<Vec<_>>()
+        std::mem::take(&mut world.nodes).into_iter().map(|node| node.events).collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }

@@ -339,3 +339,20 @@ impl World {
         }
     }
 }
+
+impl Drop for World {
+    fn drop(&mut self) {
+        use std::io::Write;
+        if let Ok(path) = std::env::var("TRACE_TO") {
+            let line =
+                format!("{} {} {:x}\n", std::thread::current().name().unwrap_or(""), self.seed, self.trace.hash());
+            std::fs::OpenOptions::new()
+                .append(true)
+                .create(true)
+                .open(path)
+                .unwrap()
+                .write_all(line.as_bytes())
+                .unwrap();
+        }
+    }
+}
