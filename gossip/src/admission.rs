@@ -1,3 +1,5 @@
+//! The table of admitted nodes, with the rules for names, keys and the size of the mesh, and their rate limits.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -7,14 +9,28 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
 use crate::lifeguard::FlapDetector;
-use crate::peer_limits::PeerLimits;
+use crate::rate_limit::{KeyedRateLimiter, RateLimit, TokenBucket};
 use crate::replay::ReplayWindow;
-use crate::{Refusal, State, VerifiedCredential};
+use crate::{ConnectedPeer, Refusal, State, VerifiedCredential, Violation};
 
 /// After a node went down its key stays reserved for it for this long: the host may be restarting.
 const KEY_RESERVED_FOR: Duration = Duration::from_mins(10);
 /// What a node has sent before it stopped arrives within this time.
 const IN_FLIGHT: Duration = Duration::from_secs(1);
+/// State exchanges per peer, whichever side dials. A member that is down is dialed at most once a second.
+const JOIN_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_millis(250) };
+/// Names whose joins are rate limited at a time.
+const MAX_JOINING_PEERS: usize = 2_048;
+/// Datagrams from unknown addresses, all together: new nodes, and nodes that moved.
+const UNKNOWN_SENDER_RATE: RateLimit = RateLimit { burst: 4_096, interval: Duration::from_millis(2) };
+/// Datagrams processed per source. In a mesh of 500 a member receives some tens a second from all others together.
+const DATAGRAM_RATE: RateLimit = RateLimit { burst: 1_024, interval: Duration::from_millis(4) };
+/// Notices rebroadcast per author. An author may offer 256 services at once.
+const NOTICE_RATE: RateLimit = RateLimit { burst: 320, interval: Duration::from_millis(200) };
+/// `force-leave` notices accepted per author: enough for a rack, too few to remove a site.
+const FORCE_LEAVE_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_secs(2) };
+/// A violating member is logged at most this often.
+const REPORT_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_mins(1) };
 
 /// The admitted nodes: each has a credential of the mesh and has sent a packet or a state itself.
 #[derive(Debug)]
@@ -24,146 +40,32 @@ pub(crate) struct Admission {
     /// Number of peers that are up.
     up: usize,
     limit: usize,
-}
-
-#[derive(Debug)]
-pub(crate) struct Peer {
-    /// Encoded, for other members that request it.
-    pub(crate) credential: Bytes,
-    pub(crate) verified: VerifiedCredential,
-    /// The highest identity that it signed itself.
-    pub(crate) identity: MemberIdentity,
-    /// Replay window of its packets.
-    pub(crate) window: ReplayWindow<16>,
-    /// Replay window of its notices.
-    pub(crate) notices: ReplayWindow<4>,
-    /// The incarnation that the mesh knows.
-    pub(crate) incarnation: u16,
-    /// The highest incarnation of its current identity that it signed itself.
-    pub(crate) signed_incarnation: u16,
-    pub(crate) state: State,
-    pub(crate) since: Instant,
-    /// The identity in which it left gracefully.
-    pub(crate) left: Option<(Generation, u16)>,
-    /// The identity that an operator removed, or that another node replaced.
-    pub(crate) force_left: Option<(Generation, u16)>,
-    /// The identity that has left according to another member.
-    pub(crate) reported_left: Option<(Generation, u16)>,
-    /// The last node with its key that was refused.
-    pub(crate) copy: Option<RefusedCopy>,
-    pub(crate) load: v1::LoadSummary,
-    /// When its last datagram was accepted.
-    pub(crate) last_heard: Option<Instant>,
-    /// Source and time of its last signed datagram that did not come from its address. Only for diagnosis.
-    pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
-    pub(crate) catalog_hash: u64,
-    /// Hash of its signed documents; 0 if its version has none.
-    pub(crate) documents: u64,
-    /// Epochs for which it has another key than this node, as of the last state exchange.
-    pub(crate) conflicting_keys: Vec<u32>,
-    pub(crate) limits: PeerLimits,
-    /// Members that accuse its current incarnation, at most [`MAX_ACCUSERS`](crate::lifeguard::MAX_ACCUSERS).
-    pub(crate) accusers: BTreeSet<NodeId>,
-    pub(crate) flap_detector: FlapDetector,
-    /// Earliest time to tell it again that it is listed as down.
-    pub(crate) report_down_after: Instant,
-    /// Earliest time to request a renewed certificate.
-    pub(crate) request_certificate_after: Instant,
-}
-
-/// A later start of a member's key at another address. It is a copy if the member is alive beside it, else the host has
-/// moved.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RefusedCopy {
-    pub(crate) identity: MemberIdentity,
-    first_seen: Instant,
-    last_seen: Instant,
-    pub(crate) is_proven: bool,
-}
-
-/// A valid credential with its encoding.
-#[derive(Debug, Clone)]
-pub(crate) struct Proof {
-    pub(crate) credential: Bytes,
-    pub(crate) verified: VerifiedCredential,
-}
-
-/// Orders the identities of one node: the higher one is current.
-pub(crate) const fn rank(identity: &MemberIdentity) -> (Generation, u16) {
-    (identity.generation, identity.rejoin)
-}
-
-impl Peer {
-    fn new(proof: Proof, identity: MemberIdentity, floor: u64, now: Instant) -> Self {
-        Self {
-            credential: proof.credential,
-            verified: proof.verified,
-            window: ReplayWindow::new(identity.generation, floor),
-            notices: ReplayWindow::new(identity.generation, 0),
-            identity,
-            incarnation: 0,
-            signed_incarnation: 0,
-            // Until foca reports it as alive.
-            state: State::Down,
-            since: now,
-            left: None,
-            force_left: None,
-            reported_left: None,
-            copy: None,
-            load: v1::LoadSummary::default(),
-            last_heard: None,
-            wrong_source: None,
-            catalog_hash: 0,
-            documents: 0,
-            conflicting_keys: Vec::new(),
-            limits: PeerLimits::default(),
-            accusers: BTreeSet::new(),
-            flap_detector: FlapDetector::default(),
-            report_down_after: now,
-            request_certificate_after: now,
-        }
-    }
-
-    /// Left gracefully, and has not come back.
-    pub(crate) fn has_left(&self) -> bool {
-        self.left.is_some_and(|left| left >= rank(&self.identity))
-    }
-
-    /// Removed by an operator or replaced, and has not come back.
-    pub(crate) fn was_force_left(&self) -> bool {
-        self.force_left.is_some_and(|force_left| force_left >= rank(&self.identity))
-    }
-
-    /// Left or was removed, as far as this node knows, and has not come back.
-    pub(crate) fn is_gone(&self) -> bool {
-        self.has_left() || self.was_force_left() || self.reported_left.is_some_and(|left| left >= rank(&self.identity))
-    }
-
-    pub(crate) fn name(&self) -> String {
-        self.verified.spiffe.node().to_owned()
-    }
-
-    /// It proved that it is alive: another node that runs with its key has a copy.
-    pub(crate) fn on_alive(&mut self, now: Instant) {
-        if let Some(copy) = &mut self.copy {
-            copy.is_proven |= now.saturating_duration_since(copy.first_seen) > IN_FLIGHT;
-        }
-    }
-
-    /// The node that was refused lately with a key of this member.
-    pub(crate) fn recent_copy(&self, now: Instant) -> Option<RefusedCopy> {
-        self.copy.filter(|copy| now.saturating_duration_since(copy.last_seen) < KEY_RESERVED_FOR)
-    }
-
-    fn on_refused_copy(&mut self, identity: MemberIdentity, now: Instant) {
-        let new = RefusedCopy { identity, first_seen: now, last_seen: now, is_proven: false };
-        self.copy = Some(RefusedCopy { identity, last_seen: now, ..self.recent_copy(now).unwrap_or(new) });
-    }
+    /// By the name and the gossip key in the certificate.
+    joins: KeyedRateLimiter<(SpiffeId, Option<NodeId>)>,
+    unknown_senders: TokenBucket,
 }
 
 impl Admission {
-    pub(crate) const fn new(limit: usize) -> Self {
-        Self { peers: BTreeMap::new(), names: BTreeMap::new(), up: 0, limit }
+    pub(crate) fn new(limit: usize) -> Self {
+        let (joins, unknown_senders) = (KeyedRateLimiter::new(JOIN_RATE, MAX_JOINING_PEERS), TokenBucket::default());
+        Self { peers: BTreeMap::new(), names: BTreeMap::new(), up: 0, limit, joins, unknown_senders }
+    }
+
+    /// Rate limit before the costly signature check. Datagrams from a member's own address count for that member, all
+    /// others share one bucket.
+    pub(crate) fn allow_datagram(&mut self, from: SocketAddr, sender: NodeId, now: Instant) -> bool {
+        match self.peers.get_mut(&sender).filter(|peer| peer.identity.address.gossip() == from) {
+            Some(peer) => peer.limits.datagrams.try_take(DATAGRAM_RATE, now),
+            None => self.unknown_senders.try_take(UNKNOWN_SENDER_RATE, now),
+        }
+    }
+
+    pub(crate) fn allow_join(&mut self, peer: &ConnectedPeer, now: Instant) -> bool {
+        self.joins.try_take((peer.spiffe.clone(), peer.key), now)
+    }
+
+    pub(crate) fn peers_mut(&mut self) -> impl Iterator<Item = &mut Peer> {
+        self.peers.values_mut()
     }
 
     pub(crate) fn get(&self, node: NodeId) -> Option<&Peer> {
@@ -286,17 +188,135 @@ impl Admission {
     }
 }
 
-/// Removes a node from an index by names.
-pub(crate) fn remove_name(names: &mut BTreeMap<SpiffeId, BTreeSet<NodeId>>, name: &SpiffeId, node: NodeId) {
-    if let Some(nodes) = names.get_mut(name) {
-        nodes.remove(&node);
-        if nodes.is_empty() {
-            names.remove(name);
-        }
-    }
+#[derive(Debug)]
+pub(crate) struct Peer {
+    /// Encoded, for other members that request it.
+    pub(crate) credential: Bytes,
+    pub(crate) verified: VerifiedCredential,
+    /// The highest identity that it signed itself.
+    pub(crate) identity: MemberIdentity,
+    /// Replay window of its packets.
+    pub(crate) window: ReplayWindow<16>,
+    /// Replay window of its notices.
+    pub(crate) notices: ReplayWindow<4>,
+    /// The incarnation that the mesh knows.
+    pub(crate) incarnation: u16,
+    /// The highest incarnation of its current identity that it signed itself.
+    pub(crate) signed_incarnation: u16,
+    pub(crate) state: State,
+    pub(crate) since: Instant,
+    /// The identity in which it left gracefully.
+    pub(crate) left: Option<(Generation, u16)>,
+    /// The identity that an operator removed, or that another node replaced.
+    pub(crate) force_left: Option<(Generation, u16)>,
+    /// The identity that has left according to another member.
+    pub(crate) reported_left: Option<(Generation, u16)>,
+    /// The last node with its key that was refused.
+    pub(crate) copy: Option<RefusedCopy>,
+    pub(crate) load: v1::LoadSummary,
+    /// When its last datagram was accepted.
+    pub(crate) last_heard: Option<Instant>,
+    /// Source and time of its last signed datagram that did not come from its address. Only for diagnosis.
+    pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
+    pub(crate) catalog_hash: u64,
+    /// Hash of its signed documents; 0 if its version has none.
+    pub(crate) documents: u64,
+    /// Epochs for which it has another key than this node, as of the last state exchange.
+    pub(crate) conflicting_keys: Vec<u32>,
+    pub(crate) limits: PeerLimits,
+    /// Members that accuse its current incarnation, at most [`MAX_ACCUSERS`](crate::lifeguard::MAX_ACCUSERS).
+    pub(crate) accusers: BTreeSet<NodeId>,
+    pub(crate) flap_detector: FlapDetector,
+    /// Earliest time to tell it again that it is listed as down.
+    pub(crate) report_down_after: Instant,
+    /// Earliest time to request a renewed certificate.
+    pub(crate) request_certificate_after: Instant,
+}
+
+/// A later start of a member's key at another address. It is a copy if the member is alive beside it, else the host has
+/// moved.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RefusedCopy {
+    pub(crate) identity: MemberIdentity,
+    first_seen: Instant,
+    last_seen: Instant,
+    pub(crate) is_proven: bool,
+}
+
+/// A valid credential with its encoding.
+#[derive(Debug, Clone)]
+pub(crate) struct Proof {
+    pub(crate) credential: Bytes,
+    pub(crate) verified: VerifiedCredential,
+}
+
+/// Orders the identities of one node: the higher one is current.
+pub(crate) const fn rank(identity: &MemberIdentity) -> (Generation, u16) {
+    (identity.generation, identity.rejoin)
 }
 
 impl Peer {
+    fn new(proof: Proof, identity: MemberIdentity, floor: u64, now: Instant) -> Self {
+        Self {
+            credential: proof.credential,
+            verified: proof.verified,
+            window: ReplayWindow::new(identity.generation, floor),
+            notices: ReplayWindow::new(identity.generation, 0),
+            identity,
+            incarnation: 0,
+            signed_incarnation: 0,
+            // Until foca reports it as alive.
+            state: State::Down,
+            since: now,
+            left: None,
+            force_left: None,
+            reported_left: None,
+            copy: None,
+            load: v1::LoadSummary::default(),
+            last_heard: None,
+            wrong_source: None,
+            catalog_hash: 0,
+            documents: 0,
+            conflicting_keys: Vec::new(),
+            limits: PeerLimits::default(),
+            accusers: BTreeSet::new(),
+            flap_detector: FlapDetector::default(),
+            report_down_after: now,
+            request_certificate_after: now,
+        }
+    }
+
+    /// Left gracefully, and has not come back.
+    pub(crate) fn has_left(&self) -> bool {
+        self.left.is_some_and(|left| left >= rank(&self.identity))
+    }
+
+    /// Removed by an operator or replaced, and has not come back.
+    fn was_force_left(&self) -> bool {
+        self.force_left.is_some_and(|force_left| force_left >= rank(&self.identity))
+    }
+
+    /// Left or was removed, as far as this node knows, and has not come back.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.has_left() || self.was_force_left() || self.reported_left.is_some_and(|left| left >= rank(&self.identity))
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.verified.spiffe.node().to_owned()
+    }
+
+    /// It proved that it is alive: another node that runs with its key has a copy.
+    pub(crate) fn on_alive(&mut self, now: Instant) {
+        if let Some(copy) = &mut self.copy {
+            copy.is_proven |= now.saturating_duration_since(copy.first_seen) > IN_FLIGHT;
+        }
+    }
+
+    /// The node that was refused lately with a key of this member.
+    pub(crate) fn recent_copy(&self, now: Instant) -> Option<RefusedCopy> {
+        self.copy.filter(|copy| now.saturating_duration_since(copy.last_seen) < KEY_RESERVED_FOR)
+    }
+
     /// Replaces the identity by a higher one that the peer proved.
     pub(crate) fn adopt(&mut self, identity: MemberIdentity, floor: u64) {
         if rank(&identity) <= rank(&self.identity) {
@@ -319,6 +339,51 @@ impl Peer {
         self.incarnation = 0;
         self.signed_incarnation = 0;
         self.accusers.clear();
+    }
+
+    fn on_refused_copy(&mut self, identity: MemberIdentity, now: Instant) {
+        let new = RefusedCopy { identity, first_seen: now, last_seen: now, is_proven: false };
+        self.copy = Some(RefusedCopy { identity, last_seen: now, ..self.recent_copy(now).unwrap_or(new) });
+    }
+}
+
+/// Removes a node from an index by names.
+pub(crate) fn remove_name(names: &mut BTreeMap<SpiffeId, BTreeSet<NodeId>>, name: &SpiffeId, node: NodeId) {
+    if let Some(nodes) = names.get_mut(name) {
+        nodes.remove(&node);
+        if nodes.is_empty() {
+            names.remove(name);
+        }
+    }
+}
+
+/// Rate limits and violation counters of one peer. Only violations that its own signature or connection proves count.
+#[derive(Debug, Default)]
+pub(crate) struct PeerLimits {
+    datagrams: TokenBucket,
+    notices: TokenBucket,
+    force_leaves: TokenBucket,
+    reports: TokenBucket,
+    violations: BTreeMap<Violation, u64>,
+}
+
+impl PeerLimits {
+    pub(crate) fn allow_notice(&mut self, now: Instant) -> bool {
+        self.notices.try_take(NOTICE_RATE, now)
+    }
+
+    pub(crate) fn allow_force_leave(&mut self, now: Instant) -> bool {
+        self.force_leaves.try_take(FORCE_LEAVE_RATE, now)
+    }
+
+    /// Counts a violation. True if it should be logged now.
+    pub(crate) fn record_violation(&mut self, violation: Violation, now: Instant) -> bool {
+        *self.violations.entry(violation).or_default() += 1;
+        self.reports.try_take(REPORT_RATE, now)
+    }
+
+    pub(crate) const fn violations(&self) -> &BTreeMap<Violation, u64> {
+        &self.violations
     }
 }
 
@@ -404,5 +469,15 @@ mod tests {
         }
         admit(&mut admission, 500, now);
         assert_eq!((room(&admission, 500), room(&admission, 1)), (Ok(()), Err(full)));
+    }
+
+    #[test]
+    fn violation_is_reported_once_a_minute_and_always_counted() {
+        let start = Instant::now();
+        let mut conduct = PeerLimits::default();
+        let reports =
+            [0, 1, 59, 60, 61].map(|at| conduct.record_violation(Violation::Record, start + Duration::from_secs(at)));
+        assert_eq!(reports, [true, false, false, true, false]);
+        assert_eq!(conduct.violations()[&Violation::Record], 5);
     }
 }

@@ -1,7 +1,12 @@
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+//! The gossip key of a node, and the credential that binds it to a certificate.
 
+use std::fmt;
+use std::sync::Arc;
+
+use aws_lc_rs::signature;
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId};
+use zeroize::Zeroize;
 
 /// Verifies credentials against the roots of the mesh. `node` implements it.
 pub trait CredentialVerifier: Send {
@@ -33,6 +38,14 @@ pub struct VerifiedCredential {
     pub fingerprint: [u8; 32],
 }
 
+impl VerifiedCredential {
+    /// Does the certificate allow this service?
+    #[must_use]
+    pub fn may_run(&self, service: &ServiceName) -> bool {
+        self.services.matches(service)
+    }
+}
+
 /// A peer as the certificate of its connection shows it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedPeer {
@@ -52,30 +65,88 @@ impl ConnectedPeer {
     }
 }
 
-impl VerifiedCredential {
-    /// Does the certificate allow this service?
+/// The long-lived Ed25519 key (RFC 8032) that signs a node's gossip. The secret is never printed and is wiped on drop.
+pub struct SigningKey {
+    pair: Ed25519KeyPair,
+    public: [u8; 32],
+}
+
+/// The bytes are no Ed25519 private key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("not an Ed25519 private key")]
+pub struct KeyError;
+
+impl SigningKey {
+    /// Derives the key from a seed, which is wiped.
+    pub fn from_seed(mut seed: [u8; 32]) -> Result<Self, KeyError> {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed);
+        seed.zeroize();
+        Self::try_new(pair.map_err(|_| KeyError)?)
+    }
+
+    /// Reads a PKCS#8 document (RFC 5958).
+    pub fn from_pkcs8(document: &[u8]) -> Result<Self, KeyError> {
+        Self::try_new(Ed25519KeyPair::from_pkcs8_maybe_unchecked(document).map_err(|_| KeyError)?)
+    }
+
+    fn try_new(pair: Ed25519KeyPair) -> Result<Self, KeyError> {
+        let public = pair.public_key().as_ref().try_into().map_err(|_| KeyError)?;
+        Ok(Self { pair, public })
+    }
+
+    /// The public half.
     #[must_use]
-    pub fn may_run(&self, service: &ServiceName) -> bool {
-        self.services.matches(service)
+    pub const fn public_key(&self) -> [u8; 32] {
+        self.public
+    }
+
+    /// The node id derived from the public key.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        NodeId::from_public_key(&self.public)
+    }
+
+    /// Signs a message. Each kind of message starts with its own domain prefix.
+    #[must_use]
+    pub fn sign(&self, message: &[u8]) -> [u8; 64] {
+        let mut bytes = [0; 64];
+        bytes.copy_from_slice(self.pair.sign(message).as_ref());
+        bytes
     }
 }
 
-/// The wall clock time that the driver set last.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct WallClock {
-    /// Unix seconds.
-    unix: u64,
-    at: Instant,
+impl fmt::Debug for SigningKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SigningKey({})", self.node_id().short())
+    }
 }
 
-impl WallClock {
-    pub(crate) const fn new(unix: u64, at: Instant) -> Self {
-        Self { unix, at }
+/// Verifies an Ed25519 signature.
+#[must_use]
+pub fn verify(public_key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
+    UnparsedPublicKey::new(&signature::ED25519, public_key).verify(message, signature).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signature_is_valid_for_its_message_and_key_only() {
+        let key = SigningKey::from_seed([1; 32]).unwrap();
+        let other = SigningKey::from_seed([2; 32]).unwrap();
+        let signature = key.sign(b"hello");
+        assert!(verify(&key.public_key(), b"hello", &signature));
+        assert!(!verify(&key.public_key(), b"hellO", &signature));
+        assert!(!verify(&other.public_key(), b"hello", &signature));
+        assert!(!verify(&key.public_key(), b"hello", &signature[..63]));
+        assert!(!verify(&[0xff; 32], b"hello", &signature));
     }
 
-    /// Remaining validity of a credential; zero if it expired.
-    pub(crate) fn remaining(self, verified: &VerifiedCredential, now: Instant) -> Duration {
-        let unix = self.unix + now.saturating_duration_since(self.at).as_secs();
-        Duration::from_secs(verified.not_after.saturating_sub(unix))
+    #[test]
+    fn debug_output_has_no_secret() {
+        let key = SigningKey::from_seed([1; 32]).unwrap();
+        assert_eq!(format!("{key:?}"), format!("SigningKey({})", key.node_id().short()));
+        assert_eq!(SigningKey::from_pkcs8(b"nonsense").unwrap_err(), KeyError);
     }
 }

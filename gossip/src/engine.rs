@@ -1,136 +1,74 @@
-mod announcements;
-mod certificate_expiry;
-mod counters;
-mod discovery;
-mod documents;
-mod down_reports;
-mod failure_detector;
-mod flapping;
-mod force_leave;
-mod health;
-mod identity_conflict;
-mod inbound;
-mod input;
-mod join;
-mod keys;
-mod notices;
-mod outbound;
-mod output;
-mod pending_pulls;
-mod publish;
-mod rate_limits;
-mod records;
-mod renewal;
-mod replaced;
-mod replication;
-mod services;
-mod status;
-mod stream_pings;
-mod suspects;
-mod ticks;
-mod unauthorized_services;
+//! The state machine of one node: hands each input to the part that it concerns, and does what concerns several parts.
+//!
+//! The two inputs from other nodes that touch nearly all parts have their own files: `inbound` for datagrams, `join`
+//! for states that arrive over QUIC.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod inbound;
+mod join;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use foca::{Identity as _, State as SwimState};
+use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use starling_proto::mesh::v1;
-use starling_proto::{MemberIdentity, NodeId, SpiffeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, ServiceName, SpiffeId};
 
-use crate::admission::Admission;
-use crate::announced_records::AnnouncedRecords;
-use crate::broadcast_queue::BroadcastQueue;
-use crate::catalog::Catalog;
-use crate::credential::WallClock;
-use crate::credential_lookups::CertificateRequest;
-use crate::credential_lookups::CredentialLookups;
-use crate::departures::Departures;
+use crate::admission::Peer;
+use crate::catalog::wire::{MemberInfo, MemberLookup};
+use crate::catalog::{Catalog, RecordError, key};
+use crate::certificates::Certificates;
+use crate::context::Context;
+use crate::departures::{Departures, Pruned};
 use crate::discovery::DiscoveredNodes;
-use crate::identity_conflict::IdentityConflict;
-use crate::identity_renewal::Renewal;
-use crate::keyring::exchange::Exchange;
-use crate::membership::Membership;
-use crate::publish_schedule::PublishSchedule;
-use crate::reconnect::ReconnectSchedule;
+use crate::documents::DocumentSync;
+use crate::failure_detector::FailureDetector;
+use crate::keyring::exchange;
+use crate::keyring::exchange::KeyReport;
+use crate::membership::{SwimKind, SwimSend};
+use crate::own_identity::{IdentityConflict, Renewal};
+use crate::publisher::Publisher;
+use crate::replication::RecordSync;
 use crate::service_health::ServiceHealth;
-use crate::shared_limits::SharedLimits;
-use crate::{Config, CredentialVerifier, Event, Keyring, SigningKey, Timings, View};
-pub use counters::{Counters, Liveness};
-use documents::DocumentSync;
-use failure_detector::FailureDetector;
-pub use input::Input;
-pub use keys::{KeyReport, PeerKeys};
-pub use output::Output;
-pub use status::Sizes;
+use crate::swim::SwimIdentity;
+use crate::{
+    Config, Counters, CredentialVerifier, Event, HeldKey, Input, Output, Sizes, State, StatementError, View, Violation,
+    publisher, replication,
+};
 
-/// State of this node itself.
-struct LocalNode {
-    identity: MemberIdentity,
-    spiffe: SpiffeId,
-    credential: Bytes,
-    signing_key: SigningKey,
-    keyring: Keyring,
-    zone: Arc<str>,
-    version: String,
-    shards: u32,
-    load: v1::LoadSummary,
-    /// Packets sent.
-    counter: u64,
-    /// Notices written.
-    notices: u64,
-    rejoin_reserved: u16,
-    leaving: bool,
-}
-
-impl LocalNode {
-    const fn node(&self) -> NodeId {
-        self.identity.node_id
-    }
-}
+/// Interval between checks for members to remove.
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
+/// Members that a leaving node tells directly. The others learn it by gossip.
+const LEAVE_FANOUT: usize = 32;
+/// Members that learn of changed documents at once. They inform others in the same way.
+const DOCUMENTS_FANOUT: usize = 4;
+/// `rejoin` numbers are reserved on disk in blocks of this size.
+const REJOIN_BLOCK: u16 = 16;
+/// Minimum time between two messages that tell a node that it counts as down. Otherwise two nodes that list each other
+/// as down would respond to each other without end (foca issue 25).
+const REPORT_DOWN_INTERVAL: Duration = Duration::from_secs(1);
+/// A datagram from a wrong source is reported for this long: longer than a connectivity check takes.
+const WRONG_SOURCE_TTL: Duration = Duration::from_secs(10);
 
 /// Membership and service catalog of one node: a state machine without I/O.
 pub struct Engine {
-    local: LocalNode,
-    timings: Timings,
-    verifier: Box<dyn CredentialVerifier>,
-    rng: StdRng,
-    admission: Admission,
+    cx: Context,
+    certificates: Certificates,
     discovered: DiscoveredNodes,
-    membership: Membership,
     detector: FailureDetector,
-    broadcasts: BroadcastQueue,
-    reconnects: ReconnectSchedule,
     departures: Departures,
-    /// Flapping members with the time of the next check.
-    flapping: BTreeMap<NodeId, Instant>,
     renewal: Renewal,
-    identity_conflict: IdentityConflict,
-    catalog: Catalog,
-    exchange: Exchange,
+    conflict: IdentityConflict,
+    records: RecordSync,
+    health: ServiceHealth,
     documents: DocumentSync,
-    credential_lookups: CredentialLookups,
-    shared_limits: SharedLimits,
-    announced: AnnouncedRecords,
-    /// Owners whose records are missing, with the member to pull from. At most as many as peers are kept.
-    pending_pulls: BTreeMap<NodeId, NodeId>,
-    next_pull: Option<Instant>,
-    /// Members with services that their certificates do not allow.
-    unauthorized: BTreeMap<NodeId, CertificateRequest>,
-    links: BTreeSet<NodeId>,
-    service_health: ServiceHealth,
-    view: Arc<View>,
-    publish: PublishSchedule,
+    publisher: Publisher,
     sweep_at: Instant,
-    /// Nodes with records of the generation before in the catalog, with their end.
-    previous_generations: BTreeMap<NodeId, Instant>,
-    /// Time of the last input.
-    now: Instant,
-    wall_clock: Option<WallClock>,
-    counters: Counters,
-    out: Vec<Output>,
 }
 
 impl Engine {
@@ -140,171 +78,777 @@ impl Engine {
     /// The first [`Input::Tick`] is due at once.
     #[must_use]
     pub fn new(config: Config, verifier: Box<dyn CredentialVerifier>, rng_seed: [u8; 32], now: Instant) -> Self {
-        let mut rng = StdRng::from_seed(rng_seed);
-        let timings = config.timings;
-        let identity = MemberIdentity { node_id: config.signing_key.node_id(), ..config.identity };
-        let membership = Membership::new(identity, &timings, config.lifeguard, StdRng::from_rng(&mut rng));
-        let local = LocalNode {
-            identity,
-            spiffe: config.spiffe,
-            credential: config.credential,
-            signing_key: config.signing_key,
-            keyring: config.keyring,
-            zone: config.zone.into(),
-            version: config.version,
+        let record = v1::NodeRecord {
+            name: config.spiffe.node().to_owned(),
+            zone: config.zone.clone(),
+            version: config.version.clone(),
             shards: config.shards,
-            load: v1::LoadSummary::default(),
-            counter: 0,
-            notices: 0,
-            rejoin_reserved: identity.rejoin,
-            leaving: false,
+            protocol_version: 1,
         };
-        let view = View { version: 0, this: local.node(), members: BTreeMap::new(), services: Arc::default() };
+        let cx = Context::new(config, rng_seed, now);
         let mut engine = Self {
-            catalog: Catalog::new(local.node(), identity.generation),
-            admission: Admission::new(config.member_limit),
+            certificates: Certificates::new(verifier),
             discovered: DiscoveredNodes::default(),
-            detector: FailureDetector::new(config.lifeguard),
-            broadcasts: BroadcastQueue::new(timings.transmissions, timings.gossip_period),
-            reconnects: ReconnectSchedule::default(),
+            detector: FailureDetector::new(),
             departures: Departures::default(),
-            flapping: BTreeMap::new(),
-            exchange: Exchange::default(),
-            documents: DocumentSync::default(),
             renewal: Renewal::default(),
-            identity_conflict: IdentityConflict::default(),
-            credential_lookups: CredentialLookups::default(),
-            shared_limits: SharedLimits::default(),
-            announced: AnnouncedRecords::default(),
-            pending_pulls: BTreeMap::new(),
-            next_pull: None,
-            unauthorized: BTreeMap::new(),
-            links: BTreeSet::new(),
-            service_health: ServiceHealth::default(),
-            view: Arc::new(view),
-            publish: PublishSchedule::new(local.node(), now),
+            conflict: IdentityConflict::default(),
+            records: RecordSync::default(),
+            health: ServiceHealth::new(),
+            documents: DocumentSync::default(),
+            publisher: Publisher::new(cx.this()),
             sweep_at: now,
-            previous_generations: BTreeMap::new(),
-            now,
-            wall_clock: None,
-            counters: Counters::default(),
-            out: Vec::new(),
-            local,
-            timings,
-            verifier,
-            rng,
-            membership,
+            cx,
         };
-        engine.register_node(now);
-        engine.publish_view(now);
+        engine.register(key::NODE, &record.encode_to_vec().into());
+        engine.publisher.publish(&mut engine.cx, &mut engine.health, &engine.detector);
         // The driver reads the first view by `view()`.
-        engine.out.retain(|output| !matches!(output, Output::View(_)));
+        engine.cx.out.retain(|output| !matches!(output, Output::View(_)));
         engine
     }
 
-    /// Processes an input. The driver carries out the outputs.
+    /// Processes an input. The driver carries out the outputs. Time never goes back: an earlier `now` counts as the last.
     pub fn handle(&mut self, input: Input, now: Instant) -> Vec<Output> {
-        self.now = self.now.max(now);
-        self.local.keyring.expire(now);
-        self.catch_up(now);
+        self.cx.now = self.cx.now.max(now);
+        self.cx.local.keyring.expire(now);
+        self.detector.catch_up(&mut self.cx);
+        self.dispatch(input);
+        self.detector.on_probe_results(&mut self.cx);
+        self.sync_states();
+        self.flush_swim();
+        self.publisher.publish(&mut self.cx, &mut self.health, &self.detector);
+        publisher::persist(&mut self.cx);
+        std::mem::take(&mut self.cx.out)
+    }
+
+    fn dispatch(&mut self, input: Input) {
+        let cx = &mut self.cx;
         match input {
-            Input::Tick => self.on_tick(now),
-            Input::Datagram { from, bytes } => self.on_datagram(from, &bytes, now),
-            Input::Joined { peer, state } => self.on_joined(&peer, state, now),
-            Input::Resolved { members } => self.on_resolved(members, now),
-            Input::Link { node, up } => self.on_link(node, up, now),
-            Input::Pong { node, pong } => self.on_pong(node, pong, now),
-            Input::Pinged { from, ping } => self.on_pinged(from, &ping, now),
-            Input::Load(load) => self.on_load(load, now),
-            Input::Health { service, instance, healthy } => self.on_health(&service, instance, healthy, now),
-            Input::BreakerTripped(trip) => self.on_breaker_tripped(&trip, now),
-            Input::ForceLeave { node, prune, reason } => self.force_leave(node, prune, reason, now),
-            Input::SendHeartbeat { node } => self.send_heartbeat(node),
-            Input::Keys { from, state } => self.on_keys(from, &state, now),
-            Input::Documents { hash, owners } => {
-                self.local.keyring.set_owners(owners);
-                self.replace_superseded_keys(now);
-                self.on_documents_changed(hash);
+            Input::Tick => self.on_tick(),
+            Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
+            Input::Joined { peer, state } => self.on_joined(&peer, &state),
+            Input::Resolved { members } => self.on_resolved(&members),
+            Input::Link { node, up } => {
+                if self.publisher.set_link(cx, node, up) && up {
+                    self.detector.on_connected(cx, node);
+                }
             }
-            Input::TrustChanged { members } => self.recheck_credentials(&members, now),
-            Input::Credential(credential) => self.on_renewed_credential(credential, now),
-            Input::WallClock(unix) => self.on_wall_clock(unix, now),
-            Input::Register { key, body } => self.register(&key, &body, now),
-            Input::Withdraw { key } => self.withdraw(&key, now),
-            Input::Value { owner, key, value } => self.on_value(owner, &key, &value, now),
-            Input::Leave { reason } => self.on_leave(reason, now),
+            Input::Pong { node, pong: Some(pong) } => self.on_pong(node, &pong),
+            Input::Pong { node, pong: None } => self.detector.on_ping_failed(cx, node),
+            Input::Pinged { from, ping } => {
+                let is_meant = ping.target[..] == cx.this().as_bytes()[..];
+                if is_meant && ping.suspected && ping.incarnation >= cx.membership.incarnation().into() {
+                    self.refute(from, u16::try_from(ping.incarnation).unwrap_or(u16::MAX));
+                }
+            }
+            Input::Load(load) => self.health.on_local_load(cx, load),
+            Input::Health { service, instance, healthy } => {
+                if let Some((key, body)) = self.health.on_local_health(cx, &service, instance, healthy) {
+                    self.register(&key, &body);
+                }
+            }
+            Input::BreakerTripped(event) => self.health.on_breaker_tripped(cx, &event),
+            Input::ForceLeave { node, prune, reason } => {
+                if let Some(Pruned(node)) = self.departures.force_leave(cx, node, prune, reason) {
+                    self.forget(node);
+                }
+            }
+            Input::SendHeartbeat { node } => self.send_heartbeat(node),
+            Input::Keys { from, state } => exchange::on_keys(cx, from, &state),
+            Input::Documents { hash, owners } => {
+                cx.local.keyring.set_owners(owners);
+                exchange::replace_superseded_keys(cx);
+                cx.local.documents = hash;
+                self.send_heartbeats(DOCUMENTS_FANOUT);
+            }
+            Input::TrustChanged { members } => self.certificates.recheck(cx, &members),
+            Input::Credential(credential) => {
+                // Each member receives it in an announce. Members that miss it request it.
+                cx.local.credential = credential;
+                for (_, peer) in cx.admission.iter().filter(|(_, peer)| !peer.has_left()) {
+                    cx.membership.announce(peer.identity, cx.now);
+                }
+            }
+            Input::WallClock(unix) => self.certificates.on_wall_clock(cx, unix),
+            Input::Register { key, body } => self.register(&key, &body),
+            Input::Withdraw { key } => self.withdraw(&key),
+            Input::Value { owner, key, value } => _ = self.on_record(owner, &key, &value),
+            Input::Leave { reason } => self.leave(reason),
         }
-        self.on_probe_results(now);
-        self.sync_states(now);
-        self.flush_swim(now);
-        self.publish_view(now);
-        self.persist_if_due(now);
-        std::mem::take(&mut self.out)
+    }
+
+    /// When [`Input::Tick`] is due next.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let timers = [
+            self.cx.membership.next(),
+            self.cx.broadcasts.next(),
+            self.cx.publish.next(),
+            self.detector.next(&self.cx),
+            self.renewal.next(),
+            self.discovered.next(),
+            self.records.next(),
+            self.documents.next(),
+            self.certificates.next(),
+            self.departures.next(),
+            Some(self.sweep_at),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    fn on_tick(&mut self) {
+        let now = self.cx.now;
+        self.detector.poll(&mut self.cx);
+        if self.renewal.take_due(now) {
+            self.renew();
+        }
+        self.discovered.poll(&mut self.cx);
+        self.records.poll(&mut self.cx, &self.discovered);
+        self.documents.poll(&mut self.cx);
+        self.certificates.poll(&mut self.cx);
+        self.records.end_previous_generations(&mut self.cx, Some(now));
+        // foca's gossip packets carry notices too, so they are sent first.
+        self.flush_swim();
+        self.send_broadcasts();
+        self.departures.poll(&mut self.cx, &mut self.certificates);
+        if self.sweep_at <= now {
+            self.sweep_at = now + SWEEP_INTERVAL;
+            self.sweep();
+        }
+    }
+
+    /// Removes members that were down or left for long.
+    fn sweep(&mut self) {
+        let cx = &mut self.cx;
+        exchange::replace_superseded_keys(cx);
+        let is_old = |peer: &Peer| !peer.state.is_up() && cx.now.duration_since(peer.since) >= cx.timings.forget_after;
+        let old: Vec<_> = cx.admission.iter().filter(|(_, peer)| is_old(peer)).map(|(node, _)| node).collect();
+        for node in old {
+            self.forget(node);
+            self.cx.publish.persist(self.cx.now);
+        }
+        self.departures.sweep(&mut self.cx, &mut self.certificates);
+    }
+
+    /// Removes a member from all parts.
+    fn forget(&mut self, node: NodeId) {
+        let cx = &mut self.cx;
+        cx.admission.remove(node);
+        if let Some(identity) = cx.membership.get(node).map(|member| member.id().0) {
+            cx.membership.forget(identity, cx.now);
+        }
+        cx.key_exchange.forget(node);
+        cx.catalog.forget(node);
+        self.departures.forget(node);
+        self.detector.forget(node);
+        cx.publish.member(node, cx.now);
+        cx.emit(Event::MemberForgotten { node });
+    }
+
+    /// Applies the member states that changed in foca.
+    fn sync_states(&mut self) {
+        let cx = &mut self.cx;
+        let (mut changes, mut refuted) = (Vec::new(), Vec::new());
+        for member in cx.membership.take_changes() {
+            let node = member.id().node();
+            let Some(peer) = cx.admission.get_mut(node) else { continue };
+            if peer.incarnation != member.incarnation() {
+                peer.incarnation = member.incarnation();
+                peer.accusers.clear();
+                refuted.push(node);
+                cx.publish.members(cx.now);
+            }
+            let state = match member.state() {
+                SwimState::Alive => State::Alive,
+                SwimState::Suspect => State::Suspect,
+                SwimState::Down if peer.is_gone() => State::Left,
+                SwimState::Down => State::Down,
+            };
+            if peer.state != state {
+                changes.push((node, peer.state, state));
+                cx.admission.set_state(node, state, cx.now);
+            }
+        }
+        for node in refuted {
+            cx.broadcasts.drop_accusations(node);
+            self.detector.update_flapping(cx, node);
+        }
+        self.detector.drop_resolved(cx);
+        for (node, before, state) in changes {
+            self.on_state(node, before, state);
+        }
+    }
+
+    fn on_state(&mut self, node: NodeId, before: State, state: State) {
+        let cx = &mut self.cx;
+        let Some(peer) = cx.admission.get_mut(node) else { return };
+        if state == State::Alive {
+            peer.accusers.clear();
+        }
+        let (name, copy) = (peer.name(), peer.recent_copy(cx.now));
+        cx.publish.members(cx.now);
+        // A suspected member keeps its endpoints.
+        if !(before.is_up() && state.is_up()) {
+            cx.publish.endpoints(node);
+        }
+        if state != State::Suspect {
+            cx.broadcasts.drop_accusations(node);
+        }
+        // The host may have moved: it was refused while its old address seemed to be up.
+        if let Some(moved) = copy.filter(|copy| !state.is_up() && !copy.is_proven) {
+            cx.dial(&moved.identity);
+        }
+        self.departures.on_state(cx, node, state);
+        match state {
+            State::Alive => cx.emit(Event::MemberUp { node, name }),
+            State::Suspect => cx.emit(Event::MemberSuspect { node, name }),
+            State::Down if before != State::Left => cx.emit(Event::MemberDown { node, name }),
+            // The departure emitted its own event.
+            State::Down | State::Left => {}
+        }
+        if before.is_up() != state.is_up() {
+            self.departures.retire_replaced(cx, node);
+        }
+    }
+
+    fn on_pong(&mut self, node: NodeId, pong: &v1::Pong) {
+        let sender = identity_of(pong.identity.as_ref()).zip(u16::try_from(pong.incarnation).ok());
+        if let (Some((sender, _)), Some(known_as)) = (sender, identity_of(pong.asker.as_ref())) {
+            self.conflict.on_known_as(&mut self.cx, &sender, known_as);
+        }
+        self.detector.on_pong(&mut self.cx, node, sender);
+    }
+
+    fn leave(&mut self, reason: String) {
+        if std::mem::replace(&mut self.cx.local.leaving, true) {
+            return;
+        }
+        let body = v1::Departure { identity: Some((&self.cx.local.identity).into()), reason };
+        self.cx.broadcast(v1::NoticeKind::Departure, &body);
+        self.send_heartbeats(LEAVE_FANOUT);
+        self.cx.publish.members(self.cx.now);
+    }
+
+    /// `by` suspects this node.
+    fn refute(&mut self, by: NodeId, incarnation: u16) {
+        if self.renewal.refute(&mut self.cx, by, incarnation) {
+            self.renew();
+        }
+    }
+
+    /// `by` lists this node as down. This node refutes first. If members keep reporting it, the identity is renewed.
+    fn on_reported_down(&mut self, by: NodeId) {
+        let Some(reporter) = self.cx.admission.get(by).map(|peer| peer.identity) else { return };
+        if !self.renewal.on_reported_down(&self.cx, by) {
+            self.refute(by, self.cx.membership.incarnation());
+            return self.detector.ping(&mut self.cx, reporter);
+        }
+        let before = self.cx.local.identity;
+        self.renew();
+        if self.cx.local.identity != before {
+            // The member accepts the new identity only from this node itself.
+            self.cx.announce(reporter);
+        }
+    }
+
+    /// Renews the identity, now or as soon as allowed.
+    fn renew(&mut self) {
+        if self.cx.local.leaving || !self.renewal.request(self.cx.timings.renewal_interval, self.cx.now) {
+            return;
+        }
+        let Some(SwimIdentity(renewed)) = SwimIdentity(self.cx.local.identity).renew() else {
+            // This generation has no `rejoin` numbers left.
+            return self.next_generation();
+        };
+        self.take_identity(renewed);
+        self.cx.emit(Event::IdentityRenewed { rejoin: renewed.rejoin });
+    }
+
+    /// The mesh remembers a higher generation of this node at this address: starts one above it.
+    fn raise_generation(&mut self, remembered: Generation) {
+        if self.renewal.allow_raise() {
+            self.take_generation(Generation(remembered.0.saturating_add(1)), true);
+        } else {
+            self.cx.emit(Event::KeyInUse { generation: remembered, address: None });
+        }
+    }
+
+    fn next_generation(&mut self) {
+        self.take_generation(Generation(self.cx.local.identity.generation.0.saturating_add(1)), false);
+    }
+
+    /// Signs all records again for the new generation.
+    fn take_generation(&mut self, to: Generation, remembered: bool) {
+        let (this, from) = (self.cx.this(), self.cx.local.identity.generation);
+        if to <= from || self.cx.local.leaving {
+            return;
+        }
+        self.take_identity(MemberIdentity { generation: to, rejoin: 0, ..self.cx.local.identity });
+        let before = std::mem::replace(&mut self.cx.catalog, Catalog::new(this, to));
+        self.records.end_previous_generations(&mut self.cx, None);
+        for value in before.values() {
+            if value.owner[..] != this.as_bytes()[..] {
+                self.merge_record(value);
+            } else if !value.withdrawn {
+                self.register(&value.key, &value.body);
+            }
+        }
+        self.cx.emit(Event::GenerationRaised { from, to, remembered });
+    }
+
+    fn take_identity(&mut self, identity: MemberIdentity) {
+        let cx = &mut self.cx;
+        cx.local.identity = identity;
+        if identity.rejoin >= cx.local.rejoin_reserved || identity.rejoin == 0 {
+            cx.local.rejoin_reserved = identity.rejoin.saturating_add(REJOIN_BLOCK);
+            cx.publish.persist_own();
+        }
+        cx.membership.renew(identity, StdRng::from_rng(&mut cx.rng), cx.now);
+        cx.publish.member(identity.node_id, cx.now);
+        self.renewal.on_new_identity();
+        self.detector.clear();
+    }
+
+    fn register(&mut self, key: &str, body: &Bytes) {
+        loop {
+            let signed = self.cx.catalog.set(key, body.clone(), &self.cx.local.signing_key);
+            // Services need the places that other records have.
+            if matches!(signed, Err(RecordError::TooMany | RecordError::NodeFull))
+                && let Some(other) = self.cx.catalog.own_spare_key(key)
+            {
+                self.withdraw(&other);
+            } else {
+                return replication::on_own_record(&mut self.cx, key, signed);
+            }
+        }
+    }
+
+    fn withdraw(&mut self, key: &str) {
+        if self.cx.catalog.is_full_of_withdrawn() {
+            // A new generation makes the old withdrawals unnecessary.
+            self.next_generation();
+        }
+        let signed = self.cx.catalog.withdraw(key, &self.cx.local.signing_key);
+        replication::on_own_record(&mut self.cx, key, signed);
+    }
+
+    /// An encoded record of another node arrived. False if it is refused.
+    fn on_record(&mut self, owner: NodeId, key: &str, value: &Bytes) -> bool {
+        self.records.on_record(&mut self.cx, &self.discovered, &mut self.certificates, (owner, key), value)
+    }
+
+    /// The same for a decoded record.
+    fn merge_record(&mut self, record: &v1::SignedValue) -> bool {
+        let Ok(owner) = NodeId::try_from(&record.owner[..]) else {
+            self.cx.reject_record(self.cx.this(), "a record without an owner".to_owned());
+            return false;
+        };
+        self.on_record(owner, &record.key, &record.encode_to_vec().into())
+    }
+
+    /// Sends the packets of foca.
+    fn flush_swim(&mut self) {
+        let cx = &mut self.cx;
+        for SwimSend { to, bytes, kind } in cx.membership.take_packets() {
+            let (node, is_announce) = (to.node(), kind == SwimKind::Announce);
+            // Only announces are sent to addresses that are not proven.
+            let reported = self.discovered.get(node).filter(|_| is_announce).map(|contact| contact.identity);
+            let Some(to) = reported.or_else(|| cx.admission.get(node).map(|peer| peer.identity)) else {
+                cx.counters.unsent += 1;
+                continue;
+            };
+            if kind == SwimKind::TurnUndead
+                && let Some(peer) = cx.admission.get_mut(node)
+            {
+                if cx.local.leaving || peer.report_down_after > cx.now {
+                    continue;
+                }
+                peer.report_down_after = cx.now + REPORT_DOWN_INTERVAL;
+            }
+            cx.send(node, to.address.gossip(), bytes.into(), is_announce, self.detector.is_suspected(cx, node));
+            if kind == SwimKind::Gossip {
+                cx.broadcasts.postpone_round(cx.now);
+            }
+        }
+    }
+
+    /// Sends packets that carry only notices, if a round is due.
+    fn send_broadcasts(&mut self) {
+        if self.cx.broadcasts.round_due(self.cx.now) {
+            for node in self.cx.random_members(self.cx.timings.gossip_fanout.into()) {
+                if !self.cx.broadcasts.is_empty() {
+                    self.send_heartbeat(node);
+                }
+            }
+        }
+    }
+
+    /// Sends a heartbeat to random members.
+    fn send_heartbeats(&mut self, count: usize) {
+        for node in self.cx.random_members(count) {
+            self.send_heartbeat(node);
+        }
+    }
+
+    /// Sends a packet without a SWIM part.
+    fn send_heartbeat(&mut self, node: NodeId) {
+        if let Some(to) = self.cx.admission.get(node).map(|peer| peer.identity.address.gossip()) {
+            let suspected = self.detector.is_suspected(&self.cx, node);
+            self.cx.send(node, to, Bytes::new(), false, suspected);
+        }
+    }
+
+    /// The current view.
+    pub fn view(&self) -> Arc<View> {
+        self.publisher.view().clone()
+    }
+
+    /// The current identity of this node.
+    pub const fn identity(&self) -> &MemberIdentity {
+        &self.cx.local.identity
+    }
+
+    /// The node that members treat as this one. They ignore this node meanwhile.
+    pub fn identity_conflict(&self, now: Instant) -> Option<MemberIdentity> {
+        self.conflict.other(now)
     }
 
     /// The response to a `mesh.v1.Ping` of `asker`, after [`Input::Pinged`].
-    #[must_use]
     pub fn pong(&self, asker: Option<NodeId>) -> v1::Pong {
         v1::Pong {
-            identity: Some((&self.local.identity).into()),
-            incarnation: self.membership.incarnation().into(),
-            asker: asker.and_then(|asker| self.admission.get(asker)).map(|peer| (&peer.identity).into()),
+            identity: Some(self.identity().into()),
+            incarnation: self.cx.membership.incarnation().into(),
+            asker: asker.and_then(|asker| self.cx.admission.get(asker)).map(|peer| (&peer.identity).into()),
             wrong_source: asker.and_then(|asker| self.wrong_source(asker)).map(|at| at.to_string()).unwrap_or_default(),
             ..v1::Pong::default()
         }
     }
 
-    /// The current view.
-    #[must_use]
-    pub fn view(&self) -> Arc<View> {
-        self.view.clone()
+    /// All members, also those that are down.
+    pub fn admitted(&self) -> Vec<NodeId> {
+        self.cx.admission.iter().map(|(node, _)| node).collect()
     }
 
-    /// The current identity of this node.
-    #[must_use]
-    pub const fn identity(&self) -> &MemberIdentity {
-        &self.local.identity
+    /// The address at which a member accepts QUIC.
+    pub fn quic_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.cx.quic_address(node)
+    }
+
+    /// When the last datagram of a member was accepted.
+    pub fn last_heard(&self, node: NodeId) -> Option<Instant> {
+        self.cx.admission.get(node)?.last_heard
+    }
+
+    /// The source of recent datagrams of a member that were dropped because it is not the member's address, as behind a
+    /// NAT.
+    pub fn wrong_source(&self, node: NodeId) -> Option<SocketAddr> {
+        let (source, at) = self.cx.admission.get(node)?.wrong_source?;
+        (self.cx.now.saturating_duration_since(at) < WRONG_SOURCE_TTL).then_some(source)
+    }
+
+    /// Nodes whose certificates expired or are refused, as far as this node knows. Another node may have such a name now.
+    pub fn expired_certificates(&self) -> Vec<(NodeId, SpiffeId)> {
+        let ended = self.cx.admission.iter().filter(|(_, peer)| self.cx.has_expired(&peer.verified));
+        ended.map(|(node, peer)| (node, peer.verified.spiffe.clone())).collect()
+    }
+
+    /// Violations of each member, by kind.
+    pub fn violations(&self) -> BTreeMap<NodeId, BTreeMap<Violation, u64>> {
+        let all = self.cx.admission.iter().map(|(node, peer)| (node, peer.limits.violations().clone()));
+        all.filter(|(_, violations)| !violations.is_empty()).collect()
     }
 
     /// Records of all nodes.
-    #[must_use]
     pub const fn catalog(&self) -> &Catalog {
-        &self.catalog
+        &self.cx.catalog
+    }
+
+    /// The response to a `mesh.v1.Pull`: records of one node, all of them or those with these keys.
+    pub fn records_of(&self, owner: NodeId, keys: &[String]) -> Vec<v1::SignedValue> {
+        let values = self.cx.catalog.values_of(owner);
+        values.filter(|value| keys.is_empty() || keys.contains(&value.key)).cloned().collect()
+    }
+
+    /// Members that are up and whose records differ from those that this node has, by the hash in their last packets;
+    /// each with its QUIC address. If a difference lasts, pull the records from the owner.
+    pub fn out_of_sync_members(&self) -> Vec<(NodeId, SocketAddr)> {
+        // Each node has at least its own record: 0 means that no packet arrived yet.
+        let differs = |node, peer: &Peer| peer.catalog_hash != 0 && peer.catalog_hash != self.cx.catalog.hash_of(node);
+        let up = self.cx.admission.iter().filter(|(node, peer)| peer.state.is_up() && differs(*node, peer));
+        up.map(|(node, peer)| (node, peer.identity.address.quic())).collect()
+    }
+
+    /// Services whose instances are all on members that are down, with the names of those members.
+    pub fn unavailable_services(&self) -> BTreeMap<ServiceName, Vec<String>> {
+        self.publisher.unavailable_services(&self.cx)
+    }
+
+    /// Did any member have the same documents, or a version without documents, since the start?
+    pub const fn are_documents_confirmed(&self) -> bool {
+        self.documents.is_confirmed()
+    }
+
+    /// The current keyring statement with its keys. Secret: send it over mutual TLS only.
+    pub fn keyring_state(&self) -> v1::KeyringState {
+        self.cx.local.keyring.state()
+    }
+
+    /// Would [`Input::Keys`] with this state change anything?
+    pub fn check_keys(&self, state: &v1::KeyringState) -> Result<bool, StatementError> {
+        self.cx.local.keyring.check(state)
+    }
+
+    /// Revision of the current keyring statement; 0 before the first one.
+    pub const fn key_revision(&self) -> u64 {
+        self.cx.local.keyring.revision()
+    }
+
+    /// Accepted group keys, the one in use first.
+    pub fn held_keys(&self) -> Vec<HeldKey> {
+        self.cx.local.keyring.held()
+    }
+
+    /// Group keys of all members.
+    pub fn key_report(&self) -> KeyReport {
+        exchange::report(&self.cx)
     }
 
     /// Counters since the start.
-    #[must_use]
     pub fn counters(&self) -> Counters {
-        let counts = self.membership.counts();
-        Counters {
-            notices_dropped: self.broadcasts.dropped(),
-            swim_errors: counts.errors,
-            liveness: Liveness {
-                probes: counts.probes,
-                indirect_probes: counts.indirect,
-                health: self.membership.health().value(),
-                ..self.detector.counters
-            },
-            ..self.counters.clone()
-        }
+        let (mut counters, swim) = (self.cx.counters.clone(), self.cx.membership.counts());
+        counters.notices_dropped = self.cx.broadcasts.dropped();
+        counters.swim_errors = swim.errors;
+        counters.liveness.probes = swim.probes;
+        counters.liveness.indirect_probes = swim.indirect;
+        counters.liveness.health = self.cx.membership.health().value();
+        counters
     }
 
-    /// If this node was suspended, delays all timeouts by the same time.
-    fn catch_up(&mut self, now: Instant) {
-        if let Some(pause) = self.membership.catch_up(now) {
-            self.detector.counters.stalls += 1;
-            self.detector.shift(pause);
+    /// Current sizes.
+    pub fn sizes(&self) -> Sizes {
+        let (records, record_bytes) = self.cx.catalog.sizes();
+        Sizes {
+            members: self.publisher.view().members.len(),
+            flapping: self.detector.flapping_count(),
+            notices: self.cx.broadcasts.len(),
+            updates: self.cx.membership.updates_backlog(),
+            discovered: self.discovered.len(),
+            credential_lookups: self.certificates.lookup_count(),
+            records,
+            record_bytes,
         }
     }
+}
 
-    fn emit(&mut self, event: Event) {
-        self.out.push(Output::Event(event));
+impl MemberLookup for Engine {
+    fn member_info(&self, node: NodeId) -> Option<MemberInfo> {
+        let (identity, public_key, alive) = if node == self.cx.this() {
+            (self.identity(), self.cx.local.signing_key.public_key(), true)
+        } else {
+            let peer = self.cx.admission.get(node)?;
+            (&peer.identity, peer.verified.gossip_key, peer.state.is_up())
+        };
+        Some(MemberInfo { generation: identity.generation, address: identity.address.quic(), public_key, alive })
     }
+}
+
+/// The identity in a message, if it is valid.
+fn identity_of(wire: Option<&v1::NodeIdentity>) -> Option<MemberIdentity> {
+    MemberIdentity::try_from(wire?).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Lifeguard;
+    use crate::own_identity::{LAST_REFUTATION, REFUTATION_TIMEOUT};
+    use crate::sim::World;
+
+    /// State of the node before a step.
+    #[derive(Debug, Clone, Copy)]
+    enum Standing {
+        /// In a mesh of two, without history.
+        Settled,
+        /// It renewed its identity a second ago.
+        Renewed,
+        /// Renewed a second ago, and the next renewal is pending.
+        Waiting,
+        /// It just refuted a suspicion.
+        Refuted,
+        /// The next refutation would use the last incarnation.
+        LastIncarnation,
+        /// This generation has no `rejoin` numbers left.
+        LastRejoin,
+        /// Its generation was raised before.
+        Raised,
+        /// In a mesh of five; without or with another member that does not accept the refutation.
+        LargeMesh,
+        LargeMeshUnconvinced,
+        WithoutLifeguard,
+        Leaving,
+        WaitingAndLeaving,
+    }
+
+    impl Standing {
+        fn world(self) -> World {
+            let mut world = World::new(1);
+            if matches!(self, Self::WithoutLifeguard) {
+                world.settings.lifeguard = Lifeguard::Off;
+            }
+            let size = if matches!(self, Self::LargeMesh | Self::LargeMeshUnconvinced) { 5 } else { 2 };
+            world.add_mesh(size);
+            let (now, other) = (world.now, world.nodes[size - 1].id);
+            let engine = &mut world.nodes[0].engine;
+            engine.cx.now = now;
+            let interval = engine.cx.timings.renewal_interval;
+            let ago = |seconds| now.checked_sub(Duration::from_secs(seconds)).unwrap();
+            match self {
+                Self::Settled | Self::LargeMesh | Self::WithoutLifeguard => {}
+                Self::Renewed => assert!(engine.renewal.request(interval, ago(1))),
+                Self::Waiting | Self::WaitingAndLeaving => {
+                    assert!(engine.renewal.request(interval, ago(1)) && !engine.renewal.request(interval, now));
+                    if matches!(self, Self::WaitingAndLeaving) {
+                        world.input(0, Input::Leave { reason: String::new() });
+                    }
+                }
+                Self::Refuted => engine.refute(other, 0),
+                Self::LastIncarnation => {
+                    engine.cx.apply(engine.cx.local.identity, LAST_REFUTATION - 1, SwimState::Suspect);
+                    assert_eq!(engine.cx.membership.incarnation(), LAST_REFUTATION);
+                }
+                Self::LastRejoin => engine.cx.local.identity.rejoin = u16::MAX,
+                Self::Raised => assert!(engine.renewal.allow_raise()),
+                Self::LargeMeshUnconvinced => {
+                    assert_eq!([3, 1].map(|at| engine.renewal.unconvinced(other, ago(at))), [0, 1]);
+                }
+                Self::Leaving => world.input(0, Input::Leave { reason: String::new() }),
+            }
+            world
+        }
+    }
+
+    /// Events that may lead to a renewal.
+    #[derive(Debug, Clone, Copy)]
+    enum Step {
+        /// A member lists it as left.
+        ListedAsLeft,
+        /// A member suspects it.
+        Suspected,
+        /// A member lists it as down; and still does after two seconds.
+        ListedAsDown,
+        StillListedAsDown,
+        /// The mesh remembers a higher generation.
+        Remembered,
+        /// Before and at the time of the next allowed renewal.
+        TooEarly,
+        Due,
+    }
+
+    const STEPS: [Step; 7] = [
+        Step::ListedAsLeft,
+        Step::Suspected,
+        Step::ListedAsDown,
+        Step::StillListedAsDown,
+        Step::Remembered,
+        Step::TooEarly,
+        Step::Due,
+    ];
+
+    fn take(step: Step, engine: &mut Engine, by: NodeId, now: Instant) {
+        match step {
+            Step::ListedAsLeft => engine.renew(),
+            Step::Suspected => engine.refute(by, engine.cx.membership.incarnation()),
+            Step::ListedAsDown => engine.on_reported_down(by),
+            Step::StillListedAsDown => {
+                let since = now.checked_sub(REFUTATION_TIMEOUT).unwrap();
+                engine.renewal.unconvinced(by, since);
+                engine.on_reported_down(by);
+            }
+            Step::Remembered => engine.raise_generation(Generation(5_000)),
+            Step::TooEarly | Step::Due => {
+                if matches!(step, Step::Due) {
+                    engine.cx.now += engine.cx.timings.renewal_interval;
+                }
+                if engine.renewal.take_due(engine.cx.now) {
+                    engine.renew();
+                }
+            }
+        }
+    }
+
+    /// Reaction of the node.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum Did {
+        Nothing,
+        /// It refuted with the same identity.
+        Refute,
+        Renew,
+        /// A renewal is pending.
+        Wait,
+        /// It started the next generation, or one above the remembered.
+        Next,
+        Raise,
+        /// It reported that another node has its key.
+        ReportConflict,
+    }
+
+    fn did(engine: &Engine, before: &MemberIdentity, refutations: u64) -> Did {
+        let after = engine.cx.local.identity;
+        let reports_key = |output: &Output| matches!(output, Output::Event(Event::KeyInUse { .. }));
+        match (after.generation.0 - before.generation.0, after.rejoin) {
+            (0, rejoin) if Some(rejoin) == before.rejoin.checked_add(1) => Did::Renew,
+            (0, rejoin) => {
+                assert_eq!(rejoin, before.rejoin);
+                if engine.cx.counters.liveness.refutations > refutations {
+                    Did::Refute
+                } else if engine.cx.out.iter().any(reports_key) {
+                    Did::ReportConflict
+                } else if engine.renewal.next().is_some() {
+                    Did::Wait
+                } else {
+                    Did::Nothing
+                }
+            }
+            (1, 0) => Did::Next,
+            (4_001, 0) => Did::Raise,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn identity_renewal_state_transitions() {
+        use Did::{Next, Nothing, Raise, Refute, Renew, ReportConflict, Wait};
+        let table = [
+            // Listed as left; suspected; listed as down; still listed as down; remembered; too early; due.
+            (Standing::Settled, [Renew, Refute, Refute, Renew, Raise, Nothing, Nothing]),
+            (Standing::Renewed, [Wait, Refute, Refute, Wait, Raise, Nothing, Nothing]),
+            (Standing::Waiting, [Wait, Refute, Refute, Wait, Raise, Wait, Renew]),
+            (Standing::Refuted, [Renew, Nothing, Nothing, Renew, Raise, Nothing, Nothing]),
+            (Standing::LastIncarnation, [Renew, Renew, Renew, Renew, Raise, Nothing, Nothing]),
+            (Standing::LastRejoin, [Next, Refute, Refute, Next, Raise, Nothing, Nothing]),
+            (Standing::Raised, [Renew, Refute, Refute, Renew, ReportConflict, Nothing, Nothing]),
+            (Standing::LargeMesh, [Renew, Refute, Refute, Refute, Raise, Nothing, Nothing]),
+            (Standing::LargeMeshUnconvinced, [Renew, Refute, Refute, Renew, Raise, Nothing, Nothing]),
+            (Standing::WithoutLifeguard, [Renew, Refute, Renew, Renew, Raise, Nothing, Nothing]),
+            (Standing::Leaving, [Nothing, Nothing, Nothing, Nothing, Nothing, Nothing, Nothing]),
+            (Standing::WaitingAndLeaving, [Wait, Wait, Wait, Wait, Wait, Wait, Nothing]),
+        ];
+        for (standing, row) in table {
+            for (step, expected) in STEPS.into_iter().zip(row) {
+                let mut world = standing.world();
+                let (now, by) = (world.now, world.nodes[1].id);
+                let engine = &mut world.nodes[0].engine;
+                let (before, refutations) = (engine.cx.local.identity, engine.cx.counters.liveness.refutations);
+                take(step, engine, by, now);
+                assert_eq!(did(engine, &before, refutations), expected, "{standing:?}, {step:?}");
+                if engine.cx.local.identity != before {
+                    // There are no reports about the new identity yet.
+                    let left = (engine.renewal.next(), engine.renewal.down_report_count());
+                    assert_eq!(left, (None, 0), "{standing:?}, {step:?}");
+                }
+            }
+        }
+    }
 
     #[test]
     fn engine_is_send() {

@@ -1,47 +1,59 @@
 //! Membership (SWIM with Lifeguard), failure detection and the service catalog. Sans-IO: no sockets, no clock, no
 //! randomness of its own.
 //!
-//! A driver (in `node`) feeds an [`Engine`] with [`Input`]s, carries out the [`Output`]s it returns, and calls it again
+//! A driver (the crate `starling-membership`) feeds an [`Engine`] with [`Input`]s, carries out the [`Output`]s it returns, and calls it again
 //! at [`Engine::poll_timeout`]. Readers use the immutable [`View`].
 //!
 //! Path of a datagram: `envelope` (group key), `admission` (sender, source address, replay), `indirect_updates`
 //! (filters what the sender says of others), `membership` (foca's state of each member), `view` (published state).
+//!
+//! The engine consists of parts with private state. Each gets the shared tables of `context` for one call, and none
+//! knows the engine:
+//!
+//! | part | job |
+//! | --- | --- |
+//! | `certificates` | verifies credentials, requests missing and renewed ones |
+//! | `discovery` | contacts nodes that others reported |
+//! | `failure_detector` | decides when a member is down or flapping |
+//! | `departures` | dials members that are down, lists them as left |
+//! | `own_identity` | refutes suspicions, detects copies of this node |
+//! | `replication` | spreads and pulls catalog records |
+//! | `service_health` | health of services, load of nodes |
+//! | `documents`, `keyring::exchange` | start exchanges of signed documents and of group keys |
+//! | `publisher` | builds views and snapshots |
 
 mod admission;
-mod announced_records;
-mod breaker_event;
 mod broadcast_queue;
 pub mod catalog;
+mod certificates;
 mod config;
+mod context;
 mod credential;
-mod credential_lookups;
 mod departures;
 mod discovery;
+mod documents;
 mod engine;
 mod envelope;
 mod event;
-mod identity_conflict;
-mod identity_renewal;
+mod failure_detector;
 mod indirect_updates;
-mod key;
+mod io;
 mod keyring;
 mod lifeguard;
 pub mod log;
 mod membership;
 mod notice;
-mod peer_limits;
-mod publish_schedule;
+mod own_identity;
+mod publisher;
 mod rate_limit;
 #[cfg(feature = "raw")]
 pub mod raw;
 mod reconnect;
 mod replay;
+mod replication;
 mod seeds;
 mod service_health;
-mod shared_limits;
-mod snapshot;
 mod swim;
-mod timers;
 mod view;
 
 #[cfg(test)]
@@ -49,15 +61,16 @@ mod scenarios;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 
-pub use breaker_event::BreakerEvent;
+pub use starling_proto::Services;
+
 pub use config::{Config, Timings};
-pub use credential::{ConnectedPeer, CredentialVerifier, VerifiedCredential};
-pub use engine::{Counters, Engine, Input, KeyReport, Liveness, Output, PeerKeys, Sizes};
-pub use event::{Event, Refusal, Rejection, Violation};
-pub use key::{KeyError, SigningKey, verify};
+pub use credential::{ConnectedPeer, CredentialVerifier, KeyError, SigningKey, VerifiedCredential, verify};
+pub use engine::Engine;
+pub use event::{Counters, Event, Liveness, Refusal, Rejection, Sizes, Violation};
+pub use io::{Input, Output};
+pub use keyring::exchange::{KeyReport, PeerKeys};
 pub use keyring::{ChangeError, HeldKey, KeyEntry, Keyring, KeyringError, KeyringStatement, StatementError};
 pub use lifeguard::{Lifeguard, MAX_HEALTH};
+pub use notice::BreakerEvent;
 pub use seeds::{Backoff, SeedOutcome, Seeds};
-pub use snapshot::{Snapshot, SnapshotMember, previous_services};
-pub use starling_proto::Services;
-pub use view::{Certificate, Member, State, View};
+pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View, previous_services};

@@ -1,20 +1,16 @@
-mod members;
-mod runtime;
+//! SWIM itself: wraps foca, and gives it the timers and outputs that it needs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::{Duration, Instant};
 
-use foca::{Foca, Header, Member, Message, NoCustomBroadcast, State, Timer};
+use foca::{Foca, Header, Member, Message, NoCustomBroadcast, Notification, Runtime, State, Timer};
 use rand::rngs::StdRng;
 use starling_proto::{MemberIdentity, NodeId};
 
 use crate::lifeguard::{Health, HealthSignal, ProbeOutcome, ProbeTracker};
 use crate::swim::{Bincode, MAX_SWIM, SwimIdentity, SwimPacket};
-use crate::timers::TimerQueue;
 use crate::{Lifeguard, Timings};
-use members::KnownMembers;
-use runtime::FocaRuntime;
-pub(crate) use runtime::{SwimKind, SwimSend};
 
 /// After this node was suspended, time to read the responses that wait in the socket before timeouts apply.
 const CATCH_UP_GRACE: Duration = Duration::from_millis(50);
@@ -34,33 +30,6 @@ pub(crate) struct Membership {
     probe: ProbeTracker,
     results: ProbeResults,
     counts: Counts,
-}
-
-/// Results of probes since the last call.
-#[derive(Debug, Default)]
-pub(crate) struct ProbeResults {
-    pub(crate) outcomes: Vec<ProbeOutcome>,
-    /// Members that did not respond to a datagram: they are probed over QUIC next.
-    pub(crate) unanswered: Vec<MemberIdentity>,
-    /// Newly suspected members.
-    pub(crate) suspects: Vec<Suspect>,
-}
-
-/// A suspected member, with foca's token for the suspicion.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Suspect {
-    pub(crate) identity: MemberIdentity,
-    pub(crate) incarnation: u16,
-    token: u8,
-}
-
-/// Counters since the start.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Counts {
-    pub(crate) probes: u64,
-    pub(crate) indirect: u64,
-    /// Errors that a peer can not cause: each is a bug.
-    pub(crate) errors: u64,
 }
 
 impl Membership {
@@ -319,6 +288,33 @@ impl Membership {
     }
 }
 
+/// Results of probes since the last call.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeResults {
+    pub(crate) outcomes: Vec<ProbeOutcome>,
+    /// Members that did not respond to a datagram: they are probed over QUIC next.
+    pub(crate) unanswered: Vec<MemberIdentity>,
+    /// Newly suspected members.
+    pub(crate) suspects: Vec<Suspect>,
+}
+
+/// A suspected member, with foca's token for the suspicion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Suspect {
+    pub(crate) identity: MemberIdentity,
+    pub(crate) incarnation: u16,
+    token: u8,
+}
+
+/// Counters since the start.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Counts {
+    pub(crate) probes: u64,
+    pub(crate) indirect: u64,
+    /// Errors that a peer can not cause: each is a bug.
+    pub(crate) errors: u64,
+}
+
 /// Of timers due at one time, foca requires the indirect probe before the next probe.
 const fn timer_priority(timer: &Timer<SwimIdentity>) -> u8 {
     match timer {
@@ -347,5 +343,271 @@ fn foca_config(timings: &Timings) -> foca::Config {
         // The engine dials them itself.
         periodic_announce_to_down_members: None,
         periodic_gossip: periodic(timings.gossip_period, timings.gossip_fanout),
+    }
+}
+
+/// Collects what foca wants to send and schedule, and its notifications.
+#[derive(Default)]
+struct FocaRuntime {
+    packets: Vec<SwimSend>,
+    timers: Vec<(Duration, Timer<SwimIdentity>)>,
+    /// Started probes with their numbers.
+    probes: Vec<(SwimIdentity, u8)>,
+    /// Members that foca asked for an indirect probe.
+    indirect_probes: Vec<SwimIdentity>,
+    /// Members whose probe failed, indirect ones included.
+    failed: Vec<SwimIdentity>,
+    /// Members whose state may have changed.
+    stale: Vec<NodeId>,
+    /// No members are left to probe.
+    idle: bool,
+    incarnation: u16,
+}
+
+/// A SWIM packet to send.
+pub(crate) struct SwimSend {
+    pub(crate) to: SwimIdentity,
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) kind: SwimKind,
+}
+
+/// The kind of a SWIM packet, as far as the sender handles it differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SwimKind {
+    Announce,
+    Gossip,
+    TurnUndead,
+    Other,
+}
+
+impl Runtime<SwimIdentity> for FocaRuntime {
+    fn notify(&mut self, notification: Notification<'_, SwimIdentity>) {
+        match notification {
+            Notification::DataSent(header) => self.on_sent(header),
+            Notification::ProbeFailed(_, member) => {
+                self.failed.push(*member);
+                self.stale.push(member.node());
+            }
+            Notification::MemberUp(member) | Notification::MemberDown(member) | Notification::Rename(_, member) => {
+                self.stale.push(member.node());
+            }
+            Notification::Idle => self.idle = true,
+            _ => {}
+        }
+    }
+
+    fn send_to(&mut self, to: SwimIdentity, data: &[u8]) {
+        self.packets.push(SwimSend { to, bytes: data.to_vec(), kind: SwimKind::Other });
+    }
+
+    fn submit_after(&mut self, event: Timer<SwimIdentity>, after: Duration) {
+        self.timers.push((after, event));
+    }
+}
+
+impl FocaRuntime {
+    fn on_sent(&mut self, header: &Header<SwimIdentity>) {
+        self.incarnation = header.src_incarnation;
+        let kind = match &header.message {
+            Message::Announce => SwimKind::Announce,
+            Message::Gossip => SwimKind::Gossip,
+            Message::TurnUndead => SwimKind::TurnUndead,
+            Message::Ping(number) => {
+                self.probes.push((header.dst, *number));
+                SwimKind::Other
+            }
+            Message::PingReq { .. } => {
+                self.indirect_probes.push(header.dst);
+                SwimKind::Other
+            }
+            _ => SwimKind::Other,
+        };
+        if let Some(sent) = self.packets.last_mut() {
+            sent.kind = kind;
+        }
+    }
+}
+
+/// A copy of foca's member states. foca can only list all members, while most packets change none.
+#[derive(Debug, Default)]
+struct KnownMembers {
+    members: BTreeMap<NodeId, Member<SwimIdentity>>,
+    /// Members whose copy may be outdated.
+    stale: BTreeSet<NodeId>,
+    /// Members that changed since [`Self::take_changes`].
+    updated: BTreeSet<NodeId>,
+}
+
+impl KnownMembers {
+    fn get(&self, node: NodeId) -> Option<&Member<SwimIdentity>> {
+        self.members.get(&node)
+    }
+
+    /// Called before foca processes an update.
+    fn mark_if_stale(&mut self, update: &Member<SwimIdentity>) {
+        let node = update.id().node();
+        if self.members.get(&node).is_none_or(|known| may_change(known, update)) {
+            self.stale.insert(node);
+        }
+    }
+
+    /// Marks a member whose copy may be outdated.
+    fn mark_stale(&mut self, node: NodeId) {
+        self.stale.insert(node);
+    }
+
+    /// Updates the copies of marked members.
+    fn refresh<'a, I: Iterator<Item = &'a Member<SwimIdentity>>>(&mut self, all: impl FnOnce() -> I) {
+        if self.stale.is_empty() {
+            return;
+        }
+        let mut stale = std::mem::take(&mut self.stale);
+        for member in all() {
+            let node = member.id().node();
+            if stale.remove(&node) && self.members.get(&node) != Some(member) {
+                self.members.insert(node, member.clone());
+                self.updated.insert(node);
+            }
+            if stale.is_empty() {
+                return;
+            }
+        }
+        // foca no longer lists them.
+        for node in stale {
+            self.members.remove(&node);
+        }
+    }
+
+    fn report_again(&mut self, node: NodeId) {
+        self.updated.insert(node);
+    }
+
+    fn take_changes(&mut self) -> Vec<Member<SwimIdentity>> {
+        let updated = std::mem::take(&mut self.updated);
+        updated.into_iter().filter_map(|node| self.members.get(&node).cloned()).collect()
+    }
+}
+
+/// Can an update change foca's state of a member? May return true for one that does not.
+fn may_change(known: &Member<SwimIdentity>, update: &Member<SwimIdentity>) -> bool {
+    if known.id() != update.id() {
+        return true;
+    }
+    match (known.state(), update.state()) {
+        // Down is final for an identity.
+        (State::Down, _) => false,
+        (_, State::Down) => true,
+        (State::Alive, State::Suspect) => update.incarnation() >= known.incarnation(),
+        _ => update.incarnation() > known.incarnation(),
+    }
+}
+
+/// A queue ordered by time, then by rank, then by insertion.
+#[derive(Debug)]
+struct TimerQueue<T> {
+    entries: BTreeMap<(Instant, u8, u64), T>,
+    arrivals: u64,
+}
+
+impl<T> TimerQueue<T> {
+    const fn new() -> Self {
+        Self { entries: BTreeMap::new(), arrivals: 0 }
+    }
+
+    fn push(&mut self, at: Instant, rank: u8, entry: T) {
+        self.arrivals += 1;
+        self.entries.insert((at, rank, self.arrivals), entry);
+    }
+
+    fn next(&self) -> Option<Instant> {
+        self.entries.keys().next().map(|(at, ..)| *at)
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<T> {
+        let first = self.entries.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove())
+    }
+
+    /// Delays all entries.
+    fn shift(&mut self, by: Duration) {
+        let entries = std::mem::take(&mut self.entries);
+        self.entries =
+            entries.into_iter().map(|((at, rank, arrival), entry)| ((at + by, rank, arrival), entry)).collect();
+    }
+
+    fn clear(&mut self) {
+        self.entries.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use foca::{Foca, NoCustomBroadcast, Runtime};
+    use proptest::prelude::*;
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+    use starling_proto::MemberIdentity;
+
+    use super::*;
+    use crate::swim::Bincode;
+
+    struct Nothing;
+
+    impl Runtime<SwimIdentity> for Nothing {
+        fn notify(&mut self, _: foca::Notification<'_, SwimIdentity>) {}
+        fn send_to(&mut self, _: SwimIdentity, _: &[u8]) {}
+        fn submit_after(&mut self, _: foca::Timer<SwimIdentity>, _: Duration) {}
+    }
+
+    fn identity(n: u8, rejoin: u16) -> SwimIdentity {
+        SwimIdentity(MemberIdentity { rejoin, ..crate::sim::identity(NodeId::from_public_key(&[n])) })
+    }
+
+    fn update() -> impl Strategy<Value = Member<SwimIdentity>> {
+        let state = prop_oneof![Just(State::Alive), Just(State::Suspect), Just(State::Down)];
+        (1..4_u8, 0..2_u16, 0..3_u16, state)
+            .prop_map(|(n, rejoin, incarnation, state)| Member::new(identity(n, rejoin), incarnation, state))
+    }
+
+    proptest! {
+        #[test]
+        fn copy_equals_foca_state_after_any_updates(updates in proptest::collection::vec(update(), 0..40)) {
+            let mut swim: Foca<_, _, _, NoCustomBroadcast> =
+                Foca::new(identity(0, 0), foca::Config::simple(), StdRng::seed_from_u64(1), Bincode::default());
+            let mut known = KnownMembers::default();
+            let mut followed: BTreeMap<NodeId, Member<SwimIdentity>> = BTreeMap::new();
+            for update in updates {
+                known.mark_if_stale(&update);
+                swim.apply_many(std::iter::once(update), true, Nothing).unwrap();
+                known.refresh(|| swim.iter_membership_state());
+                for member in swim.iter_membership_state() {
+                    prop_assert_eq!(known.get(member.id().node()), Some(member));
+                }
+                prop_assert_eq!(known.members.len(), swim.iter_membership_state().len());
+                followed.extend(known.take_changes().into_iter().map(|member| (member.id().node(), member)));
+            }
+            prop_assert_eq!(followed, known.members);
+        }
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods)]
+    fn entries_are_ordered_by_time_then_rank_then_insertion() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut queue = TimerQueue::new();
+        for (ms, rank, name) in [(20, 0, "d"), (10, 1, "b"), (10, 0, "a"), (10, 1, "c"), (30, 0, "e")] {
+            queue.push(at(ms), rank, name);
+        }
+        assert_eq!(queue.next(), Some(at(10)));
+        let due: String = std::iter::from_fn(|| queue.pop_due(at(20))).collect();
+        assert_eq!(due, "abcd");
+        assert_eq!(queue.next(), Some(at(30)));
+        queue.shift(Duration::from_millis(5));
+        assert_eq!((queue.next(), queue.pop_due(at(34)), queue.next()), (Some(at(35)), None, Some(at(35))));
+        queue.clear();
+        assert_eq!(queue.next(), None);
     }
 }

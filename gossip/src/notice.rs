@@ -5,10 +5,10 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId, ServiceName, decode};
+use starling_proto::{EndpointKey, Generation, MemberIdentity, NodeId, ServiceName, decode};
 
 use crate::catalog::key::Key;
-use crate::{BreakerEvent, Rejection, SigningKey, verify};
+use crate::{Rejection, SigningKey, verify};
 
 /// Maximum size of a notice's body, in bytes: with its signature it must fit into a datagram.
 pub(crate) const MAX_BODY: usize = 900;
@@ -45,6 +45,41 @@ pub(crate) struct HealthChange {
     pub(crate) healthy: bool,
     /// Records with this sequence or a higher one are newer.
     pub(crate) sequence: u64,
+}
+
+/// A circuit breaker of one node opened for an endpoint. Other nodes use it as evidence; it never opens their breakers
+/// alone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BreakerEvent {
+    /// The endpoint.
+    pub endpoint: EndpointKey,
+    /// Failed requests in the last ten seconds.
+    pub failed: u32,
+    /// All requests in the last ten seconds.
+    pub observed: u32,
+}
+
+impl BreakerEvent {
+    /// Reads the body of a notice. `None` without a node or service, or with more failures than requests.
+    pub(crate) fn read(event: v1::Trip) -> Option<Self> {
+        let v1::Trip { node, service, instance, failed, observed } = event;
+        let (node, service) = (NodeId::try_from(&node[..]).ok()?, ServiceName::from_path(&service).ok()?);
+        let event = Self { endpoint: EndpointKey { node, service, instance }, failed, observed };
+        (failed > 0 && failed <= observed).then_some(event)
+    }
+}
+
+impl From<&BreakerEvent> for v1::Trip {
+    fn from(event: &BreakerEvent) -> Self {
+        let BreakerEvent { endpoint, failed, observed } = event;
+        Self {
+            node: endpoint.node.to_bytes(),
+            service: endpoint.service.path().to_owned(),
+            instance: endpoint.instance,
+            failed: *failed,
+            observed: *observed,
+        }
+    }
 }
 
 /// The bytes covered by the signature.
@@ -170,9 +205,10 @@ fn printable(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::EndpointKey;
+
     use super::*;
     use crate::sim::key;
-    use starling_proto::EndpointKey;
 
     fn identity(n: usize) -> MemberIdentity {
         MemberIdentity { generation: Generation(9), ..crate::sim::identity(key(n).node_id()) }

@@ -181,4 +181,235 @@ impl<S: Ord + Clone> Seeds<S> {
 
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn seeds(seeds: &[u8], hints: &[u8], now: Instant) -> Seeds<u8> {
+        Seeds::new(seeds.iter().copied(), hints.iter().copied(), Backoff::default(), now)
+    }
+
+    /// Delays in milliseconds before each of some attempts with the same outcome.
+    fn delays(seeds: &mut Seeds<u8>, outcome: SeedOutcome, count: usize, now: &mut Instant) -> Vec<u64> {
+        let step = |_| {
+            let due = seeds.poll_timeout().unwrap();
+            let pause = due - *now;
+            *now = due;
+            for seed in seeds.poll_due(*now) {
+                seeds.on_result(&seed, outcome, 0.0, *now);
+            }
+            u64::try_from(pause.as_millis()).unwrap()
+        };
+        (0..count).map(step).collect()
+    }
+
+    #[test]
+    fn unreachable_seed_is_dialed_with_backoff_up_to_six_seconds() {
+        let mut now = Instant::now();
+        let mut seeds = seeds(&[1], &[], now);
+        let expected = [0, 100, 200, 400, 800, 1_600, 3_200, 6_000, 6_000, 6_000, 6_000];
+        assert_eq!(delays(&mut seeds, SeedOutcome::Unreachable, expected.len(), &mut now), expected);
+    }
+
+    #[test]
+    fn backoff_depends_on_the_outcome() {
+        for (outcome, expected) in [
+            (SeedOutcome::AlreadyMember, [0, 5_000, 10_000, 20_000, 40_000, 80_000, 120_000, 120_000]),
+            (SeedOutcome::Joined, [0, 5_000, 10_000, 20_000, 40_000, 80_000, 120_000, 120_000]),
+            (SeedOutcome::MemberDown, [0, 100, 200, 400, 800, 1_600, 3_200, 6_400]),
+            (SeedOutcome::Refused, [0, 100, 200, 400, 800, 1_600, 3_200, 6_400]),
+        ] {
+            let mut now = Instant::now();
+            let mut seeds = seeds(&[1], &[], now);
+            assert_eq!(delays(&mut seeds, outcome, expected.len(), &mut now), expected, "{outcome:?}");
+            let later = delays(&mut seeds, outcome, 5, &mut now);
+            let most = if outcome > SeedOutcome::Joined { 30_000 } else { 120_000 };
+            assert_eq!(later.last(), Some(&most), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn former_member_seed_is_dialed_soon_when_unreachable() {
+        let mut now = Instant::now();
+        let mut seeds = seeds(&[1], &[], now);
+        delays(&mut seeds, SeedOutcome::AlreadyMember, 9, &mut now);
+        delays(&mut seeds, SeedOutcome::Unreachable, 1, &mut now);
+        assert_eq!(delays(&mut seeds, SeedOutcome::Unreachable, 2, &mut now), [6_000, 6_000]);
+    }
+
+    #[test]
+    fn new_seeds_are_due_at_once_and_kept_ones_keep_their_delay() {
+        let now = Instant::now();
+        let mut seeds = seeds(&[1, 2], &[3], now);
+        seeds.poll_due(now + Duration::from_secs(1));
+        for seed in [1, 2, 3] {
+            seeds.on_result(&seed, SeedOutcome::MemberDown, 0.0, now);
+        }
+        assert_eq!(seeds.replace([2, 4], now), [1], "the removed seed is named, the hint stays");
+        assert!(!seeds.contains(&1) && seeds.contains(&4));
+        assert_eq!(seeds.poll_due(now), [4]);
+        seeds.drop_hints();
+        assert_eq!(seeds.poll_due(now + Duration::from_mins(2)), [2]);
+    }
+
+    #[test]
+    fn seed_in_progress_is_not_due() {
+        let now = Instant::now();
+        let mut seeds = seeds(&[1, 2], &[], now);
+        assert_eq!(seeds.poll_due(now), [1, 2]);
+        assert_eq!((seeds.poll_due(now), seeds.poll_timeout()), (vec![], None));
+        seeds.on_result(&2, SeedOutcome::Unreachable, 1.0, now);
+        assert_eq!(seeds.poll_timeout(), Some(now + Duration::from_millis(75)));
+    }
+
+    #[test]
+    fn hints_are_due_one_after_another_after_the_seeds() {
+        let now = Instant::now();
+        let mut seeds = seeds(&[2], &[1, 2, 3], now);
+        let mut order = Vec::new();
+        while let Some(due) = seeds.poll_timeout() {
+            order.extend(seeds.poll_due(due).into_iter().map(|seed| (seed, (due - now).as_millis())));
+        }
+        assert_eq!(order, [(2, 0), (1, 50), (3, 100)]);
+        for target in [1, 2, 3] {
+            seeds.on_result(&target, SeedOutcome::Unreachable, 0.0, now);
+        }
+        seeds.drop_hints();
+        assert_eq!(seeds.poll_due(now + Duration::from_secs(1)), [2]);
+    }
+
+    #[test]
+    fn hint_is_dropped_once_it_is_a_member() {
+        for found in [SeedOutcome::AlreadyMember, SeedOutcome::Joined] {
+            let now = Instant::now();
+            let mut seeds = seeds(&[], &[1], now);
+            assert_eq!(seeds.poll_due(now + Duration::from_secs(1)), [1]);
+            seeds.on_result(&1, found, 0.0, now);
+            assert_eq!(seeds.poll_timeout(), None, "{found:?}");
+        }
+        for outcome in [SeedOutcome::Refused, SeedOutcome::MemberDown, SeedOutcome::Unreachable] {
+            let mut now = Instant::now();
+            let mut seeds = seeds(&[], &[1], now);
+            assert_eq!(delays(&mut seeds, outcome, 14, &mut now).last(), Some(&120_000), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn hints_are_postponed_after_a_join() {
+        let now = Instant::now();
+        let mut seeds = seeds(&[1], &[2, 3, 4], now);
+        assert_eq!(seeds.poll_due(now), [1]);
+        assert_eq!(seeds.poll_due(now + Duration::from_millis(50)), [2]);
+        seeds.on_result(&1, SeedOutcome::Joined, 0.0, now);
+        assert_eq!(seeds.poll_due(now + Duration::from_secs(5)), [1]);
+        assert_eq!(seeds.poll_due(now + Duration::from_millis(5_100)), [3, 4]);
+        seeds.on_result(&2, SeedOutcome::AlreadyMember, 0.0, now);
+        assert_eq!(seeds.poll_timeout(), None);
+    }
+
+    #[test]
+    fn member_failure_rechecks_only_seeds_that_were_members() {
+        for (outcome, soon) in [(SeedOutcome::AlreadyMember, true), (SeedOutcome::Joined, false)] {
+            let mut now = Instant::now();
+            let mut seeds = seeds(&[1], &[], now);
+            delays(&mut seeds, outcome, 8, &mut now);
+            let before = seeds.poll_timeout();
+            assert!(before.unwrap() > now + Duration::from_mins(1));
+            seeds.recheck_soon(now);
+            let expected = if soon { Some(now + Duration::from_secs(5)) } else { before };
+            assert_eq!(seeds.poll_timeout(), expected, "{outcome:?}");
+        }
+    }
+
+    #[derive(Debug, Clone, Copy)]
+    enum Step {
+        Due,
+        Result(SeedOutcome),
+        Loss,
+        /// The effect of a failed member on the delay shows after the next attempt.
+        LossThenUnreachable,
+        HintsForgotten,
+    }
+
+    /// State of the seed after a step. Times in milliseconds.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum After {
+        Dropped,
+        InProgress,
+        In(u128),
+        /// Due, and the last attempt found a member that is up.
+        MemberIn(u128),
+    }
+
+    fn after(seeds: &Seeds<u8>, now: Instant) -> After {
+        let Some(target) = seeds.targets.get(&1) else { return After::Dropped };
+        match target.due.map(|due| (due - now).as_millis()) {
+            None => After::InProgress,
+            Some(due) if target.was_member => After::MemberIn(due),
+            Some(due) => After::In(due),
+        }
+    }
+
+    /// One seed or hint in each state.
+    fn states(now: Instant) -> [(&'static str, Seeds<u8>); 7] {
+        let looked = |mut seeds: Seeds<u8>, outcome, times: usize, under_way: bool| {
+            (0..times).for_each(|_| seeds.on_result(&1, outcome, 0.0, now));
+            if under_way {
+                seeds.poll_due(now + Duration::from_mins(2));
+            }
+            seeds
+        };
+        let seed = || seeds(&[1], &[], now);
+        let hint = || seeds(&[], &[1], now);
+        [
+            ("a new seed", seed()),
+            ("a seed, silent thrice", looked(seed(), SeedOutcome::Unreachable, 3, false)),
+            ("a seed, long met", looked(seed(), SeedOutcome::AlreadyMember, 7, false)),
+            ("a seed, long met and looked at", looked(seed(), SeedOutcome::AlreadyMember, 7, true)),
+            ("a new hint", hint()),
+            ("a hint, long silent", looked(hint(), SeedOutcome::Unreachable, 12, false)),
+            ("a hint, long silent and looked at", looked(hint(), SeedOutcome::Unreachable, 12, true)),
+        ]
+    }
+
+    #[test]
+    fn seed_state_transitions() {
+        use After::{Dropped, In, InProgress, MemberIn};
+        let now = Instant::now();
+        let failed = [In(100), In(800), In(30_000), In(30_000), In(100), In(120_000), In(120_000)];
+        let table = [
+            (Step::Due, [InProgress; 7]),
+            (
+                Step::Result(SeedOutcome::AlreadyMember),
+                [MemberIn(5_000), MemberIn(5_000), MemberIn(120_000), MemberIn(120_000), Dropped, Dropped, Dropped],
+            ),
+            (
+                Step::Result(SeedOutcome::Joined),
+                [In(5_000), In(5_000), In(120_000), In(120_000), Dropped, Dropped, Dropped],
+            ),
+            (Step::Result(SeedOutcome::Refused), failed),
+            (Step::Result(SeedOutcome::MemberDown), failed),
+            (
+                Step::Result(SeedOutcome::Unreachable),
+                [In(100), In(800), In(6_000), In(6_000), In(100), In(120_000), In(120_000)],
+            ),
+            (Step::Loss, [In(0), In(400), MemberIn(5_000), InProgress, In(50), In(120_000), InProgress]),
+            (Step::LossThenUnreachable, [In(100), In(800), In(5_000), In(5_000), In(100), In(120_000), In(120_000)]),
+            (Step::HintsForgotten, [In(0), In(400), MemberIn(120_000), InProgress, Dropped, Dropped, Dropped]),
+        ];
+        for (step, row) in table {
+            for ((state, mut seeds), expected) in states(now).into_iter().zip(row) {
+                match step {
+                    Step::Due => drop(seeds.poll_due(now + Duration::from_mins(2))),
+                    Step::Result(outcome) => seeds.on_result(&1, outcome, 0.0, now),
+                    Step::Loss => seeds.recheck_soon(now),
+                    Step::LossThenUnreachable => {
+                        seeds.recheck_soon(now);
+                        seeds.on_result(&1, SeedOutcome::Unreachable, 0.0, now);
+                    }
+                    Step::HintsForgotten => seeds.drop_hints(),
+                }
+                assert_eq!(after(&seeds, now), expected, "{state}, {step:?}");
+            }
+        }
+    }
+}

@@ -1,28 +1,136 @@
+//! Health of services, open circuit breakers, and load of nodes.
+//!
+//! The record of a service contains its health, but a large record travels only by anti-entropy. A change is therefore
+//! broadcast as a small notice too. It applies until a newer record of the owner arrives. Each packet carries its
+//! sender's load; a change of the overload state is also broadcast.
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use prost::Message;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, NodeId, ServiceName};
+use starling_proto::{EndpointKey, Generation, NodeId, ServiceName};
 
 use crate::catalog::key::Key;
 use crate::catalog::{Catalog, ServiceEntry};
+use crate::context::Context;
 use crate::notice::HealthChange;
+use crate::rate_limit::{KeyedRateLimiter, RateLimit};
+use crate::{BreakerEvent, Event, Output};
 
 /// Minimum time between two health notices of one instance. Faster changes are only in its record.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node is overloaded from this load on (0 to 100) ...
+const OVERLOADED_FROM: u32 = 80;
+/// ... until its load is below this one.
+const RECOVERED_BELOW: u32 = 60;
+/// Broadcasts about the circuit breakers of one endpoint: a breaker opens repeatedly while its endpoint fails.
+const BREAKER_EVENT_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_secs(10) };
+/// Endpoints with such a broadcast in that time. If more fail, it is the network, and other nodes see it themselves.
+const MAX_FAILING_ENDPOINTS: usize = 32;
 
-/// Node, service and instance number.
-type InstanceKey = (NodeId, ServiceName, u32);
-
-/// Health changes that are newer than the records.
-#[derive(Debug, Default)]
+/// Health changes that are newer than the records, and the limits of this node's notices.
+#[derive(Debug)]
 pub(crate) struct ServiceHealth {
-    changes: BTreeMap<InstanceKey, ReportedHealth>,
+    changes: BTreeMap<EndpointKey, ReportedHealth>,
     /// Time of the last notice for each local instance.
     last_notices: BTreeMap<(ServiceName, u32), Instant>,
+    breaker_events: KeyedRateLimiter<EndpointKey>,
     /// This node broadcast that it is overloaded.
-    pub(crate) is_overloaded: bool,
+    is_overloaded: bool,
+}
+
+impl ServiceHealth {
+    pub(crate) const fn new() -> Self {
+        Self {
+            changes: BTreeMap::new(),
+            last_notices: BTreeMap::new(),
+            breaker_events: KeyedRateLimiter::new(BREAKER_EVENT_RATE, MAX_FAILING_ENDPOINTS),
+            is_overloaded: false,
+        }
+    }
+
+    /// Health by the last notice, or by the record.
+    pub(crate) fn of(&self, node: NodeId, entry: &ServiceEntry) -> bool {
+        if self.changes.is_empty() {
+            return entry.healthy;
+        }
+        let endpoint = EndpointKey { node, service: entry.service.clone(), instance: entry.instance };
+        self.changes.get(&endpoint).map_or(entry.healthy, |reported| reported.healthy)
+    }
+
+    /// Drops changes that newer records contain.
+    pub(crate) fn prune(&mut self, catalog: &Catalog) {
+        self.changes.retain(|endpoint, reported| reported.is_newer_than_record(catalog, endpoint));
+    }
+
+    /// The health of a local instance changed. Returns key and body of the record to register if it is too early for
+    /// a notice.
+    pub(crate) fn on_local_health(
+        &mut self,
+        cx: &mut Context,
+        service: &ServiceName,
+        instance: u32,
+        healthy: bool,
+    ) -> Option<(String, Bytes)> {
+        let key = Key::service(service, instance).to_string();
+        let known = cx.catalog.record(cx.this(), &key).filter(|value| !value.withdrawn)?;
+        let known = v1::ServiceRecord::decode(known.body.clone()).ok().filter(|known| known.healthy != healthy)?;
+        let body = v1::ServiceRecord { healthy, ..known }.encode_to_vec().into();
+        match self.last_notices.entry((service.clone(), instance)) {
+            Entry::Occupied(last) if *last.get() + NOTICE_INTERVAL > cx.now => return Some((key, body)),
+            last => last.insert_entry(cx.now),
+        };
+        let value = cx.catalog.set(&key, body, &cx.local.signing_key).ok()?;
+        let (_, sequence) = cx.catalog.sequence(cx.this(), &key)?;
+        let change = v1::HealthFlip { service: service.path().to_owned(), instance, healthy, sequence };
+        cx.broadcast(v1::NoticeKind::Health, &change);
+        cx.out.push(Output::Value { key, value });
+        count_unhealthy(cx);
+        cx.publish.endpoints(cx.this());
+        None
+    }
+
+    /// A member reported the health of one of its instances. Ignored if a change or the record is newer, or the record
+    /// is not known here.
+    pub(crate) fn on_notice(&mut self, cx: &mut Context, node: NodeId, generation: Generation, change: HealthChange) {
+        let HealthChange { service, instance, healthy, sequence } = change;
+        let endpoint = EndpointKey { node, service: service.clone(), instance };
+        let reported = ReportedHealth { generation, sequence, healthy };
+        let known = self.changes.get(&endpoint).map(|known| (known.generation, known.sequence));
+        if known >= Some((generation, sequence)) || !reported.is_newer_than_record(&cx.catalog, &endpoint) {
+            return;
+        }
+        self.changes.insert(endpoint, reported);
+        cx.publish.endpoints(node);
+        if let Some(peer) = cx.admission.get(node) {
+            cx.emit(Event::HealthChanged { node, name: peer.name(), service, instance, healthy });
+        }
+    }
+
+    /// A circuit breaker of this node opened: evidence for the breakers of other nodes.
+    pub(crate) fn on_breaker_tripped(&mut self, cx: &mut Context, event: &BreakerEvent) {
+        let is_own = event.endpoint.node == cx.this();
+        if event.failed > 0 && !is_own && self.breaker_events.try_take(event.endpoint.clone(), cx.now) {
+            cx.broadcast(v1::NoticeKind::Trip, &v1::Trip::from(event));
+        }
+    }
+
+    /// The load of this node changed.
+    pub(crate) fn on_local_load(&mut self, cx: &mut Context, load: v1::LoadSummary) {
+        cx.local.load = load;
+        count_unhealthy(cx);
+        cx.publish.members_later(cx.now + cx.timings.load_view_interval);
+        let is_overloaded = load.overload >= if self.is_overloaded { RECOVERED_BELOW } else { OVERLOADED_FROM };
+        if is_overloaded != self.is_overloaded {
+            self.is_overloaded = is_overloaded;
+            let body = v1::Overload { load: Some(cx.local.load), counter: cx.local.counter };
+            cx.broadcast(v1::NoticeKind::Overload, &body);
+            cx.publish.members(cx.now);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -32,58 +140,39 @@ struct ReportedHealth {
     healthy: bool,
 }
 
-impl ServiceHealth {
-    /// Health by the last notice, or by the record.
-    pub(crate) fn of(&self, owner: NodeId, entry: &ServiceEntry) -> bool {
-        if self.changes.is_empty() {
-            return entry.healthy;
-        }
-        let instance = (owner, entry.service.clone(), entry.instance);
-        self.changes.get(&instance).map_or(entry.healthy, |reported| reported.healthy)
-    }
-
-    /// Drops changes that newer records contain.
-    pub(crate) fn prune(&mut self, catalog: &Catalog) {
-        self.changes.retain(|(owner, service, instance), reported| {
-            let key = Key::service(service, *instance).to_string();
-            catalog.record(*owner, &key).is_some_and(|value| reported.is_newer_than(value))
-        });
-    }
-
-    /// Applies a change that the owner reported. False if a change or the record is newer, or the record is not known.
-    pub(crate) fn apply(
-        &mut self,
-        catalog: &Catalog,
-        owner: NodeId,
-        generation: Generation,
-        change: &HealthChange,
-    ) -> bool {
-        let HealthChange { service, instance, healthy, sequence } = change;
-        let reported = ReportedHealth { generation, sequence: *sequence, healthy: *healthy };
-        let key = Key::service(service, *instance).to_string();
-        let entry = (owner, service.clone(), *instance);
-        let known = self.changes.get(&entry);
-        let is_new = known.is_none_or(|known| (known.generation, known.sequence) < (generation, *sequence))
-            && catalog.record(owner, &key).is_some_and(|record| reported.is_newer_than(record));
-        if is_new {
-            self.changes.insert(entry, reported);
-        }
-        is_new
-    }
-
-    /// Rate limit of notices. Counts as a notice.
-    pub(crate) fn allow_notice(&mut self, service: &ServiceName, instance: u32, now: Instant) -> bool {
-        let last = self.last_notices.entry((service.clone(), instance));
-        let allowed = !matches!(&last, Entry::Occupied(at) if *at.get() + NOTICE_INTERVAL > now);
-        if allowed {
-            last.insert_entry(now);
-        }
-        allowed
+impl ReportedHealth {
+    fn is_newer_than_record(&self, catalog: &Catalog, endpoint: &EndpointKey) -> bool {
+        let record = catalog.record(endpoint.node, &Key::service(&endpoint.service, endpoint.instance).to_string());
+        record.is_some_and(|value| {
+            !value.withdrawn && value.generation == self.generation.0 && value.sequence < self.sequence
+        })
     }
 }
 
-impl ReportedHealth {
-    fn is_newer_than(&self, value: &v1::SignedValue) -> bool {
-        !value.withdrawn && value.generation == self.generation.0 && value.sequence < self.sequence
+/// The load summary in each packet contains the number of unhealthy instances.
+fn count_unhealthy(cx: &mut Context) {
+    let failing = cx.catalog.services_of(cx.this()).filter(|entry| !entry.healthy).count();
+    cx.local.load.unhealthy = u32::try_from(failing).unwrap_or(u32::MAX);
+}
+
+/// The load in a packet of a member. The view waits for `load_view_interval`, unless the overload state changed.
+pub(crate) fn on_peer_load(cx: &mut Context, node: NodeId, load: v1::LoadSummary) {
+    let Some(peer) = cx.admission.get_mut(node).filter(|peer| peer.load != load) else { return };
+    if (peer.load.overload >= OVERLOADED_FROM) == (load.overload >= OVERLOADED_FROM) {
+        cx.publish.members_later(cx.now + cx.timings.load_view_interval);
+    } else {
+        cx.publish.members(cx.now);
+    }
+    peer.load = load;
+}
+
+/// A member broadcast its overload state. Ignored if a newer packet of the member arrived.
+pub(crate) fn on_overload(cx: &mut Context, node: NodeId, generation: Generation, load: v1::LoadSummary, counter: u64) {
+    let Some(peer) = cx.admission.get_mut(node) else { return };
+    if peer.window.generation() == generation && peer.window.highest() <= counter {
+        peer.load = load;
+        let name = peer.name();
+        cx.publish.members(cx.now);
+        cx.emit(Event::OverloadChanged { node, name, overload: load.overload });
     }
 }

@@ -1,10 +1,27 @@
-use std::collections::BTreeMap;
+//! The state that a node publishes: the [`View`] for readers, the [`Snapshot`] for its disk, and when each is due.
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, NodeAddress, NodeId, ServicePatterns, Services, SpiffeId};
+use starling_proto::{
+    Endpoint, Generation, NodeAddress, NodeId, ServiceName, ServicePatterns, Services, SpiffeId, TrustDomain,
+};
+
+use crate::catalog::Content;
+
+/// Changes of members within this time are persisted together.
+const PERSIST_DELAY: Duration = Duration::from_millis(500);
+/// From this number of endpoints on, views with changed endpoints are delayed: each costs every node some microseconds
+/// per endpoint.
+const MANY_ENDPOINTS: u32 = 100;
+/// Delay per endpoint after such a view. Limits the cost to a few percent of a core. The first change after a quiet
+/// time is published at once.
+const DELAY_PER_ENDPOINT: Duration = Duration::from_micros(100);
+/// Maximum delay: clients must not use failed endpoints for longer.
+const MAX_VIEW_DELAY: Duration = Duration::from_millis(500);
 
 /// Members and services as this node sees them: an immutable snapshot, replaced as a whole.
 #[derive(Debug, Clone, PartialEq)]
@@ -18,6 +35,31 @@ pub struct View {
     /// Endpoints of services whose owner is up or has a live connection to this node, own services included. The `Arc`
     /// is reused by the next view if nothing changed, and so is that of each service.
     pub services: Arc<Services>,
+}
+
+impl View {
+    /// Members by the names in their certificates. If several have one name: one that is up, otherwise the one that
+    /// started last.
+    #[must_use]
+    pub fn by_name(&self) -> BTreeMap<&SpiffeId, &Member> {
+        let rank = |member: &Member| (member.state.is_up(), member.generation);
+        let mut named: BTreeMap<&SpiffeId, &Member> = BTreeMap::new();
+        for member in self.members.values() {
+            let known = named.entry(&member.spiffe).or_insert(member);
+            if rank(member) > rank(known) {
+                *known = member;
+            }
+        }
+        named
+    }
+
+    /// Did any member change in more than its load?
+    #[must_use]
+    pub fn has_other_members(&self, older: &Self) -> bool {
+        let same = |member: &Member, before: &Member| Member { load: member.load, ..before.clone() } == *member;
+        self.members.len() != older.members.len()
+            || self.members.iter().any(|(id, member)| older.members.get(id).is_none_or(|before| !same(member, before)))
+    }
 }
 
 /// A member as this node sees it.
@@ -110,27 +152,155 @@ impl From<State> for v1::MemberStatus {
     }
 }
 
-impl View {
-    /// Members by the names in their certificates. If several have one name: one that is up, otherwise the one that
-    /// started last.
-    #[must_use]
-    pub fn by_name(&self) -> BTreeMap<&SpiffeId, &Member> {
-        let rank = |member: &Member| (member.state.is_up(), member.generation);
-        let mut named: BTreeMap<&SpiffeId, &Member> = BTreeMap::new();
-        for member in self.members.values() {
-            let known = named.entry(&member.spiffe).or_insert(member);
-            if rank(member) > rank(known) {
-                *known = member;
-            }
+/// State that a node persists: addresses for the next start, and the numbers that it must not use again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The node's own generation.
+    pub generation: Generation,
+    /// `rejoin` numbers below this are used or reserved. They are reserved in blocks, so that a renewal does not wait
+    /// for the disk.
+    pub rejoin: u16,
+    /// Known members with their last addresses.
+    pub members: Vec<SnapshotMember>,
+}
+
+/// A known member: only an address to try after a restart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotMember {
+    /// The node id.
+    pub id: NodeId,
+    /// The node name.
+    pub name: String,
+    /// The last known address.
+    pub address: NodeAddress,
+    /// The last known generation.
+    pub generation: Generation,
+}
+
+/// The services that `members` offered when they were last seen. `values`: their catalog values. Unreadable ones are left
+/// out.
+#[must_use]
+pub fn previous_services(
+    members: &[SnapshotMember],
+    values: &[v1::SignedValue],
+    trust_domain: &TrustDomain,
+) -> Services {
+    let members: BTreeMap<NodeId, &SnapshotMember> = members.iter().map(|member| (member.id, member)).collect();
+    let mut services: BTreeMap<ServiceName, Vec<Endpoint>> = BTreeMap::new();
+    for value in values {
+        let Ok(Content::Service(entry)) = Content::read(value) else { continue };
+        let owner = NodeId::try_from(&value.owner[..]).ok();
+        let Some(member) = owner.and_then(|owner| members.get(&owner)) else { continue };
+        if let Ok(spiffe) = SpiffeId::try_new(trust_domain.clone(), &member.name) {
+            let endpoint = entry.endpoint(member.id, spiffe, member.address.quic());
+            services.entry(entry.service.clone()).or_default().push(endpoint);
         }
-        named
+    }
+    services.into_iter().map(|(name, endpoints)| (name, endpoints.into())).collect()
+}
+
+/// When to publish the next view and the next snapshot.
+#[derive(Debug)]
+pub(crate) struct PublishSchedule {
+    /// Members whose endpoints or state may have changed.
+    changed: BTreeSet<NodeId>,
+    /// When to publish a change that concerns only members, such as their load.
+    members_due: Option<Instant>,
+    /// No view with changed endpoints before this time.
+    services_not_before: Instant,
+    /// This node's own numbers must be persisted now.
+    persist_own: bool,
+    persist_due: Option<Instant>,
+    /// When members were persisted last.
+    last_persisted: Option<Instant>,
+    persist_interval: Duration,
+}
+
+impl PublishSchedule {
+    pub(crate) fn new(this: NodeId, persist_interval: Duration, now: Instant) -> Self {
+        Self {
+            changed: BTreeSet::from([this]),
+            members_due: None,
+            services_not_before: now,
+            persist_own: true,
+            persist_due: None,
+            last_persisted: None,
+            persist_interval,
+        }
     }
 
-    /// Did any member change in more than its load?
-    #[must_use]
-    pub fn has_other_members(&self, older: &Self) -> bool {
-        let same = |member: &Member, before: &Member| Member { load: member.load, ..before.clone() } == *member;
-        self.members.len() != older.members.len()
-            || self.members.iter().any(|(id, member)| older.members.get(id).is_none_or(|before| !same(member, before)))
+    /// A member changed: publish it at once.
+    pub(crate) fn member(&mut self, node: NodeId, now: Instant) {
+        self.changed.insert(node);
+        self.members_due = Some(now);
+    }
+
+    /// The endpoints of a member may have changed.
+    pub(crate) fn endpoints(&mut self, node: NodeId) {
+        self.changed.insert(node);
+    }
+
+    /// Members changed, but not their endpoints: publish them at once.
+    pub(crate) const fn members(&mut self, now: Instant) {
+        self.members_due = Some(now);
+    }
+
+    /// The same for a change that can wait until `at`.
+    pub(crate) fn members_later(&mut self, at: Instant) {
+        self.members_due.get_or_insert(at);
+    }
+
+    pub(crate) const fn persist_own(&mut self) {
+        self.persist_own = true;
+    }
+
+    /// Members changed: persist them soon, but seldom while more changes follow.
+    pub(crate) fn persist(&mut self, now: Instant) {
+        let earliest = self.last_persisted.map_or(now, |last| last + self.persist_interval);
+        self.persist_due.get_or_insert(earliest.max(now + PERSIST_DELAY));
+    }
+
+    /// Is a snapshot due? Counts as taken.
+    pub(crate) fn take_snapshot(&mut self, now: Instant) -> bool {
+        let is_due = self.persist_due.is_some_and(|due| due <= now);
+        if is_due {
+            self.last_persisted = Some(now);
+        } else if !self.persist_own {
+            return false;
+        }
+        (self.persist_own, self.persist_due) = (false, None);
+        true
+    }
+
+    /// Is a view due? Counts as taken.
+    pub(crate) fn take_view(&mut self, now: Instant) -> bool {
+        let is_due = self.view_due().is_some_and(|due| due <= now);
+        self.members_due.take_if(|_| is_due);
+        is_due
+    }
+
+    pub(crate) fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    fn view_due(&self) -> Option<Instant> {
+        self.has_changed().then_some(self.services_not_before).into_iter().chain(self.members_due).min()
+    }
+
+    /// Members whose endpoints are to be published now, if the delay after the last view is over.
+    pub(crate) fn take_changed(&mut self, now: Instant) -> Option<BTreeSet<NodeId>> {
+        (self.has_changed() && self.services_not_before <= now).then(|| std::mem::take(&mut self.changed))
+    }
+
+    /// A view with this many endpoints was published: delays the next one.
+    pub(crate) fn on_services(&mut self, endpoints: usize, now: Instant) {
+        let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX);
+        if endpoints >= MANY_ENDPOINTS {
+            self.services_not_before = now + MAX_VIEW_DELAY.min(DELAY_PER_ENDPOINT * endpoints);
+        }
+    }
+
+    pub(crate) fn next(&self) -> Option<Instant> {
+        self.view_due().into_iter().chain(self.persist_due).min()
     }
 }

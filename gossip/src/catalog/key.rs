@@ -10,7 +10,7 @@ use std::fmt;
 
 use starling_proto::{ServiceName, ServiceNameError};
 
-use super::limits::MAX_KEY;
+use super::record::MAX_KEY;
 
 /// Key of the record that describes a node.
 pub const NODE: &str = "node";
@@ -98,8 +98,9 @@ impl fmt::Display for Key {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn key_text_round_trips() {

@@ -1,19 +1,38 @@
-//! Signed records: signature, and the checks before the body is decoded.
+//! Signed records: their quotas, their signature, their decoded bodies, and their text form.
 
-use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message;
-use starling_proto::NodeId;
 use starling_proto::mesh::v1;
+use starling_proto::{Endpoint, EndpointKey, NodeId, Protocol, Route, ServiceName, SpiffeId, decode};
 
-use super::key::KeyError;
-use super::limits::{MAX_NODE, MAX_RECORDS, MAX_VALUE, MAX_WITHDRAWN};
+use super::key::{Key, KeyError};
+use crate::verify;
 
 /// Maximum version and sequence: unreachable in one generation, and far from an overflow.
 pub const MAX_VERSION: u64 = 1 << 48;
-
 /// Prefix of the signed bytes, so that the signature is valid for records only.
 const DOMAIN: &[u8] = b"starling.mesh.v1.SignedValue\0";
+/// Maximum size of an encoded record, in bytes.
+pub const MAX_VALUE: usize = 4 * 1024;
+/// Quota per node: encoded size of all records without withdrawals, in bytes.
+pub const MAX_NODE: usize = 64 * 1024;
+/// Quota per node: records without withdrawals.
+pub const MAX_RECORDS: usize = 256;
+/// Quota per node: withdrawn records.
+pub const MAX_WITHDRAWN: usize = 128;
+/// Quota per node: size of withdrawn records, in bytes. Each has a key and at most 111 other bytes.
+pub const MAX_NODE_WITHDRAWN: usize = MAX_WITHDRAWN * (MAX_KEY + 111);
+/// Maximum number of keys per node and generation.
+pub const MAX_KEYS: usize = MAX_RECORDS + MAX_WITHDRAWN;
+/// Maximum length of a key, in bytes. The longest service key has 142.
+pub const MAX_KEY: usize = 160;
+/// Maximum weight of an instance.
+const MAX_WEIGHT: u32 = 10_000;
+const DEFAULT_WEIGHT: u32 = 100;
 
 /// Why a record is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,14 +118,218 @@ pub fn open(
     if value.key != key {
         return Err(RecordError::WrongKey);
     }
-    super::key::Key::parse(key)?;
+    Key::parse(key)?;
     for (what, number) in [("version", value.version), ("sequence", value.sequence)] {
         if !(1..=MAX_VERSION).contains(&number) {
             return Err(RecordError::Range(what));
         }
     }
-    UnparsedPublicKey::new(&ED25519, public_key)
-        .verify(&signed_bytes(&value), &value.signature)
-        .map_err(|_| RecordError::Signature)?;
+    if !verify(public_key, &signed_bytes(&value), &value.signature) {
+        return Err(RecordError::Signature);
+    }
     Ok((value, canonical))
+}
+
+/// The decoded body of a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Content {
+    /// The owner withdrew the record.
+    Withdrawn,
+    /// The description of a node.
+    Node(NodeRecord),
+    /// A service instance.
+    Service(ServiceEntry),
+    /// A record that this version does not know. It is stored and forwarded.
+    Unknown,
+}
+
+/// The description of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeRecord {
+    /// Node name; informational, the certificate is authoritative.
+    pub name: String,
+    /// Zone; empty if unset.
+    pub zone: Arc<str>,
+    /// Software version.
+    pub version: String,
+    /// Worker threads of the data plane.
+    pub shards: u32,
+}
+
+/// A service instance as its owner registered it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceEntry {
+    /// The service.
+    pub service: ServiceName,
+    /// Instance number on this node.
+    pub instance: u32,
+    /// The port that clients use.
+    pub port: u16,
+    /// The application protocol.
+    pub protocol: Protocol,
+    /// Zone; empty if unset.
+    pub zone: Arc<str>,
+    /// Labels set by the owner.
+    pub labels: Arc<BTreeMap<String, String>>,
+    /// The health check passes.
+    pub healthy: bool,
+    /// The owner wants no new requests.
+    pub draining: bool,
+    /// Relative capacity, 1 to 10,000; 100 is the default.
+    pub weight: u32,
+    /// Failover priority: lower tiers are used first.
+    pub tier: u8,
+    /// Timeouts, retries and limits for requests.
+    pub route: Arc<Route>,
+}
+
+impl ServiceEntry {
+    /// The endpoint for the data plane. `spiffe` and `address` (QUIC) are those of the node `owner`.
+    pub fn endpoint(&self, owner: NodeId, spiffe: SpiffeId, address: SocketAddr) -> Endpoint {
+        Endpoint {
+            key: EndpointKey { node: owner, service: self.service.clone(), instance: self.instance },
+            spiffe,
+            address,
+            port: self.port,
+            protocol: self.protocol,
+            zone: Arc::clone(&self.zone),
+            labels: Arc::clone(&self.labels),
+            healthy: self.healthy,
+            draining: self.draining,
+            weight: self.weight,
+            tier: self.tier,
+            route: Arc::clone(&self.route),
+        }
+    }
+}
+
+impl Content {
+    /// Decodes the body according to the key.
+    pub(crate) fn read(value: &v1::SignedValue) -> Result<Self, RecordError> {
+        let key = Key::parse(&value.key)?;
+        if value.withdrawn {
+            return if value.body.is_empty() { Ok(Self::Withdrawn) } else { Err(RecordError::WithdrawnBody) };
+        }
+        match key {
+            Key::Node => node(value.body.clone()).map(Self::Node),
+            Key::Service { service, instance } => read_service(service, instance, value.body.clone()),
+            Key::Other(_) => Ok(Self::Unknown),
+        }
+    }
+}
+
+fn body(what: &'static str, reason: impl Into<String>) -> RecordError {
+    RecordError::Body { what, reason: reason.into() }
+}
+
+fn decode<M: prost::Message + Default>(what: &'static str, bytes: Bytes) -> Result<M, RecordError> {
+    decode::message(what, bytes, MAX_VALUE).map_err(|error| body(what, error.to_string()))
+}
+
+/// Text of peers ends up in logs and on terminals.
+fn plain(what: &'static str, text: &str) -> Result<(), RecordError> {
+    if text.chars().any(char::is_control) { Err(body(what, "has control characters")) } else { Ok(()) }
+}
+
+fn node(bytes: Bytes) -> Result<NodeRecord, RecordError> {
+    let record: v1::NodeRecord = decode("NodeRecord", bytes)?;
+    plain("NodeRecord.name", &record.name)?;
+    plain("NodeRecord.zone", &record.zone)?;
+    plain("NodeRecord.version", &record.version)?;
+    Ok(NodeRecord { name: record.name, zone: record.zone.into(), version: record.version, shards: record.shards })
+}
+
+fn read_service(service: ServiceName, instance: u32, bytes: Bytes) -> Result<Content, RecordError> {
+    let record: v1::ServiceRecord = decode("ServiceRecord", bytes)?;
+    if record.service != service.path() || record.instance != instance {
+        return Err(body("ServiceRecord", "its service or instance is not its key's"));
+    }
+    let port = u16::try_from(record.port).ok().filter(|port| *port != 0);
+    let port = port.ok_or_else(|| body("ServiceRecord.port", "is not 1 to 65535"))?;
+    if record.weight > MAX_WEIGHT {
+        return Err(body("ServiceRecord.weight", format!("is over {MAX_WEIGHT}")));
+    }
+    let tier = u8::try_from(record.tier).map_err(|_| body("ServiceRecord.tier", "is over 255"))?;
+    let route = record.route.as_ref().map_or_else(|| Ok(Route::default()), Route::try_from);
+    let route = route.map_err(|error| body("ServiceRecord.route", error.to_string()))?;
+    plain("ServiceRecord.zone", &record.zone)?;
+    for (name, value) in &record.labels {
+        plain("ServiceRecord.labels", name)?;
+        plain("ServiceRecord.labels", value)?;
+    }
+    // A protocol of a later version: not used here, but forwarded to nodes that know it.
+    let Ok(protocol) = Protocol::try_from(record.protocol()) else {
+        return Ok(Content::Unknown);
+    };
+    Ok(Content::Service(ServiceEntry {
+        service,
+        instance,
+        port,
+        protocol,
+        zone: record.zone.into(),
+        labels: Arc::new(record.labels),
+        healthy: record.healthy,
+        draining: record.draining,
+        weight: if record.weight == 0 { DEFAULT_WEIGHT } else { record.weight },
+        tier,
+        route: Arc::new(route),
+    }))
+}
+
+/// Text form of records for chitchat, whose values are strings: an encoded `SignedValue` in base64.
+pub mod text {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD_NO_PAD;
+    use bytes::Bytes;
+
+    use crate::catalog::record::MAX_VALUE;
+
+    /// Maximum length of the text, in bytes.
+    pub const MAX_TEXT: usize = (MAX_VALUE * 4).div_ceil(3);
+
+    /// Why a text is no record.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+    pub enum TextError {
+        /// Longer than [`MAX_TEXT`].
+        #[error("a value's text of {0} bytes: the limit is {MAX_TEXT}")]
+        TooLarge(usize),
+        /// Not canonical base64.
+        #[error("not base64 (standard alphabet, unpadded)")]
+        Base64,
+    }
+
+    /// Encodes a record.
+    pub fn encode(value: &[u8]) -> String {
+        STANDARD_NO_PAD.encode(value)
+    }
+
+    /// Decodes a record.
+    pub fn decode(text: &str) -> Result<Bytes, TextError> {
+        if text.len() > MAX_TEXT {
+            return Err(TextError::TooLarge(text.len()));
+        }
+        STANDARD_NO_PAD.decode(text).map(Bytes::from).map_err(|_| TextError::Base64)
+    }
+
+    #[cfg(test)]
+    mod tests {
+        use super::*;
+
+        #[test]
+        fn record_text_round_trips() {
+            for len in [0, 1, 2, 3, MAX_VALUE] {
+                let value = vec![0xa5; len];
+                assert!(encode(&value).len() <= MAX_TEXT);
+                assert_eq!(decode(&encode(&value)), Ok(Bytes::from(value)));
+            }
+        }
+
+        #[test]
+        fn non_canonical_text_is_refused() {
+            assert_eq!(decode("AA=="), Err(TextError::Base64));
+            assert_eq!(decode("AB"), Err(TextError::Base64), "bits that say nothing");
+            assert_eq!(decode("A A"), Err(TextError::Base64));
+            assert_eq!(decode(&"A".repeat(MAX_TEXT + 1)), Err(TextError::TooLarge(MAX_TEXT + 1)));
+        }
+    }
 }

@@ -1,19 +1,25 @@
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+//! Joins: the exchange of the full state over QUIC, and the admission of a node that has proven its identity.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use foca::State as SwimState;
 use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
-use super::{Engine, Output};
+use super::{Engine, identity_of};
 use crate::admission::{Peer, Proof, rank};
+use crate::catalog::{self, MAX_KEYS};
+use crate::departures::Pruned;
+use crate::discovery::DiscoveryResult;
 use crate::envelope::VERSION;
-use crate::{ConnectedPeer, Event, Refusal, catalog};
+use crate::keyring::exchange;
+use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector};
 
 /// Time between first contacts with the nodes that one state reports.
 const CONTACT_SPACING: Duration = Duration::from_millis(2);
-
 /// Limits of a join state, whose receiver reads up to 8 MiB. What does not fit is requested later. Records, in bytes;
 /// 500 members may have 49 MiB.
 const MAX_STATE_RECORDS: usize = if cfg!(test) { 150 << 10 } else { 5 << 20 };
@@ -21,81 +27,60 @@ const MAX_STATE_RECORDS: usize = if cfg!(test) { 150 << 10 } else { 5 << 20 };
 const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 /// Credentials in one response to `mesh.v1.Resolve`, in bytes.
 const MAX_RESOLVED: usize = 4 << 20;
-
 /// A member receives the credentials of all others for this long after it joined.
 const SEND_CREDENTIALS_FOR: Duration = Duration::from_secs(10);
-
-/// Refused members per state after which the rest is ignored.
+/// Refused members per state after which the rest is ignored. Each costs a certificate check; honest peers have hardly any.
 const MAX_REFUSED_MEMBERS: usize = 16;
-
-/// Result of a report about another node.
-pub(super) enum DiscoveryResult {
-    /// Known already, or it will be contacted.
-    Accepted,
-    NeedsCredential,
-    Refused,
-}
-
-/// A verified join state.
-struct VerifiedJoin {
-    proof: Proof,
-    identity: MemberIdentity,
-    incarnation: u16,
-}
+/// The same for records, which each cost a signature check.
+const MAX_REFUSED_RECORDS: usize = 256;
 
 impl Engine {
     /// The state that both sides of a join send. `receiver` is the peer, if it is known. The driver sets `clock`.
     #[must_use]
     pub fn join_state(&self, receiver: Option<NodeId>) -> v1::JoinState {
-        let known = receiver.and_then(|node| self.admission.get(node));
+        let (cx, local) = (&self.cx, &self.cx.local);
+        let known = receiver.and_then(|node| cx.admission.get(node));
         // Members that have been up for a while have most credentials, and request the others. New ones need them to
         // verify the records of this state.
-        let known_for = |peer: &Peer| self.now.saturating_duration_since(peer.since);
-        let with_credentials = known.is_none_or(|peer| !peer.state.is_up() || known_for(peer) < SEND_CREDENTIALS_FOR);
+        let is_new = |peer: &Peer| !peer.state.is_up() || cx.now.duration_since(peer.since) < SEND_CREDENTIALS_FOR;
+        let mut room = if known.is_none_or(is_new) { MAX_STATE_CREDENTIALS } else { 0 };
+        let members = cx.admission.iter().map(|(_, peer)| {
+            let fits = peer.credential.len() <= room;
+            room -= if fits { peer.credential.len() } else { 0 };
+            member_state(peer, fits)
+        });
         let (records, left_out) = self.records_for_state(receiver);
         v1::JoinState {
             version: VERSION.into(),
-            identity: Some((&self.local.identity).into()),
-            incarnation: self.membership.incarnation().into(),
-            credential: self.local.credential.clone(),
-            counter_floor: self.local.counter,
+            identity: Some((&local.identity).into()),
+            incarnation: cx.membership.incarnation().into(),
+            credential: local.credential.clone(),
+            counter_floor: local.counter,
             remembered_generation: known.map_or(0, |peer| peer.identity.generation.0),
-            key_epochs: self.local.keyring.epochs().collect(),
-            key_prints: self.local.keyring.held().iter().filter_map(|key| key.fingerprint).collect(),
-            members: self.member_states(with_credentials),
+            key_epochs: local.keyring.epochs().collect(),
+            key_prints: local.keyring.held().iter().filter_map(|key| key.fingerprint).collect(),
+            members: members.collect(),
             records,
-            left_out: left_out.iter().map(NodeId::to_bytes).collect(),
+            left_out,
             clock: 0,
-            member_limit: u32::try_from(self.admission.limit()).unwrap_or(u32::MAX),
-            keyring: Some(self.local.keyring.state()),
+            member_limit: u32::try_from(cx.admission.limit()).unwrap_or(u32::MAX),
+            keyring: Some(local.keyring.state()),
         }
-    }
-
-    /// All peers. Credentials that do not fit are left out.
-    fn member_states(&self, with_credentials: bool) -> Vec<v1::MemberState> {
-        let mut room = MAX_STATE_CREDENTIALS;
-        let state = |(_, peer): (NodeId, &Peer)| {
-            let fits = with_credentials && peer.credential.len() <= room;
-            room -= if fits { peer.credential.len() } else { 0 };
-            member_state(peer, fits)
-        };
-        self.admission.iter().map(state).collect()
     }
 
     /// Records of this node and of admitted ones, all or none of each owner, and the owners that did not fit. Those of
     /// the `receiver` come first: they prove to it which generation it had.
-    fn records_for_state(&self, receiver: Option<NodeId>) -> (Vec<v1::SignedValue>, Vec<NodeId>) {
-        let this = self.local.node();
-        let admitted = |owner: &NodeId| self.admission.get(*owner).is_some();
-        let others = self.catalog.owners().filter(|owner| admitted(owner) && Some(*owner) != receiver);
+    fn records_for_state(&self, receiver: Option<NodeId>) -> (Vec<v1::SignedValue>, Vec<Bytes>) {
+        let cx = &self.cx;
+        let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
+        let others = cx.catalog.owners().filter(|owner| admitted(owner) && Some(*owner) != receiver);
         let (mut records, mut left_out, mut room) = (Vec::new(), Vec::new(), MAX_STATE_RECORDS);
-        for owner in receiver.filter(admitted).into_iter().chain([this]).chain(others) {
-            let bytes = self.catalog.bytes_of(owner);
-            if bytes <= room {
-                room -= bytes;
-                records.extend(self.catalog.values_of(owner).cloned());
+        for owner in receiver.filter(admitted).into_iter().chain([cx.this()]).chain(others) {
+            if let Some(rest) = room.checked_sub(cx.catalog.bytes_of(owner)) {
+                room = rest;
+                records.extend(cx.catalog.values_of(owner).cloned());
             } else {
-                left_out.push(owner);
+                left_out.push(owner.to_bytes());
             }
         }
         (records, left_out)
@@ -104,294 +89,278 @@ impl Engine {
     /// The response to a `mesh.v1.Resolve`. Nodes that do not fit are requested again.
     #[must_use]
     pub fn resolve(&self, ids: &[NodeId]) -> v1::Resolved {
-        let mut room = MAX_RESOLVED;
-        let known = ids.iter().take(self.admission.limit()).filter_map(|id| self.admission.get(*id));
+        let (cx, mut room) = (&self.cx, MAX_RESOLVED);
+        let known = ids.iter().take(cx.admission.limit()).filter_map(|id| cx.admission.get(*id));
         let known = known.take_while(|peer| {
             room = room.saturating_sub(peer.credential.len());
             room > 0
         });
-        let own = ids.contains(&self.local.node()).then(|| self.own_state());
-        let pruned = ids.iter().filter_map(|id| self.departures.pruned(*id)).map(|identity| v1::MemberState {
-            identity: Some(identity.into()),
-            status: v1::MemberStatus::Pruned.into(),
-            ..v1::MemberState::default()
+        let own = ids.contains(&cx.this()).then(|| v1::MemberState {
+            identity: Some((&cx.local.identity).into()),
+            incarnation: cx.membership.incarnation().into(),
+            status: v1::MemberStatus::Alive.into(),
+            credential: cx.local.credential.clone(),
+            counter_floor: cx.local.counter,
         });
+        let pruned = ids.iter().filter_map(|id| self.departures.pruned_state(*id));
         v1::Resolved { members: known.map(|peer| member_state(peer, true)).chain(own).chain(pruned).collect() }
     }
 
-    pub(super) fn on_joined(&mut self, peer: &ConnectedPeer, state: v1::JoinState, now: Instant) {
-        let checked = match self.check_join_rate(peer, now).and_then(|()| self.check_join(peer, &state)) {
+    pub(super) fn on_resolved(&mut self, members: &[v1::MemberState]) {
+        for (identity, member) in listed(members, self.cx.admission.limit()) {
+            let (cx, node) = (&mut self.cx, identity.node_id);
+            let Some(asked) = self.certificates.asked_about(node).filter(|_| node != cx.this()) else { continue };
+            match (member.status(), cx.admission.get(node)) {
+                (v1::MemberStatus::Down, Some(_)) => {}
+                (v1::MemberStatus::Left, Some(_)) | (v1::MemberStatus::Pruned, _) => {
+                    let pruned = member.status() == v1::MemberStatus::Pruned;
+                    if let Some(Pruned(node)) = self.departures.on_report(cx, asked, &identity, pruned) {
+                        self.forget(node);
+                    }
+                }
+                _ => _ = self.discovered.on_reported(cx, &self.certificates, asked, identity, member, cx.now),
+            }
+        }
+    }
+
+    pub(super) fn on_joined(&mut self, peer: &ConnectedPeer, state: &v1::JoinState) {
+        let (proof, identity, incarnation) = match self.check_join(peer, state) {
             Ok(checked) => checked,
             Err(refusal) => {
-                *self.counters.refused.entry(refusal.code()).or_default() += 1;
-                let at = state.identity.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok());
-                let (peer, at) = (peer.spiffe.clone(), at.map(|identity| identity.address));
-                self.emit(Event::Refused { peer: peer.clone(), at, refusal: refusal.clone() });
-                self.out.push(Output::Refused { peer, refusal });
-                return;
+                let (peer, at) = (peer.spiffe.clone(), identity_of(state.identity.as_ref()).map(|it| it.address));
+                self.cx.count_refusal(refusal.code());
+                self.cx.emit(Event::Refused { peer: peer.clone(), at, refusal: refusal.clone() });
+                return self.cx.out.push(Output::Refused { peer, refusal });
             }
         };
-        if let Some(owner) = self.owner_of_own_key(&state) {
-            return self.on_identity_conflict(owner, now);
+        if let Some(owner) = self.owner_of_own_key(state) {
+            return self.conflict.on_report(&mut self.cx, owner);
         }
-        let before = self.local.identity;
-        if let Some(remembered) = self.proven_generation(&state) {
-            self.on_remembered_generation(remembered, self.own_entry_in(&state), now);
-            if self.local.identity != before {
-                self.dial(&checked.identity);
+        let (node, before) = (identity.node_id, self.cx.local.identity);
+        if let Some(remembered) = self.proven_generation(state) {
+            self.on_remembered_generation(remembered, state);
+            if self.cx.local.identity != before {
+                self.cx.dial(&identity);
             }
         }
-        let known = self.admission.get(checked.identity.node_id).map(|peer| peer.identity);
-        if let Some(known) = known.filter(|known| known.generation > checked.identity.generation) {
+        let known = self.cx.admission.get(node);
+        if let Some(known) = known.filter(|known| known.identity.generation > identity.generation) {
+            if known.state.is_up() && known.identity.address != identity.address {
+                let (name, member) = (known.name(), known.identity.address);
+                self.cx.emit(Event::KeyShared { node, name, member, other: identity.address });
+            }
             // The response shows the peer which generation to start above; then it joins again.
-            return self.on_older_generation(&known, &checked.identity);
+            return;
         }
-        self.admit_by_join(&checked, state.counter_floor, now);
-        self.on_keys_of_join(checked.identity.node_id, &state, now);
-        self.merge_members(&checked.identity, state.members, now);
-        self.merge_records(checked.identity.node_id, &state.records, now);
-        self.queue_pulls(checked.identity.node_id, &state.left_out, now);
-        if self.local.identity != before {
+        let (known, name) = (known.map(|peer| peer.identity), proof.verified.spiffe.node().to_owned());
+        self.admit(proof, identity, state.counter_floor);
+        if self.cx.admission.get(node).is_some_and(|peer| peer.identity == identity) {
+            self.on_identity_proven(known.as_ref(), identity, incarnation);
+            self.detector.on_reached(&mut self.cx, identity, incarnation);
+        }
+        self.cx.emit(Event::Joined { node, name });
+        exchange::on_join(&mut self.cx, node, state);
+        self.merge_members(&identity, &state.members);
+        self.merge_records(node, &state.records);
+        self.records.queue_pulls(&self.cx, node, &state.left_out);
+        if self.cx.local.identity != before {
             // The peer accepts a new identity only from this node itself.
-            self.membership.announce(checked.identity, now);
+            self.cx.announce(identity);
         }
     }
 
-    /// This node's identity as the peer lists it, and whether it is up.
-    fn own_entry_in(&self, state: &v1::JoinState) -> Option<(MemberIdentity, bool)> {
-        let this = self.local.node();
-        state.members.iter().find_map(|member| {
-            let identity = MemberIdentity::try_from(member.identity.as_ref()?).ok().filter(|it| it.node_id == this)?;
-            let up = matches!(member.status(), v1::MemberStatus::Alive | v1::MemberStatus::Suspect);
-            Some((identity, up))
-        })
-    }
-
-    /// A node joins with the key of a member that started later at another address.
-    fn on_older_generation(&mut self, known: &MemberIdentity, joins: &MemberIdentity) {
-        let node = known.node_id;
-        let member = self.admission.get(node).filter(|peer| peer.state.is_up() && known.address != joins.address);
-        if let Some(name) = member.map(Peer::name) {
-            self.emit(Event::KeyShared { node, name, member: known.address, other: joins.address });
+    /// Verifies a join. Returns the peer's credential, identity and incarnation.
+    fn check_join(
+        &mut self,
+        peer: &ConnectedPeer,
+        state: &v1::JoinState,
+    ) -> Result<(Proof, MemberIdentity, u16), Refusal> {
+        let cx = &mut self.cx;
+        if !cx.admission.allow_join(peer, cx.now) {
+            if let Some(node) = peer.key.or_else(|| cx.admission.with_name(&peer.spiffe).next().map(|(node, _)| node)) {
+                cx.report_violation(node, Violation::JoinFlood);
+            }
+            return Err(Refusal::TooOften);
         }
-    }
-
-    /// The peer remembers a higher generation of this node and proves it by a record that this node signed. Without
-    /// proof a peer could exhaust the generations.
-    fn proven_generation(&self, state: &v1::JoinState) -> Option<Generation> {
-        let (node, own) = (self.local.node(), self.local.identity.generation);
-        if Generation(state.remembered_generation) <= own {
-            return None;
-        }
-        let signed = |record: &&v1::SignedValue| {
-            let encoded = Bytes::from(record.encode_to_vec());
-            catalog::open(node, &record.key, &encoded, &self.local.signing_key.public_key()).is_ok()
-        };
-        let ours = state.records.iter().filter(|record| record.owner[..] == node.as_bytes()[..]);
-        let higher = ours.filter(|record| Generation(record.generation) > own).filter(signed);
-        higher.map(|record| Generation(record.generation)).max()
-    }
-
-    fn check_join(&mut self, peer: &ConnectedPeer, state: &v1::JoinState) -> Result<VerifiedJoin, Refusal> {
         if state.version != u32::from(VERSION) {
             return Err(Refusal::Version(state.version));
         }
         let identity = state.identity.as_ref().ok_or_else(|| Refusal::Malformed("no identity".to_owned()))?;
         let identity = MemberIdentity::try_from(identity).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let incarnation = u16::try_from(state.incarnation).map_err(|_| Refusal::Malformed("incarnation".to_owned()))?;
-        let proof = self.verify_credential(identity.node_id, &state.credential).map_err(Refusal::Credential)?;
-        if identity.node_id == self.local.node() {
-            return Err(self.refuse_own_key(&identity, &proof.verified.spiffe));
+        let proof = self.certificates.verify(cx, identity.node_id, &state.credential).map_err(Refusal::Credential)?;
+        if identity.node_id == cx.this() {
+            // Of two nodes with one key and different names, the one that started later has the copy.
+            let own = &cx.local;
+            if proof.verified.spiffe == own.spiffe || !own.identity.is_run_elsewhere(&identity) {
+                return Err(Refusal::Ourselves);
+            }
+            return Err(Refusal::KeyTaken { owner: own.spiffe.clone(), address: own.identity.address.quic() });
         }
         if proof.verified.spiffe != peer.spiffe {
-            let credential = proof.verified.spiffe;
-            return Err(Refusal::OtherName { credential, connection: peer.spiffe.clone() });
+            return Err(Refusal::OtherName { credential: proof.verified.spiffe, connection: peer.spiffe.clone() });
         }
         // A certificate without a gossip key may have been replaced since the connection was made.
-        let is_known = || self.admission.get(identity.node_id).is_some_and(|known| known.identity == identity);
+        let is_known = || cx.admission.get(identity.node_id).is_some_and(|known| known.identity == identity);
         if !peer.owns(&proof.verified) && (peer.key.is_some() || !is_known()) {
             return Err(Refusal::OtherKey);
         }
-        self.check_key(&identity, &peer.spiffe, self.now)?;
-        self.check_capacity(&identity, &peer.spiffe, 0)?;
-        Ok(VerifiedJoin { proof, identity, incarnation })
+        self.check_key(&identity, &peer.spiffe)?;
+        self.cx.check_capacity(identity.node_id, &peer.spiffe, 0)?;
+        Ok((proof, identity, incarnation))
     }
 
     /// Checks that the key does not belong to another node. If it seems to, that node is pinged: its response shows that
     /// the other one has a copy.
-    pub(super) fn check_key(
-        &mut self,
-        identity: &MemberIdentity,
-        name: &SpiffeId,
-        now: Instant,
-    ) -> Result<(), Refusal> {
-        let checked = self.admission.check_key(identity, name, now);
-        if checked.is_err()
-            && let Some(owner) = self.admission.get(identity.node_id).map(|peer| peer.identity)
-        {
-            self.ping_rate_limited(owner, now);
-            self.ping_by_stream(owner.node_id, now);
-        }
-        checked
-    }
-
-    pub(super) fn check_capacity(
-        &self,
-        identity: &MemberIdentity,
-        name: &SpiffeId,
-        waiting: usize,
-    ) -> Result<(), Refusal> {
-        if *name == self.local.spiffe {
-            let (name, address) = (name.clone(), self.local.identity.address.quic());
-            return Err(Refusal::NameTaken { name, holder: self.local.node(), address });
-        }
-        self.admission.check_capacity(identity.node_id, name, waiting)
-    }
-
-    /// Verifies a credential, unless it is the known one.
-    pub(super) fn verify_credential(&self, node: NodeId, credential: &Bytes) -> Result<Proof, String> {
-        if let Some(known) = self.admission.get(node).filter(|peer| peer.credential == *credential) {
-            if self.has_expired(&known.verified) {
-                return Err("its certificate has ended".to_owned());
+    pub(super) fn check_key(&mut self, identity: &MemberIdentity, name: &SpiffeId) -> Result<(), Refusal> {
+        let cx = &mut self.cx;
+        cx.admission.check_key(identity, name, cx.now).inspect_err(|_| {
+            if let Some(owner) = cx.admission.get(identity.node_id).map(|peer| peer.identity) {
+                self.detector.ping(cx, owner);
+                self.detector.ping_by_stream(cx, owner.node_id);
             }
-            return Ok(Proof { credential: known.credential.clone(), verified: known.verified.clone() });
-        }
-        let verified = self.verifier.verify(credential)?;
-        if verified.node_id != node || NodeId::from_public_key(&verified.gossip_key) != node {
-            return Err("it is another node's".to_owned());
-        }
-        // Copied, so that it does not keep the whole message alive.
-        Ok(Proof { credential: Bytes::copy_from_slice(credential), verified })
+        })
     }
 
-    fn admit_by_join(&mut self, checked: &VerifiedJoin, floor: u64, now: Instant) {
-        let VerifiedJoin { proof, identity, incarnation } = checked;
-        let name = proof.verified.spiffe.node().to_owned();
-        let known = self.admission.get(identity.node_id).map(|peer| peer.identity);
-        self.admit(proof.clone(), *identity, floor, now);
-        let current = self.admission.get(identity.node_id).map(|peer| peer.identity);
-        if current == Some(*identity) {
-            self.on_identity_proven(known.as_ref(), *identity, *incarnation, now);
-            self.on_reached(*identity, *incarnation, now);
+    /// The live member with another name that this node's key belongs to, by a peer's state. That peer refuses this
+    /// node, so this node must not list the peer as a member.
+    fn owner_of_own_key(&self, state: &v1::JoinState) -> Option<MemberIdentity> {
+        let own = &self.cx.local;
+        let (identity, member) =
+            listed(&state.members, usize::MAX).find(|(it, _)| it.is_run_elsewhere(&own.identity))?;
+        if !is_up(member) || member.credential.is_empty() || member.credential == own.credential {
+            return None;
         }
-        self.emit(Event::Joined { node: identity.node_id, name });
+        let verified = self.certificates.read(&member.credential)?;
+        (verified.node_id == own.identity.node_id && verified.spiffe != own.spiffe).then_some(identity)
+    }
+
+    /// The peer remembers a higher generation of this node and proves it by a record that this node signed. Without
+    /// proof a peer could exhaust the generations.
+    fn proven_generation(&self, state: &v1::JoinState) -> Option<Generation> {
+        let (node, own) = (self.cx.this(), self.cx.local.identity.generation);
+        if Generation(state.remembered_generation) <= own {
+            return None;
+        }
+        let signed = |record: &&v1::SignedValue| {
+            let encoded = Bytes::from(record.encode_to_vec());
+            catalog::open(node, &record.key, &encoded, &self.cx.local.signing_key.public_key()).is_ok()
+        };
+        let ours = state.records.iter().filter(|record| record.owner[..] == node.as_bytes()[..]);
+        let higher = ours.filter(|record| Generation(record.generation) > own).filter(signed);
+        higher.map(|record| Generation(record.generation)).max()
+    }
+
+    /// The mesh remembers a higher generation of this node.
+    ///
+    /// If it ran at another address and is up, it stays the member, so that the two do not outbid each other. If it is
+    /// gone, this node takes its place. Otherwise it was an earlier process of this node.
+    fn on_remembered_generation(&mut self, remembered: Generation, state: &v1::JoinState) {
+        let own = self.cx.local.identity;
+        let entry = listed(&state.members, usize::MAX).find(|(known, _)| known.node_id == own.node_id);
+        match entry.filter(|(known, _)| own.is_run_elsewhere(known)) {
+            Some((other, member)) if is_up(member) => self.conflict.on_report(&mut self.cx, other),
+            Some(_) => {
+                if let Some(generation) = self.conflict.reclaim(remembered, self.cx.now) {
+                    self.take_generation(generation, false);
+                }
+            }
+            None => self.raise_generation(remembered),
+        }
     }
 
     /// Admits a node with an identity that it proved.
-    pub(super) fn admit(&mut self, proof: Proof, identity: MemberIdentity, floor: u64, now: Instant) {
-        for gone in self.admission.admit(proof, identity, floor, now) {
-            self.on_forgotten(gone, now);
+    pub(super) fn admit(&mut self, proof: Proof, identity: MemberIdentity, floor: u64) {
+        for evicted in self.cx.admission.admit(proof, identity, floor, self.cx.now) {
+            self.forget(evicted);
         }
-        self.departures.on_admitted(identity.node_id);
-        self.membership.report_again(identity.node_id);
-        self.check_all_authorized(identity.node_id, now);
-        self.publish.member(identity.node_id, now);
+        let (cx, node) = (&mut self.cx, identity.node_id);
+        self.departures.on_admitted(node);
+        cx.membership.report_again(node);
+        self.certificates.check_all_services(cx, node);
+        cx.publish.member(node, cx.now);
+    }
+
+    /// A node proved an identity that is new here, or (over a connection) that it is alive.
+    pub(super) fn on_identity_proven(
+        &mut self,
+        known: Option<&MemberIdentity>,
+        identity: MemberIdentity,
+        incarnation: u16,
+    ) {
+        let (cx, node) = (&mut self.cx, identity.node_id);
+        if known != Some(&identity) {
+            cx.publish.member(node, cx.now);
+            cx.publish.persist(cx.now);
+        }
+        if known.is_some_and(|known| known.generation < identity.generation)
+            && let Some(peer) = cx.admission.get(node)
+        {
+            self.detector.on_restarted(node);
+            cx.emit(Event::MemberRestarted { node, name: peer.name(), generation: identity.generation });
+        }
+        if self.discovered.get(node).is_some_and(|contact| rank(&contact.identity) <= rank(&identity)) {
+            self.discovered.on_reached(node);
+        }
+        self.records.on_identity(cx, &identity);
+        failure_detector::on_signed_incarnation(cx, identity, incarnation);
+        cx.apply(identity, incarnation, SwimState::Alive);
     }
 
     /// The members that a peer lists. For this node the reported state is handled; unknown nodes are contacted. The
     /// states of other members are ignored: after a partition they are mostly wrong.
-    fn merge_members(&mut self, peer: &MemberIdentity, members: Vec<v1::MemberState>, now: Instant) {
-        let (mut unknown_nodes, mut at, mut refused) = (Vec::new(), now, 0);
-        let limit = self.admission.limit();
-        for member in members.into_iter().take(2 * limit) {
-            let Some(identity) = member.identity.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok()) else {
-                continue;
-            };
-            if identity.node_id == self.local.node() {
-                self.on_own_status(peer.node_id, &identity, &member, now);
-            } else if matches!(member.status(), v1::MemberStatus::Alive | v1::MemberStatus::Suspect)
-                && identity.node_id != peer.node_id
-            {
+    fn merge_members(&mut self, peer: &MemberIdentity, members: &[v1::MemberState]) {
+        let (mut unknown_nodes, mut at, mut refused) = (Vec::new(), self.cx.now, 0);
+        let (by, limit) = (peer.node_id, self.cx.admission.limit());
+        for (identity, member) in listed(members, 2 * limit) {
+            if identity == self.cx.local.identity {
+                match member.status() {
+                    // Only a new identity ends that.
+                    v1::MemberStatus::Left => self.renew(),
+                    v1::MemberStatus::Down => self.on_reported_down(by),
+                    v1::MemberStatus::Suspect => self.refute(by, u16::try_from(member.incarnation).unwrap_or(0)),
+                    _ => {}
+                }
+            } else if is_up(member) && identity.node_id != by && identity.node_id != self.cx.this() {
                 at += CONTACT_SPACING;
-                match self.on_reported_node(peer.node_id, identity, &member, at) {
+                match self.discovered.on_reported(&mut self.cx, &self.certificates, by, identity, member, at) {
                     DiscoveryResult::Accepted => {}
                     DiscoveryResult::NeedsCredential => unknown_nodes.push(identity.node_id),
                     DiscoveryResult::Refused if refused < MAX_REFUSED_MEMBERS => refused += 1,
-                    // Each costs a certificate check; honest peers have hardly any.
                     DiscoveryResult::Refused => break,
                 }
             }
         }
         unknown_nodes.truncate(limit);
-        self.request_credentials(peer.node_id, peer.address.quic(), unknown_nodes, now);
+        self.certificates.request_at(&mut self.cx, by, peer.address.quic(), unknown_nodes);
     }
 
-    fn on_own_status(&mut self, by: NodeId, identity: &MemberIdentity, member: &v1::MemberState, now: Instant) {
-        if *identity != self.local.identity {
-            return;
-        }
-        match member.status() {
-            // It is listed as left: only a new identity ends that.
-            v1::MemberStatus::Left => self.want_renewal(now),
-            v1::MemberStatus::Down => self.on_reported_down(by, now),
-            v1::MemberStatus::Suspect => {
-                let incarnation = u16::try_from(member.incarnation).unwrap_or(0);
-                self.refute(by, incarnation, now);
+    fn merge_records(&mut self, from: NodeId, records: &[v1::SignedValue]) {
+        let mut refused = 0;
+        let mut read: BTreeMap<&[u8], usize> = BTreeMap::new();
+        for record in records {
+            let of_owner = read.entry(&record.owner).or_default();
+            *of_owner += 1;
+            if *of_owner > MAX_KEYS {
+                // No owner can have so many records.
+                self.cx.counters.records_rejected += 1;
+                return self.cx.report_violation(from, Violation::RecordFlood);
             }
-            _ => {}
+            refused += usize::from(!self.merge_record(record));
+            if refused > MAX_REFUSED_RECORDS {
+                return self.cx.report_violation(from, Violation::RecordFlood);
+            }
         }
     }
+}
 
-    /// A third party reported a node: it is contacted and admitted once it responds.
-    fn on_reported_node(
-        &mut self,
-        by: NodeId,
-        identity: MemberIdentity,
-        member: &v1::MemberState,
-        at: Instant,
-    ) -> DiscoveryResult {
-        let node = identity.node_id;
-        if let Some(peer) = self.admission.get(node) {
-            if rank(&identity) > rank(&peer.identity) {
-                self.discover(by, identity, None, 0, at);
-            }
-            return self.on_credential(node, &member.credential);
-        }
-        if self.discovered.get(node).is_some_and(|contact| rank(&contact.identity) >= rank(&identity)) {
-            return DiscoveryResult::Accepted;
-        }
-        if member.credential.is_empty() {
-            return DiscoveryResult::NeedsCredential;
-        }
-        let named = self.verify_credential(node, &member.credential).map_err(Refusal::Credential).and_then(|proof| {
-            self.check_candidate(&identity, &proof.verified.spiffe)?;
-            Ok(proof)
-        });
-        match named {
-            Ok(proof) => {
-                self.discover(by, identity, Some(proof), member.counter_floor, at);
-                DiscoveryResult::Accepted
-            }
-            Err(refusal) => {
-                *self.counters.refused.entry(refusal.code()).or_default() += 1;
-                self.emit(Event::RejectedRecord { owner: node, reason: refusal.to_string() });
-                DiscoveryResult::Refused
-            }
-        }
-    }
+/// Those of the first `limit` members that have a valid identity.
+fn listed(members: &[v1::MemberState], limit: usize) -> impl Iterator<Item = (MemberIdentity, &v1::MemberState)> {
+    members.iter().take(limit).filter_map(|member| Some((identity_of(member.identity.as_ref())?, member)))
+}
 
-    pub(super) fn on_resolved(&mut self, members: Vec<v1::MemberState>, now: Instant) {
-        for member in members.into_iter().take(self.admission.limit()) {
-            let identity = member.identity.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok());
-            if let Some(identity) = identity.filter(|identity| identity.node_id != self.local.node())
-                && let Some(asked) = self.credential_lookups.reporter_of(identity.node_id)
-            {
-                let is_admitted = self.admission.get(identity.node_id).is_some();
-                match member.status() {
-                    v1::MemberStatus::Pruned => self.on_reported_departure(asked, identity, true, now),
-                    v1::MemberStatus::Left if is_admitted => self.on_reported_departure(asked, identity, false, now),
-                    v1::MemberStatus::Down if is_admitted => {}
-                    _ => _ = self.on_reported_node(asked, identity, &member, now),
-                }
-            }
-        }
-    }
-
-    /// The address at which a member accepts QUIC.
-    #[must_use]
-    pub fn quic_address(&self, node: NodeId) -> Option<SocketAddr> {
-        self.admission.get(node).map(|peer| peer.identity.address.quic())
-    }
+fn is_up(member: &v1::MemberState) -> bool {
+    matches!(member.status(), v1::MemberStatus::Alive | v1::MemberStatus::Suspect)
 }
 
 fn member_state(peer: &Peer, with_credential: bool) -> v1::MemberState {

@@ -1,10 +1,23 @@
+//! Distribution of group keys.
+//!
+//! Every packet carries the sender's keyring version. A node that receives another version than its own exchanges keys
+//! with the sender, so a change spreads with normal traffic.
+
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use starling_proto::NodeId;
+use starling_proto::mesh::v1;
 
+use super::statement::revision_of;
+use crate::admission::Peer;
+use crate::context::Context;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit, TokenBucket};
+use crate::{Event, HeldKey, KeyEntry, Output, StatementError, Violation};
 
+/// Members that receive a key change at once. The others learn of it by packets.
+const KEY_CHANGE_FANOUT: usize = 3;
 /// Time between the first two exchanges with a peer whose keys differ. Doubles with each exchange.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two exchanges with a peer.
@@ -17,9 +30,6 @@ const STATEMENT_RATE: RateLimit = RateLimit { burst: 16, interval: Duration::fro
 const MAX_RATE_LIMITED_PEERS: usize = 1_024;
 
 /// The keyring version of each peer, and when to exchange keys with it.
-///
-/// Every packet carries the sender's keyring version. A node that receives another version than its own exchanges keys
-/// with the sender, so a change spreads with normal traffic.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     peers: BTreeMap<NodeId, PeerVersion>,
@@ -58,7 +68,7 @@ impl Exchange {
     }
 
     /// An admitted peer sent its version. Returns whether to exchange keys now.
-    pub(crate) fn on_keyring_version(&mut self, node: NodeId, version: u64, own: u64, now: Instant) -> bool {
+    fn on_keyring_version(&mut self, node: NodeId, version: u64, own: u64, now: Instant) -> bool {
         let known = self.peers.entry(node).or_insert_with(PeerVersion::new);
         known.version = Some(version);
         if version == own {
@@ -70,21 +80,21 @@ impl Exchange {
     }
 
     /// Stores the version of a peer that receives ours in the same exchange.
-    pub(crate) fn note(&mut self, node: NodeId, version: u64) {
+    fn note(&mut self, node: NodeId, version: u64) {
         self.peers.entry(node).or_insert_with(PeerVersion::new).version = Some(version);
     }
 
-    pub(crate) fn allow_statement(&mut self, node: NodeId, now: Instant) -> bool {
+    fn allow_statement(&mut self, node: NodeId, now: Instant) -> bool {
         self.statement_limits.try_take(node, now)
     }
 
     /// Rate limit for packets of an unknown epoch.
-    pub(crate) fn allow_unknown_epoch(&mut self, now: Instant) -> bool {
+    fn allow_unknown_epoch(&mut self, now: Instant) -> bool {
         self.unknown_epochs.try_take(UNKNOWN_EPOCH_RATE, now)
     }
 
     /// This node's keys changed: resets the intervals.
-    pub(crate) fn on_change(&mut self) {
+    fn on_change(&mut self) {
         for known in self.peers.values_mut() {
             known.next = None;
             known.interval = MIN_INTERVAL;
@@ -92,7 +102,7 @@ impl Exchange {
     }
 
     /// Records the start of an exchange. False if the last one was too recent.
-    pub(crate) fn start(&mut self, node: NodeId, now: Instant) -> bool {
+    fn start(&mut self, node: NodeId, now: Instant) -> bool {
         let known = self.peers.entry(node).or_insert_with(PeerVersion::new);
         if known.next.is_some_and(|next| next > now) {
             return false;
@@ -105,6 +115,152 @@ impl Exchange {
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
+}
+
+/// A statement arrived from a member or, with `None`, from this node's operator.
+pub(crate) fn on_keys(cx: &mut Context, from: Option<NodeId>, state: &v1::KeyringState) {
+    if let Some(node) = from.filter(|node| !cx.key_exchange.allow_statement(*node, cx.now)) {
+        cx.report_violation(node, Violation::KeyFlood);
+        return;
+    }
+    match cx.local.keyring.adopt(state, cx.now) {
+        Ok(changed) => {
+            if let Some(node) = from.filter(|node| cx.admission.get(*node).is_some()) {
+                // The peer receives this node's statement in the same exchange.
+                cx.key_exchange.note(node, cx.local.keyring.version_of(state));
+            }
+            if changed {
+                on_keys_changed(cx);
+            }
+        }
+        Err(error) => {
+            // An honest node forwards only statements that it accepted itself, but it may know other
+            // administrators.
+            if let (Some(node), StatementError::Forged | StatementError::WrongKey(_)) = (from, error) {
+                cx.report_violation(node, Violation::ForgedKeys);
+            }
+            cx.emit(Event::KeysRefused { from, error });
+        }
+    }
+}
+
+/// A join state arrived. Both sides have the other's keys before the first packet.
+pub(crate) fn on_join(cx: &mut Context, node: NodeId, state: &v1::JoinState) {
+    on_keys(cx, Some(node), state.keyring.as_ref().unwrap_or(&v1::KeyringState::default()));
+    let own = cx.local.keyring.held();
+    let named = HeldKey::from_lists(&state.key_epochs, &state.key_prints);
+    let conflicting = named.filter_map(|key| own.iter().any(|own| own.conflicts_with(&key)).then_some(key.epoch));
+    let conflicting: Vec<u32> = conflicting.take(own.len()).collect();
+    if let Some(peer) = cx.admission.get_mut(node) {
+        peer.conflicting_keys = conflicting;
+    }
+}
+
+fn on_keys_changed(cx: &mut Context) {
+    cx.key_exchange.on_change();
+    let (revision, in_use) = (cx.local.keyring.revision(), cx.local.keyring.in_use());
+    let accepted = cx.local.keyring.epochs().collect();
+    cx.emit(Event::KeysChanged { revision, in_use, accepted });
+    cx.out.push(Output::Keys(cx.local.keyring.state()));
+    let own = cx.local.keyring.version();
+    for node in cx.random_members(KEY_CHANGE_FANOUT) {
+        if cx.key_exchange.version(node) != Some(own) && cx.key_exchange.start(node, cx.now) {
+            exchange_keys(cx, node);
+        }
+    }
+}
+
+/// Packets of members with other keys cannot be read, so these are asked for their keys.
+pub(crate) fn replace_superseded_keys(cx: &mut Context) {
+    if !cx.local.keyring.is_superseded() {
+        return;
+    }
+    for node in cx.random_members(KEY_CHANGE_FANOUT) {
+        if cx.key_exchange.start(node, cx.now) {
+            exchange_keys(cx, node);
+        }
+    }
+}
+
+/// A packet or statement of an admitted peer carries its keyring version.
+pub(crate) fn on_keyring_version(cx: &mut Context, node: NodeId, version: u64) {
+    if cx.key_exchange.on_keyring_version(node, version, cx.local.keyring.version(), cx.now) {
+        exchange_keys(cx, node);
+    }
+}
+
+/// A packet sealed with an unknown key arrived. If its source address is that of a member, this node may have
+/// missed a key change.
+pub(crate) fn on_unknown_epoch(cx: &mut Context, from: SocketAddr) {
+    if !cx.key_exchange.allow_unknown_epoch(cx.now) {
+        return;
+    }
+    let sender = cx.admission.iter().find(|(_, peer)| peer.identity.address.gossip() == from);
+    if let Some(node) = sender.map(|(node, _)| node)
+        && cx.key_exchange.start(node, cx.now)
+    {
+        exchange_keys(cx, node);
+    }
+}
+
+fn exchange_keys(cx: &mut Context, node: NodeId) {
+    if let Some(at) = cx.quic_address(node) {
+        cx.counters.key_exchanges += 1;
+        cx.out.push(Output::ExchangeKeys { node, at });
+    }
+}
+
+/// Group keys of all members.
+pub(crate) fn report(cx: &Context) -> KeyReport {
+    let keyring = &cx.local.keyring;
+    let peer = |(node, peer): (NodeId, &Peer)| {
+        let version = cx.key_exchange.version(node);
+        let mut accepts = version.map_or_else(Vec::new, |version| keyring.accepted_at(version));
+        let mut current = version == Some(keyring.version());
+        // A statement identifies keys by their digests. Before the first one, equal epochs may have different keys.
+        if !current || keyring.revision() == 0 {
+            accepts.retain(|epoch| !peer.conflicting_keys.contains(epoch));
+            current &= peer.conflicting_keys.is_empty();
+        }
+        (node, PeerKeys { revision: version.map(revision_of), current, accepts })
+    };
+    let up = cx.admission.iter().filter(|(_, peer)| peer.state.is_up());
+    KeyReport {
+        revision: keyring.revision(),
+        in_use: keyring.in_use(),
+        keys: keyring.stated(),
+        retired: keyring.retired().collect(),
+        signed: keyring.signed().cloned(),
+        peers: up.map(peer).collect(),
+    }
+}
+
+/// Group keys of this node and, as far as known, of its peers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyReport {
+    /// Revision of the current statement; 0 before the first one.
+    pub revision: u64,
+    /// The epoch that packets are sealed with.
+    pub in_use: u32,
+    /// Accepted keys, lowest epoch first.
+    pub keys: Vec<KeyEntry>,
+    /// Removed epochs that are still accepted for some seconds.
+    pub retired: Vec<u32>,
+    /// The current statement with its signature.
+    pub signed: Option<v1::SignedKeyring>,
+    /// All members that are up.
+    pub peers: BTreeMap<NodeId, PeerKeys>,
+}
+
+/// The last known keys of a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerKeys {
+    /// Its revision; `None` if unknown.
+    pub revision: Option<u64>,
+    /// It has the same statement as this node.
+    pub current: bool,
+    /// Epochs of this node that it accepts too.
+    pub accepts: Vec<u32>,
 }
 
 #[cfg(test)]

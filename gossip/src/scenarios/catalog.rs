@@ -1,13 +1,19 @@
-//! Distribution of catalog records, and the services in the view.
+//! Distribution of catalog records, health, load, open circuit breakers and signed documents, and the services in the
+//! view.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use starling_proto::EndpointKey;
 use starling_proto::mesh::v1;
 
 use super::{World, key, secs};
-use crate::{Input, State};
+use crate::{BreakerEvent, Event, Input, State};
+
+const FIRST: u64 = 1;
+const NEWS: u64 = 2;
 
 /// Key and body of a healthy service's record.
 pub(super) fn service(name: &str) -> (String, Bytes) {
@@ -209,7 +215,7 @@ fn pulls_for_announced_records_are_limited_per_owner() {
         let body = v1::RecordAnnouncement { key: format!("k{seq}"), version: 1_000 };
         let kind = v1::NoticeKind::RecordAnnouncement;
         let notice = crate::notice::sign(kind, owner.generation, 1_000 + seq, &body, &key(1)).unwrap();
-        let mut forged = super::forged_packet::Forged::new(&world, 1, 0);
+        let mut forged = super::Forged::new(&world, 1, 0);
         forged.packet.notices.push(notice);
         let from = world.gossip(1);
         let outputs = world.nodes[0].engine.handle(Input::Datagram { from, bytes: forged.seal() }, world.now);
@@ -303,7 +309,7 @@ fn missing_record_is_detected_by_the_owners_hash() {
     let before = world.nodes[1].engine.catalog().hash();
     let outputs = world.nodes[1].engine.handle(Input::Register { key, body }, world.now);
     assert!(!outputs.is_empty());
-    let mut forged = super::forged_packet::Forged::new(&world, 1, 2);
+    let mut forged = super::Forged::new(&world, 1, 2);
     forged.packet.catalog_hash = world.nodes[1].engine.catalog().hash_of(world.nodes[1].id);
     assert_ne!(world.nodes[1].engine.catalog().hash(), before);
     world.deliver(1, 2, &forged);
@@ -367,4 +373,270 @@ fn exhausted_withdrawal_quota_starts_a_new_generation() {
     assert!(world.all_alive(), "{}", world.table());
     assert!((0..3).all(|n| world.count(n, |event| matches!(event, crate::Event::MemberDown { .. })) == 0));
     assert!((0..3).all(|n| world.nodes[n].engine.violations().is_empty()), "nobody honest is blamed");
+}
+
+/// Health of the service's first endpoint in each node's view.
+fn healthy(world: &World, name: &str) -> Vec<Option<bool>> {
+    let of = |n: usize| {
+        let view = world.nodes[n].engine.view();
+        view.services.get(&name.parse().unwrap()).map(|endpoints| endpoints[0].healthy)
+    };
+    (0..world.nodes.len()).map(of).collect()
+}
+
+/// Registers the service with a record that is too large for a notice.
+fn register(world: &mut World, owner: usize) {
+    let (key, body) = large_service("orders");
+    world.input(owner, Input::Register { key, body });
+}
+
+/// A mesh in which all nodes know the service of the last node.
+fn offering(seed: u64, size: usize) -> World {
+    let mut world = World::mesh(seed, size);
+    register(&mut world, size - 1);
+    spread_record(&mut world, size - 1);
+    assert_eq!(healthy(&world, "orders"), vec![Some(true); size]);
+    world
+}
+
+/// Delivers the record to all nodes, as anti-entropy does.
+fn spread_record(world: &mut World, owner: usize) {
+    let key = "svc/default/orders/0".to_owned();
+    let (id, value) = (world.nodes[owner].id, world.nodes[owner].values[&key].clone());
+    for n in (0..world.nodes.len()).filter(|n| *n != owner) {
+        world.input(n, Input::Value { owner: id, key: key.clone(), value: value.clone() });
+    }
+}
+
+fn flip(world: &mut World, n: usize, healthy: bool) {
+    world.input(n, Input::Health { service: "orders".parse().unwrap(), instance: 0, healthy });
+}
+
+#[test]
+fn unhealthy_instance_is_known_everywhere_within_a_second() {
+    let mut world = offering(1, 20);
+    flip(&mut world, 19, false);
+    world.expect_within(secs(1), |world| healthy(world, "orders") == [Some(false); 20]);
+    let told = |event: &Event| matches!(event, Event::HealthChanged { healthy: false, .. });
+    assert!((0..19).all(|n| world.count(n, told) == 1));
+    // Each packet carries the number of its sender's unhealthy instances.
+    let node = world.nodes[19].id;
+    world.expect_within(Duration::from_mins(1), |world| {
+        (0..20).all(|n| world.nodes[n].engine.view().members[&node].load.unhealthy == 1)
+    });
+}
+
+#[test]
+fn newer_record_overrides_health_notice() {
+    let mut world = offering(2, 5);
+    flip(&mut world, 4, false);
+    world.run_for(secs(2));
+    spread_record(&mut world, 4);
+    assert_eq!(healthy(&world, "orders"), vec![Some(false); 5]);
+    register(&mut world, 4);
+    spread_record(&mut world, 4);
+    assert_eq!(healthy(&world, "orders"), vec![Some(true); 5]);
+}
+
+#[test]
+fn health_notice_older_than_the_record_is_ignored() {
+    let mut world = offering(3, 3);
+    flip(&mut world, 2, false);
+    register(&mut world, 2);
+    // The newest record arrives before the notice.
+    spread_record(&mut world, 2);
+    world.run_for(secs(2));
+    assert_eq!(healthy(&world, "orders"), vec![Some(true); 3]);
+}
+
+#[test]
+fn health_notices_are_limited_to_one_per_second() {
+    let mut world = offering(4, 3);
+    for n in 0..40 {
+        flip(&mut world, 2, n % 2 == 1);
+        world.run_for(Duration::from_millis(50));
+    }
+    let heard = world.count(0, |event| matches!(event, Event::HealthChanged { .. }));
+    assert!((1..=3).contains(&heard), "{heard}");
+}
+
+#[test]
+fn unchanged_health_sends_no_notice() {
+    let mut world = offering(5, 2);
+    let before = world.nodes[1].values.len();
+    flip(&mut world, 1, true);
+    world.input(1, Input::Health { service: "nothing".parse().unwrap(), instance: 0, healthy: false });
+    assert_eq!(world.nodes[1].values.len(), before);
+    assert_eq!(healthy(&world, "orders"), [Some(true), Some(true)]);
+}
+
+fn overload(world: &mut World, n: usize, overload: u32) {
+    world.input(n, Input::Load(v1::LoadSummary { overload, in_flight: 7, ..Default::default() }));
+}
+
+#[test]
+fn overloaded_node_is_known_everywhere_within_a_second() {
+    let mut world = World::mesh(6, 20);
+    let node = world.nodes[19].id;
+    let level = move |world: &World, level: u32| {
+        (0..20).all(|n| world.nodes[n].engine.view().members[&node].load.overload == level)
+    };
+    overload(&mut world, 19, 95);
+    world.expect_within(secs(1), |world| level(world, 95));
+    world.run_for(secs(2));
+    overload(&mut world, 19, 10);
+    world.expect_within(secs(1), |world| level(world, 10));
+}
+
+#[test]
+fn overload_state_has_hysteresis() {
+    let mut world = World::mesh(7, 3);
+    for n in 0..20 {
+        overload(&mut world, 2, if n % 2 == 0 { 81 } else { 79 });
+        world.run_for(secs(1));
+    }
+    assert!(world.count(0, |event| matches!(event, Event::OverloadChanged { .. })) <= 1);
+}
+
+#[test]
+fn old_overload_notice_does_not_override_newer_load() {
+    let mut world = World::mesh(8, 3);
+    overload(&mut world, 2, 95);
+    world.run_for(secs(5));
+    // Not overloaded any more, which all nodes know by its packets.
+    overload(&mut world, 2, 10);
+    world.run_for(secs(5));
+    let node = world.nodes[2].id;
+    // A new node still receives the old notice.
+    let late = world.add("late");
+    world.dial(late, 0);
+    world.run_for(secs(10));
+    assert_eq!(world.nodes[late].engine.view().members[&node].load.overload, 10);
+}
+
+#[test]
+fn heartbeat_is_received() {
+    let mut world = World::mesh(9, 2);
+    let (from, to) = (world.nodes[0].id, world.nodes[1].id);
+    world.run_for(secs(5));
+    world.cut(&[0], &[1]);
+    world.run_for(Duration::from_millis(100));
+    let before = world.now;
+    assert!(world.nodes[1].engine.last_heard(from).is_some_and(|at| at < before));
+    world.heal();
+    world.input(0, Input::SendHeartbeat { node: to });
+    world.run_for(Duration::from_millis(5));
+    assert!(world.nodes[1].engine.last_heard(from).is_some_and(|at| at >= before));
+}
+
+fn trip(world: &World, of: usize, failed: u32) -> BreakerEvent {
+    let endpoint = EndpointKey { node: world.nodes[of].id, service: "orders".parse().unwrap(), instance: 0 };
+    BreakerEvent { endpoint, failed, observed: 10 }
+}
+
+#[test]
+fn breaker_event_reaches_all_nodes_once_within_a_second() {
+    let mut world = World::mesh(1, 20);
+    let (by, said) = (world.nodes[3].id, trip(&world, 19, 5));
+    world.input(3, Input::BreakerTripped(said.clone()));
+    let others: Vec<usize> = (0..20).filter(|n| *n != 3).collect();
+    world.expect_within(secs(1), |world| others.iter().all(|n| world.nodes[*n].tripped == [(by, said.clone())]));
+    world.run_for(secs(5));
+    assert!(others.iter().all(|n| world.nodes[*n].tripped.len() == 1));
+    assert!(world.nodes[3].tripped.is_empty());
+}
+
+#[test]
+fn breaker_events_of_an_endpoint_are_sent_every_ten_seconds() {
+    let mut world = World::mesh(2, 3);
+    for _ in 0..25 {
+        let said = trip(&world, 1, 5);
+        world.input(0, Input::BreakerTripped(said));
+        world.run_for(secs(1));
+    }
+    assert_eq!(world.nodes[2].tripped.len(), 3);
+}
+
+#[test]
+fn breaker_events_of_own_endpoints_are_not_sent_and_others_are_limited() {
+    let mut world = World::mesh(3, 2);
+    let own = trip(&world, 0, 5);
+    world.input(0, Input::BreakerTripped(own));
+    for instance in 0..50 {
+        let mut said = trip(&world, 1, 5);
+        said.endpoint.instance = instance;
+        world.input(0, Input::BreakerTripped(said));
+    }
+    world.run_for(secs(5));
+    assert_eq!(world.nodes[1].tripped.len(), 32);
+}
+
+/// A mesh whose nodes all have the first document.
+fn mesh(seed: u64, nodes: usize) -> World {
+    let mut world = World::mesh(seed, nodes);
+    (0..nodes).for_each(|n| world.add_documents(n, BTreeSet::from([FIRST])));
+    world.run_for(secs(2));
+    world
+}
+
+fn all_have(world: &World, documents: &[u64]) -> bool {
+    world.nodes.iter().all(|node| documents.iter().all(|document| node.documents.contains(document)))
+}
+
+#[test]
+fn new_document_reaches_all_members_within_two_seconds() {
+    for (nodes, seeds) in [(5, 0..16), (50, 0..1)] {
+        for seed in seeds {
+            let mut world = mesh(seed, nodes);
+            world.add_documents(0, BTreeSet::from([NEWS]));
+            world.expect_within(secs(2), |world| all_have(world, &[NEWS]));
+        }
+    }
+}
+
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn new_document_reaches_five_hundred_members_within_two_seconds() {
+    let mut world = World::new(1);
+    for n in 0..500 {
+        world.add(&format!("n{n}"));
+        world.add_documents(n, BTreeSet::from([FIRST]));
+        if n > 0 {
+            world.dial(n, 0);
+        }
+    }
+    // Comparing all lists after each event would take longer than the events.
+    let is_joined = (0..20).any(|_| {
+        world.run_for(Duration::from_millis(500));
+        world.all_alive()
+    });
+    assert!(is_joined, "no mesh");
+    world.run_for(secs(1));
+    world.add_documents(0, BTreeSet::from([NEWS]));
+    let took = world.run_until(secs(5), |world| all_have(world, &[NEWS]));
+    assert!(took.is_some_and(|took| took < secs(2)), "{took:?}");
+    println!("a new document reached 500 members within {took:?}");
+}
+
+#[test]
+fn members_without_documents_are_left_alone() {
+    let mut world = World::mesh(1, 5);
+    world.add_documents(0, BTreeSet::from([FIRST]));
+    let sent = world.nodes[0].sent.control_bytes;
+    world.run_for(secs(20));
+    assert!(world.nodes[1..].iter().all(|node| node.documents.is_empty()));
+    assert!(world.nodes[0].sent.control_bytes < sent + 20_000, "a released version does not know the request");
+}
+
+#[test]
+fn both_sides_of_a_partition_get_the_documents_of_the_other() {
+    let mut world = mesh(3, 24);
+    let sides: [Vec<usize>; 2] = [(0..12).collect(), (12..24).collect()];
+    world.cut(&sides[0], &sides[1]);
+    world.add_documents(0, BTreeSet::from([10]));
+    world.add_documents(23, BTreeSet::from([11]));
+    world.run_for(Duration::from_mins(1));
+    assert!(!world.nodes[23].documents.contains(&10) && !world.nodes[0].documents.contains(&11));
+    world.heal();
+    world.expect_within(Duration::from_mins(2), |world| all_have(world, &[10, 11]));
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use starling_proto::Generation;
 use starling_proto::mesh::v1;
 
-use super::forged_packet::Forged;
-use super::{GROUP_KEY, World, key, secs};
+use super::{Forged, GROUP_KEY, World, key, secs};
 use crate::sim::administrator;
 use crate::{Event, Input, KeyringStatement, Rejection, Seeds, SigningKey, StatementError, Violation};
 

@@ -1,5 +1,9 @@
-use std::collections::BTreeSet;
+//! The events of a simulation, their queue, and the hash by which runs are compared.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
@@ -127,6 +131,134 @@ impl Response {
             Self::Keys(state) => state.encoded_len(),
             Self::Documents(held) => held.len() * 300,
             Self::Pulled(values) => values.iter().map(Message::encoded_len).sum(),
+        }
+    }
+}
+
+/// Events in order of time, then of insertion.
+#[derive(Debug)]
+pub(super) struct Queue<T> {
+    heap: BinaryHeap<Entry<T>>,
+    inserted: u64,
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    at: Instant,
+    order: u64,
+    event: T,
+}
+
+impl<T> Queue<T> {
+    pub(super) const fn new() -> Self {
+        Self { heap: BinaryHeap::new(), inserted: 0 }
+    }
+
+    pub(super) fn push(&mut self, at: Instant, event: T) {
+        self.inserted += 1;
+        self.heap.push(Entry { at, order: self.inserted, event });
+    }
+
+    /// The next event, if it is due by `end`.
+    pub(super) fn pop(&mut self, end: Instant) -> Option<(Instant, T)> {
+        if self.heap.peek()?.at > end {
+            return None;
+        }
+        self.heap.pop().map(|entry| (entry.at, entry.event))
+    }
+}
+
+impl<T> Ord for Entry<T> {
+    /// The heap returns its greatest element, which has to be the earliest event.
+    fn cmp(&self, other: &Self) -> Ordering {
+        (other.at, other.order).cmp(&(self.at, self.order))
+    }
+}
+
+impl<T> PartialOrd for Entry<T> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<T> PartialEq for Entry<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other) == Ordering::Equal
+    }
+}
+
+impl<T> Eq for Entry<T> {}
+
+/// A hash (FNV-1a) over all datagrams, views and events of a run, to compare runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Trace(u64);
+
+impl Trace {
+    pub(super) const fn new() -> Self {
+        Self(0xcbf2_9ce4_8422_2325)
+    }
+
+    pub fn add(&mut self, at: Duration, host: usize, kind: u8, bytes: &[u8]) {
+        self.word(u64::try_from(at.as_nanos()).unwrap_or(u64::MAX));
+        self.word(host as u64);
+        self.word(u64::from(kind));
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.word(u64::from_be_bytes(*word));
+        }
+        for byte in rest {
+            self.word(u64::from(*byte));
+        }
+    }
+
+    pub const fn hash(self) -> u64 {
+        self.0
+    }
+
+    const fn word(&mut self, word: u64) {
+        // Whole words instead of bytes: the high bits have to be mixed into the low ones, too.
+        let mixed = (self.0 ^ word).wrapping_mul(0x0000_0100_0000_01b3);
+        self.0 = mixed ^ (mixed >> 29);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn events_are_ordered_by_time_then_by_insertion() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut queue = Queue::new();
+        for (second, name) in [(3, "d"), (1, "a"), (2, "b"), (2, "c"), (9, "e")] {
+            queue.push(at(second), name);
+        }
+        let names: String = std::iter::from_fn(|| queue.pop(at(5)).map(|(_, name)| name)).collect();
+        assert_eq!(names, "abcd");
+        assert_eq!(queue.pop(at(9)), Some((at(9), "e")));
+        assert_eq!(queue.pop(at(1_000)), None);
+    }
+
+    #[test]
+    fn any_change_changes_the_trace_hash() {
+        let hash = |at, host, kind, bytes: &[u8]| {
+            let mut trace = Trace::new();
+            trace.add(Duration::from_nanos(at), host, kind, bytes);
+            trace.hash()
+        };
+        let bytes = [7; 21];
+        let one = hash(1, 2, 3, &bytes);
+        assert_eq!(one, hash(1, 2, 3, &bytes));
+        for other in [hash(2, 2, 3, &bytes), hash(1, 3, 3, &bytes), hash(1, 2, 4, &bytes), hash(1, 2, 3, &bytes[1..])] {
+            assert_ne!(one, other);
+        }
+        for n in 0..bytes.len() {
+            let mut changed = bytes;
+            changed[n] ^= 0x80;
+            assert_ne!(one, hash(1, 2, 3, &changed), "byte {n}");
         }
     }
 }

@@ -100,7 +100,7 @@ fn digest(entries: &[(ReplicaId, u64, u64, u64)]) -> Vec<u8> {
 fn syn(entries: &[(ReplicaId, u64, u64, u64)]) -> Vec<u8> {
     let mut message = head(0);
     message.extend(digest(entries));
-    cursor::put_text(&mut message, CLUSTER);
+    put_text(&mut message, CLUSTER);
     message
 }
 
@@ -114,8 +114,8 @@ fn node(id: ReplicaId, collected: u64, from: u64) -> Vec<u8> {
 
 fn value(key: &str, text: &str, version: u64, status: u8) -> Vec<u8> {
     let mut bytes = vec![1];
-    cursor::put_text(&mut bytes, key);
-    cursor::put_text(&mut bytes, text);
+    put_text(&mut bytes, key);
+    put_text(&mut bytes, text);
     bytes.extend_from_slice(&version.to_le_bytes());
     bytes.push(status);
     bytes
@@ -123,7 +123,7 @@ fn value(key: &str, text: &str, version: u64, status: u8) -> Vec<u8> {
 
 fn ack(operations: &[Vec<u8>]) -> Vec<u8> {
     let mut message = head(2);
-    blocks::pack(&operations.concat(), &mut message);
+    pack(&operations.concat(), &mut message);
     message
 }
 
@@ -184,7 +184,7 @@ fn signed_records_pass_unchanged() {
     assert_eq!(checked, Sanitized { bytes: ack(&operations), skipped: Skipped::default() });
     let mut both = head(1);
     both.extend(digest(&[(a.id, BEAT, 0, 2)]));
-    blocks::pack(&operations.concat(), &mut both);
+    pack(&operations.concat(), &mut both);
     assert_eq!(world.check(&both).unwrap().bytes, both);
 }
 
@@ -327,7 +327,7 @@ fn records_above_the_quota_never_reach_chitchat() {
     let one = value("one", &a.set("one", b"1"), 1, 0);
     let checked = world.check(&ack(&[node(a.id, 0, 0), one.clone()])).unwrap();
     assert_eq!((checked.bytes, checked.skipped.full), (ack(&[]), vec![a.id.node]));
-    world.held.insert(a.id, (0, BTreeMap::from([("big".into(), delta::MAX_NODE_TEXT)])));
+    world.held.insert(a.id, (0, BTreeMap::from([("big".into(), MAX_NODE_TEXT)])));
     assert_eq!(world.check(&ack(&[node(a.id, 0, 0), one])).unwrap().skipped.full, [a.id.node]);
 }
 

@@ -1,0 +1,260 @@
+//! The tables and queues that all parts of the engine share, and the outputs that they produce.
+//!
+//! State that only one part needs is private to that part and does not belong here.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use foca::{Member, State as SwimState};
+use prost::Message;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+use starling_proto::mesh::v1;
+use starling_proto::{MemberIdentity, NodeId, SpiffeId};
+
+use crate::admission::Admission;
+use crate::broadcast_queue::BroadcastQueue;
+use crate::catalog::Catalog;
+use crate::envelope::{self, MAX_PACKET};
+use crate::keyring::exchange::Exchange;
+use crate::membership::Membership;
+use crate::swim::SwimIdentity;
+use crate::view::PublishSchedule;
+use crate::{
+    Config, Counters, Event, Keyring, Lifeguard, Output, Refusal, SigningKey, State, Timings, VerifiedCredential,
+    Violation, notice,
+};
+
+/// Shared state, lent to each part of the engine for one call.
+pub(crate) struct Context {
+    pub(crate) local: LocalNode,
+    pub(crate) timings: Timings,
+    pub(crate) lifeguard: Lifeguard,
+    /// Time of the current input.
+    pub(crate) now: Instant,
+    /// Unix seconds that the driver set last, and when.
+    wall_clock: Option<(u64, Instant)>,
+    pub(crate) rng: StdRng,
+    pub(crate) admission: Admission,
+    pub(crate) membership: Membership,
+    pub(crate) catalog: Catalog,
+    pub(crate) broadcasts: BroadcastQueue,
+    /// Selects the group key for each destination.
+    pub(crate) key_exchange: Exchange,
+    pub(crate) publish: PublishSchedule,
+    pub(crate) counters: Counters,
+    pub(crate) out: Vec<Output>,
+}
+
+/// State of this node itself.
+pub(crate) struct LocalNode {
+    pub(crate) identity: MemberIdentity,
+    pub(crate) spiffe: SpiffeId,
+    pub(crate) credential: Bytes,
+    pub(crate) signing_key: SigningKey,
+    pub(crate) keyring: Keyring,
+    pub(crate) zone: Arc<str>,
+    pub(crate) version: String,
+    pub(crate) load: v1::LoadSummary,
+    /// Hash of its signed documents.
+    pub(crate) documents: u64,
+    /// Packets sent.
+    pub(crate) counter: u64,
+    /// Notices written.
+    notices: u64,
+    pub(crate) rejoin_reserved: u16,
+    pub(crate) leaving: bool,
+}
+
+impl Context {
+    pub(crate) fn new(config: Config, rng_seed: [u8; 32], now: Instant) -> Self {
+        let Config { timings, lifeguard, .. } = config;
+        let mut rng = StdRng::from_seed(rng_seed);
+        let identity = MemberIdentity { node_id: config.signing_key.node_id(), ..config.identity };
+        Self {
+            local: LocalNode {
+                identity,
+                spiffe: config.spiffe,
+                credential: config.credential,
+                signing_key: config.signing_key,
+                keyring: config.keyring,
+                zone: config.zone.into(),
+                version: config.version,
+                load: v1::LoadSummary::default(),
+                documents: 0,
+                counter: 0,
+                notices: 0,
+                rejoin_reserved: identity.rejoin,
+                leaving: false,
+            },
+            admission: Admission::new(config.member_limit),
+            membership: Membership::new(identity, &timings, lifeguard, StdRng::from_rng(&mut rng)),
+            catalog: Catalog::new(identity.node_id, identity.generation),
+            broadcasts: BroadcastQueue::new(timings.transmissions, timings.gossip_period),
+            key_exchange: Exchange::default(),
+            publish: PublishSchedule::new(identity.node_id, timings.persist_interval, now),
+            counters: Counters::default(),
+            out: Vec::new(),
+            wall_clock: None,
+            timings,
+            lifeguard,
+            now,
+            rng,
+        }
+    }
+
+    /// The id of this node.
+    pub(crate) const fn this(&self) -> NodeId {
+        self.local.identity.node_id
+    }
+
+    pub(crate) fn has_lifeguard(&self) -> bool {
+        self.lifeguard == Lifeguard::On
+    }
+
+    pub(crate) const fn set_wall_clock(&mut self, unix: u64) {
+        self.wall_clock = Some((unix, self.now));
+    }
+
+    /// Remaining validity of a credential. Unlimited until the driver has set the wall clock.
+    pub(crate) fn validity(&self, verified: &VerifiedCredential) -> Duration {
+        let Some((unix, at)) = self.wall_clock else { return Duration::MAX };
+        Duration::from_secs(verified.not_after.saturating_sub(unix + self.now.saturating_duration_since(at).as_secs()))
+    }
+
+    pub(crate) fn has_expired(&self, verified: &VerifiedCredential) -> bool {
+        self.validity(verified).is_zero()
+    }
+
+    pub(crate) fn quic_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.admission.get(node).map(|peer| peer.identity.address.quic())
+    }
+
+    /// Random members that are up.
+    pub(crate) fn random_members(&mut self, count: usize) -> Vec<NodeId> {
+        let up = self.admission.iter().filter(|(_, peer)| peer.state.is_up());
+        up.map(|(node, _)| node).sample(&mut self.rng, count)
+    }
+
+    /// Checks that the name is not this node's or a live member's, and that the mesh has room beside `waiting` candidates.
+    pub(crate) fn check_capacity(&self, node: NodeId, name: &SpiffeId, waiting: usize) -> Result<(), Refusal> {
+        if *name == self.local.spiffe {
+            let (name, address) = (name.clone(), self.local.identity.address.quic());
+            return Err(Refusal::NameTaken { name, holder: self.this(), address });
+        }
+        self.admission.check_capacity(node, name, waiting)
+    }
+
+    /// Gives foca a state of a member that was verified elsewhere.
+    pub(crate) fn apply(&mut self, identity: MemberIdentity, incarnation: u16, state: SwimState) {
+        self.membership.apply(Member::new(SwimIdentity(identity), incarnation, state), self.now);
+    }
+
+    /// Sends a node an announce, which carries this node's identity and credential.
+    pub(crate) fn announce(&mut self, to: MemberIdentity) {
+        self.membership.announce(to, self.now);
+    }
+
+    /// Asks the driver to exchange states with a peer.
+    pub(crate) fn dial(&mut self, identity: &MemberIdentity) {
+        self.out.push(Output::Dial { node: Some(identity.node_id), at: identity.address.quic() });
+    }
+
+    pub(crate) fn emit(&mut self, event: Event) {
+        self.out.push(Output::Event(event));
+    }
+
+    pub(crate) fn count_refusal(&mut self, code: &'static str) {
+        *self.counters.refused.entry(code).or_default() += 1;
+    }
+
+    pub(crate) fn reject_record(&mut self, owner: NodeId, reason: String) {
+        self.counters.records_rejected += 1;
+        self.emit(Event::RejectedRecord { owner, reason });
+    }
+
+    /// Counts and reports a violation that a member's own signature or connection proves.
+    pub(crate) fn report_violation(&mut self, node: NodeId, violation: Violation) {
+        let Some(peer) = self.admission.get_mut(node) else { return };
+        if peer.limits.record_violation(violation, self.now) {
+            let (name, count) = (peer.name(), peer.limits.violations()[&violation]);
+            self.emit(Event::RuleViolation { node, name, violation, count });
+        }
+    }
+
+    pub(crate) fn sign_notice(&mut self, kind: v1::NoticeKind, body: &impl Message) -> Option<v1::Notice> {
+        self.local.notices += 1;
+        let (generation, seq) = (self.local.identity.generation, self.local.notices);
+        let notice = notice::sign(kind, generation, seq, body, &self.local.signing_key);
+        self.counters.unsent += u64::from(notice.is_none());
+        notice
+    }
+
+    /// Queues a notice of this node.
+    pub(crate) fn broadcast(&mut self, kind: v1::NoticeKind, body: &impl Message) {
+        if let Some(notice) = self.sign_notice(kind, body) {
+            self.broadcasts.add(notice, self.now);
+        }
+    }
+
+    /// Forwards a notice. False if its author exceeded the rate limit.
+    pub(crate) fn rebroadcast(&mut self, author: NodeId, notice: &v1::Notice) -> bool {
+        let allowed = self.allow_rebroadcast(author);
+        if allowed {
+            self.broadcasts.add(notice.clone(), self.now);
+        }
+        allowed
+    }
+
+    pub(crate) fn allow_rebroadcast(&mut self, author: NodeId) -> bool {
+        let allowed = self.admission.get_mut(author).is_some_and(|peer| peer.limits.allow_notice(self.now));
+        if !allowed {
+            self.report_violation(author, Violation::NoticeFlood);
+        }
+        allowed
+    }
+
+    /// Signs, encrypts and sends a packet, filled up with notices. `suspected`: tells the node that it is suspected.
+    pub(crate) fn send(&mut self, node: NodeId, to: SocketAddr, swim: Bytes, is_announce: bool, suspected: bool) {
+        self.local.counter += 1;
+        let mut packet = v1::Packet {
+            version: envelope::VERSION.into(),
+            sender: self.this().to_bytes(),
+            destination: node.to_bytes(),
+            generation: self.local.identity.generation.0,
+            counter: self.local.counter,
+            load: Some(self.local.load),
+            catalog_hash: self.catalog.hash_of(self.this()),
+            suspect_flag: suspected,
+            swim,
+            notices: Vec::new(),
+            padding: Bytes::new(),
+            credential: Bytes::new(),
+            keyring: self.local.keyring.version(),
+            documents: self.local.documents,
+        };
+        envelope::drop_redundant_fields(&mut packet);
+        // A node that does not know this one would ignore them, and transmissions to a node that may be dead are
+        // wasted.
+        if self.admission.get(node).is_some_and(|peer| peer.state == State::Alive || packet.swim.is_empty()) {
+            packet.notices = self.broadcasts.take(MAX_PACKET.saturating_sub(packet.encoded_len()));
+        }
+        if is_announce {
+            // At least as large as the response, to prevent amplification. Three bytes are a tag and a length.
+            let room = |packet: &v1::Packet| MAX_PACKET.saturating_sub(packet.encoded_len() + 3);
+            if self.local.credential.len() <= room(&packet) {
+                packet.credential = self.local.credential.clone();
+            }
+            packet.padding = vec![0; room(&packet)].into();
+        }
+        let nonce = self.rng.random();
+        let epoch = self.local.keyring.epoch_for(self.key_exchange.version(node), self.now);
+        match envelope::seal(&packet, &self.local.signing_key, &self.local.keyring, epoch, nonce) {
+            Some(bytes) => self.out.push(Output::Send { to, bytes }),
+            None => self.counters.unsent += 1,
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Spreads catalog records between nodes, beside chitchat's anti-entropy.
+//!
+//! - A small record is broadcast in a notice.
+//! - A large one is announced by its sequence, and a node that lacks it pulls it from the sender. The announcement is
+//!   forwarded once the record has arrived, so that the next node can pull it from here.
+//! - A join state carries all records that fit. The others are pulled owner by owner, so that a join of a large mesh
+//!   causes no burst.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+use starling_proto::mesh::v1;
+use starling_proto::{Generation, MemberIdentity, NodeId};
+
+use crate::catalog::{Change, RecordError, key};
+use crate::certificates::Certificates;
+use crate::context::Context;
+use crate::discovery::DiscoveredNodes;
+use crate::notice::MAX_BODY;
+use crate::{Output, Violation};
+
+/// Records up to this size in bytes are broadcast in a notice.
+const MAX_INLINE_RECORD: usize = 600;
+/// Time for a pull from the sender of an announcement, then for one from the owner. After that anti-entropy delivers
+/// the record.
+const PULL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Announced records that have not arrived yet ...
+const MAX_ANNOUNCED: usize = 256;
+/// ... in all and per owner.
+const MAX_ANNOUNCED_PER_OWNER: usize = 32;
+/// Time between the pulls for two owners that a join state left out. Each may have 98 KiB of records.
+const PULL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which the services of a node stay known after it took a new generation, unless their records arrive before.
+const PREVIOUS_GENERATION_TTL: Duration = Duration::from_secs(10);
+
+/// Records that this node waits for.
+#[derive(Debug, Default)]
+pub(crate) struct RecordSync {
+    /// By owner and key.
+    announced: BTreeMap<(NodeId, String), AnnouncedRecord>,
+    /// Owners whose records are missing, with the member to pull from. At most as many as peers are kept.
+    pending_pulls: BTreeMap<NodeId, NodeId>,
+    next_pull: Option<Instant>,
+    /// Nodes with records of the generation before in the catalog, with their end.
+    previous_generations: BTreeMap<NodeId, Instant>,
+}
+
+#[derive(Debug)]
+struct AnnouncedRecord {
+    notice: v1::Notice,
+    version: (Generation, u64),
+    timeout: Instant,
+    pulled_from_owner: bool,
+}
+
+impl RecordSync {
+    /// A record of another node arrived, in whatever way. False if it is refused.
+    pub(crate) fn on_record(
+        &mut self,
+        cx: &mut Context,
+        discovered: &DiscoveredNodes,
+        certificates: &mut Certificates,
+        (owner, key): (NodeId, &str),
+        value: &Bytes,
+    ) -> bool {
+        if owner == cx.this() {
+            // This node's own records are never taken from others.
+            return true;
+        }
+        let admitted = cx.admission.get(owner).map(|peer| (peer.verified.gossip_key, peer.identity.generation));
+        let candidate = || Some((discovered.get(owner)?.proof.as_ref()?.verified.gossip_key, Generation(0)));
+        let Some((public_key, since)) = admitted.or_else(candidate) else {
+            cx.counters.records_unknown += 1;
+            return true;
+        };
+        match cx.catalog.apply(owner, key, value, &public_key, since) {
+            Ok(Change::Changed) => {
+                cx.publish.endpoints(owner);
+                self.limit_previous_generation(cx, owner);
+                certificates.check_service(cx, owner, key);
+                self.forward_announcement(cx, owner, key);
+            }
+            Ok(Change::Unchanged | Change::Stale) => {}
+            Err(error) => {
+                if error.is_owner_fault() {
+                    cx.report_violation(owner, Violation::Record);
+                }
+                cx.reject_record(owner, error.to_string());
+                return false;
+            }
+        }
+        true
+    }
+
+    /// `sender` forwarded the announcement of a record's new sequence.
+    pub(crate) fn on_announcement(
+        &mut self,
+        cx: &mut Context,
+        sender: NodeId,
+        notice: &v1::Notice,
+        entry: (NodeId, String),
+        sequence: u64,
+    ) {
+        let (owner, version) = (entry.0, (Generation(notice.generation), sequence));
+        if cx.catalog.sequence(owner, &entry.1) >= Some(version) {
+            cx.rebroadcast(owner, notice);
+            return;
+        }
+        let of_owner = self.announced.range((owner, String::new())..).take_while(|((other, _), _)| *other == owner);
+        let is_full = self.announced.len() >= MAX_ANNOUNCED || of_owner.count() >= MAX_ANNOUNCED_PER_OWNER;
+        if is_full && !self.announced.contains_key(&entry) {
+            return;
+        }
+        pull(cx, sender, owner, vec![entry.1.clone()]);
+        let (timeout, pulled_from_owner) = (cx.now + PULL_TIMEOUT, sender == owner);
+        self.announced.insert(entry, AnnouncedRecord { notice: notice.clone(), version, timeout, pulled_from_owner });
+    }
+
+    /// Forwards the announcement of a record that has arrived, or of an older version of it.
+    fn forward_announcement(&mut self, cx: &mut Context, owner: NodeId, key: &str) {
+        let Some(version) = cx.catalog.sequence(owner, key) else { return };
+        let entry = (owner, key.to_owned());
+        if let Some(record) = self.announced.get(&entry).filter(|record| record.version <= version) {
+            cx.rebroadcast(owner, &record.notice);
+            self.announced.remove(&entry);
+        }
+    }
+
+    /// The state of the peer `by` left out the records of these owners.
+    pub(crate) fn queue_pulls(&mut self, cx: &Context, by: NodeId, left_out: &[Bytes]) {
+        let most = 2 * cx.admission.limit();
+        let owners = left_out.iter().take(most).filter_map(|owner| NodeId::try_from(&owner[..]).ok());
+        for owner in owners.filter(|owner| *owner != cx.this()) {
+            if self.pending_pulls.len() < most {
+                self.pending_pulls.insert(owner, by);
+            }
+        }
+        if !self.pending_pulls.is_empty() {
+            self.next_pull.get_or_insert(cx.now + PULL_INTERVAL);
+        }
+    }
+
+    /// A node proved its identity. After a restart the records of its earlier generation are void.
+    pub(crate) fn on_identity(&mut self, cx: &mut Context, identity: &MemberIdentity) {
+        cx.catalog.begin_generation(identity.node_id, identity.generation);
+        self.limit_previous_generation(cx, identity.node_id);
+    }
+
+    fn limit_previous_generation(&mut self, cx: &Context, owner: NodeId) {
+        if cx.catalog.has_previous(owner) {
+            self.previous_generations.entry(owner).or_insert(cx.now + PREVIOUS_GENERATION_TTL);
+        }
+    }
+
+    /// Ends the use of records of the generation before, where the limit is at most `until`; `None` for all.
+    pub(crate) fn end_previous_generations(&mut self, cx: &mut Context, until: Option<Instant>) {
+        for (owner, _) in self.previous_generations.extract_if(.., |_, end| until.is_none_or(|until| *end <= until)) {
+            cx.catalog.end_previous(owner);
+            cx.publish.endpoints(owner);
+        }
+    }
+
+    /// When to call [`Self::poll`] and [`Self::end_previous_generations`].
+    pub(crate) fn next(&self) -> Option<Instant> {
+        let timeouts = self.announced.values().map(|record| record.timeout);
+        timeouts.chain(self.next_pull).chain(self.previous_generations.values().copied()).min()
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
+        // A record that the sender did not deliver in time is pulled from its owner, once.
+        let now = cx.now;
+        self.announced.retain(|_, record| record.timeout > now || !record.pulled_from_owner);
+        for ((owner, key), record) in self.announced.iter_mut().filter(|(_, record)| record.timeout <= now) {
+            (record.timeout, record.pulled_from_owner) = (now + PULL_TIMEOUT, true);
+            pull(cx, *owner, *owner, vec![key.clone()]);
+        }
+        if self.next_pull.is_some_and(|next| next <= now) {
+            self.pull_next_owner(cx, discovered);
+        }
+    }
+
+    /// Pulls the records of the next owner that is known here and whose records are incomplete.
+    fn pull_next_owner(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
+        while let Some((owner, ask)) = self.pending_pulls.pop_first() {
+            let is_missing = match cx.admission.get(owner) {
+                Some(peer) => peer.catalog_hash == 0 || peer.catalog_hash != cx.catalog.hash_of(owner),
+                None => discovered.get(owner).is_some(),
+            };
+            if is_missing {
+                pull(cx, ask, owner, Vec::new());
+                break;
+            }
+        }
+        self.next_pull = (!self.pending_pulls.is_empty()).then(|| cx.now + PULL_INTERVAL);
+    }
+}
+
+fn pull(cx: &mut Context, ask: NodeId, owner: NodeId, keys: Vec<String>) {
+    if let Some(at) = cx.quic_address(ask) {
+        cx.out.push(Output::Pull { ask, at, owner, keys });
+    }
+}
+
+/// Spreads a record that this node signed, or reports why it could not.
+pub(crate) fn on_own_record(cx: &mut Context, key: &str, signed: Result<Bytes, RecordError>) {
+    let encoded = match signed {
+        Ok(encoded) => encoded,
+        Err(error) => return cx.reject_record(cx.this(), error.to_string()),
+    };
+    // The node record of a new node reaches the seed by the join and all others by anti-entropy. Services can not wait.
+    if (key != key::NODE || cx.membership.up() > 1)
+        && let Ok(value) = v1::SignedValue::decode(encoded.clone())
+    {
+        if encoded.len() <= MAX_INLINE_RECORD.min(MAX_BODY) {
+            cx.broadcast(v1::NoticeKind::Record, &value);
+        } else {
+            let body = v1::RecordAnnouncement { key: value.key, version: value.sequence };
+            cx.broadcast(v1::NoticeKind::RecordAnnouncement, &body);
+        }
+    }
+    cx.out.push(Output::Value { key: key.to_owned(), value: encoded });
+    cx.publish.endpoints(cx.this());
+}
