@@ -1,4 +1,5 @@
 """Agents of one mesh on loopback, with an authority of their own, for the measurements beside this file."""
+import itertools
 import os
 import pathlib
 import signal
@@ -8,25 +9,9 @@ import sys
 import tempfile
 import time
 
-CONFIGURATION = """
-[node]
-name = "{name}"
-data_dir = "{work}/{name}/data"
-shards = 1
-[mesh]
-advertise = "{prefix}.{host}"
-seeds = ["{prefix}.1:7947"]
-[identity]
-dir = "{work}/{name}"
-[admin]
-socket = "{work}/{name}/admin.sock"
-[dns]
-vip_range = "127.{range}.0.0/16"
-[log]
-access = "{work}/{name}/access.log"
-"""
-# Ways in that are there unless it is said otherwise.
-OFF = dict.fromkeys(("STARLING_ADMIN_LISTEN", "STARLING_DNS_LISTEN", "STARLING_CAPTURE_LISTEN", "STARLING_PROXY_HTTP", "STARLING_PROXY_SOCKS5"), "off")
+BUILD_LAUNCHER = pathlib.Path(__file__).resolve().parent.parent / "launcher/build"
+# Second byte of each agent's VIP range. The launcher's own range is too small for 1,000 services.
+VIP_BLOCKS = itertools.count(1)
 
 
 def free_port():
@@ -48,14 +33,14 @@ def give_up(why):
 
 
 class Agents:
-    """A mesh that ends with its `with` block. Two at a time need a `net` each, 100 to 200, some ten apart."""
+    """A mesh that ends with its `with` block."""
 
-    def __init__(self, starling, net=100):
-        self.starling, self.net = os.path.abspath(starling), net
+    def __init__(self, starling):
+        self.starling = os.path.abspath(starling)
         self.directory = tempfile.TemporaryDirectory()
         self.work = pathlib.Path(self.directory.name)
         self.running = []
-        self.command("ca", "init", "--dir", f"{self.work}/CA", "--trust-domain", "bench.example")
+        self.launcher = subprocess.check_output([BUILD_LAUNCHER], text=True).strip()
 
     def __enter__(self):
         # Whoever ends this must not leave agents behind, whose addresses the next one needs.
@@ -74,15 +59,11 @@ class Agents:
         return ended.stdout
 
     def start(self, name, services, *more, within=(), only=True):
-        """The process of an agent that may be these services, with more lines of configuration. `within`: the command that runs it; `only`: without the ways in that nobody asked for."""
-        named = [word for service in services for word in ("--service", service)]
-        self.command("ca", "issue", "--dir", f"{self.work}/CA", "--name", name, *named, "--out", f"{self.work}/{name}")
-        host = len(self.running) + 1
-        file = self.work / f"{name}.toml"
-        # Agents of one host would take each other's addresses for services.
-        file.write_text(CONFIGURATION.format(name=name, work=self.work, prefix=f"127.0.{self.net}", host=host, range=self.net + host) + "".join(more))
+        """Starts an agent that may run these services, with more configuration. `within`: a wrapper command; `only`: without the default listeners."""
+        own = f'node.shards = 1\ndns.vip_range = "127.{next(VIP_BLOCKS)}.0.0/16"\nlog.access = "{self.work}/{name}/access.log"'
+        flags = [*(f"--service={service}" for service in services), *(f"--config={text}" for text in (own, *more)), *([] if only else ["--own-host"])]
         with open(self.work / f"{name}.log", "w") as log:
-            self.running.append(subprocess.Popen([*within, self.starling, "agent", "-c", file], stdout=log, stderr=log, env=os.environ | (OFF if only else {})))
+            self.running.append(subprocess.Popen([self.launcher, self.starling, self.work, name, *flags, "--", *within], stdout=log, stderr=log))
         return self.running[-1]
 
     def wait_for(self, what, is_so, seconds=180, every=0.02):
@@ -91,7 +72,7 @@ class Agents:
         while not is_so():
             for agent in self.running:
                 if agent.poll() is not None:
-                    told = pathlib.Path(agent.args[-1]).with_suffix(".log").read_text().splitlines()
+                    told = (self.work / f"{agent.args[3]}.log").read_text().splitlines()
                     give_up(f"{what}: an agent has ended: {' '.join(told[-2:])}")
             if time.monotonic() > began + seconds:
                 give_up(f"{what}: not within {seconds} s")

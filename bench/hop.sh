@@ -22,88 +22,40 @@ trap 'rm -rf "$work"' EXIT
 IFS=, read -ra others <<<"${VS-haproxy-h2}"
 "$peers/setup.sh" "${others[@]:-direct}" >/dev/null
 
-"$starling" ca init --dir "$work/CA" --trust-domain bench.example >/dev/null
-"$starling" ca issue --dir "$work/CA" --name a --service web --out "$work/a" >/dev/null
-"$starling" ca issue --dir "$work/CA" --name b --service backend --service backend-tcp --service iperf --service grpc --out "$work/b" >/dev/null
-
-configuration() { # configuration NAME ADDRESS OTHER
-  cat <<END
-[node]
-name = "$1"
-data_dir = "$work/$1/data"
-shards = SHARDS
-
-[mesh]
-advertise = "$2"
-seeds = ["$3:7947"]
-carrier = "${CARRIER:-auto}"
-
-[identity]
-dir = "$work/$1"
-
-[admin]
-socket = "$work/$1/admin.sock"
-
-[log]
-access = "$work/$1/access.log"
-
-[telemetry]
-otlp = "http://127.0.0.1:4318"
-sampling = 0.01
+launcher=$(launcher/build)
+for name in a b; do
+  cat >"$work/$name.toml" <<END
+mesh.carrier = "${CARRIER:-auto}"
+log.access = "$work/$name/access.log"
+telemetry = { otlp = "http://127.0.0.1:4318", sampling = 0.01 }
 END
-}
-configuration a 10.77.0.1 10.77.0.2 >"$work/a.toml"
+done
 cat >>"$work/a.toml" <<END
-
-[[listener]]
-address = "127.0.0.1:8080"
-service = "backend"
-
-[[listener]]
-address = "127.0.0.1:8081"
-service = "iperf"
-
-[[listener]]
-address = "127.0.0.1:8082"
-service = "backend-tcp"
-
-[[listener]]
-address = "127.0.0.1:8083"
-service = "grpc"
+listener = [
+  { address = "127.0.0.1:8080", service = "backend" },
+  { address = "127.0.0.1:8081", service = "iperf" },
+  { address = "127.0.0.1:8082", service = "backend-tcp" },
+  { address = "127.0.0.1:8083", service = "grpc" },
+]
 END
-configuration b 10.77.0.2 10.77.0.1 >"$work/b.toml"
 cat >>"$work/b.toml" <<END
-
-[[service]]
-name = "backend"
-address = "127.0.0.1:9000"
-protocol = "http"
-port = 80
-
-[[service]]
-name = "backend-tcp"
-address = "127.0.0.1:9000"
-protocol = "tcp"
-port = 9000
-
-[[service]]
-name = "iperf"
-address = "10.77.0.2:5201"
-protocol = "tcp"
-port = 5201
-
-[[service]]
-name = "grpc"
-address = "127.0.0.1:9100"
-protocol = "grpc"
-port = 9100
+service = [
+  { name = "backend", address = "127.0.0.1:9000", protocol = "http", port = 80 },
+  { name = "backend-tcp", address = "127.0.0.1:9000", protocol = "tcp", port = 9000 },
+  { name = "iperf", address = "10.77.0.2:5201", protocol = "tcp", port = 5201 },
+  { name = "grpc", address = "127.0.0.1:9100", protocol = "grpc", port = 9100 },
+]
 END
 
-# A collector that takes the spans, and the node itself in the foreground. run.py sets THREADS for each proxy.
+# node NAME ADDRESS SERVICE...: the command for a span collector, and the agent in the foreground. run.py sets THREADS for each proxy.
 node() {
-  echo "sh -c 'sed s/SHARDS/\$THREADS/ $work/$1.toml >$work/$1.run.toml; setsid -f python3 bench/otlp_sink.py \$\$; exec $starling agent -c $work/$1.run.toml'"
+  local services=("${@:3}")
+  local flags="--ip $2 --own-host ${services[*]/#/--service=} --config node.shards=\$THREADS --config \"\$(cat $work/$1.toml)\""
+  echo "sh -c 'setsid -f python3 bench/otlp_sink.py \$\$; exec $launcher $starling $work $1 $flags'"
 }
+a=$(node a 10.77.0.1 web)
+b=$(node b 10.77.0.2 backend backend-tcp iperf grpc)
 target=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)
 cargo build --release --locked --quiet -p starling-bench-grpc
-BENCH_GRPC=$target/release/starling-bench-grpc STARLING_PEERS=$peers bench/compare.py --name starling --a-cmd "$(node a)" --b-cmd "$(node b)" --vs "${VS-haproxy-h2}" \
+BENCH_GRPC=$target/release/starling-bench-grpc STARLING_PEERS=$peers bench/compare.py --name starling --a-cmd "$a" --b-cmd "$b" --vs "${VS-haproxy-h2}" \
   --entry 127.0.0.1:8080 --tcp-entry 127.0.0.1:8081 --tcphttp-entry 127.0.0.1:8082 "$@"

@@ -34,8 +34,8 @@ def resident_mib(pid):
 class Mesh(Agents):
     """A caller, and nodes that offer so many services, the first of them `orders`."""
 
-    def __init__(self, starling, net, services, application):
-        super().__init__(starling, net)
+    def __init__(self, starling, services, application):
+        super().__init__(starling)
         self.services, self.port = 0, free_port()
         self.caller = self.start("caller", ["web"], listener(self.port, "orders")).pid
         while self.services < services:
@@ -83,8 +83,7 @@ def main():
     with ExitStack() as ends:
         meshes = []
         for services in sizes or [10, 1_000]:
-            net = 100 + sum(len(mesh.running) + 2 for mesh in meshes)
-            meshes.append(ends.enter_context(Mesh(starling, net, services, application)))
+            meshes.append(ends.enter_context(Mesh(starling, services, application)))
             print(f"{services} services: those of the last node known {meshes[-1].last_known_after:.1f} s after its start", flush=True)
         costs = [[mesh.load() for mesh in meshes] for _ in range(rounds + 1)][1:]
         for mesh, spent, share in zip(meshes, zip(*costs), idle(meshes)):

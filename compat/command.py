@@ -68,7 +68,8 @@ def say(words):
 
 
 def starling():
-    """The program under test: STARLING_BIN, or cargo's debug build, which tests have built already."""
+    """The program under test: STARLING_BIN, or cargo's debug build, which tests have built already. Also sets LAUNCHER_BIN."""
+    os.environ["LAUNCHER_BIN"] = install.run([HERE.parent / "launcher/build"], limit_s=900).strip()
     told = os.environ.get("STARLING_BIN")
     if told:
         return pathlib.Path(told).resolve(strict=True)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import install
 from outcomes import FAILED, PASSED, SKIPPED, Measured, Outcome
 from pair import Pair
-from processes import Trouble, ended, run
+from processes import Trouble, ended
 
 HERE = pathlib.Path(__file__).parent
 PLUGINS = HERE / "plugins"
@@ -31,13 +31,6 @@ class Kit:
             self.counts[name] = self.counts.get(name, 0) + 1
             path = self.work / f"{name}-{self.counts[name]}"
         path.mkdir(mode=0o755)
-        return path
-
-    def authority(self):
-        """The root of the mesh, made once."""
-        path = self.work / "ca"
-        if not path.exists():
-            run([self.starling, "ca", "init", "--dir", path, "--trust-domain", "compat.example"])
         return path
 
     def pair(self, *services, **more):

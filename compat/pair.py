@@ -1,11 +1,12 @@
 """Two nodes: programs are behind b, callers beside a."""
 import json
+import os
 import re
 from dataclasses import dataclass
 
-from processes import Trouble, ended, run, until
+from processes import Trouble, ended, until
 
-GOSSIP, QUIC, PROXY, SOCKS, DNS, FIRST_LISTENER = 7946, 7947, 4140, 4141, 5391, 9001
+QUIC, PROXY, SOCKS, DNS, FIRST_LISTENER = 7947, 4140, 4141, 5391, 9001
 
 
 @dataclass
@@ -26,10 +27,6 @@ class Service:
     settings: str = ""
 
 
-def names(services):
-    return [arg for service in services for arg in ("--service", service.name)]
-
-
 def offered(places):
     return "".join(
         f'[[{one.table}]]\nname = "{one.name}"\naddress = "{place[0]}:{place[1]}"\n'
@@ -44,35 +41,20 @@ class Pair:
     def __init__(self, kit, services, resolver=None, settings="", shards=None):
         """`resolver`: the one that node a finds in its resolv.conf, behind itself; takes root. `settings`: further lines for node a. `shards`: worker threads."""
         self.kit, self.services, self.resolver = kit, services, resolver
-        self.shards = f"shards = {shards}\n" if shards else ""
+        self.shards = f"node.shards = {shards}\n" if shards else ""
         self.ends = []
         self.dir = kit.directory("pair")
         self.address, self.vips = kit.places.address()
-        self.other, other_vips = kit.places.address()
-        self.issue("a", ["--service", "caller"], self.address, self.vips, self.out() + settings)
-        self.issue("b", names(services), self.other, other_vips, offered([(one, one.place) for one in services]))
-        self.names = "ab"
-        if seconds := [one for one in services if one.second]:
-            self.names = "abc"
-            self.issue("c", names(seconds), *kit.places.address(), offered([(one, one.second) for one in seconds]))
+        listeners = f'dns.listen = "{self.address}:{DNS}"\nproxy = {{ http = "{self.address}:{PROXY}", socks5 = "{self.address}:{SOCKS}" }}\n'
+        self.flags = {"a": self.launcher_flags("a", ["caller"], self.address, self.vips, listeners + self.out() + settings)}
+        for name, places in ("b", [(one, one.place) for one in services]), ("c", [(one, one.second) for one in services if one.second]):
+            if places or name == "b":
+                self.flags[name] = self.launcher_flags(name, [one.name for one, _ in places], *kit.places.address(), offered(places))
+        self.names = list(self.flags)
 
-    def issue(self, name, services, address, vips, more):
-        """Files of a node, made as a user would."""
-        at = self.dir / name
-        at.mkdir()
-        ca = self.kit.authority()
-        run([self.kit.starling, "ca", "issue", "--dir", ca, "--name", name, *services, "--out", at / "identity"])
-        off = "off" if name != "a" else None
-        text = (
-            f'[node]\nname = "{name}"\ndata_dir = "{at}/data"\n{self.shards}'
-            f'[mesh]\nadvertise = "{address}"\ngossip_port = {GOSSIP}\nquic_port = {QUIC}\nseeds = ["{self.address}:{QUIC}"]\n'
-            f'[identity]\ndir = "{at}/identity"\n[admin]\nsocket = "{at}/admin.sock"\nlisten = "off"\n'
-            f'[dns]\nlisten = "{off or f"{address}:{DNS}"}"\nvip_range = "{vips}"\n[capture]\nlisten = "off"\n'
-            f'[proxy]\nhttp = "{off or f"{address}:{PROXY}"}"\n'
-            f'socks5 = "{off or f"{address}:{SOCKS}"}"\n'
-            f'[log]\naccess = "{at}/access.log"\n'
-        )
-        (at / "starling.toml").write_text(text + more)
+    def launcher_flags(self, name, services, address, vips, config):
+        own = f'{self.shards}mesh.seeds = ["{self.address}:{QUIC}"]\ndns.vip_range = "{vips}"\nlog.access = "{self.dir / name}/access.log"'
+        return ["--ip", address, "--config", own, "--config", config, *(f"--service={service}" for service in services)]
 
     def out(self):
         lines = []
@@ -91,7 +73,7 @@ class Pair:
 
     def start(self, name):
         around = self.with_resolver() if name == "a" and self.resolver else []
-        return self.kit.processes.start(f"node-{name}", [*around, self.kit.starling, "agent", "-c", self.dir / name / "starling.toml"])
+        return self.kit.processes.start(f"node-{name}", [os.environ["LAUNCHER_BIN"], self.kit.starling, self.dir, name, *self.flags[name], "--", *around])
 
     def with_resolver(self):
         """Arguments that have a program see a resolv.conf of its own, as `starling capture install` leaves it."""

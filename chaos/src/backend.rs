@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::binary;
-use crate::host::{Host, Process, Program};
+use crate::{Host, Process, Program};
 
 mod mood;
 mod next;

@@ -34,8 +34,7 @@ use ledger::{Kind, Ledger, Tally};
 pub use report::ChurnReport;
 use session::Session;
 
-use crate::pair::{Addresses, Offer, Pair};
-use crate::services::{Services, listen};
+use crate::pair::{Offer, Pair, Services, addresses, listen};
 
 /// What to play.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -68,9 +67,9 @@ type Ways = [SocketAddr; 5];
 pub fn play(plan: &ChurnPlan) -> ChurnReport {
     let ledger = Arc::new(Ledger::default());
     let (services, offers) = serve(&ledger);
-    let mut agents = Pair::start(Addresses::claim(), offers, false);
-    agents.wait_until_whole();
-    let ways = ["http1", "http2", "detected", "tcp", "first"].map(|name| agents.way(name));
+    let addresses = addresses();
+    let mut agents = Pair::start(addresses, addresses, offers);
+    let ways = ["http1", "http2", "detected", "tcp", "first"].map(|name| agents.listener(name));
     let started = Instant::now();
     let wave = |number: u64, requests: u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -84,7 +83,7 @@ pub fn play(plan: &ChurnPlan) -> ChurnReport {
     wave(2, plan.requests - plan.requests / 2);
     let whole = Census::at_rest(&agents, Some(&warm));
     let took = started.elapsed();
-    let ended = agents.ended().into_iter().chain(agents.panics()).collect();
+    let ended = agents.failures();
     drop(services);
     ChurnReport::new(plan, &ledger, &[warm, half, whole], ended, took)
 }

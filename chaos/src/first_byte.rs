@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 use clap::builder::TypedValueParser as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::pair::{Addresses, Offer, Pair};
-use crate::services::{Services, listen};
+use crate::pair::{Offer, Pair, Services, addresses, listen};
 use relay::{Carried, ECHO, Relay};
 pub use report::{Carriage, Figure, FirstByteReport, Greeted};
 
@@ -46,27 +45,23 @@ pub struct FirstBytePlan {
 /// If the agents do not start, or do not find each other.
 #[track_caller]
 pub fn measure(plan: &FirstBytePlan) -> FirstByteReport {
-    let addresses = Addresses::claim();
     let carried = Arc::new(Carried::default());
-    let fronts = addresses.between();
-    let nodes = [addresses.caller(), addresses.server()];
+    let (nodes, fronts) = (addresses(), addresses());
     let relay = Relay { delay: plan.round_trip / 2, fronts, nodes, carried: Arc::clone(&carried) };
     let (_services, offers) = serve(relay);
     let mut failed = Vec::new();
     let path = echo(nodes[0], fronts[1], &mut failed);
-    let mut agents = Pair::start(addresses, offers.clone(), true);
-    agents.wait_until_whole();
+    let mut agents = Pair::start(nodes, fronts, offers.clone());
     let before = Carriage::of(&carried);
     // The first connection of all comes as soon as the caller's agent knows the services, and nothing has been asked before.
-    let firsts: Vec<_> = offers.iter().map(|offer| first_byte(agents.way(offer.name))).collect();
+    let firsts: Vec<_> = offers.iter().map(|offer| first_byte(agents.listener(offer.name))).collect();
     let mut greeted = Vec::new();
     for (offer, first) in offers.iter().zip(firsts) {
-        let further = (0..plan.connections).map(|_| first_byte(agents.way(offer.name)));
+        let further = (0..plan.connections).map(|_| first_byte(agents.listener(offer.name)));
         greeted.push(Greeted::new(offer, plan.round_trip, first, further.collect(), &mut failed));
     }
     let carriage = Carriage::of(&carried).since(before);
-    failed.extend(agents.ended());
-    failed.extend(agents.panics());
+    failed.extend(agents.failures());
     FirstByteReport::new(plan, path, greeted, carriage, failed)
 }
 

@@ -1,18 +1,18 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::net::{HostsError, Namespaces, Switch, hardware_address};
-use crate::wait_until;
+use starling_launcher::{Process, wait_until};
 
-mod process;
+use crate::net::{HostsError, Namespaces, Switch, hardware_address};
+
 mod program;
 
-pub use process::Process;
 pub(crate) use program::NOBODY;
 pub use program::{Output, Program};
 
@@ -110,7 +110,7 @@ impl Host {
         let log = self.next_file(&format!("{}.log", program.name()));
         let mut command = self.namespaces.command("env");
         program.append_to(&mut command, self.is_rootless());
-        Process::start(command, program.name(), &log)
+        Process::start(command.process_group(0), &program.name(), &log)
             .unwrap_or_else(|error| panic!("{program} did not start on {self}: {error}"))
     }
 

@@ -40,15 +40,13 @@ pub mod reach;
 pub mod roll;
 mod rows;
 pub mod serf;
-mod services;
 pub mod sim;
 pub mod storm;
 pub mod upgrade;
 mod usage;
-mod wait;
 
-pub use host::{Host, Output, Process, Program};
+pub use host::{Host, Output, Program};
 pub use load::{Failure, OpenLoop, Report, RunningLoad};
-pub use mesh::{MeshNode, MeshOfHosts, MeshPlan, NodeConfig, ServiceConfig};
+pub use mesh::{MeshOfHosts, MeshPlan};
 pub use net::{Cut, HostsError, Net};
-pub use wait::wait_until;
+pub use starling_launcher::{NodeConfig, Process, wait_until};

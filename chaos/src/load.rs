@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::binary;
 use crate::client::{Client, get};
-use crate::host::{Host, Process, Program};
+use crate::{Host, Process, Program};
 
 mod report;
 

@@ -1,19 +1,16 @@
 //! A mesh of real agents, a host each.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_launcher::{Mesh, Node, NodeConfig, Process, QUIC_PORT, wait_until};
 
-use crate::host::{Host, NOBODY, Output, Process, Program};
-use crate::{Net, binary, wait_until};
-
-mod node_config;
-
-pub use node_config::{NodeConfig, ServiceConfig};
-
-const TRUST_DOMAIN: &str = "chaos.example";
+use crate::binary;
+use crate::host::{Host, NOBODY, Output, Program};
+use crate::net::Net;
 
 /// Nodes that the others ask for admission, unless it is said: more than one, so that each may be away.
 const SEEDS: usize = 3;
@@ -35,24 +32,19 @@ pub struct MeshOfHosts {
     // Agents end before their hosts.
     nodes: Vec<MeshNode>,
     net: Net,
-    /// The program under test.
-    starling: PathBuf,
-    managed: bool,
+    plan: MeshPlan,
 }
 
 /// Keeps what an agent listens on while it restarts.
 const SERVICE_MANAGER: &str = include_str!("mesh/service_manager.py");
 
-/// The agent of a host, running or not.
-pub struct MeshNode {
-    name: String,
-    config: PathBuf,
-    socket: PathBuf,
-    unprivileged: bool,
-    /// What its agent is started from: a link that [`MeshOfHosts::upgrade`] turns.
-    program: PathBuf,
+/// A node and its agent, running or not.
+struct MeshNode {
+    node: Node,
+    /// Symbolic link to the agent's program, which [`MeshOfHosts::upgrade`] replaces.
+    link: PathBuf,
     agent: Option<Process>,
-    /// The file that says how far its wall clock is off.
+    /// File with the offset of the wall clock, for libfaketime.
     clock: Option<PathBuf>,
 }
 
@@ -121,44 +113,27 @@ impl MeshPlan {
         let net = Net::new(&self.name, self.hosts);
         let starling = net.within_reach(&binary::starling());
         let first = self.first_program.as_deref().unwrap_or(&starling);
-        let ca = text(&net.directory().join("ca"));
-        let run = |host: &Host, arguments: &[&str]| {
-            host.run(first, arguments).expect_success(&format!("starling {}", arguments.join(" ")));
-        };
-        run(net.host(0), &["ca", "init", "--dir", &ca, "--trust-domain", TRUST_DOMAIN]);
-        let seeds: Vec<String> =
-            net.hosts().iter().take(self.seeds).map(|host| format!("{}:7947", host.address())).collect();
+        let mesh = Mesh::open(first, net.directory()).expect("a certificate authority");
+        let seeds: Vec<_> =
+            net.hosts().iter().take(self.seeds).map(|host| SocketAddr::from((host.address(), QUIC_PORT))).collect();
         let mut nodes = Vec::new();
         for host in net.hosts() {
             let name = format!("node-{}", host.number());
-            let mut config = NodeConfig::new(&name, host, &seeds);
+            let mut config = NodeConfig::new(&name, host.directory(), host.address(), &seeds);
             complete(host.number(), &mut config);
-            let identity = text(&config.identity());
-            let mut issue = vec!["ca", "issue", "--dir", &ca, "--name", &name, "--out", &identity];
-            issue.extend(config.service_names().flat_map(|service| ["--service", service]));
-            run(host, &issue);
-            let path = host.directory().join("starling.toml");
-            fs::write(&path, config.to_toml()).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+            let mut node = mesh.add(&config).expect("the files of a node");
+            node.program.clone_from(&starling);
             let program = host.directory().join("starling");
             link(first, &program);
             if self.unprivileged && !host.is_rootless() {
                 give_away(host.directory());
             }
             if self.captured {
-                run(host, &["capture", "install", "-c", &text(&path)]);
+                host.run(first, ["capture", "install", "-c", &text(node.config())]).expect_success("capture install");
             }
-            let socket = config.socket();
-            nodes.push(MeshNode {
-                name,
-                config: path,
-                socket,
-                unprivileged: self.unprivileged,
-                program,
-                agent: None,
-                clock: None,
-            });
+            nodes.push(MeshNode { node, link: program, agent: None, clock: None });
         }
-        MeshOfHosts { nodes, net, starling, managed: self.managed }
+        MeshOfHosts { nodes, net, plan: self.clone() }
     }
 }
 
@@ -179,15 +154,14 @@ impl MeshOfHosts {
     }
 
     /// A node.
-    pub fn node(&self, number: usize) -> &MeshNode {
-        &self.nodes[number]
+    pub fn node(&self, number: usize) -> &Node {
+        &self.nodes[number].node
     }
 
     /// The agent of a node that runs.
     #[track_caller]
     pub fn agent(&mut self, number: usize) -> &mut Process {
-        let node = &mut self.nodes[number];
-        node.agent.as_mut().unwrap_or_else(|| panic!("{} has no agent", node.name))
+        self.nodes[number].agent.as_mut().unwrap_or_else(|| panic!("node-{number} has no agent"))
     }
 
     /// Does a node's agent run?
@@ -199,13 +173,13 @@ impl MeshOfHosts {
     #[track_caller]
     pub fn start_agent(&mut self, number: usize) {
         let node = &mut self.nodes[number];
-        let mut program = if self.managed {
-            Program::new("python3").arg("-c").arg(SERVICE_MANAGER).arg(&node.program).clone()
+        let mut program = if self.plan.managed {
+            Program::new("python3").arg("-c").arg(SERVICE_MANAGER).arg(&node.link).clone()
         } else {
-            with_clock(&node.program, node.clock.as_deref())
+            with_clock(&node.link, node.clock.as_deref())
         };
-        program.arg("agent").arg("-c").arg(&node.config).env("RUST_BACKTRACE", "1");
-        if node.unprivileged {
+        program.arg("agent").arg("-c").arg(node.node.config()).env("RUST_BACKTRACE", "1");
+        if self.plan.unprivileged {
             program.unprivileged();
         }
         node.agent = None;
@@ -236,7 +210,7 @@ impl MeshOfHosts {
     /// From its next start on, a node's agent is the program under test.
     #[track_caller]
     pub fn upgrade(&self, number: usize) {
-        link(&self.starling, &self.nodes[number].program);
+        link(&self.node(number).program, &self.nodes[number].link);
     }
 
     /// What the command line prints with `-o json`; null while the agent does not answer.
@@ -248,8 +222,7 @@ impl MeshOfHosts {
 
     /// How many instances of a service a node could choose now.
     pub fn instances(&self, seen_by: usize, service: &str) -> usize {
-        let endpoints = self.json(seen_by, &["endpoints", service]);
-        endpoints.as_array().into_iter().flatten().filter(|endpoint| endpoint["state"] == "ready").count()
+        self.node(seen_by).ready_endpoints(service)
     }
 
     /// Ends all that runs on a host, its agent and its services, with SIGKILL.
@@ -262,47 +235,26 @@ impl MeshOfHosts {
     #[track_caller]
     pub fn starling(&self, number: usize, arguments: &[&str]) -> Output {
         let node = &self.nodes[number];
-        let mut program = with_clock(&self.starling, node.clock.as_deref());
-        program.args(arguments).env("STARLING_ADMIN", &node.socket);
+        let mut program = with_clock(&node.node.program, node.clock.as_deref());
+        program.args(arguments).env("STARLING_ADMIN", node.node.socket());
         self.net.host(number).run_program(&program)
     }
 
     /// The members as a node sees them: name and state; none while its agent does not answer.
     pub fn members(&self, number: usize) -> Vec<(String, String)> {
-        let members = self.json(number, &["members"]);
-        let word = |member: &Value, key: &str| member[key].as_str().unwrap_or_default().to_ascii_lowercase();
-        members.as_array().into_iter().flatten().map(|member| (word(member, "name"), word(member, "state"))).collect()
+        self.node(number).members()
     }
 
     /// What a node believes of another: `alive`, `suspect`, `down`, `left`; none if it knows nothing.
     pub fn state(&self, seen_by: usize, of: usize) -> Option<String> {
-        let name = &self.nodes[of].name;
-        self.members(seen_by).into_iter().find(|(member, _)| member == name).map(|(_, state)| state)
+        self.node(seen_by).state_of(&self.node(of).name)
     }
 
     /// Waits until every node sees every node alive, and says how long that took.
     #[track_caller]
     pub fn wait_until_whole(&self, deadline: Duration) -> Duration {
-        let count = self.nodes.len();
-        let alive = |seen_by| self.members(seen_by).iter().filter(|(_, state)| state == "alive").count();
-        wait_until(deadline, "every node sees every node alive", || (0..count).all(|seen_by| alive(seen_by) == count))
-    }
-}
-
-impl MeshNode {
-    /// Its name.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Its configuration file.
-    pub fn config(&self) -> &Path {
-        &self.config
-    }
-
-    /// Where its agent is spoken to.
-    pub fn socket(&self) -> &Path {
-        &self.socket
+        let is_complete = |node: &MeshNode| node.node.alive_members() == self.nodes.len();
+        wait_until(deadline, "every node lists every node as alive", || self.nodes.iter().all(is_complete))
     }
 }
 

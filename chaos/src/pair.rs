@@ -1,167 +1,146 @@
-//! Two agents on loopback: one for the programs that call, one for the services.
+//! Two agents on loopback, one for the clients and one for the services, and the thread that runs those services.
 
-use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use tempfile::TempDir;
+use starling_launcher::{Mesh, Node, Process, QUIC_PORT, loopback_address, metric, wait_until};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 
-use crate::{binary, wait_until};
+use crate::binary;
 
-pub(crate) mod addresses;
-pub(crate) mod metrics;
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 
-pub(crate) use addresses::Addresses;
-
-const ADMIN: u16 = 4191;
-const PATIENCE: Duration = Duration::from_mins(1);
-
-/// Both of them, ended when dropped.
+/// The agents are killed on drop.
 pub(crate) struct Pair {
     pub(crate) caller: Agent,
     pub(crate) server: Agent,
     offers: Vec<Offer>,
-    _addresses: Addresses,
-    directory: TempDir,
+    _mesh: Mesh,
 }
 
 pub(crate) struct Agent {
-    pub(crate) child: Child,
-    pub(crate) ip: Ipv4Addr,
+    pub(crate) node: Node,
+    pub(crate) process: Process,
 }
 
-/// A service: what callers reach by name.
+/// A service of the server's agent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Offer {
     pub(crate) name: &'static str,
-    /// As `service.protocol` has it.
+    /// Value of `service.protocol`.
     pub(crate) protocol: &'static str,
-    /// Its port in the mesh, and that where the caller's agent listens for it.
+    /// Port in the mesh, and of the listener at the caller's agent.
     pub(crate) port: u16,
     pub(crate) address: SocketAddr,
 }
 
-impl Pair {
-    /// Starts both. They reach each other at [`Addresses::between`] if they are `apart`: whoever stands there must pass on to the
-    /// addresses that they have. Panics if they do not start.
-    #[track_caller]
-    pub(crate) fn start(addresses: Addresses, offers: Vec<Offer>, apart: bool) -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        let at = directory.path();
-        let starling = binary::starling();
-        let run = |arguments: &[&str]| {
-            let output = Command::new(&starling).args(arguments).current_dir(at).output().expect("starling runs");
-            assert!(output.status.success(), "starling {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        };
-        run(&["ca", "init", "--dir", "ca", "--trust-domain", "pair.example"]);
-        let names = offers.iter().flat_map(|offer| ["--service", offer.name]);
-        let issue = ["ca", "issue", "--dir", "ca", "--name", "server", "--out", "server-identity"];
-        run(&issue.into_iter().chain(names).collect::<Vec<_>>());
-        run(&["ca", "issue", "--dir", "ca", "--name", "caller", "--out", "caller-identity"]);
-        let [here, there] = [addresses.caller(), addresses.server()];
-        let known = if apart { addresses.between() } else { [here, there] };
-        let services = offers.iter().map(Offer::service);
-        let listeners = offers.iter().map(|offer| offer.listener(here));
-        let start = |name: &str, ip: Ipv4Addr, advertise: Ipv4Addr, rest: String| {
-            let file = format!("{name}.toml");
-            fs::write(at.join(&file), config(name, ip, advertise, known[0]) + &rest).expect("a configuration");
-            let log = fs::File::create(at.join(format!("{name}.log"))).expect("a log");
-            let mut command = Command::new(&starling);
-            command.args(["agent", "-c", &file]).current_dir(at);
-            let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-            Agent { child: child.expect("starling runs"), ip }
-        };
-        let caller = start("caller", here, known[0], listeners.collect());
-        let server = start("server", there, known[1], services.collect());
-        Self { caller, server, offers, _addresses: addresses, directory }
-    }
+/// Unused loopback addresses for a caller and a server.
+pub(crate) fn addresses() -> [Ipv4Addr; 2] {
+    [(); 2].map(|()| loopback_address().expect("a loopback address"))
+}
 
-    /// Waits until the caller's agent knows every service.
+impl Pair {
+    /// Starts the agents, and waits until the caller knows all services. If the advertised addresses differ from the bound ones, a
+    /// relay must forward between them. Panics if an agent does not start.
     #[track_caller]
-    pub(crate) fn wait_until_whole(&mut self) {
-        for name in self.offers.iter().map(|offer| offer.name).collect::<Vec<_>>() {
-            let label = format!("dst=\"{name}\"");
-            wait_until(PATIENCE, &format!("the caller's agent knows {name}"), || {
-                assert!(self.ended().is_empty(), "an agent ended: {:?}", self.logs());
-                metrics::gauge(self.caller.admin(), "starling_endpoints", &label) == 1
+    pub(crate) fn start(bind: [Ipv4Addr; 2], advertise: [Ipv4Addr; 2], offers: Vec<Offer>) -> Self {
+        let mesh = Mesh::temporary(binary::starling(), "pair").expect("a mesh");
+        let [mut caller, mut server] = [(0, "caller"), (1, "server")].map(|(side, name)| {
+            let mut config = mesh.node(name, bind[side]).expect("a configuration");
+            config.share_host().set("node.shards", 2).seeds(&[(advertise[0], QUIC_PORT).into()]);
+            config.set("mesh.bind", bind[side].to_string()).set("mesh.advertise", advertise[side].to_string());
+            config
+        });
+        for Offer { name, protocol, port, address } in &offers {
+            caller.listener(&format!("{}:{port}", bind[0]), name);
+            server.service(name, &address.to_string()).protocol(protocol).port(*port);
+        }
+        let nodes = [caller, server].map(|config| mesh.add(&config).expect("the files of a node"));
+        let [mut caller, mut server] = nodes.map(|node| Agent { process: node.start(&[]).expect("an agent"), node });
+        for Offer { name, .. } in &offers {
+            wait_until(START_TIMEOUT, &format!("the caller's agent knows {name}"), || {
+                assert!(caller.process.is_running() && server.process.is_running(), "an agent has exited");
+                let metrics = caller.node.get("/metrics").unwrap_or_default();
+                metric(&metrics, "starling_endpoints", &[&format!("dst=\"{name}\"")]) == Some(1)
             });
         }
+        Self { caller, server, offers, _mesh: mesh }
     }
 
-    /// Where the caller's agent listens for a service.
+    /// Address of the caller's listener for a service.
     #[track_caller]
-    pub(crate) fn way(&self, name: &str) -> SocketAddr {
+    pub(crate) fn listener(&self, name: &str) -> SocketAddr {
         let offer = self.offers.iter().find(|offer| offer.name == name);
-        SocketAddr::from((self.caller.ip, offer.expect("a service of this pair").port))
+        SocketAddr::from((self.caller.node.ip, offer.expect("a service of this pair").port))
     }
 
-    /// Those that ended by themselves, with their last words.
-    pub(crate) fn ended(&mut self) -> Vec<String> {
-        let both = [("caller", &mut self.caller), ("server", &mut self.server)];
-        let ended = both.into_iter().filter_map(|(name, agent)| {
-            let status = agent.child.try_wait().ok().flatten()?;
-            Some(format!("the {name}'s agent ended: {status}"))
-        });
-        let ended: Vec<String> = ended.collect();
-        if ended.is_empty() { ended } else { ended.into_iter().chain(self.logs()).collect() }
-    }
-
-    /// Where their threads or tasks panicked.
-    pub(crate) fn panics(&self) -> Vec<String> {
-        let read = |name: &str| fs::read_to_string(self.directory.path().join(name)).unwrap_or_default();
-        let logs = ["caller.log", "server.log"].map(|name| (name, read(name)));
-        let told = logs.iter().flat_map(|(name, log)| {
-            let lines: Vec<&str> = log.lines().collect();
-            let at = lines.iter().enumerate().filter(|(_, line)| line.contains("panicked at")).map(|(at, _)| at);
-            at.map(|at| format!("{name}: {}", lines[at..lines.len().min(at + 3)].join(" "))).collect::<Vec<_>>()
-        });
-        told.collect()
-    }
-
-    fn logs(&self) -> Vec<String> {
-        let read = |name: &str| fs::read_to_string(self.directory.path().join(name)).unwrap_or_default();
-        let tail = |text: String| text.lines().rev().take(10).map(str::to_owned).collect::<Vec<_>>();
-        ["caller.log", "server.log"].into_iter().flat_map(|name| tail(read(name))).collect()
+    /// Exits of the agents, and panics of their threads or tasks.
+    pub(crate) fn failures(&mut self) -> Vec<String> {
+        let mut failures = Vec::new();
+        for Agent { node: Node { name, .. }, process } in [&mut self.caller, &mut self.server] {
+            if let Some(status) = process.exit_status() {
+                failures.push(format!("the {name}'s agent exited: {status}\n{}", process.log_tail(10)));
+            }
+            let log = process.log();
+            let lines = |at: usize| log[at..].lines().take(3).collect::<Vec<_>>().join(" ");
+            failures.extend(log.match_indices("panicked at").map(|(at, _)| format!("{name}: {}", lines(at))));
+        }
+        failures
     }
 }
 
-impl Agent {
-    pub(crate) fn admin(&self) -> SocketAddr {
-        SocketAddr::from((self.ip, ADMIN))
-    }
+/// A runtime on a thread of its own. A drop ends it and all its tasks.
+pub(crate) struct Services {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
 
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+impl Services {
+    /// Starts the thread, awaits there what `begin` makes, and gives that back. What it spawned goes on. Panics if `begin` does.
+    #[track_caller]
+    pub(crate) fn start<T, F>(begin: impl FnOnce() -> F + Send + 'static) -> (Self, T)
+    where
+        T: Send + 'static,
+        F: Future<Output = T>,
+    {
+        let (tell, told) = mpsc::channel();
+        let (stop, stopped) = oneshot::channel();
+        let thread = thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            runtime.block_on(async move {
+                tell.send(begin().await).ok();
+                let _ = stopped.await;
+            });
+        });
+        let begun = told.recv().expect("the services listen");
+        (Self { stop: Some(stop), thread: Some(thread) }, begun)
     }
 }
 
-impl Drop for Agent {
+impl Drop for Services {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        drop(self.stop.take());
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 
-impl Offer {
-    fn service(&self) -> String {
-        let Self { name, protocol, port, address } = self;
-        format!("[[service]]\nname = \"{name}\"\naddress = \"{address}\"\nprotocol = \"{protocol}\"\nport = {port}\n")
-    }
-
-    fn listener(&self, ip: Ipv4Addr) -> String {
-        format!("[[listener]]\naddress = \"{ip}:{}\"\nservice = \"{}\"\n", self.port, self.name)
-    }
-}
-
-fn config(name: &str, ip: Ipv4Addr, advertise: Ipv4Addr, seed: Ipv4Addr) -> String {
-    let vips = format!("127.{}.{}.0/24", ip.octets()[1], 100 + ip.octets()[2]);
-    format!(
-        "[node]\nname = \"{name}\"\ndata_dir = \"{name}-data\"\nshards = 2\n\
-         [mesh]\nadvertise = \"{advertise}\"\nbind = \"{ip}\"\nseeds = [\"{seed}:7947\"]\n\
-         [identity]\ndir = \"{name}-identity\"\n\
-         [admin]\nsocket = \"{name}.sock\"\nlisten = \"{ip}:{ADMIN}\"\n\
-         [dns]\nlisten = \"off\"\nvip_range = \"{vips}\"\n\
-         [capture]\nlisten = \"off\"\n[proxy]\nhttp = \"off\"\n"
-    )
+/// Accepts connections at a free port of loopback for ever, and serves each in a task of its own. Panics if there is no port.
+pub(crate) async fn listen<F>(serve: impl Fn(TcpStream) -> F + Send + 'static) -> SocketAddr
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let _ = stream.set_nodelay(true);
+            tokio::spawn(serve(stream));
+        }
+    });
+    address
 }

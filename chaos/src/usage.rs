@@ -11,18 +11,12 @@ const KTHREADD: u32 = 2;
 
 /// A size of `/proc/PID/status`, such as `VmRSS`, in bytes; 0 if there is none.
 pub(crate) fn memory(pid: u32, key: &str) -> u64 {
-    size(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default(), key)
+    starling_launcher::memory(pid, "status", key)
 }
 
 /// What a process has in memory, where each page that several have counts in equal parts, in bytes; 0 if there is none.
 pub(crate) fn proportional_memory(pid: u32) -> u64 {
-    size(&fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default(), "Pss")
-}
-
-fn size(text: &str, key: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
-    let kib: u64 = line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0);
-    kib * 1024
+    starling_launcher::memory(pid, "smaps_rollup", "Pss")
 }
 
 /// User and system time of a process, in seconds; 0 if there is none.

@@ -4,7 +4,6 @@ pub mod app;
 #[cfg(feature = "bench")]
 pub mod bench;
 pub mod cli;
-pub mod demo;
 mod hex;
 pub mod keyring;
 pub mod watchdog;

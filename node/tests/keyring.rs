@@ -1,108 +1,50 @@
 //! `starling keyring` against agents that run: the built program, from outside.
 
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// Longer than anything here takes on a slow and busy machine.
+use starling_launcher::{Mesh, Node, Process, isolated};
+
+const STARLING: &str = env!("CARGO_BIN_EXE_starling");
+/// Long enough for a slow and busy machine.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-fn starling(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"STARLING_") {
-            command.env_remove(name);
-        }
-    }
-    command.args(arguments);
-    command
-}
+struct Membership(Mesh);
 
-/// A mesh's directory, and a network of its own in 127/8.
-struct Membership {
-    dir: tempfile::TempDir,
-    net: [u8; 3],
-}
-
-/// A running agent.
 struct Agent {
-    process: Child,
-    socket: PathBuf,
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        self.process.kill().ok();
-        self.process.wait().ok();
-    }
+    node: Node,
+    _process: Process,
 }
 
 fn done(arguments: &[&str]) -> String {
-    let output = starling(arguments).output().unwrap();
+    let output = isolated(STARLING.as_ref()).args(arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
 impl Membership {
     fn new() -> Self {
-        static NEXT: AtomicU8 = AtomicU8::new(200);
-        let process = u8::try_from(std::process::id() % 250).unwrap();
-        let net = [127, NEXT.fetch_add(1, Ordering::Relaxed), process];
-        let mesh = Self { dir: tempfile::tempdir().unwrap(), net };
-        done(&["ca", "init", "--dir", &mesh.path("ca"), "--trust-domain", "demo.example"]);
-        mesh
-    }
-
-    fn ip(&self, n: u8) -> Ipv4Addr {
-        let [a, b, c] = self.net;
-        Ipv4Addr::new(a, b, c, n)
+        Self(Mesh::temporary(STARLING, "keyring").unwrap())
     }
 
     fn path(&self, name: &str) -> String {
-        self.dir.path().join(name).to_str().unwrap().to_owned()
+        self.0.path(name).to_str().unwrap().to_owned()
     }
 
-    fn issue(&self, name: &str) {
-        let (ca, out) = (self.path("ca"), self.path(name));
-        done(&["ca", "issue", "--dir", &ca, "--name", name, "--out", &out]);
-    }
-
-    /// Starts node `n` with a seed at node 1.
+    /// Starts `node-n`. The first node is the seed.
     fn start(&self, n: u8) -> Agent {
-        let name = format!("node-{n}");
-        if !Path::new(&self.path(&name)).exists() {
-            self.issue(&name);
-        }
-        let socket = self.dir.path().join(format!("{name}.sock"));
-        let log = std::fs::File::create(self.path(&format!("{name}.log"))).unwrap();
-        let mut command = starling(&["agent"]);
-        for (key, value) in [
-            ("identity.dir", self.path(&name)),
-            ("node.data_dir", self.path(&format!("{name}-data"))),
-            ("node.shards", "1".to_owned()),
-            ("mesh.advertise", self.ip(n).to_string()),
-            ("mesh.seeds", format!("{}:7947", self.ip(1))),
-            ("admin.socket", socket.to_str().unwrap().to_owned()),
-            ("admin.listen", "off".to_owned()),
-            ("dns.listen", "off".to_owned()),
-            ("proxy.http", "off".to_owned()),
-            ("capture.listen", "off".to_owned()),
-        ] {
-            command.arg("--set").arg(format!("{key}={value}"));
-        }
-        Agent { process: command.stdin(Stdio::null()).stderr(log).spawn().unwrap(), socket }
+        let node = self.0.add(&self.0.loopback_node(&format!("node-{n}")).unwrap()).unwrap();
+        Agent { _process: node.start(&[]).unwrap(), node }
     }
 }
 
 impl Agent {
     fn ask(&self, arguments: &[&str]) -> Output {
-        starling(arguments).arg("--admin").arg(&self.socket).output().unwrap()
+        self.node.command(arguments).output().unwrap()
     }
 
     fn keys(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.ask(&["keyring", "list", "-o", "json"]).stdout).unwrap_or_default()
+        self.node.json(&["keyring", "list"])
     }
 
     /// Revision, epoch in use, epochs, members that know it.
@@ -171,10 +113,10 @@ fn an_administrator_rotates_the_key_of_running_agents() {
     // A node made after it has the key from its files, one that was made before from whom it joins.
     let three = mesh.start(3);
     three.stands((9, 4, &[4], 3));
-    let files = std::fs::read_to_string(mesh.path("node-3/group.keys")).unwrap();
+    let files = std::fs::read_to_string(mesh.path("node-3/identity/group.keys")).unwrap();
     assert!(files.lines().nth(1).unwrap().starts_with("4 ") && files.lines().count() == 2, "{files}");
     for agent in [&one, &two, &three] {
-        let status: serde_json::Value = serde_json::from_slice(&agent.ask(&["status", "-o", "json"]).stdout).unwrap();
+        let status = agent.node.json(&["status"]);
         let unread = |name: &str| status["rejected"][name].as_u64().unwrap_or(0);
         assert_eq!((unread("datagram/epoch"), unread("datagram/unsealed")), (0, 0), "{status:#}");
         assert_eq!(status["members"]["alive"], 3);

@@ -14,7 +14,7 @@ async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [address, authority, times] = &arguments[..] else { panic!("stranger ADDRESS AUTHORITY TIMES") };
     let address: SocketAddr = address.parse().expect("an address");
-    let certificate = || hostile::signed(Path::new(authority), &hostile::params("spiffe://chaos.example/node/node-0"));
+    let certificate = || hostile::signed(Path::new(authority), &hostile::params("spiffe://demo.example/node/node-0"));
     for _ in 0..times.parse().expect("a number") {
         for (what, certificate, protocol) in [
             ("no certificate", None, "starling/1"),

@@ -144,7 +144,7 @@ fn digest(of: &[&MemberIdentity]) -> Vec<u8> {
             digest.extend_from_slice(&number.to_le_bytes());
         }
     }
-    put_text("chaos.example", &mut digest);
+    put_text("demo.example", &mut digest);
     digest
 }
 

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::pair::metrics::{is_told, metrics, sum};
+use starling_launcher::metric;
+
 use crate::pair::{Agent, Pair};
-use crate::usage::memory;
 
 /// What is kept for the next request is let go of within this (idle connections, the goodbye of others).
 const REST: Duration = Duration::from_secs(45);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(250);
 
-const TOLD: [&str; 4] =
+const GAUGES: [&str; 4] =
     ["starling_shard_tasks", "starling_local_connections", "starling_in_flight", "starling_tcp_open_connections"];
 
 /// Of one agent.
@@ -98,16 +98,12 @@ impl Census {
 
 impl Held {
     fn of(agent: &Agent) -> Self {
-        let text = metrics(agent.admin());
-        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", agent.pid())).map_or(0, Iterator::count);
-        Self {
-            told: descriptors > 0 && TOLD.iter().all(|name| is_told(&text, name)),
-            descriptors: descriptors as u64,
-            tasks: sum(&text, "starling_shard_tasks", ""),
-            connections: sum(&text, "starling_local_connections", ""),
-            in_flight: sum(&text, "starling_in_flight", ""),
-            open_tcp: sum(&text, "starling_tcp_open_connections", ""),
-            resident: memory(agent.pid(), "VmRSS"),
-        }
+        let metrics = agent.node.get("/metrics").unwrap_or_default();
+        let gauges = GAUGES.map(|name| metric(&metrics, name, &[]));
+        let [tasks, connections, in_flight, open_tcp] = gauges.map(Option::unwrap_or_default);
+        let descriptors =
+            std::fs::read_dir(format!("/proc/{}/fd", agent.process.pid())).map_or(0, Iterator::count) as u64;
+        let told = descriptors > 0 && gauges.iter().all(Option::is_some);
+        Self { told, descriptors, tasks, connections, in_flight, open_tcp, resident: agent.process.resident() }
     }
 }

@@ -6,7 +6,7 @@ use super::fault::Step;
 use super::peer::{Peer, Programs, configured};
 use super::settings::Settings;
 use crate::backend::{Backend, Capacity};
-use crate::host::{Host, Process};
+use crate::{Host, Process};
 use crate::{MeshOfHosts, MeshPlan, Net, wait_until};
 
 /// Where the caller's proxy listens, and where each backend does on its host.

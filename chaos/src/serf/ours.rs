@@ -86,7 +86,7 @@ fn victim(plan: &Plan, number: usize) -> usize {
 impl Cluster {
     /// Asks each; one that does not answer is left out.
     fn ask_all(&self) -> impl Iterator<Item = Status> {
-        self.running.iter().filter_map(|number| Status::of(self.mesh.node(*number).socket()).ok())
+        self.running.iter().filter_map(|number| Status::of(self.mesh.node(*number)).ok())
     }
 
     fn await_answers(&self, began: Instant) {
@@ -160,7 +160,7 @@ impl Cluster {
         let mut seen = BTreeMap::new();
         while seen.len() < self.running.len() && killed.elapsed() < DETECT {
             for witness in &self.running {
-                let status = || Status::of(self.mesh.node(*witness).socket());
+                let status = || Status::of(self.mesh.node(*witness));
                 if !seen.contains_key(witness) && status().is_ok_and(|status| status.down() >= dead) {
                     seen.insert(*witness, killed.elapsed().as_secs_f64());
                 }

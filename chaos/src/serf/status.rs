@@ -1,15 +1,7 @@
 use std::collections::BTreeMap;
-use std::io;
-use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::time::Duration;
 
 use serde::Deserialize;
-
-use crate::pair::metrics::get;
-
-/// No agent takes longer over its status.
-const PATIENCE: Duration = Duration::from_secs(5);
+use starling_launcher::Node;
 
 /// What an agent says of itself, as far as it matters here.
 #[derive(Debug, Default, Deserialize)]
@@ -22,13 +14,8 @@ pub(super) struct Status {
 }
 
 impl Status {
-    /// Asks an agent by its admin socket.
-    pub(super) fn of(socket: &Path) -> io::Result<Self> {
-        let stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let response = get(stream, "/v1/status")?;
-        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-        Ok(serde_json::from_str(body)?)
+    pub(super) fn of(node: &Node) -> anyhow::Result<Self> {
+        Ok(serde_json::from_str(&node.get("/v1/status")?)?)
     }
 
     pub(super) fn alive(&self) -> usize {

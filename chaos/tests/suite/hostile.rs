@@ -146,7 +146,7 @@ fn what_strangers_send_to_both_udp_ports_is_refused_and_counted_and_changes_noth
     let (mut mesh, _orders) = mesh("udp");
     let other = mesh.net().directory().join("other-ca");
     let starling = binary::starling();
-    let init = ["ca", "init", "--trust-domain", "chaos.example", "--dir", text(&other)];
+    let init = ["ca", "init", "--trust-domain", "demo.example", "--dir", text(&other)];
     mesh.host(2).run(&starling, init).expect_success("ca init");
     let stranger = mesh.net().within_reach(&binary::example("starling-transport", "stranger"));
     let requests = Requests::start(&mesh);
@@ -203,7 +203,7 @@ fn a_node_of_another_authority_gets_nowhere_and_its_log_says_why() {
     let other = net.directory().join("other-ca");
     let starling = net.within_reach(&binary::starling());
     let run = |arguments: &[&str]| mesh.host(2).run(&starling, arguments).expect_success("starling").to_owned();
-    run(&["ca", "init", "--trust-domain", "chaos.example", "--dir", text(&other)]);
+    run(&["ca", "init", "--trust-domain", "demo.example", "--dir", text(&other)]);
     let identity = net.directory().join("other-identity");
     run(&["ca", "issue", "--dir", text(&other), "--name", "node-9", "--out", text(&identity)]);
     let (before, quic) = (beliefs(&mesh), counts(&mesh, 1, "quic"));

@@ -74,7 +74,7 @@ fn json(mesh: &MeshOfHosts, number: usize, arguments: &[&str]) -> Value {
 
 /// What an honest node believes of the honest: who, where, in which boot, there or not; and what is offered.
 fn beliefs(mesh: &MeshOfHosts, number: usize) -> Value {
-    let taken = mesh.node(TAKEN).name();
+    let taken = mesh.node(TAKEN).name.as_str();
     let members = json(mesh, number, &["members"]);
     let members = members.as_array().unwrap();
     assert!(members.len() <= HONEST + 1, "node {number} lists more than there are: {members:?}");
@@ -151,8 +151,8 @@ fn check_counted(mesh: &MeshOfHosts, number: usize, before: &BTreeMap<String, u6
 
 /// Does a node name it, and nobody else?
 fn check_named(mesh: &mut MeshOfHosts, number: usize) {
-    let taken = format!("{}\"", mesh.node(TAKEN).name());
-    let honest: Vec<String> = (0..HONEST).map(|number| format!("{}\"", mesh.node(number).name())).collect();
+    let taken = format!("{}\"", mesh.node(TAKEN).name);
+    let honest: Vec<String> = (0..HONEST).map(|number| format!("{}\"", mesh.node(number).name)).collect();
     let log = mesh.agent(number).log();
     let named: Vec<&str> = log.lines().filter(|line| line.contains("a member breaks the rules")).collect();
     assert!(named.iter().any(|line| line.contains(&taken)), "it is not named:\n{log}");

@@ -7,9 +7,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::agent::Endings;
 use super::failure::{Exit, Failure};
 use crate::config::{parse_duration, suggest};
-use crate::demo;
 
-/// All is well; a backend killed; a host killed; the host back.
+/// No faults, a killed backend, a killed host, and its restart.
 const PHASES: u32 = 4;
 
 #[derive(Debug, Args)]
@@ -41,16 +40,18 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             _ = hangup.recv() => "SIGHUP",
         }
     };
-    let Some(name) = demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else { return Ok(()) };
+    let Some(name) = starling_demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else {
+        return Ok(());
+    };
     let exit = match name {
         "SIGINT" => Exit::Interrupted,
         "SIGHUP" => Exit::HungUp,
         _ => Exit::Terminated,
     };
-    Err(Failure::new(exit, format!("ended by {name}: all that the demo had started was ended too"), ""))
+    Err(Failure::new(exit, format!("ended by {name}: all processes of the demo were stopped"), ""))
 }
 
-/// One of the small services of the demo: it runs in a process of its own, so that it can be killed.
+/// A sample service of the demo. It runs as a separate process, so that it can be killed.
 #[derive(Debug, Args)]
 pub(super) struct ServiceArguments {
     #[arg(long)]
@@ -67,6 +68,6 @@ pub(super) struct ServiceArguments {
 
 pub(super) async fn serve(arguments: ServiceArguments) -> Result<(), Failure> {
     let ServiceArguments { name, host, listen, next, next_address } = arguments;
-    let service = demo::Service { name, host, next: next.zip(next_address) };
+    let service = starling_demo::Service { name, host, next: next.zip(next_address) };
     Ok(service.run(listen).await?)
 }

@@ -1,54 +1,43 @@
 //! Whole nodes from whole configurations, in this process, each with its threads and an address of its own in
 //! 127/8.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling::admin::{DocumentsPart, EndpointReport, Source};
 use starling::app::{Node, Unfinished};
 use starling::config::{self, Host, Sources};
 use starling_documents::{Document, DocumentName, PublicKey};
+use starling_launcher::{Mesh, NodeConfig, QUIC_PORT, metric};
 use starling_membership::Membership;
-use starling_transport::ca::{self, Administrator, IssueRequest};
+use starling_transport::ca::{self, Administrator};
 use starling_transport::{Identity, Tls};
-use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 /// Longer than anything here takes on a slow machine.
 pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
 
-pub(crate) const GOSSIP: u16 = 7946;
-pub(crate) const QUIC: u16 = 7947;
 const PROXY: u16 = 4140;
 const FIRST_LISTENER: u16 = 9001;
 /// Configuration with timeouts far longer than the tests': what is done at once is not done by one of them.
 pub(crate) const PATIENT: &str = "[defaults]\ntimeout = \"3m\"\ntry_timeout = \"80s\"\n";
 /// Configuration of a node that hardly waits for its clients.
 pub(crate) const HASTY: &str = "[limits]\nheader_timeout = \"200ms\"\nbody_timeout = \"300ms\"\n";
-/// Bound by whoever uses a block of addresses. Below the ports that a system gives away by itself.
-const CLAIM: u16 = 20_009;
 
 /// One mesh: an authority, and the directories of its nodes.
 pub(crate) struct World {
-    dir: TempDir,
-    seed: OnceLock<SocketAddr>,
+    mesh: Mesh,
 }
 
 /// A node to be.
 pub(crate) struct Plan<'w> {
     world: &'w World,
-    name: &'static str,
-    /// The services that its certificate names.
-    named: Vec<&'static str>,
+    node: NodeConfig,
     listeners: Vec<&'static str>,
-    passes: bool,
     /// Its services, its listeners and more.
     config: String,
-    carrier: &'static str,
-    zone: Option<&'static str>,
 }
 
 /// A node of this process.
@@ -66,14 +55,8 @@ pub(crate) struct Running {
 pub(crate) struct Place {
     pub(crate) ip: IpAddr,
     pub(crate) dir: PathBuf,
+    pub(crate) node: starling_launcher::Node,
     listeners: Vec<&'static str>,
-}
-
-/// A second byte for addresses that no other process of these tests uses while this one lives.
-fn block() -> u8 {
-    static BLOCK: OnceLock<(u8, UdpSocket)> = OnceLock::new();
-    let claim = |block| Some((block, UdpSocket::bind((Ipv4Addr::new(127, block, 255, 254), CLAIM)).ok()?));
-    BLOCK.get_or_init(|| (200..250).find_map(claim).unwrap()).0
 }
 
 /// A node that offers the service `orders` at this address, and one that reaches it, in this order behind their world.
@@ -107,28 +90,22 @@ pub(crate) async fn trio(orders: [SocketAddr; 2], service: &str, caller: &str) -
 
 impl World {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        ca::init(&dir.path().join("ca"), &"demo.example".parse().unwrap()).unwrap();
-        Self { dir, seed: OnceLock::new() }
+        Self { mesh: Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "test").unwrap() }
     }
 
     /// A node of this name, which joins the first one that was started.
     pub(crate) fn node(&self, name: &'static str) -> Plan<'_> {
-        Plan {
-            world: self,
-            name,
-            named: Vec::new(),
-            listeners: Vec::new(),
-            passes: false,
-            config: String::new(),
-            carrier: "auto",
-            zone: None,
-        }
+        let mut node = self.mesh.loopback_node(name).unwrap();
+        let (proxy, access_log) = (format!("{}:{PROXY}", node.ip()), self.path(name).join("access.log"));
+        node.set("proxy.http", proxy).set("log.access", access_log.to_str().unwrap());
+        // No test connects to other hosts.
+        node.set("capture.unknown", "refuse");
+        Plan { world: self, node, listeners: Vec::new(), config: String::new() }
     }
 
     /// Signs an authorization policy of the namespace `default` and gives it to a node; without `spec`, deletes it.
     pub(crate) async fn apply(&self, node: &Running, name: &str, spec: Option<&str>) {
-        let administrator = Administrator::open(&self.dir.path().join("ca")).unwrap();
+        let administrator = Administrator::open(&self.mesh.ca()).unwrap();
         let known = node.source.documents(DocumentsPart::Signed).signed.join("\n");
         let known = starling_documents::parse(&known, administrator.trust_domain()).0;
         let (store, _) = ca::open_store(&administrator, known).unwrap();
@@ -146,10 +123,8 @@ impl World {
 
     /// The files of a node whose certificate names these services.
     pub(crate) fn identity(&self, name: &str, services: &[&str]) -> Identity {
-        let out = self.dir.path().join(name).join("identity");
-        let services = services.iter().map(|service| service.parse().unwrap()).collect();
-        let (dir, ttl) = (self.dir.path().join("ca"), Duration::from_hours(1));
-        ca::issue(&IssueRequest { dir, name: name.to_owned(), services, ttl, out: out.clone(), force: false }).unwrap();
+        let out = self.path(name).join("identity");
+        self.mesh.issue(name, services, &out).unwrap();
         Identity::load(&out).unwrap()
     }
 
@@ -163,23 +138,12 @@ impl World {
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.mesh.path(name)
     }
 
     pub(crate) fn seed(&self) -> SocketAddr {
-        *self.seed.get().unwrap()
+        self.mesh.seed().unwrap()
     }
-}
-
-/// An address that no other node has, and the /24 of its VIPs.
-pub(crate) fn address() -> (IpAddr, String) {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    const A_BLOCK: u16 = 250;
-    let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    let [number, host] = [next % A_BLOCK + 1, next / A_BLOCK + 1].map(|part| u8::try_from(part).unwrap());
-    assert!(host <= 3, "more nodes than addresses");
-    let vips = block() - 180 + 50 * (host - 1);
-    (IpAddr::from([127, block(), number, host]), format!("127.{vips}.{number}.0/24"))
 }
 
 impl Plan<'_> {
@@ -209,51 +173,34 @@ impl Plan<'_> {
 
     /// Its certificate names this service as well.
     pub(crate) fn may_run(mut self, service: &'static str) -> Self {
-        self.named.push(service);
+        self.node.may_run(service);
         self
     }
 
     /// Its proxy leads to hosts outside the mesh, too.
     pub(crate) fn passes(mut self) -> Self {
-        self.passes = true;
+        self.node.set("capture.unknown", "pass");
         self
     }
 
     /// It dials others over this: `quic` or `tcp`.
     pub(crate) fn over(mut self, carrier: &'static str) -> Self {
-        self.carrier = carrier;
+        self.node.set("mesh.carrier", carrier);
         self
     }
 
     /// It stands in this zone.
     pub(crate) fn in_zone(mut self, zone: &'static str) -> Self {
-        self.zone = Some(zone);
+        self.node.set("node.zone", zone);
         self
     }
 
     pub(crate) fn write(&self) -> (Place, Identity) {
-        let dir = self.world.path(self.name);
-        let identity = self.world.identity(self.name, &self.named);
-        let ((ip, vips), name, at) = (address(), self.name, dir.display());
-        let seed = self.world.seed.get_or_init(|| SocketAddr::new(ip, QUIC));
-        let zone = self.zone.map(|zone| format!("zone = {zone:?}\n")).unwrap_or_default();
-        let mut text = format!(
-            "[node]\nname = {name:?}\ndata_dir = \"{at}/data\"\nshards = 1\n{zone}\
-             [mesh]\nadvertise = \"{ip}\"\ngossip_port = {GOSSIP}\nquic_port = {QUIC}\nseeds = [\"{seed}\"]\n\
-             carrier = {:?}\n\
-             [identity]\ndir = \"{at}/identity\"\n\
-             [admin]\nsocket = \"{at}/admin.sock\"\nlisten = \"off\"\n\
-             [dns]\nlisten = \"off\"\nvip_range = \"{vips}\"\n\
-             [capture]\nlisten = \"off\"\nunknown = \"{}\"\n\
-             [proxy]\nhttp = \"{ip}:{PROXY}\"\n\
-             [log]\naccess = \"{at}/access.log\"\n",
-            self.carrier,
-            // No test reaches beyond this host.
-            if self.passes { "pass" } else { "refuse" }
-        );
-        text.push_str(&self.config.replace("<ip>", &ip.to_string()));
-        std::fs::write(dir.join("starling.toml"), text).unwrap();
-        (Place { ip, dir, listeners: self.listeners.clone() }, identity)
+        let (mut config, ip) = (self.node.clone(), self.node.ip());
+        config.merge(&self.config.replace("<ip>", &ip.to_string())).unwrap();
+        let node = self.world.mesh.add(&config).unwrap();
+        let place = Place { ip: ip.into(), dir: node.dir.clone(), node, listeners: self.listeners.clone() };
+        (place, Identity::load(&config.identity()).unwrap())
     }
 
     /// Starts it in this process.
@@ -277,7 +224,7 @@ impl Place {
 
 impl Running {
     fn start(place: Place, identity: Identity) -> Self {
-        let sources = Sources { file: Some(place.dir.join("starling.toml")), ..Sources::default() };
+        let sources = Sources { file: Some(place.node.config().to_owned()), ..Sources::default() };
         let loaded = config::load(&sources, &Host::detect()).unwrap();
         let (started, start) = std::sync::mpsc::channel();
         let (stop, stopped) = oneshot::channel::<oneshot::Sender<_>>();
@@ -319,7 +266,7 @@ impl Running {
 
     /// Where other nodes reach it.
     pub(crate) fn quic(&self) -> SocketAddr {
-        SocketAddr::new(self.place.ip, QUIC)
+        SocketAddr::new(self.place.ip, QUIC_PORT)
     }
 
     pub(crate) fn place(&self) -> &Place {
@@ -364,11 +311,7 @@ impl Running {
 }
 
 pub(crate) fn sum(metrics: &str, name: &str, labels: &[&str]) -> u64 {
-    let series = metrics.lines().filter(|line| {
-        line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
-            && labels.iter().all(|label| line.contains(label))
-    });
-    series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    metric(metrics, name, labels).unwrap_or(0)
 }
 
 /// Waits until something holds that nobody tells of.

@@ -15,7 +15,7 @@ use starling_transport::{
 
 use crate::backend::Backend;
 use crate::caller::{call, get, post};
-use crate::hosts::{Running, World, address, eventually, soon};
+use crate::hosts::{Running, World, eventually, soon};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -108,7 +108,11 @@ impl Impostor {
     async fn start(world: &World) -> Self {
         let identity = world.identity("impostor", &["web"]);
         let tls = Tls::try_new(&identity).unwrap();
-        let at = NodeAddress { ip: address().0, gossip_port: 7946, quic_port: 7947 };
+        let at = NodeAddress {
+            ip: starling_launcher::loopback_address().unwrap().into(),
+            gossip_port: 7946,
+            quic_port: 7947,
+        };
         let mut listener = Listener::bind(at.quic(), &tls, &Limits::default()).unwrap();
         let config = MembershipConfig {
             tls,

@@ -1,39 +1,33 @@
 //! Whole nodes as processes, to be killed.
 
 use std::net::SocketAddr;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
 
-use crate::hosts::{DEADLINE, GOSSIP, Place, Plan, QUIC, World, eventually, sum};
+use crate::hosts::{DEADLINE, Place, Plan, World, eventually, sum};
 
 /// A node in a process of its own. Killed when dropped.
 pub(crate) struct Process {
-    child: Child,
+    agent: starling_launcher::Process,
     place: Place,
 }
 
 impl Plan<'_> {
-    /// Starts it as a process.
+    /// Starts the node as a process.
     pub(crate) fn spawn(self) -> Process {
-        self.spawn_by(Command::new(env!("CARGO_BIN_EXE_starling")))
+        self.spawn_under(&[])
     }
 
-    /// Starts it as a process that may have so many descriptors.
+    /// Starts the node as a process with a limit of file descriptors.
     pub(crate) fn spawn_with(self, descriptors: u32) -> Process {
-        let mut command = Command::new("prlimit");
-        command.arg(format!("--nofile={descriptors}")).arg(env!("CARGO_BIN_EXE_starling"));
-        self.spawn_by(command)
+        self.spawn_under(&["prlimit", &format!("--nofile={descriptors}")])
     }
 
-    fn spawn_by(self, mut command: Command) -> Process {
+    fn spawn_under(self, wrapper: &[&str]) -> Process {
         let (place, _) = self.write();
-        let log = std::fs::File::create(place.dir.join("agent.log")).unwrap();
-        command.args(["agent", "-c"]).arg(place.dir.join("starling.toml"));
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        Process { child, place }
+        Process { agent: place.node.start(wrapper).unwrap(), place }
     }
 }
 
@@ -43,23 +37,19 @@ impl Process {
         self.place.way(service)
     }
 
-    /// Its resident memory, in bytes.
+    /// Resident memory, in bytes.
     pub(crate) fn memory(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
+        self.agent.resident()
     }
 
-    /// The sum of a metric's series with this label; `None` while it does not answer.
+    /// Sum of a metric's series with this label; `None` if the agent does not respond.
     async fn metric(&self, name: &str, label: &str) -> Option<u64> {
-        let mut stream = UnixStream::connect(self.place.dir.join("admin.sock")).await.ok()?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.ok()?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await.ok()?;
+        let node = self.place.node.clone();
+        let text = tokio::task::spawn_blocking(move || node.get("/metrics")).await.unwrap().ok()?;
         Some(sum(&text, name, &[label]))
     }
 
-    /// Waits until a metric's series with this label have such a sum.
+    /// Waits until a metric's series with this label add up to `at_least`.
     pub(crate) async fn counts(&self, name: &str, label: &str, at_least: u64) {
         let mut last = None;
         let counting = async {
@@ -73,47 +63,25 @@ impl Process {
         assert!(counted.is_ok(), "{name} with {label} is {last:?}, and not {at_least}");
     }
 
-    /// Waits until its requests may go to so many endpoints of the service.
+    /// Waits until the node has this many endpoints of the service.
     pub(crate) async fn finds(&self, service: &str, endpoints: u64) {
         self.counts("starling_endpoints", &format!("dst=\"{service}\""), endpoints).await;
     }
 
-    /// What it has logged so far.
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.place.dir.join("agent.log")).unwrap()
-    }
-
-    /// SIGKILL.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.agent.kill9();
     }
 
-    /// SIGTERM.
-    pub(crate) fn terminate(&self) {
-        let pid = nix::unistd::Pid::from_raw(self.child.id().cast_signed());
-        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();
+    /// Sends SIGTERM.
+    pub(crate) fn terminate(&mut self) {
+        self.agent.terminate();
     }
 
-    /// Waits until it has ended.
+    /// Waits for the exit.
     pub(crate) async fn exit(&mut self) -> ExitStatus {
-        let mut status = None;
-        let ended = async {
-            let mut tick = tokio::time::interval(Duration::from_millis(10));
-            while status.is_none() {
-                tick.tick().await;
-                status = self.child.try_wait().unwrap();
-            }
-        };
-        tokio::time::timeout(DEADLINE, ended).await.expect("the process ends");
-        status.unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        eventually("the process exits", || !self.agent.is_running()).await;
+        self.agent.exit_status().unwrap()
     }
 }
 
@@ -121,13 +89,13 @@ impl Drop for Process {
 async fn first_log_line_names_node_mesh_addresses_and_seeds() {
     let world = World::new();
     let seed = world.node("seed").write().0;
-    let agent = world.node("web-1").spawn();
+    let Process { agent, place } = world.node("web-1").spawn();
     eventually("a line", || agent.log().contains('\n')).await;
     let log = agent.log();
     let line = log.lines().next().unwrap();
-    let address = agent.place.ip;
+    let address = place.ip;
     let expected = format!(
-        "starting node=\"web-1\" mesh=demo.example address={address}:{QUIC} gossip_port={GOSSIP} seeds=\"{}:{QUIC}\"",
+        "starting node=\"web-1\" mesh=demo.example address={address}:{QUIC_PORT} gossip_port={GOSSIP_PORT} seeds=\"{}:{QUIC_PORT}\"",
         seed.ip
     );
     assert!(line.ends_with(&expected), "{line}");

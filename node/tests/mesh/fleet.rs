@@ -1,21 +1,19 @@
 //! Whole nodes in one process: each has a thread and a runtime of its own, an address of its own in 127/8, and what
 //! `starling ca` would have given it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use starling_gossip::{State, View};
+use starling_launcher::{GOSSIP_PORT, Mesh, QUIC_PORT, loopback_address};
 use starling_membership::{Backoff, Membership, MembershipConfig, MembershipError, Timings};
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeAddress, Seed};
-use starling_transport::ca::{self, IssueRequest};
 use starling_transport::{
     Alpn, Connection, Dialer, Identity, IdentityStore, Incoming, Limits, Listener, Tls, TransportMode,
 };
-use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 /// Longer than anything here takes on a slow and busy machine.
@@ -23,7 +21,7 @@ pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
 
 /// An authority and the directories of its nodes.
 pub(crate) struct Fleet {
-    dir: TempDir,
+    mesh: Mesh,
 }
 
 /// A running node.
@@ -39,10 +37,7 @@ pub(crate) struct Node {
 
 /// An address that no other node of any test has: hosts differ, ports are the same.
 pub(crate) fn address() -> NodeAddress {
-    static NEXT: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let process = u8::try_from(std::process::id() % 100).unwrap();
-    NodeAddress { ip: IpAddr::from([127, 100 + process, high, low]), gossip_port: 7946, quic_port: 7947 }
+    NodeAddress { ip: loopback_address().unwrap().into(), gossip_port: GOSSIP_PORT, quic_port: QUIC_PORT }
 }
 
 pub(crate) fn seed(address: NodeAddress) -> Seed {
@@ -51,9 +46,7 @@ pub(crate) fn seed(address: NodeAddress) -> Seed {
 
 impl Fleet {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        ca::init(&dir.path().join("ca"), &"demo.example".parse().unwrap()).unwrap();
-        Self { dir }
+        Self { mesh: Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "test").unwrap() }
     }
 
     /// Running nodes of these names; the first one is the seed of the others.
@@ -70,7 +63,7 @@ impl Fleet {
     }
 
     pub(crate) fn path(&self, name: &str) -> std::path::PathBuf {
-        self.dir.path().join(name)
+        self.mesh.path(name)
     }
 
     /// The files of a node; made when it is first named.
@@ -81,12 +74,7 @@ impl Fleet {
     /// The same in a directory of this name: each one has keys of its own.
     pub(crate) fn identity_in(&self, dir: &str, name: &str) -> Identity {
         let out = self.path(dir);
-        if !out.exists() {
-            let services = vec!["*".parse().unwrap()];
-            let (dir, ttl) = (self.path("ca"), Duration::from_hours(1));
-            let request = IssueRequest { dir, name: name.into(), services, ttl, out: out.clone(), force: false };
-            ca::issue(&request).unwrap();
-        }
+        self.mesh.issue(name, &["*"], &out).unwrap();
         Identity::load(&out).unwrap()
     }
 

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use rand::RngExt;
-use starling_proto::{CHECK_FAILS_LABEL, Route};
 use starling_proto::mesh::v1;
+use starling_proto::{CHECK_FAILS_LABEL, Route};
 
 use super::*;
 use crate::testing::{chosen, cluster, cluster_in, cluster_of, endpoint, epoch, node, rng, service, tell};
