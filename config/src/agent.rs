@@ -1,38 +1,46 @@
-//! Sections that exist once: the agent itself, its ports and its limits.
+//! Sections that exist once, from `[node]` to `[limits]`: first their keys, then the readers of their values.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
-use starling_host::dns::VirtualIpRange;
-use starling_proto::{MAX_SHARDS, NodeAddress, Seed, ServiceName, TransportMode};
+use ipnet::Ipv4Net;
+use starling_host::dns::{VirtualIpRange, VirtualIpRangeError};
+use starling_proto::{
+    MAX_SHARDS, NodeAddress, Seed, ServiceName, ServiceNameError, ServicePattern, SpiffeId, TransportMode, TrustDomain,
+};
 use tracing::level_filters::LevelFilter;
 
-use super::agent_values::{self as values, AccessLog, Listen, UnknownDestination};
 use super::default::{ADMIN_SOCKET, DATA_DIR, DNS_SUFFIX, GOSSIP_PORT, QUIC_PORT};
-use super::keys::keys;
-use super::pods::Pods;
-use super::read;
-use super::types::{self, Field, Type};
+use super::problem::Source;
+use super::raw::{Raw, Value};
+use super::read::{Invalid, OFF, Read, invalid, is_off, parse_duration, text, unknown_word};
+use super::schema::{Field, Type, keys};
+use super::section::Diagnostics;
+use super::suggest::did_you_mean;
+use super::{read, schema, suggest};
 
 /// Maximum of `limits.header_fields`.
 pub const MAX_HEADER_FIELDS: usize = 256;
+/// Values of `log.level`.
+const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 
 keys! {
     /// `[node]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Node {
-        /// Name of the node. Any other name than that of the certificate is an error; in a pod, it has no effect.
-        name: String = Type::new("string", |raw| read::text(raw).and_then(values::node_name))
-            .or_else("name in the certificate", values::host_name).restart();
+        /// Name of the node. It must be the name in the certificate; in a pod, it has no effect.
+        name: String = Type::new("string", |raw| text(raw).and_then(node_name))
+            .or_else("name in the certificate", default_name).restart();
         /// Availability zone, such as `eu-1a`. Requests prefer endpoints of the same zone.
-        zone: String = Type::new("string", values::zone).or_else("none", |_| Some(String::new())).restart();
-        /// Persistent data of the agent. Each agent needs a directory of its own.
-        data_dir: PathBuf = types::path().default(DATA_DIR).restart();
+        zone: String = Type::new("string", read_zone).or_empty().restart();
+        /// Persistent data of the agent. Each agent needs its own directory.
+        data_dir: PathBuf = schema::path().default(DATA_DIR).restart();
         /// Number of worker threads that carry traffic.
-        shards: NonZeroUsize = types::integer(1..=MAX_SHARDS)
+        shards: NonZeroUsize = schema::integer(1..=MAX_SHARDS)
             .or_else("number of cores", |diagnostics| Some(diagnostics.host.cores.min(NonZeroUsize::new(MAX_SHARDS)?)))
             .restart();
     }
@@ -43,22 +51,22 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Mesh {
         /// Nodes to join: `"10.0.0.2:7947"`, `"[fd00::2]:7947"` or `"dns:NAME:7947"`. Name at least two; all nodes may have the same list.
-        seeds: Vec<Seed> = types::list("list of strings", values::seed).or_else("none", |_| Some(Vec::new()));
+        seeds: Vec<Seed> = schema::list("list of strings", seed).or_empty();
         /// Address at which other nodes reach this node.
-        advertise: IpAddr = Type::new("IP address", values::reachable)
-            .or_else("address that leads to the seeds", |diagnostics| values::own_address(diagnostics, seeds.as_deref()))
+        advertise: IpAddr = Type::new("IP address", read_advertise)
+            .or_else("source address of the route to the seeds", |diagnostics| default_advertise(diagnostics, seeds.as_deref()))
             .restart();
         /// Local address of the ports for other nodes. Set it if it differs from `mesh.advertise`, for example behind NAT.
         bind: IpAddr = Type::new("IP address", read::ip).or_else("`mesh.advertise`", |_| advertise).restart();
         /// UDP port of gossip. Open it between all nodes.
-        gossip_port: u16 = types::port().default(GOSSIP_PORT).restart();
+        gossip_port: u16 = schema::port().default(GOSSIP_PORT).restart();
         /// UDP and TCP port of connections between nodes. Open both between all nodes.
-        quic_port: u16 = types::port().default(QUIC_PORT).restart();
+        quic_port: u16 = schema::port().default(QUIC_PORT).restart();
         /// Transport protocol between nodes.
-        carriers: TransportMode = types::choice(
+        carriers: TransportMode = schema::choice(
             &[("auto", TransportMode::Both), ("quic", TransportMode::Quic), ("tcp", TransportMode::Tcp)],
-            "is no carrier",
-            "write \"auto\" (QUIC, and TCP where UDP does not pass), \"quic\" or \"tcp\"",
+            "is not a carrier",
+            "write \"auto\" (QUIC, and TCP where UDP is blocked), \"quic\" or \"tcp\"",
         ).default("auto").key("carrier").restart();
     }
 }
@@ -76,21 +84,44 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Identity {
         /// Directory that `starling ca issue --out` has written. The certificate must name every `[[service]]` of this node.
-        dir: PathBuf = types::path().default("/etc/starling/identity");
-        /// If this node is an enroller: how long after its end a certificate can still be renewed, up to `365d`.
-        renew_grace: Duration = Type::new("duration or `\"off\"`", values::renew_grace).default("30d").restart();
+        dir: PathBuf = schema::path().default("/etc/starling/identity");
+        /// If this node is an enroller: how long after its expiry a certificate can still be renewed, up to `365d`.
+        renew_grace: Duration = Type::new("duration or `\"off\"`", read_renew_grace).default("30d").restart();
         /// Projected service account token of this pod, with the audience `starling:FINGERPRINT` or `starling`. The agent joins the mesh with it if `identity.dir` has no certificate.
-        token_file: Option<PathBuf> = types::path().optional("none");
+        token_file: Option<PathBuf> = schema::path().optional("none");
         /// Fingerprint of the mesh that a pod joins, as `starling identity` shows it. `identity.token_file` requires it.
-        fingerprint: Option<String> = Type::new("64 hexadecimal digits", values::fingerprint).optional("none");
+        fingerprint: Option<String> = Type::new("64 hexadecimal digits", read_fingerprint).optional("none");
         /// If this node is an enroller: pods that may join with their service account token.
-        pods: Option<Pods> = types::table().restart();
+        pods: Option<Pods> = schema::table().restart();
     }
 }
 
-/// An address of the agent's own, or `"off"`.
-fn own_address(default: &str) -> Field<'static, Option<Listen>> {
-    Type::new("address or `\"off\"`", values::listen).default(default)
+keys! {
+    /// `[identity.pods]`: pods that an enroller admits.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Pods {
+        /// Issuer of the service account tokens, as `issuer` in `kubectl get --raw /.well-known/openid-configuration`.
+        issuer: String = Type::new("string", |raw| text(raw).map(str::to_owned))
+            .required("write the issuer that `kubectl get --raw /.well-known/openid-configuration` shows");
+        /// File with the output of `kubectl get --raw /openid/v1/jwks`. It is read again for each pod that joins.
+        jwks: PathBuf = schema::path()
+            .required("write the path of a file with the output of `kubectl get --raw /openid/v1/jwks`");
+        /// Services that specific service accounts may run.
+        accounts: Vec<Account> = schema::tables("none").key("account");
+    }
+}
+
+keys! {
+    /// `[[identity.pods.account]]`
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Account {
+        /// Service accounts, as `NAMESPACE/NAME`; `*` stands for any part.
+        name: ServicePattern = Type::new("string", |raw| service_account(text(raw)?))
+            .required("write the service account, such as name = \"shop/web\"");
+        /// Services that their pods may run, such as `web.shop` or `shop/*`. `[]`: they may not join.
+        services: Vec<ServicePattern> = schema::list("list of strings", service_pattern)
+            .required("write the services, such as services = [\"shop/web\", \"shop/api\"]");
+    }
 }
 
 keys! {
@@ -98,9 +129,9 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Admin {
         /// Unix socket of the full admin API, with mode 0600. At most 107 bytes long.
-        socket: PathBuf = Type::path("path", values::socket_path).default(ADMIN_SOCKET).restart();
+        socket: PathBuf = Type::path("path", read_socket_path).default(ADMIN_SOCKET).restart();
         /// TCP address of `/metrics`, `/live` and `/ready`. On loopback it also serves the read-only API.
-        listen: Option<Listen> = own_address("127.0.0.1:4191").restart();
+        listen: Option<Listen> = listen_address("127.0.0.1:4191").restart();
     }
 }
 
@@ -109,13 +140,13 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Dns {
         /// Address of the DNS server, over UDP and TCP. It also listens on port 14: see [capture](#capture).
-        listen: Option<Listen> = own_address("127.0.0.1:5391").restart();
+        listen: Option<Listen> = listen_address("127.0.0.1:5391").restart();
         /// DNS suffix of services: `orders.mesh`, `orders.shop.mesh`.
-        suffix: String = Type::new("string", values::suffix).default(DNS_SUFFIX).restart();
+        suffix: String = Type::new("string", read_suffix).default(DNS_SUFFIX).restart();
         /// Range of virtual IP addresses of services. Within 127.0.0.0/8, outside 127.0.0.0/24, prefix /26 or shorter.
-        vip_range: VirtualIpRange = Type::new("IPv4 network", values::vip_range).default(VirtualIpRange::default()).restart();
+        vip_range: VirtualIpRange = Type::new("IPv4 network", read_vip_range).default(VirtualIpRange::default()).restart();
         /// Domains outside the mesh whose names may have addresses of services. The DNS server removes such addresses from other responses. See [DNS rebinding](#dns-rebinding).
-        private_domains: Vec<String> = types::list("list of strings", values::domain).or_else("none", |_| Some(Vec::new())).restart();
+        private_domains: Vec<String> = schema::list("list of strings", domain).or_empty().restart();
     }
 }
 
@@ -124,9 +155,9 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Proxy {
         /// HTTP proxy with CONNECT, for `http_proxy=http://127.0.0.1:4140`.
-        http: Option<Listen> = own_address("127.0.0.1:4140");
+        http: Option<Listen> = listen_address("127.0.0.1:4140");
         /// SOCKS5 proxy, for `ALL_PROXY=socks5h://127.0.0.1:4141`. CONNECT only, without authentication.
-        socks5: Option<Listen> = own_address("127.0.0.1:4141");
+        socks5: Option<Listen> = listen_address("127.0.0.1:4141");
     }
 }
 
@@ -135,17 +166,17 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Capture {
         /// Network namespaces that belong to one service each.
-        namespaces: Vec<Namespace> = types::tables("none").key("namespace").restart();
+        namespaces: Vec<Namespace> = schema::tables("none").key("namespace").restart();
         /// Port for captured connections, if the agent may not use [port 16](#capture). The agent also listens on `[::1]` with the same port, for IPv6.
-        listen: Option<Listen> = own_address("127.0.0.1:4150").restart();
+        listen: Option<Listen> = listen_address("127.0.0.1:4150").restart();
         /// Handling of captured connections and proxy requests to destinations outside the mesh: forward them, or reset them.
-        unknown: UnknownDestination = types::choice(
+        unknown: UnknownDestination = schema::choice(
             &[("pass", UnknownDestination::Pass), ("refuse", UnknownDestination::Refuse)],
-            "is neither of the two words",
+            "is not a valid value",
             "write \"pass\" or \"refuse\"",
         ).default("pass");
         /// TCP ports of programs that reject connections of other hosts, so that these must use the mesh. See [Shut ports](cli.md#shut-ports).
-        shut: BTreeSet<u16> = Type::new("list of ports", values::ports).or_else("none", |_| Some(BTreeSet::new()));
+        shut: BTreeSet<u16> = Type::new("list of ports", read_ports).or_empty();
     }
 }
 
@@ -154,10 +185,10 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Namespace {
         /// Path of the namespace, such as `/run/netns/web`. It must exist when the agent starts, with its loopback interface up.
-        path: PathBuf = Type::path("path", values::namespace)
-            .required("write where it is, such as path = \"/run/netns/web\"");
+        path: PathBuf = Type::path("path", read_namespace)
+            .required("write the path of the namespace, such as path = \"/run/netns/web\"");
         /// Calling service of its programs. The certificate must name it.
-        source: ServiceName = types::service().required("write whose programs run there, such as source = \"web\"");
+        source: ServiceName = schema::service().required("write the service that runs in the namespace, such as source = \"web\"");
     }
 }
 
@@ -166,9 +197,9 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Log {
         /// Level of the log on stderr.
-        level: LevelFilter = Type::new(types::listed(values::LEVELS), values::level).default("info");
+        level: LevelFilter = Type::new(schema::listed(LEVELS), read_level).default("info");
         /// [Access log](../guides/observability.md#access-log): one JSON line for each request.
-        access: Option<AccessLog> = Type::path("`\"stdout\"`, `\"off\"` or path", values::access).default("off");
+        access: Option<AccessLog> = Type::path("`\"stdout\"`, `\"off\"` or path", read_access_log).default("off");
     }
 }
 
@@ -177,63 +208,383 @@ keys! {
     #[derive(Debug, Clone, PartialEq)]
     pub struct Telemetry {
         /// OTLP collector over HTTP, such as `http://127.0.0.1:4318`, with or without `/v1/traces`.
-        otlp: Option<http::Uri> = Type::new("URL", values::url).optional("none").restart();
+        otlp: Option<http::Uri> = Type::new("URL", read_url).optional("none").restart();
         /// Share of requests that are traced if the client has made no sampling decision.
         sampling: f64 = Type::new("0.0 to 1.0", read::fraction).default(0.01).restart();
     }
 }
 
 keys! {
-    /// `[defaults]`: for requests whose service, route and headers say nothing else.
+    /// `[defaults]`: settings of requests, unless the service, the route or a header overrides them.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Defaults {
         /// Maximum time from the request to the headers of its response, measured from the end of the request. `starling-timeout` overrides it.
-        // Long polls, event streams and gRPC subscriptions would fail with one. Linkerd, Istio and Traefik have none, either.
-        timeout: Duration = types::timeout().default("off");
+        // Long polls, event streams and gRPC subscriptions would fail with a default timeout. Linkerd, Istio and Traefik have none, either.
+        timeout: Duration = schema::timeout().default("off");
         /// A safe request without a response after this time is sent to another endpoint as well. See [Timeouts](#timeouts).
-        try_timeout: Duration = types::timeout().default("2s");
+        try_timeout: Duration = schema::timeout().default("2s");
         /// Maximum time to connect to another node: two round trips, three over TCP. Raise it for round trips of 250 ms and more.
-        connect_timeout: Duration = types::duration().default("1s");
-        /// Maximum time that requests and active connections may delay the end of the agent. See [Shutdown](#shutdown).
+        connect_timeout: Duration = schema::duration().default("1s");
+        /// Maximum time that requests and active connections may delay the shutdown of the agent. See [Shutdown](#shutdown).
         // The agent needs up to 3 s more. systemd kills it after 90 s, Kubernetes after 30 s.
-        drain_timeout: Duration = types::duration().default("25s");
+        drain_timeout: Duration = schema::duration().default("25s");
     }
 }
 
 keys! {
-    /// `[limits]`: for clients of this node.
+    /// `[limits]`: limits for clients of this node.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Limits {
         /// Maximum size of the request headers, in bytes. Larger requests get 431.
         // nginx allows 32 KiB, Envoy 60 KiB. Connections between nodes carry no more than the maximum.
-        header_bytes: usize = types::integer(1..=65_536).default(65_536);
+        header_bytes: usize = schema::integer(1..=65_536).default(65_536);
         /// Maximum number of request headers. More get 431.
         // Browsers send about 20. Apache has the same default.
-        header_fields: usize = types::integer(1..=MAX_HEADER_FIELDS).default(100);
+        header_fields: usize = schema::integer(1..=MAX_HEADER_FIELDS).default(100);
         /// Maximum time to receive the headers of a request, or to complete a TLS handshake. Enforced within twice the time.
-        header_timeout: Duration = types::duration().default("10s");
+        header_timeout: Duration = schema::duration().default("10s");
         /// Maximum time without new data of a request body (HTTP/1.1). HTTP/2 streams may be silent for longer.
         // The default of nginx (client_body_timeout).
-        body_timeout: Duration = types::timeout().default("60s");
+        body_timeout: Duration = schema::timeout().default("60s");
         /// Maximum time in which a client reads nothing of its response. The connection (HTTP/1.1) or stream (HTTP/2) is then closed.
         // The default of Envoy for an idle stream. A shorter one ends paused downloads.
-        send_timeout: Duration = types::timeout().default("5m");
+        send_timeout: Duration = schema::timeout().default("5m");
         /// Maximum idle time of a client connection, also of an `[[ingress]]`.
         // Longer than clients and load balancers (Google Cloud: 10 minutes) keep connections: they close them first, so that no request meets
         // a closed connection.
-        idle_timeout: Duration = types::timeout().default("15m");
+        idle_timeout: Duration = schema::timeout().default("15m");
         /// Maximum number of concurrent requests on one HTTP/2 connection. RFC 9113 recommends at least 100.
-        streams: u32 = types::integer(1..=65_535).default(256);
-        /// Maximum number of UDP flows of one address in one worker thread. Further flows end those that have been idle for longest.
-        // Each flow holds a stream and a queue: some tens of MB in all.
-        flows: usize = types::integer(1..=1 << 20).default(4096);
+        streams: u32 = schema::integer(1..=65_535).default(256);
+        /// Maximum number of UDP flows of one address in one worker thread. A further flow evicts the one that has been idle longest.
+        // Each flow holds a stream and a queue; the default takes some tens of MB.
+        flows: usize = schema::integer(1..=1 << 20).default(4096);
         /// A UDP flow ends after this time without a datagram. RFC 4787 requires at least 2 minutes of a NAT.
-        flow_timeout: Duration = types::duration().default("2m");
+        flow_timeout: Duration = schema::duration().default("2m");
     }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        crate::section::defaults().expect("every key of [limits] has a default")
+        super::section::defaults().expect("every key of [limits] has a default")
+    }
+}
+
+fn service_account(text: &str) -> Read<ServicePattern> {
+    let valid = text.contains('/').then(|| text.parse().ok()).flatten();
+    valid.ok_or_else(|| {
+        invalid(format!("'{text}' is not a service account"), "write NAMESPACE/NAME, such as \"shop/web\"")
+    })
+}
+
+fn service_pattern(text: &str) -> Read<ServicePattern> {
+    text.parse().map_err(|error: ServiceNameError| invalid(error.to_string(), "write \"web.shop\" or \"shop/*\""))
+}
+
+/// An address that the agent listens on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Listen {
+    /// The address to bind.
+    pub address: SocketAddr,
+    /// Set explicitly: it must be free. If a default is taken, the agent logs a warning and starts without it.
+    pub explicit: bool,
+}
+
+/// Handling of a connection to a destination outside the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnknownDestination {
+    /// Forward it.
+    Pass,
+    /// Reset it.
+    Refuse,
+}
+
+/// Destination of the access log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AccessLog {
+    /// Standard output of the process.
+    Stdout,
+    /// A file that is appended to.
+    File(PathBuf),
+}
+
+/// A name that is valid in a certificate.
+fn node_name(name: &str) -> Read<String> {
+    let any: TrustDomain = "a".parse().map_err(|_| invalid("", ""))?;
+    match SpiffeId::try_new(any, name) {
+        Ok(_) => Ok(name.to_owned()),
+        Err(error) => Err(invalid(error.to_string(), "set node.name to the name that the certificate was issued for")),
+    }
+}
+
+/// The host name, as the default of `node.name`.
+#[allow(clippy::unnecessary_wraps, reason = "defaults of keys may be missing")]
+fn default_name(diagnostics: &Diagnostics<'_>) -> Option<String> {
+    let key = diagnostics.key("node.name");
+    let problem = match diagnostics.host.name.as_deref().map(node_name) {
+        Some(Ok(name)) => return Some(name),
+        // An invalid value has been reported.
+        _ if diagnostics.is_set("node.name") => return Some(String::new()),
+        Some(Err(Invalid { cause, hint })) => {
+            key.problem(format!("is missing, and the host name is not a valid node name: {cause}"), hint)
+        }
+        None => key.problem("is missing, and this host has no name", "write name = \"web-1\""),
+    };
+    diagnostics.report(problem);
+    Some(String::new())
+}
+
+/// The source address of the route to the seeds, as the default of `mesh.advertise`.
+#[allow(clippy::unnecessary_wraps, reason = "defaults of keys may be missing")]
+fn default_advertise(diagnostics: &Diagnostics<'_>, seeds: Option<&[Seed]>) -> Option<IpAddr> {
+    let path = "mesh.advertise";
+    // An invalid value has been reported.
+    if !diagnostics.is_set(path) {
+        if let Some(address) = diagnostics.host.address_for(seeds.unwrap_or_default()) {
+            return Some(address);
+        }
+        let cause = "is missing, and this host has no route to a seed and no default route to take the address from";
+        let hint = "write the address at which other nodes reach this node, such as advertise = \"10.0.0.1\"";
+        diagnostics.report(diagnostics.key(path).problem(cause, hint));
+    }
+    Some(Ipv4Addr::LOCALHOST.into())
+}
+
+fn read_zone(raw: &Raw) -> Read<String> {
+    let text = text(raw)?;
+    let allowed = |b: u8| b.is_ascii_alphanumeric() || b".-_".contains(&b);
+    if text.len() <= 63 && text.bytes().all(allowed) {
+        return Ok(text.to_owned());
+    }
+    Err(invalid(
+        format!("'{text}' is not a zone"),
+        "write up to 63 of a-z, A-Z, 0-9, '.', '-' and '_', such as \"eu-1a\"",
+    ))
+}
+
+fn read_advertise(raw: &Raw) -> Read<IpAddr> {
+    let ip = read::ip(raw)?;
+    if ip.is_unspecified() || ip.is_multicast() || ip == IpAddr::from([255; 4]) {
+        return Err(invalid(
+            format!("{ip} is not a unicast address"),
+            "write an address of this host; to listen on all of them set mesh.bind",
+        ));
+    }
+    Ok(ip)
+}
+
+/// A duration up to a year, or zero for `"off"`.
+fn read_renew_grace(raw: &Raw) -> Read<Duration> {
+    const MAX: Duration = Duration::from_hours(365 * 24);
+    let text = text(raw)?;
+    match parse_duration(text) {
+        _ if text == "off" => Ok(Duration::ZERO),
+        Some(duration) if duration <= MAX => Ok(duration),
+        _ => {
+            Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30d\", at most \"365d\", or \"off\""))
+        }
+    }
+}
+
+/// A SHA-256 hash, in lower case.
+fn read_fingerprint(raw: &Raw) -> Read<String> {
+    let text = text(raw)?.trim();
+    if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(text.to_ascii_lowercase());
+    }
+    Err(invalid(format!("'{text}' is not a mesh fingerprint"), "`starling identity` on any node shows it as 'mesh'"))
+}
+
+/// Parses a seed, such as `10.0.0.2:7947`. The error has a hint.
+pub fn parse_seed(text: &str) -> Result<Seed, String> {
+    seed(text).map_err(|Invalid { cause, hint }| format!("{cause}; {}", hint.replace('"', "")))
+}
+
+fn seed(text: &str) -> Read<Seed> {
+    const HINT: &str = "write \"10.0.0.2:7947\", \"[fd00::2]:7947\" or \"dns:NAME:7947\" (the QUIC port of a node)";
+    if let Some(rest) = text.strip_prefix("dns://") {
+        return Err(invalid(format!("'{text}' is not a seed"), format!("did you mean \"dns:{rest}\"?")));
+    }
+    if let Some(name) = text.strip_prefix("dns:") {
+        let (host, port) = name
+            .rsplit_once(':')
+            .ok_or_else(|| invalid(format!("'{text}' has no port"), format!("did you mean \"{text}:{QUIC_PORT}\"?")))?;
+        let good = !host.is_empty() && host.len() <= 253 && !host.contains([':', '/', ' ']);
+        return match port.parse::<u16>() {
+            Ok(port) if port != 0 && good => Ok(Seed::Dns { name: host.to_owned(), port }),
+            _ => Err(invalid(format!("'{text}' is not a seed"), HINT)),
+        };
+    }
+    match SocketAddr::from_str(text) {
+        Ok(address) if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() => {
+            Err(invalid(format!("'{text}' is not a reachable address"), HINT))
+        }
+        Ok(address) => Ok(Seed::Addr(address)),
+        Err(_) => {
+            let quic = QUIC_PORT;
+            let bare = text.trim_matches(['[', ']']);
+            let is_name = |host: &str| !host.is_empty() && !host.contains([':', '/', ' ', '?']);
+            let hint = match text.rsplit_once(':') {
+                _ if text.contains([',', ' ']) => "quote each seed separately: [\"…\", \"…\"]".to_owned(),
+                _ if Ipv4Addr::from_str(bare).is_ok() => format!("did you mean \"{bare}:{quic}\"?"),
+                _ if text.contains("://") || text.contains("::") => {
+                    match suggest::address(text, Ipv4Addr::UNSPECIFIED) {
+                        Some(meant) => did_you_mean(&meant),
+                        None if Ipv6Addr::from_str(bare).is_ok() => {
+                            format!("did you mean \"[{bare}]:{quic}\"?")
+                        }
+                        None => HINT.to_owned(),
+                    }
+                }
+                Some((host, port)) if port.parse::<u16>().is_ok() && is_name(host) => {
+                    format!("a DNS name needs the prefix 'dns:'; did you mean \"dns:{text}\"?")
+                }
+                None if is_name(text) => format!("did you mean \"dns:{text}:{quic}\"?"),
+                _ => HINT.to_owned(),
+            };
+            Err(invalid(format!("'{text}' is not a seed"), hint))
+        }
+    }
+}
+
+/// A DNS domain in lower case, without dots at its ends.
+fn read_suffix(raw: &Raw) -> Read<String> {
+    let text = text(raw)?;
+    let label = |part: &str| ServiceName::try_new("a", part).is_ok();
+    let hint = match text.trim_matches('.').to_ascii_lowercase() {
+        same if same == text => "write a DNS domain, such as \"mesh\" or \"mesh.example\"".to_owned(),
+        better => did_you_mean(&better),
+    };
+    if text == "localhost" || text.len() > 120 || !text.split('.').all(label) {
+        return Err(invalid(format!("'{text}' is not usable as a suffix"), hint));
+    }
+    Ok(text.to_owned())
+}
+
+/// A DNS domain, in lower case.
+fn domain(text: &str) -> Read<String> {
+    let domain = text.trim_matches('.').to_ascii_lowercase();
+    let label = |part: &str| ServiceName::try_new("a", part).is_ok();
+    if domain.len() > 253 || !domain.split('.').all(label) {
+        return Err(invalid(format!("'{text}' is not a domain"), "write a DNS domain, such as \"corp.example\""));
+    }
+    Ok(domain)
+}
+
+/// Numbers in a file, or text with commas in a variable or flag.
+fn read_ports(raw: &Raw) -> Read<BTreeSet<u16>> {
+    let port = |raw: &Raw| read::integer(raw, &(1..=65_535)).map(|port| u16::try_from(port).unwrap_or(u16::MAX));
+    match &raw.value {
+        Value::List(list) => list.iter().map(port).collect(),
+        Value::Text(joined) if raw.location.is_text() => {
+            let part = |part: &str| port(&Raw { value: Value::Text(part.to_owned()), ..raw.clone() });
+            joined.split(',').filter(|part| !part.trim().is_empty()).map(part).collect()
+        }
+        other => Err(invalid(format!("expected a list, found {}", other.kind()), "write the ports as [8080, 9090]")),
+    }
+}
+
+fn read_vip_range(raw: &Raw) -> Read<VirtualIpRange> {
+    const HINT: &str = "write a part of 127.0.0.0/8 that no program uses, such as \"127.77.0.0/16\"";
+    let text = text(raw)?;
+    let net: Ipv4Net = text.parse().map_err(|_| invalid(format!("'{text}' is not an IPv4 range"), HINT))?;
+    if net.trunc() != net {
+        let meant = net.trunc();
+        return Err(invalid(format!("'{text}' has host bits set"), did_you_mean(&meant)));
+    }
+    VirtualIpRange::try_new(net).map_err(|error| {
+        let cause = match error {
+            VirtualIpRangeError::NotLoopback(_) => "is not loopback: other hosts could own it",
+            VirtualIpRangeError::HoldsLocalhost(_) => "includes 127.0.0.0/24, which the host itself uses",
+            VirtualIpRangeError::TooSmall(_) => "is too small: a prefix of at most /26 is needed",
+        };
+        invalid(format!("'{text}' {cause}"), HINT)
+    })
+}
+
+fn read_level(raw: &Raw) -> Read<LevelFilter> {
+    let text = text(raw)?;
+    if let Some(Ok(level)) = LEVELS.contains(&text).then(|| text.parse()) {
+        return Ok(level);
+    }
+    let meant = match text.to_ascii_lowercase().as_str() {
+        "err" | "fatal" | "critical" | "crit" => "error",
+        "warning" => "warn",
+        "notice" => "info",
+        "verbose" | "all" => "debug",
+        "none" | "silent" | "quiet" => "off",
+        _ => text,
+    };
+    Err(Invalid {
+        cause: format!("'{text}' is not a level"),
+        ..unknown_word("", meant, &LEVELS, &format!("write one of {}", LEVELS.join(", ")))
+    })
+}
+
+/// Words that probably mean `off` or `stdout` are not used as file names.
+fn read_access_log(raw: &Raw) -> Read<Option<AccessLog>> {
+    const HINT: &str = "write \"stdout\", \"off\" or the path of a file";
+    if let Value::Bool(_) = raw.value {
+        let meant = if is_off(raw) { OFF } else { "stdout" };
+        return Err(invalid("expected text, found true or false", did_you_mean(&meant)));
+    }
+    let text = text(raw)?;
+    let lower = text.trim().to_ascii_lowercase();
+    let meant = match (text, lower.as_str()) {
+        (OFF, _) => return Ok(None),
+        ("stdout", _) => return Ok(Some(AccessLog::Stdout)),
+        (_, "stdout" | "stderr" | "-" | "console" | "json" | "text" | "syslog" | "journal" | "journald") => "stdout",
+        (path, _) if path.ends_with('/') => {
+            return Err(invalid(format!("'{path}' is a directory"), format!("did you mean \"{path}access.log\"?")));
+        }
+        (_, lower) => match suggest::boolean(lower) {
+            Some(true) => "stdout",
+            Some(false) => OFF,
+            None => return read::path(raw).map(|path| Some(AccessLog::File(path))),
+        },
+    };
+    Err(invalid(format!("'{text}' is not a file"), format!("did you mean \"{meant}\"? {HINT}")))
+}
+
+fn read_url(raw: &Raw) -> Read<http::Uri> {
+    const HINT: &str = "write the collector's address, such as \"http://127.0.0.1:4318\"";
+    if is_off(raw) {
+        return Err(invalid("is not a URL", "remove the key to send nothing"));
+    }
+    let text = text(raw)?;
+    let uri: http::Uri = text.parse().map_err(|_| invalid(format!("'{text}' is not a URL"), HINT))?;
+    match uri.scheme_str() {
+        Some("http") if uri.host().is_some() => Ok(uri),
+        Some("https") => Err(invalid(format!("'{text}': this version does not support https"), HINT)),
+        _ => Err(invalid(format!("'{text}' is not an http URL"), HINT)),
+    }
+}
+
+/// A listen address of the agent, or `"off"`.
+fn listen_address(default: &str) -> Field<'static, Option<Listen>> {
+    Type::new("address or `\"off\"`", read_listen).default(default)
+}
+
+fn read_listen(raw: &Raw) -> Read<Option<Listen>> {
+    let explicit = raw.location.source != Source::Default;
+    Ok(read::address_or_off(raw)?.map(|address| Listen { address, explicit }))
+}
+
+fn read_socket_path(raw: &Raw) -> Read<PathBuf> {
+    let path = read::path(raw)?;
+    match path.as_os_str().len() {
+        0..=107 => Ok(path),
+        long => {
+            let cause = format!("'{}' has {long} bytes; the limit for a socket path is 107", path.display());
+            Err(invalid(cause, "choose a shorter path"))
+        }
+    }
+}
+
+fn read_namespace(raw: &Raw) -> Read<PathBuf> {
+    match text(raw)? {
+        name if !name.contains('/') => {
+            Err(invalid(format!("'{name}' is a name, not a path"), format!("did you mean \"/run/netns/{name}\"?")))
+        }
+        _ => read::path(raw),
     }
 }

@@ -1,14 +1,15 @@
-//! Checks of several keys together, after all of them have been read.
+//! Checks that involve several keys, after all keys have been read: duplicates, references and port conflicts.
 
 use std::net::{IpAddr, SocketAddr};
 
 use starling_proto::{Protocol, Seed, ServiceName, SplitBy, SplitKey, TransportMode};
 use starling_routing::ingress::prefix_of_pattern;
 
+use super::agent::Listen;
 use super::config::Config;
 use super::default::GOSSIP_PORT;
-use super::diagnostics::Diagnostics;
 use super::problem::{Key, SetValue};
+use super::section::Diagnostics;
 use super::suggest::did_you_mean;
 
 pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
@@ -28,9 +29,10 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
         diagnostics.warn(diagnostics.key("telemetry.otlp").problem(cause, "did you mean port 4318?"));
     }
     check_references(config, diagnostics);
+    check_ports(config, diagnostics);
 }
 
-/// `orders.mesh` is what clients call `orders`; as a service it would be `orders` in the namespace `mesh`.
+/// Clients call the service `orders` as `orders.mesh`. As a service name, that would mean `orders` in the namespace `mesh`.
 fn check_suffix(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, service: &ServiceName) {
     let (name, suffix) = (service.name(), &config.dns.suffix);
     if service.namespace() == suffix {
@@ -42,8 +44,7 @@ fn check_suffix(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, servi
 
 /// Checks the services that listeners, routes, ingresses and namespaces name.
 fn check_references(config: &Config, diagnostics: &Diagnostics<'_>) {
-    let values = diagnostics.found.borrow().values.clone();
-    for SetValue { key, value } in values {
+    for SetValue { key, value } in diagnostics.values() {
         let is_service =
             key.path.ends_with(".service") || (key.path.ends_with(".source") && !key.path.starts_with("ingress"));
         if let Some(Ok(service)) = value.as_str().filter(|_| is_service).map(str::parse) {
@@ -68,7 +69,7 @@ fn check_seeds(config: &Config, diagnostics: &Diagnostics<'_>) {
             diagnostics.warn(diagnostics.key("mesh.seeds").problem(cause, format!("did you mean \"{name}:{port}\"?")));
         }
         if port != quic && (port == gossip || port == GOSSIP_PORT) {
-            let cause = format!("the seed {seed} has the port of gossip; seeds take mesh.quic_port, {quic}");
+            let cause = format!("the seed {seed} has the gossip port; seeds use mesh.quic_port, {quic}");
             diagnostics.warn(diagnostics.key("mesh.seeds").problem(cause, did_you_mean(&meant)));
         }
     }
@@ -101,7 +102,7 @@ fn check_addresses(config: &Config, diagnostics: &Diagnostics<'_>) {
     let remote = config.mesh.seeds.iter().find(|seed| matches!(seed, Seed::Addr(at) if !at.ip().is_loopback()));
     if let (true, Some(seed)) = (advertise.is_loopback(), remote) {
         let cause = format!("the seed {seed} is another host, which cannot reach {advertise}");
-        let hint = "write the address where others reach this node";
+        let hint = "write the address at which other nodes reach this node";
         diagnostics.report(diagnostics.key("mesh.advertise").problem(cause, hint));
     }
 }
@@ -119,7 +120,7 @@ fn check_services(config: &Config, diagnostics: &Diagnostics<'_>) {
                 .report(diagnostics.key(&format!("service[{index}].split_by")).problem(cause, "write \"caller\""));
         }
         if let Some(first) = config.services[..index].iter().position(|other| other.name == service.name).map(key) {
-            let cause = format!("'{}' is offered already by {} ({})", service.name, first.path, first.location);
+            let cause = format!("'{}' is already offered by {} ({})", service.name, first.path, first.location);
             let hint = "give it another name; a node offers one instance of a service";
             diagnostics.report(key(index).problem(cause, hint));
         }
@@ -131,12 +132,12 @@ fn check_ingresses(config: &Config, diagnostics: &Diagnostics<'_>) {
         for (route, prefix) in ingress.routes.iter().map(|route| &route.path).enumerate() {
             let path = prefix.to_string();
             let path = path.trim_end_matches('/');
-            // No errors: earlier versions start with such paths.
+            // Only warnings, because released versions accept such paths.
             let (cause, hint) = if let Some(prefix) = prefix_of_pattern(path) {
                 let cause = format!("'{path}' is a pattern, and matches no request: a path is a prefix");
                 (cause, format!("write \"{prefix}\" for all paths below it"))
             } else if prefix.is_ambiguous() {
-                let cause = format!("'{path}' matches no request, because programs read it in different ways");
+                let cause = format!("'{path}' matches no request, because programs interpret it differently");
                 (cause, "write the path without `//`, `;`, `\\`, dot segments and encoded slashes".to_owned())
             } else {
                 continue;
@@ -155,7 +156,7 @@ fn check_egresses(config: &Config, diagnostics: &Diagnostics<'_>) {
         let is_taken = config.services.iter().any(|service| service.name == egress.name)
             || config.egresses[..index].iter().any(|other| other.name == egress.name);
         if is_taken {
-            let cause = format!("'{}' is offered already by this node", egress.name);
+            let cause = format!("'{}' is already offered by this node", egress.name);
             diagnostics.report(key.problem(cause, "give it another name"));
         }
     }
@@ -166,8 +167,139 @@ fn check_namespaces(config: &Config, diagnostics: &Diagnostics<'_>) {
     let key = |index: usize| diagnostics.key(&format!("capture.namespace[{index}].path"));
     for (index, namespace) in namespaces.iter().enumerate() {
         if let Some(first) = namespaces[..index].iter().position(|other| other.path == namespace.path) {
-            let cause = format!("'{}' stands in {} already", namespace.path.display(), key(first).path);
+            let cause = format!("'{}' is already used by {}", namespace.path.display(), key(first).path);
             diagnostics.report(key(index).problem(cause, "a namespace belongs to one service"));
         }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layer {
+    Tcp,
+    Udp,
+}
+
+/// A socket that the agent binds.
+struct Socket {
+    key: Key,
+    address: SocketAddr,
+    layer: Layer,
+    is_default: bool,
+}
+
+/// Reports port conflicts between two sockets of the agent, and between the agent and the program of a service.
+fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
+    let sockets = sockets(config, diagnostics);
+    for (index, later) in sockets.iter().enumerate() {
+        let earlier = sockets[..index].iter().find(|earlier| earlier.layer == later.layer && collide(earlier, later));
+        if let Some(earlier) = earlier {
+            // The message names a key that is set.
+            let (at, other) = if later.is_default { (earlier, later) } else { (later, earlier) };
+            let default = if other.is_default { ", by default" } else { "" };
+            let layer = if at.layer == Layer::Tcp { "TCP" } else { "UDP" };
+            let cause =
+                format!("{} over {layer} is taken by {}{default} ({})", at.address, other.key.path, other.key.location);
+            diagnostics.report(at.key.problem(cause, "choose another port for one of them"));
+        }
+        if later.layer == Layer::Tcp {
+            check_vip_range(config, diagnostics, &later.key, later.address);
+        }
+    }
+    for (index, service) in config.services.iter().enumerate() {
+        let key = diagnostics.key(&format!("service[{index}].address"));
+        check_vip_range(config, diagnostics, &key, service.address);
+        let own = sockets.iter().find(|own| own.layer == Layer::Tcp && reaches(service.address, own.address));
+        if let Some(own) = own {
+            let cause = format!("{} is {} of this node, not the address of a program", service.address, own.key.path);
+            diagnostics.report(key.problem(cause, "write the address that the program listens on"));
+        }
+    }
+}
+
+fn sockets(config: &Config, diagnostics: &Diagnostics<'_>) -> Vec<Socket> {
+    let mut sockets = Vec::new();
+    let mut add = |path: &str, address, layer| {
+        let is_default = !diagnostics.is_set(path);
+        sockets.push(Socket { key: diagnostics.key(path), address, layer, is_default });
+    };
+    let (mesh, quic) = (&config.mesh, SocketAddr::new(config.mesh.bind, config.mesh.quic_port));
+    add("mesh.gossip_port", SocketAddr::new(mesh.bind, mesh.gossip_port), Layer::Udp);
+    add("mesh.quic_port", quic, Layer::Udp);
+    if mesh.carriers != TransportMode::Quic {
+        add("mesh.quic_port", quic, Layer::Tcp);
+    }
+    for (path, listen, layer) in [
+        ("admin.listen", config.admin.listen, Layer::Tcp),
+        ("dns.listen", config.dns.listen, Layer::Udp),
+        ("dns.listen", config.dns.listen, Layer::Tcp),
+        ("proxy.http", config.proxy.http, Layer::Tcp),
+        ("proxy.socks5", config.proxy.socks5, Layer::Tcp),
+        ("capture.listen", config.capture.listen, Layer::Tcp),
+    ] {
+        // After an invalid address, a conflict of the default would be misleading.
+        if let Some(Listen { address, explicit }) = listen
+            && explicit == diagnostics.is_set(path)
+        {
+            add(path, address, layer);
+        }
+    }
+    for (index, listener) in config.listeners.iter().enumerate() {
+        let layer = if listener.protocol == Some(Protocol::Udp) { Layer::Udp } else { Layer::Tcp };
+        add(&format!("listener[{index}].address"), listener.address, layer);
+    }
+    for (index, ingress) in config.ingresses.iter().enumerate() {
+        add(&format!("ingress[{index}].address"), ingress.address, Layer::Tcp);
+    }
+    sockets
+}
+
+fn collide(a: &Socket, b: &Socket) -> bool {
+    let has_wildcard = a.address.ip().is_unspecified() || b.address.ip().is_unspecified();
+    a.address.port() == b.address.port() && (a.address.ip() == b.address.ip() || has_wildcard)
+}
+
+/// Whether a connection to `target` arrives at a socket bound to `bound`.
+fn reaches(target: SocketAddr, bound: SocketAddr) -> bool {
+    bound.port() == target.port()
+        && (bound.ip() == target.ip() || (bound.ip().is_unspecified() && target.ip().is_loopback()))
+}
+
+fn check_vip_range(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, address: SocketAddr) {
+    let range = config.dns.vip_range;
+    if matches!(address.ip(), IpAddr::V4(ip) if range.contains(ip)) {
+        let cause = format!("{address} is in dns.vip_range, {range}, which is reserved for services");
+        diagnostics.report(key.problem(cause, "write an address outside of it, such as 127.0.0.1"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::Files;
+
+    #[test]
+    fn seed_with_the_gossip_port_causes_a_warning() {
+        let warnings = Files::new("[mesh]\nseeds = ['10.0.0.1:7946', 'dns:seeds:7947']\n").warnings(&[]);
+        assert_eq!(
+            warnings,
+            [
+                "starling.toml:2: mesh.seeds: the seed 10.0.0.1:7946 has the gossip port; seeds use mesh.quic_port, 7947  hint: did \
+          you mean \"10.0.0.1:7947\"?"
+            ]
+        );
+        assert!(
+            Files::new("[mesh]\nquic_port = 7946\ngossip_port = 7947\nseeds = ['10.0.0.1:7946']\n")
+                .warnings(&[])
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn pattern_in_an_ingress_path_causes_a_warning() {
+        let text = "[[ingress]]\naddress = '127.0.0.1:1'\n[[ingress.route]]\npath = '/api/*'\nservice = 'a'";
+        let expected = "starling.toml:4: ingress.route.path: '/api/*' is a pattern, and matches no request: a path is a prefix  \
+                    hint: write \"/api\" for all paths below it";
+        assert_eq!(Files::new(text).warnings(&[]), [expected]);
+        let found = Files::new(&text.replace("/api/*", "/api//v1")).warnings(&[]);
+        assert!(found.len() == 1 && found[0].contains("'/api//v1' matches no request"), "{found:?}");
     }
 }

@@ -8,12 +8,14 @@ use starling_proto::{Protocol, ServiceName};
 use starling_routing::ConcurrencyLimit;
 use starling_routing::ingress::{HostPattern, PathPrefix, Route, RouteError};
 
-use super::keys::keys;
 use super::raw::{Raw, Value};
-use super::read::{self, Invalid, Read, invalid};
-use super::service_values as values;
+use super::read::{Invalid, Read, invalid};
+use super::schema::{Type, keys};
+use super::service::{limit_type, weight_type};
 use super::suggest::did_you_mean;
-use super::types::{self, Type};
+use super::{read, schema};
+
+const CERTIFICATE_HINT: &str = "write tls = [{ cert = \"shop.pem\", key = \"shop.key\" }]";
 
 keys! {
     /// `[[ingress]]`: a port for clients outside the mesh.
@@ -21,39 +23,37 @@ keys! {
     pub struct Ingress {
         /// Address where clients connect, such as `0.0.0.0:443`.
         address: SocketAddr = Type::new("address", public_address)
-            .required("write where to listen, such as address = \"0.0.0.0:443\"");
+            .required("write the listen address, such as address = \"0.0.0.0:443\"");
         /// Certificates: `[{ cert = "shop.pem", key = "shop.key" }]`. The server name (SNI) selects one; clients without SNI get the first.
-        tls: Vec<(PathBuf, PathBuf)> = types::tables("plaintext").map(|files: Vec<CertificateFiles>| {
+        tls: Vec<(PathBuf, PathBuf)> = schema::tables("plaintext").map(|files: Vec<CertificateFiles>| {
             files.into_iter().map(|CertificateFiles { cert, key }| (cert, key)).collect()
         });
         /// `[[ingress.route]]`: routes by host and path.
-        routes: Vec<Route> = types::tables("none").key("route");
+        routes: Vec<Route> = schema::tables("none").key("route");
         /// Service that gets all connections, instead of routes.
-        service: Option<ServiceName> = types::service().optional("none").check(|section, service| {
-            const HINT: &str = "write service = \"front\" for all of it, or [[ingress.route]] with host, path and service";
+        service: Option<ServiceName> = schema::service().optional("none").check(|section, service| {
+            const HINT: &str = "write service = \"front\" for all connections, or [[ingress.route]] with host, path and service";
             match (service, routes.as_ref().is_none_or(Vec::is_empty)) {
-                (Some(_), false) => section.report("service", "stands beside [[ingress.route]]", HINT),
+                (Some(_), false) => section.report("service", "cannot be combined with [[ingress.route]]", HINT),
                 (None, true) => section.report("service", "is missing, and there is no route", HINT),
                 _ => {}
             }
         });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
-        trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_else("none", |_| Some(Vec::new()));
+        trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
         /// Calling service of the requests. The certificate must name it.
-        source: Option<ServiceName> = types::service().optional("that of the node");
+        source: Option<ServiceName> = schema::service().optional("that of the node");
     }
 }
-
-const CERTIFICATE_HINT: &str = "write tls = [{ cert = \"shop.pem\", key = \"shop.key\" }]";
 
 keys! {
     /// `[[ingress.tls]]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     struct CertificateFiles {
         /// Certificate chain in PEM, leaf first.
-        cert: PathBuf = types::path().required(CERTIFICATE_HINT);
+        cert: PathBuf = schema::path().required(CERTIFICATE_HINT);
         /// Private key in PEM.
-        key: PathBuf = types::path().required(CERTIFICATE_HINT);
+        key: PathBuf = schema::path().required(CERTIFICATE_HINT);
     }
 }
 
@@ -61,14 +61,14 @@ keys! {
     Route {
         /// `shop.example`, or `*.shop.example` for all names one label below.
         host: HostPattern = Type::new("string", |raw| {
-            read::text(raw)?.parse().map_err(|error: RouteError| invalid(error.to_string(), "such as \"shop.example\""))
+            read::text(raw)?.parse().map_err(|error: RouteError| invalid(error.to_string(), "write a host name such as \"shop.example\""))
         }).or_else("any", |_| Some(HostPattern::Any));
         /// Path prefix: `/api` matches `/api` and `/api/x`, not `/apis`. Patterns such as `/api/*` match nothing, and `validate` warns of them.
         path: PathPrefix = Type::new("string", |raw| {
-            read::text(raw)?.parse().map_err(|error: RouteError| invalid(error.to_string(), "such as \"/api\""))
+            read::text(raw)?.parse().map_err(|error: RouteError| invalid(error.to_string(), "write a path such as \"/api\""))
         }).or_else("any", |_| Some(PathPrefix::default()));
         /// Service that gets the matching requests.
-        service: ServiceName = types::service().required("write where it leads, such as service = \"orders\"");
+        service: ServiceName = schema::service().required("write the destination service, such as service = \"orders\"");
     }
 }
 
@@ -88,7 +88,8 @@ fn public_address(raw: &Raw) -> Read<SocketAddr> {
 fn networks(raw: &Raw) -> Read<Vec<IpNet>> {
     let network = |text: &str| {
         let network = text.parse().or_else(|_| text.parse::<std::net::IpAddr>().map(IpNet::from));
-        network.map_err(|_| invalid(format!("'{text}' is no network"), "write addresses or networks: [\"10.0.0.0/8\"]"))
+        network
+            .map_err(|_| invalid(format!("'{text}' is not a network"), "write addresses or networks: [\"10.0.0.0/8\"]"))
     };
     read::list(raw)?.into_iter().map(network).collect()
 }
@@ -103,33 +104,33 @@ pub struct HostPort {
 }
 
 keys! {
-    /// `[[egress]]`: a service outside, offered to the mesh by this node.
+    /// `[[egress]]`: an external service, offered to the mesh by this node.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Egress {
         /// Name in the mesh: `payments` is called as `http://payments.mesh/`. The certificate of this node must name it.
-        name: ServiceName = types::service().required("write the name that callers use, such as name = \"payments\"");
-        /// Host name and port outside, such as `api.example.com:443`. The name is looked up again when its DNS record expires.
-        address: HostPort = Type::new("string", outside)
+        name: ServiceName = schema::service().required("write the name that callers use, such as name = \"payments\"");
+        /// External host name and port, such as `api.example.com:443`. The name is looked up again when its DNS record expires.
+        address: HostPort = Type::new("string", host_port)
             .required("write its name and port, such as address = \"api.example.com:443\"");
         /// Use TLS and verify the certificate against the host name.
-        tls: bool = types::boolean().or_else("`true` for port 443", |_| Some(address.as_ref()?.port == 443));
+        tls: bool = schema::boolean().or_else("`true` for port 443", |_| Some(address.as_ref()?.port == 443));
         /// Root certificates in PEM.
-        ca: Option<PathBuf> = types::path().optional("roots of the system");
+        ca: Option<PathBuf> = schema::path().optional("roots of the system");
         /// Protocol of the service.
-        protocol: Protocol = Type::new(types::listed(["http", "http2", "grpc", "tcp", "detect"]), outside_protocol).default("http");
+        protocol: Protocol = Type::new(schema::listed(["http", "http2", "grpc", "tcp", "detect"]), egress_protocol).default("http");
         /// Port that clients use.
-        port: u16 = types::port().or_else("`80` for HTTP, else that of `egress.address`", |_| {
+        port: u16 = schema::port().or_else("`80` for HTTP, else that of `egress.address`", |_| {
             Some(if protocol?.is_http() { 80 } else { address.as_ref()?.port })
         });
         /// Capacity relative to other nodes that offer the same service.
-        weight: u32 = values::weight().default(100);
+        weight: u32 = weight_type().default(100);
         /// Failover priority among nodes that offer the same service.
-        tier: u8 = types::integer(0..=255).default(0);
+        tier: u8 = schema::integer(0..=255).default(0);
         /// Maximum number of concurrent requests of this node to the service.
-        // Other nodes may send requests there, too: response times say little of the queue of this one.
-        limit: ConcurrencyLimit = values::limit().default("off");
+        // Not adaptive: other nodes also send requests there, so response times say little about the queue of this node.
+        limit: ConcurrencyLimit = limit_type().default("off");
         /// Timeouts, retries and load balancing for this service.
-        route: starling_proto::Route = types::table().map(Option::unwrap_or_default);
+        route: starling_proto::Route = schema::table().map(Option::unwrap_or_default);
     }
 }
 
@@ -144,8 +145,8 @@ impl Egress {
     }
 }
 
-/// `https` and `grpcs` are refused, because TLS has a key of its own.
-fn outside_protocol(raw: &Raw) -> Read<Protocol> {
+/// `https` and `grpcs` are refused, because TLS has its own key.
+fn egress_protocol(raw: &Raw) -> Read<Protocol> {
     let text = read::text(raw)?;
     let plain = [("https", "http"), ("grpcs", "grpc")].into_iter().find(|(name, _)| text.eq_ignore_ascii_case(name));
     match plain {
@@ -153,39 +154,39 @@ fn outside_protocol(raw: &Raw) -> Read<Protocol> {
             Err(invalid(format!("'{text}' is not a protocol"), format!("did you mean \"{plain}\", with tls = true?")))
         }
         None => match read::protocol(raw)? {
-            Protocol::Udp => Err(invalid("datagrams do not leave the mesh", "write http, http2, grpc or tcp")),
+            Protocol::Udp => Err(invalid("an egress does not support UDP", "write http, http2, grpc or tcp")),
             protocol => Ok(protocol),
         },
     }
 }
 
 /// `https://api.example.com/v1` or `api.example.com`, as host and port.
-fn without_url(text: &str) -> Option<String> {
+fn host_port_of_url(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("https", text));
     let authority = rest.split('/').next().filter(|host| !host.is_empty() && !host.contains([' ', '@']))?;
-    let usual = if scheme == "http" { 80 } else { 443 };
-    Some(if authority.contains(':') { authority.to_owned() } else { format!("{authority}:{usual}") })
+    let default_port = if scheme == "http" { 80 } else { 443 };
+    Some(if authority.contains(':') { authority.to_owned() } else { format!("{authority}:{default_port}") })
 }
 
-fn outside(raw: &Raw) -> Read<HostPort> {
+fn host_port(raw: &Raw) -> Read<HostPort> {
     let text = read::text(raw)?;
-    let bad = || {
-        let hint = match without_url(text).filter(|meant| meant != text) {
+    let error = || {
+        let hint = match host_port_of_url(text).filter(|meant| meant != text) {
             Some(meant) => did_you_mean(&meant),
-            None => "write such as \"api.example.com:443\"".to_owned(),
+            None => "write HOST:PORT, such as \"api.example.com:443\"".to_owned(),
         };
-        invalid(format!("'{text}' is no host with a port"), hint)
+        invalid(format!("'{text}' is not a host with a port"), hint)
     };
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(HostPort { host: address.ip().to_string(), port: address.port() });
     }
-    let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
+    let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    let port: u16 = port.parse().map_err(|_| bad())?;
+    let port: u16 = port.parse().map_err(|_| error())?;
     if port == 0 || !host.trim_end_matches('.').split('.').all(is_label) {
-        return Err(bad());
+        return Err(error());
     }
     Ok(HostPort { host: host.trim_end_matches('.').to_ascii_lowercase(), port })
 }

@@ -1,3 +1,5 @@
+//! Properties of the host that defaults depend on.
+
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::num::NonZeroUsize;
 
@@ -6,7 +8,7 @@ use starling_proto::Seed;
 /// Addresses of AS112 (RFC 7535), which are globally reachable: unlike documentation addresses, no host discards them.
 const BEYOND_DEFAULT_ROUTE: [&str; 2] = ["192.31.196.1:9", "[2001:4:112::1]:9"];
 
-/// Properties of the host that defaults depend on.
+/// Name, addresses and cores of a host.
 #[derive(Debug, Clone)]
 pub struct Host {
     /// The host name.
@@ -33,7 +35,8 @@ impl Host {
         }
     }
 
-    /// The address at which these seeds reach this host, else that of the default route, which a VPN may have taken.
+    /// The address at which these seeds reach this host, or else that of the default route. Seeds
+    /// come first, because the default route may belong to a VPN.
     #[must_use]
     pub fn address_for(&self, seeds: &[Seed]) -> Option<IpAddr> {
         let addresses = seeds.iter().filter_map(|seed| match seed {
@@ -51,4 +54,47 @@ fn source_address(target: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(target).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load;
+    use crate::tests::{Files, host};
+
+    #[test]
+    fn advertise_is_required_without_a_default_route() {
+        let host = Host { address: None, ..host() };
+        let files = Files::new("[mesh]\nseeds = []\n");
+        let error = load(&files.sources(), &host).unwrap_err();
+        assert!(error.to_string().contains("starling.toml: mesh.advertise: is missing, and this host"), "{error}");
+    }
+
+    #[test]
+    fn default_address_comes_from_the_route_to_the_seeds() {
+        // 10.0.0.9 is the address of the default route.
+        let source_address = |target: SocketAddr| match target.ip().to_string().as_str() {
+            "10.99.0.1" => Some(IpAddr::from([10, 99, 0, 2])),
+            "127.0.0.1" => Some(target.ip()),
+            _ => None,
+        };
+        let host = Host { source_address, ..host() };
+        for (seeds, address) in [
+            ("'10.99.0.1:7947'", "10.99.0.2"),
+            ("'dns:seeds.example:7947', '10.77.0.1:7947', '10.99.0.1:7947'", "10.99.0.2"),
+            ("'127.0.0.1:7947'", "10.0.0.9"),
+            ("", "10.0.0.9"),
+        ] {
+            let files = Files::new(&format!("[mesh]\nseeds = [{seeds}]\n"));
+            let mesh = load(&files.sources(), &host).unwrap().config.mesh;
+            assert_eq!((mesh.advertise.to_string(), mesh.bind), (address.to_owned(), mesh.advertise), "{seeds}");
+        }
+    }
+
+    #[test]
+    fn invalid_advertise_address_causes_only_one_error() {
+        let files = Files::new("[mesh]\nadvertise = '10.0.0.1:7946'\nbind = '::'\nseeds = ['10.0.0.2:7947']\n");
+        let error = load(&files.sources(), &Host { address: None, ..host() }).unwrap_err();
+        assert_eq!(error.problems().len(), 1, "{error}");
+    }
 }

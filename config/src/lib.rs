@@ -4,61 +4,59 @@
 //! flags. A later source overrides an earlier one; `[[service]]`, `[[listener]]` and so on of all files are combined. An error names the file, the
 //! line, the key, the cause and a hint, and all errors are reported at once.
 //!
-//! To add a key, add a row to the key table in `agent.rs`, `service.rs`, `route.rs` or `edge.rs`; `keys.rs` says how.
+//! To add a key, add a row to the key table in `agent.rs`, `service.rs`, `route.rs` or `edge.rs`; `schema.rs` describes the rows.
 
 mod agent;
-mod agent_values;
-mod certificate;
 mod checks;
 mod config;
-pub mod default;
-mod diagnostics;
 mod edge;
-mod files;
 mod host;
-mod host_checks;
-mod keys;
 mod loaded;
-mod pods;
-mod ports;
 mod problem;
 mod raw;
 mod read;
-mod reference;
 mod route;
 mod schema;
 mod section;
 mod service;
-mod service_values;
 mod sources;
 pub mod suggest;
-mod syntax;
-mod types;
 
-use std::cell::RefCell;
+pub use starling_proto::Seed;
 
 use config::SCHEMA;
-use diagnostics::{Diagnostics, Findings};
-use section::Section;
+use section::{Diagnostics, Findings, Section};
 
 pub use agent::{
-    Admin, Capture, Defaults, Dns, Identity, Limits, Log, MAX_HEADER_FIELDS, Mesh, Namespace, Node, Proxy, Telemetry,
+    AccessLog, Account, Admin, Capture, Defaults, Dns, Identity, Limits, Listen, Log, MAX_HEADER_FIELDS, Mesh,
+    Namespace, Node, Pods, Proxy, Telemetry, UnknownDestination, parse_seed,
 };
-pub use agent_values::{AccessLog, Listen, UnknownDestination, parse_seed};
 pub use config::Config;
 pub use edge::{Egress, HostPort, Ingress};
 pub use host::Host;
-pub use keys::KeyChanges;
 pub use loaded::Loaded;
-pub use pods::{Account, Pods};
 pub use problem::{ConfigError, Key, Location, Problem, SetValue, Source};
 pub use read::parse_duration;
-pub use reference::reference;
 pub use route::status_codes;
-pub use service::{Health, Listener, Probe, Service};
-pub use service_values::User;
+pub use schema::KeyChanges;
+pub use service::{Health, Listener, Probe, Service, User};
 pub use sources::Sources;
-pub use starling_proto::Seed;
+
+/// Defaults that other crates need, too. All others are in the key table.
+pub mod default {
+    /// Path of the main file in the packages.
+    pub const FILE: &str = "/etc/starling/starling.toml";
+    /// `node.data_dir`
+    pub const DATA_DIR: &str = "/var/lib/starling";
+    /// `admin.socket`. `/run` is emptied at boot, so that a socket there is never older than the boot.
+    pub const ADMIN_SOCKET: &str = "/run/starling/admin.sock";
+    /// `mesh.gossip_port`: the port that users of serf and memberlist have open already.
+    pub const GOSSIP_PORT: u16 = 7946;
+    /// `mesh.quic_port`
+    pub const QUIC_PORT: u16 = 7947;
+    /// `dns.suffix`
+    pub use starling_proto::DNS_SUFFIX;
+}
 
 /// Reads and checks a configuration. It opens no sockets and reads no certificates, so a running agent can call it.
 ///
@@ -66,13 +64,12 @@ pub use starling_proto::Seed;
 /// All errors at once.
 pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
     let (read, fallback) = (sources.read()?, sources.main_location());
-    let diagnostics = Diagnostics { host, schema: &SCHEMA, fallback: fallback.clone(), found: RefCell::default() };
+    let diagnostics = Diagnostics::new(host, &SCHEMA, fallback.clone());
     let config: Option<Config> = Section::root(&diagnostics, read.table).read();
     if let Some(config) = &config {
         checks::check(config, &diagnostics);
-        ports::check(config, &diagnostics);
     }
-    let Findings { mut problems, warnings, keys, values } = diagnostics.found.into_inner();
+    let Findings { mut problems, warnings, keys, values } = diagnostics.into_findings();
     problems.sort_by(|a, b| (&a.location, &a.key).cmp(&(&b.location, &b.key)));
     problems.dedup();
     ConfigError::check(read.unknown.into_iter().chain(problems).collect())?;

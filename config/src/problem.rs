@@ -1,8 +1,10 @@
+//! Errors and warnings, with the file, the line and the key that they refer to.
+
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Where a value comes from.
+/// The source of a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// A file.
@@ -92,7 +94,7 @@ pub struct Problem {
     pub key: String,
     /// The cause.
     pub cause: String,
-    /// How to correct it.
+    /// The suggested correction.
     pub hint: String,
 }
 
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_in_a_url_is_not_shown() {
+    fn password_in_url_is_hidden() {
         for (text, shown) in [
             ("'http://me:secret@host:4318/x' is wrong", "'http://***@host:4318/x' is wrong"),
             ("http://host/a@b", "http://host/a@b"),

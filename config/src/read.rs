@@ -12,7 +12,7 @@ use super::problem::Source;
 use super::raw::{Raw, Value};
 use super::suggest::{self, did_you_mean};
 
-/// Why a value is invalid.
+/// The cause of an invalid value, and a hint.
 #[derive(Debug)]
 pub(crate) struct Invalid {
     pub(crate) cause: String,
@@ -31,7 +31,7 @@ pub(crate) const OFF: &str = "off";
 pub(crate) fn text(raw: &Raw) -> Read<&str> {
     let text = match &raw.value {
         Value::Text(text) if text.trim().is_empty() => {
-            return Err(invalid("is empty", "leave the key out to get the default"));
+            return Err(invalid("is empty", "remove the key to get the default"));
         }
         Value::Text(text) => text,
         other => return Err(invalid(format!("expected text, found {}", other.kind()), "put it in quotes")),
@@ -68,7 +68,7 @@ pub(crate) fn list(raw: &Raw) -> Read<Vec<&str>> {
         Value::Text(joined) if raw.location.is_text() => {
             if joined.trim().starts_with('[') {
                 let meant = joined.replace(['[', ']', '"', '\''], "");
-                return Err(invalid("is written as a list of a file", format!("did you mean {}?", meant.trim())));
+                return Err(invalid("has the list syntax of a file", format!("did you mean {}?", meant.trim())));
             }
             Ok(joined.split(',').map(str::trim).filter(|part| !part.is_empty()).collect())
         }
@@ -107,7 +107,7 @@ pub(crate) fn integer(raw: &Raw, range: &RangeInclusive<usize>) -> Read<usize> {
         _ => None,
     };
     if matches!(&raw.value, Value::Text(text) if is_default(text)) {
-        return Err(invalid(found, "leave the key out to get the default"));
+        return Err(invalid(found, "remove the key to get the default"));
     }
     let hint = match meant.and_then(in_range) {
         Some(meant) => format!("did you mean {meant}, without quotes?"),
@@ -137,7 +137,7 @@ pub(crate) fn boolean(raw: &Raw) -> Read<bool> {
 }
 
 /// The error for a word that is not in `known`, with the most similar one. `hint` applies if there is none.
-pub(crate) fn no_choice(cause: &str, text: &str, known: &[&str], hint: &str) -> Invalid {
+pub(crate) fn unknown_word(cause: &str, text: &str, known: &[&str], hint: &str) -> Invalid {
     let hint = match suggest::word(text, known.iter().copied()) {
         Some(meant) => did_you_mean(&meant),
         None => hint.to_owned(),
@@ -146,11 +146,11 @@ pub(crate) fn no_choice(cause: &str, text: &str, known: &[&str], hint: &str) -> 
 }
 
 /// One of `words`.
-pub(crate) fn choice<T: Copy>(raw: &Raw, words: &[(&str, T)], complaint: &str, hint: &str) -> Read<T> {
+pub(crate) fn choice<T: Copy>(raw: &Raw, words: &[(&str, T)], cause: &str, hint: &str) -> Read<T> {
     let text = text(raw)?;
     let found = words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value);
     let names: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-    found.ok_or_else(|| no_choice(complaint, text, &names, hint))
+    found.ok_or_else(|| unknown_word(cause, text, &names, hint))
 }
 
 pub(crate) fn fraction(raw: &Raw) -> Read<f64> {
@@ -182,7 +182,7 @@ pub(crate) fn fraction(raw: &Raw) -> Read<f64> {
     }
 }
 
-/// `auto` and `default`, where leaving the key out gives the default.
+/// Words such as `auto`, by which a user probably means the default.
 fn is_default(text: &str) -> bool {
     ["auto", "default", "automatic"].iter().any(|word| text.trim().eq_ignore_ascii_case(word))
 }
@@ -262,7 +262,7 @@ pub(crate) fn ip(raw: &Raw) -> Read<IpAddr> {
             return invalid(format!("'{text}' is not an IP address"), did_you_mean(&meant));
         }
         let hint = match suggest::address(text, Ipv4Addr::UNSPECIFIED) {
-            _ if is_default(text) => "leave the key out to get the default".to_owned(),
+            _ if is_default(text) => "remove the key to get the default".to_owned(),
             Some(address) if !text.bytes().all(|byte| byte.is_ascii_digit()) => {
                 format!("write the address alone, \"{}\"; ports are mesh.gossip_port and mesh.quic_port", address.ip())
             }

@@ -7,55 +7,74 @@ use std::time::Duration;
 use starling_proto::{Balance, Breaker, Priority, RetryOn, Route, ServiceName};
 use starling_routing::{CircuitBreakerPolicy, MAX_ATTEMPTS, RoutePolicy};
 
-use super::keys::keys;
 use super::raw::{Raw, Value};
-use super::read::{self, Read, invalid};
-use super::schema::Row;
+use super::read::{Read, invalid};
+use super::schema::{Field, Row, Type, keys};
 use super::section::Keys;
-use super::suggest::{self, format_duration};
-use super::types::{self, Field, Type};
+use super::suggest::format_duration;
+use super::{read, schema, suggest};
 
-// The defaults are those of `starling_routing`: a route that is not set travels as such.
+/// Names of the gRPC status codes, starting at code 1.
+const GRPC_CODES: [&str; 16] = [
+    "cancelled",
+    "unknown",
+    "invalid-argument",
+    "deadline-exceeded",
+    "not-found",
+    "already-exists",
+    "permission-denied",
+    "resource-exhausted",
+    "failed-precondition",
+    "aborted",
+    "out-of-range",
+    "unimplemented",
+    "internal",
+    "unavailable",
+    "data-loss",
+    "unauthenticated",
+];
+
+// Unset keys stay `None`, also in gossip. `starling_routing` applies the defaults.
 keys! {
     Route {
         /// Maximum time from the request to the headers of its response. `"off"`: unlimited.
-        timeout: Option<Duration> = types::timeout().optional("`defaults.timeout` of the calling node");
+        timeout: Option<Duration> = schema::timeout().optional("`defaults.timeout` of the calling node");
         /// A safe request without a response after this time is sent to another endpoint as well. `"off"`: never.
-        try_timeout: Option<Duration> = types::timeout().optional("`defaults.try_timeout` of the calling node");
+        try_timeout: Option<Duration> = schema::timeout().optional("`defaults.try_timeout` of the calling node");
         /// Maximum number of retries of a failed request. See [Retries](#retries).
-        retries: Option<u32> = types::integer(0..=Route::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));
+        retries: Option<u32> = schema::integer(0..=Route::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));
         /// Responses that are retried, besides failures of the mesh. HTTP codes from 400 to 599; `[]`: none.
         retry_on: Option<RetryOn> = Type::new("list of HTTP status codes and gRPC codes", read_retry_on)
             .optional(code(status_codes(&starling_routing::retry_on())));
         /// Allow every request to be processed twice, whatever its method.
-        repeatable: Option<bool> = types::boolean().optional(code(false));
+        repeatable: Option<bool> = schema::boolean().optional(code(false));
         /// Maximum retries per 100 requests over 10 seconds. `0`: no retries.
         retry_percent: Option<u32> = Type::new("0 to 100", percent)
             .optional(code(RoutePolicy::default().retry_percent)).key("retry_budget");
         /// Send a duplicate of a slow request to a second endpoint and use the first response. See [Hedged requests](#hedged-requests).
-        hedge: Option<bool> = types::boolean().optional(code(RoutePolicy::default().hedge));
+        hedge: Option<bool> = schema::boolean().optional(code(RoutePolicy::default().hedge));
         /// Load balancing by the load that endpoints report with each response, or by the requests and latencies that the calling node
         /// measures itself. TCP connections always use `least-request`.
-        balance: Option<Balance> = types::choice(
+        balance: Option<Balance> = schema::choice(
             &[("load", Balance::Load), ("least-request", Balance::LeastRequest)],
-            "is no way to balance",
+            "is not a load balancing method",
             "write \"load\" or \"least-request\"",
         ).optional(code("\"load\""));
         /// Time in which a new endpoint reaches its full share of the requests.
         slow_start: Option<Duration> = Type::new("duration up to `1h`, or `\"off\"`", read_slow_start)
             .optional(code(format_duration(RoutePolicy::default().slow_start)));
         /// Priority of requests without a `starling-priority` header. Load shedding rejects low priorities first.
-        priority: Option<Priority> = types::choice(
+        priority: Option<Priority> = schema::choice(
             &[
                 ("high", Priority::High),
                 ("normal", Priority::Normal),
                 ("low", Priority::Low),
                 ("background", Priority::Background),
             ],
-            "is no priority",
+            "is not a priority",
             "write \"high\", \"normal\", \"low\" or \"background\"",
         ).optional(code("\"normal\""));
-        /// Circuit breaker of each endpoint. `"off"`: never leave an endpoint out because of failures.
+        /// Circuit breaker of each endpoint. `"off"`: never eject an endpoint because of failures.
         breaker: Option<Breaker> = breaker_or_off();
     }
 }
@@ -65,9 +84,9 @@ keys! {
     #[derive(Debug, Clone, PartialEq)]
     struct BreakerKeys {
         /// Consecutive failures that open the circuit breaker.
-        failures: Option<u32> = types::integer(1..=1_000).optional(code(CircuitBreakerPolicy::default().failures));
+        failures: Option<u32> = schema::integer(1..=1_000).optional(code(CircuitBreakerPolicy::default().failures));
         /// The circuit breaker opens if fewer than this percentage of the requests of the last 10 seconds succeed. At least 5 requests are needed.
-        success: Option<u32> = types::integer(1..=100).optional(code(CircuitBreakerPolicy::default().success_percent));
+        success: Option<u32> = schema::integer(1..=100).optional(code(CircuitBreakerPolicy::default().success_percent));
         /// Time that the circuit breaker stays open the first time. It doubles each further time.
         open: Option<Duration> = up_to_an_hour().optional(code(format_duration(CircuitBreakerPolicy::default().open_min)));
         /// Maximum time that the circuit breaker stays open.
@@ -89,14 +108,16 @@ fn breaker_or_off() -> Field<'static, Option<Breaker>> {
             open_max,
         }))
     });
-    field.with(BreakerKeys::rows(), false)
+    field.with_keys(BreakerKeys::rows(), false)
 }
 
 fn breaker_off(raw: &Raw) -> Read<Breaker> {
     const HINT: &str = "write \"off\", or breaker = { failures = 5, success = 80, open = \"1s\", open_max = \"60s\" }";
-    read::or_off(raw, Breaker::Off, "is no breaker", |raw| match &raw.value {
-        Value::Text(text) if suggest::boolean(text).is_none() => Err(invalid(format!("'{text}' is no breaker"), HINT)),
-        _ => Err(invalid("is no breaker", "leave the key out: it is on by default")),
+    read::or_off(raw, Breaker::Off, "is not a circuit breaker setting", |raw| match &raw.value {
+        Value::Text(text) if suggest::boolean(text).is_none() => {
+            Err(invalid(format!("'{text}' is not a circuit breaker setting"), HINT))
+        }
+        _ => Err(invalid("is not a circuit breaker setting", "remove the key: the circuit breaker is on by default")),
     })
 }
 
@@ -105,49 +126,49 @@ keys! {
     #[derive(Debug, Clone, PartialEq)]
     struct RouteService {
         /// Service that the settings apply to. One `[[route]]` for each service.
-        service: ServiceName = types::service().required("write whose requests are meant, such as service = \"orders\"");
+        service: ServiceName = schema::service().required("write the destination service, such as service = \"orders\"");
     }
 }
 
 /// `[[route]]`: settings of this node for the requests that it sends, by service.
 pub(crate) fn routes() -> Field<'static, BTreeMap<ServiceName, Route>> {
-    fn of_the_service(row: Row) -> Row {
+    fn with_service_default(row: Row) -> Row {
         let default = if row.default == "required" { row.default } else { "that of the service".to_owned() };
-        Row { default, keys: row.keys.into_iter().map(of_the_service).collect(), ..row }
+        Row { default, keys: row.keys.into_iter().map(with_service_default).collect(), ..row }
     }
-    let rows = <(RouteService, Route)>::rows().into_iter().map(of_the_service).collect();
+    let rows = <(RouteService, Route)>::rows().into_iter().map(with_service_default).collect();
     let field = Field::new("list of tables", "none", move |section, key| {
         let mut routes = BTreeMap::new();
         let read: Vec<(RouteService, Route)> = section.tables(key);
         let keys = |index: usize| section.diagnostics.key(&format!("route[{index}].service"));
         for (index, (RouteService { service }, route)) in read.iter().enumerate() {
             if let Some(first) = read[..index].iter().position(|(other, _)| other.service == *service).map(keys) {
-                let cause = format!("'{service}' has a route already, {} ({})", first.path, first.location);
-                let hint = "write all that holds for a service in one [[route]]";
+                let cause = format!("'{service}' already has a route, {} ({})", first.path, first.location);
+                let hint = "write all settings of a service in one [[route]]";
                 section.diagnostics.report(keys(index).problem(cause, hint));
             }
             routes.insert(service.clone(), route.clone());
         }
         Some(routes)
     });
-    field.with(rows, true)
+    field.with_keys(rows, true)
 }
 
-/// A default in the reference.
+/// Formats a default as Markdown code.
 fn code(value: impl Display) -> String {
     format!("`{value}`")
 }
 
-/// Status codes as `retry_on` has them.
+/// Status codes in the syntax of `retry_on`.
 #[must_use]
 pub fn status_codes(set: &RetryOn) -> String {
     let http = set.http().map(|status| status.to_string());
-    let grpc = set.grpc().map(|status| format!("{:?}", GRPC[usize::from(status) - 1]));
+    let grpc = set.grpc().map(|status| format!("{:?}", GRPC_CODES[usize::from(status) - 1]));
     format!("[{}]", http.chain(grpc).collect::<Vec<_>>().join(", "))
 }
 
 fn up_to_an_hour() -> Type<Duration> {
-    Type::new("duration up to `1h`", hour)
+    Type::new("duration up to `1h`", read_up_to_an_hour)
 }
 
 fn percent(raw: &Raw) -> Read<u32> {
@@ -164,7 +185,7 @@ fn percent(raw: &Raw) -> Read<u32> {
     read::integer(raw, &(0..=100)).map(|percent| u32::try_from(percent).unwrap_or(u32::MAX))
 }
 
-fn hour(raw: &Raw) -> Read<Duration> {
+fn read_up_to_an_hour(raw: &Raw) -> Read<Duration> {
     let duration = read::duration(raw)?;
     if duration > Duration::from_hours(1) {
         return Err(invalid(format!("{duration:?} is out of range"), "write a duration from \"1ms\" to \"1h\""));
@@ -175,25 +196,26 @@ fn hour(raw: &Raw) -> Read<Duration> {
 fn read_slow_start(raw: &Raw) -> Read<Duration> {
     read::or_off(raw, Duration::ZERO, "is not a duration", |raw| match raw.value {
         Value::Integer(0) => Err(invalid("is not a duration", "did you mean \"off\"?")),
-        _ => hour(raw),
+        _ => read_up_to_an_hour(raw),
     })
 }
 
 /// Numbers are HTTP status codes, words are gRPC codes.
 fn read_retry_on(raw: &Raw) -> Read<RetryOn> {
-    const HINT: &str = "write statuses of HTTP from 400 to 599 and words of gRPC, such as [503, \"unavailable\"]";
+    const HINT: &str =
+        "write HTTP status codes from 400 to 599 and names of gRPC codes, such as [503, \"unavailable\"]";
     let Value::List(list) = &raw.value else {
         return Err(invalid(format!("expected a list, found {}", raw.value.kind()), HINT));
     };
     let (mut http, mut grpc) = (Vec::new(), Vec::new());
-    for one in list {
-        match &one.value {
+    for element in list {
+        match &element.value {
             Value::Integer(status) => {
-                http.push(u32::try_from(*status).map_err(|_| invalid(format!("{status} is no status"), HINT))?);
+                http.push(u32::try_from(*status).map_err(|_| invalid(format!("{status} is not a status code"), HINT))?);
             }
             Value::Text(word) => {
-                let status = GRPC.iter().position(|known| known == word);
-                let unknown = || read::no_choice("is no status of gRPC", &word.replace('_', "-"), &GRPC, HINT);
+                let status = GRPC_CODES.iter().position(|known| known == word);
+                let unknown = || read::unknown_word("is not a gRPC code", &word.replace('_', "-"), &GRPC_CODES, HINT);
                 let status = status.ok_or_else(unknown)?;
                 grpc.push(u32::try_from(status + 1).unwrap_or_default());
             }
@@ -203,22 +225,85 @@ fn read_retry_on(raw: &Raw) -> Read<RetryOn> {
     RetryOn::try_new(http, grpc).map_err(|error| invalid(error.to_string(), HINT))
 }
 
-/// The gRPC codes from 1 on.
-const GRPC: [&str; 16] = [
-    "cancelled",
-    "unknown",
-    "invalid-argument",
-    "deadline-exceeded",
-    "not-found",
-    "already-exists",
-    "permission-denied",
-    "resource-exhausted",
-    "failed-precondition",
-    "aborted",
-    "out-of-range",
-    "unimplemented",
-    "internal",
-    "unavailable",
-    "data-loss",
-    "unauthenticated",
-];
+#[cfg(test)]
+mod tests {
+    use crate::tests::Files;
+
+    /// Lines of a `[[service]]`, each with its error message.
+    const INVALID: &[(&str, &str)] = &[
+        ("weight = 0", "service[0].weight: 0 is out of range\n  hint: write a number from 1 to 10000"),
+        ("tier = 256", "service[0].tier: 256 is out of range\n  hint: write a number from 0 to 255"),
+        (
+            "limit = 'some'",
+            "service[0].limit: is not a limit\n  hint: write \"adaptive\", \"off\", or the maximum number of concurrent requests",
+        ),
+        (
+            "health = '/healthz'",
+            "service[0].health: expected a table, found text\n  hint: write [service.health], or health = { http = … }",
+        ),
+        (
+            "health = { interval = '1s' }",
+            "service[0].health.http: is missing, and so are grpc and tcp\n  hint: write health = { http = \"/healthz\" }, { grpc = \
+         \"\" } or { tcp = true }",
+        ),
+        (
+            "health = { http = '/', tcp = true }",
+            "service[0].health.http: cannot be combined with another kind of check\n  hint: write health = { http = \"/healthz\" }, { grpc = \
+         \"\" } or { tcp = true }",
+        ),
+        (
+            "health = { http = 'healthz' }",
+            "service[0].health.http: 'healthz' is not a path\n  hint: write a path such as \"/healthz\"",
+        ),
+        ("route = { timeuot = '1s' }", "service[0].route.timeuot: unknown key\n  hint: did you mean 'timeout'?"),
+        ("route = { retries = 3 }", "service[0].route.retries: 3 is out of range\n  hint: write a number from 0 to 2"),
+        (
+            "route = { retry_on = [200] }",
+            "service[0].route.retry_on: retry_on.http is 200, not 400 to 599\n  hint: write HTTP status codes from 400 to 599 and names of gRPC codes, such as [503, \"unavailable\"]",
+        ),
+        (
+            "route = { retry_on = ['gone'] }",
+            "service[0].route.retry_on: 'gone' is not a gRPC code\n  hint: write HTTP status codes from 400 to 599 and names of gRPC codes, \
+         such as [503, \"unavailable\"]",
+        ),
+        (
+            "route = { balance = 'round-robin' }",
+            "service[0].route.balance: 'round-robin' is not a load balancing method\n  hint: write \"load\" or \"least-request\"",
+        ),
+        (
+            "route = { breaker = 'on' }",
+            "service[0].route.breaker: is not a circuit breaker setting\n  hint: remove the key: the circuit breaker is on by default",
+        ),
+        (
+            "route = { breaker = 'closed' }",
+            "service[0].route.breaker: 'closed' is not a circuit breaker setting\n  hint: write \"off\", or breaker = { failures = 5, success = 80, open = \
+         \"1s\", open_max = \"60s\" }",
+        ),
+        (
+            "route = { retry_budget = 0.2 }",
+            "service[0].route.retry_budget: 0.2 is not a whole number\n  hint: it is in percent: did you mean 20?",
+        ),
+        ("route = { slow_start = 0 }", "service[0].route.slow_start: is not a duration\n  hint: did you mean \"off\"?"),
+        ("limit = '100'", "service[0].limit: is not a limit\n  hint: did you mean 100, without quotes?"),
+        (
+            "route = { breaker = { open = '2h' } }",
+            "service[0].route.breaker.open: 7200s is out of range\n  hint: write a duration from \"1ms\" to \"1h\"",
+        ),
+        (
+            "route = { priority = 'urgent' }",
+            "service[0].route.priority: 'urgent' is not a priority\n  hint: write \"high\", \"normal\", \"low\" or \"background\"",
+        ),
+    ];
+
+    #[test]
+    fn invalid_route_is_reported_with_location_and_hint() {
+        for (line, expected) in INVALID {
+            let file = format!("[[service]]\nname = 'a'\naddress = '127.0.0.1:1'\n{line}");
+            let error = Files::new(&file).load().unwrap_err().to_string();
+            assert!(error.ends_with(&format!("starling.toml:4: {expected}")), "{line}\n{error}");
+        }
+        let twice = "[[route]]\nservice = 'a'\n[[route]]\nservice = 'a'";
+        let error = Files::new(twice).load().unwrap_err().to_string();
+        assert!(error.contains("route[1].service: 'a' already has a route, route[0].service"), "{error}");
+    }
+}

@@ -1,6 +1,75 @@
-//! The key table as data, for unknown keys, variables, flags and the reference.
+//! The key table. One row declares a key: its name, type, default and description.
+//!
+//! ```text
+//! /// Maximum time to connect to another node.
+//! connect_timeout: Duration = schema::duration().default("1s");
+//! ```
+//!
+//! The reader, the check for unknown keys, the tables of `docs/reference/configuration.md` and the names of changed keys
+//! at a reload come from these rows. A key whose name differs from its field has `.key("name")`.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use starling_proto::ServiceName;
+
+use super::problem::{Location, Source};
+use super::raw::{Raw, Value};
+use super::read::{self, Read};
+use super::section::{Diagnostics, Keys, Report, Section};
 use super::suggest::nearest;
+
+/// Declares the keys of a section, and its struct unless that exists. A default may use the fields above it.
+macro_rules! keys {
+    ($(#[$meta:meta])* $vis:vis struct $name:ident { $($(#[doc = $text:literal])+ $field:ident: $value:ty = $row:expr;)+ }) => {
+        $(#[$meta])*
+        $vis struct $name {
+            $($(#[doc = $text])+ $vis $field: $value,)+
+        }
+
+        $keys!($name { $($(#[doc = $text])+ $field: $value = $row;)+ });
+
+        impl $Reload for $name {
+            #[allow(clippy::float_cmp, reason = "the same text in both files is the same number")]
+            fn compare(&mut self, running: &Self, section: &str, changes: &mut $KeyChanges) {
+                let mut rows = <Self as $crate::section::Keys>::rows().into_iter();
+                $(if let Some(row) = rows.next() && self.$field != running.$field {
+                    let key = format!("{section}.{}", row.key);
+                    if row.restart {
+                        self.$field.clone_from(&running.$field);
+                        changes.restart.push(key);
+                    } else {
+                        changes.applied.push(key);
+                    }
+                })+
+            }
+        }
+    };
+    ($name:ident { $($(#[doc = $text:literal])+ $field:ident: $value:ty = $row:expr;)+ }) => {
+        impl $crate::section::Keys for $name {
+            fn read(section: &mut $crate::section::Section<'_>) -> Option<Self> {
+                $(let $field: Option<$value> = {
+                    let row: $Field<'_, $value> = $row;
+                    row.read(section, stringify!($field))
+                };)+
+                Some(Self { $($field: $field?),+ })
+            }
+
+            #[allow(unused_variables, reason = "defaults may use the fields above them")]
+            fn rows() -> Vec<$crate::schema::Row> {
+                $(let $field: Option<$value> = None;)+
+                vec![$({
+                    let row: $Field<'_, $value> = $row;
+                    row.row(stringify!($field), &[$($text),+])
+                }),+]
+            }
+        }
+    };
+}
+pub(crate) use keys;
 
 /// One key, or a section with keys of its own.
 #[derive(Debug, Clone, Default)]
@@ -57,6 +126,232 @@ pub(crate) fn hint(word: &str, section: &str, rows: &[Row], all: &[Row]) -> Stri
     let within = elsewhere.iter().find(|other| other.name.starts_with(section));
     match within.or(elsewhere.first()) {
         Some(other) => format!("did you mean {}.{word}?", other.name),
-        None => format!("known here: {}", names(rows).join(", ")),
+        None => format!("valid keys: {}", names(rows).join(", ")),
     }
+}
+
+/// A section that exists once.
+pub(crate) trait Reload {
+    /// Lists the keys that differ from `running`, and reverts those that need a restart.
+    fn compare(&mut self, running: &Self, section: &str, changes: &mut KeyChanges);
+}
+
+/// Keys that differ between the running configuration and one that was read again.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct KeyChanges {
+    /// Keys that a reload applies.
+    pub applied: Vec<String>,
+    /// Keys that only a restart applies.
+    pub restart: Vec<String>,
+}
+
+/// Reads a value; `None`: it was reported as invalid.
+type Reader<T> = Box<dyn Fn(&Raw, Report<'_>) -> Option<T>>;
+/// Reads the value of a key from its section.
+type FieldReader<'a, T> = Box<dyn FnOnce(&mut Section<'_>, &str) -> Option<T> + 'a>;
+
+/// The type of a key, with the reader of its value.
+pub(crate) struct Type<T> {
+    /// Type and range in the reference.
+    name: String,
+    read: Reader<T>,
+    /// The value as `starling validate` shows it.
+    show: fn(&Raw) -> serde_json::Value,
+}
+
+impl<T: 'static> Type<T> {
+    pub(crate) fn new(name: impl Display, read: impl Fn(&Raw) -> Read<T> + 'static) -> Self {
+        let read =
+            move |raw: &Raw, report: Report<'_>| read(raw).map_err(|invalid| report("", &raw.location, invalid)).ok();
+        Self { name: name.to_string(), read: Box::new(read), show: Raw::to_json }
+    }
+
+    /// A path, which is shown as it is resolved.
+    pub(crate) fn path(name: &str, read: impl Fn(&Raw) -> Read<T> + 'static) -> Self {
+        Self { show: read::shown_path, ..Self::new(name, read) }
+    }
+
+    /// Must be set. `hint` is shown if the key is missing.
+    pub(crate) fn required(self, hint: &'static str) -> Field<'static, T> {
+        Field::new(self.name.clone(), "required", move |section, key| self.read(section, key, Some(hint)))
+    }
+
+    /// `None` if it is not set. `default` describes that case in the reference.
+    pub(crate) fn optional(self, default: impl Display) -> Field<'static, Option<T>> {
+        Field::new(self.name.clone(), default, move |section, key| Some(self.read(section, key, None)))
+    }
+
+    /// A constant default, written as in an environment variable.
+    pub(crate) fn default(self, value: impl Display) -> Field<'static, T> {
+        let (value, quoted) = (value.to_string(), format!("`\"{value}\"`"));
+        let shown = if self.name.contains(&quoted) { quoted } else { format!("`{value}`") };
+        Field::new(self.name.clone(), shown, move |section, key| {
+            let location = Location { source: Source::Default, line: None };
+            let default = Raw { location, index: 0, value: Value::Text(value) };
+            self.read(section, key, None).or_else(|| (self.read)(&default, &|_, _, _| ()))
+        })
+    }
+
+    /// A computed default. `default` describes it in the reference.
+    pub(crate) fn or_else<'a>(
+        self,
+        default: &str,
+        value: impl FnOnce(&Diagnostics<'_>) -> Option<T> + 'a,
+    ) -> Field<'a, T> {
+        Field::new(self.name.clone(), default, move |section, key| {
+            self.read(section, key, None).or_else(|| value(section.diagnostics))
+        })
+    }
+
+    /// Empty if it is not set.
+    pub(crate) fn or_empty(self) -> Field<'static, T>
+    where
+        T: Default,
+    {
+        self.or_else("none", |_| Some(T::default()))
+    }
+
+    pub(crate) fn read(&self, section: &mut Section<'_>, key: &str, required: Option<&str>) -> Option<T> {
+        section.value(key, required, self.show, &self.read)
+    }
+}
+
+/// A row of the key table, with the reader of its value.
+pub(crate) struct Field<'a, T> {
+    row: Row,
+    read: FieldReader<'a, T>,
+}
+
+impl<'a, T: 'a> Field<'a, T> {
+    pub(crate) fn new(
+        kind: impl Display,
+        default: impl Display,
+        read: impl FnOnce(&mut Section<'_>, &str) -> Option<T> + 'a,
+    ) -> Self {
+        let row = Row { kind: kind.to_string(), default: default.to_string(), ..Row::default() };
+        Self { row, read: Box::new(read) }
+    }
+
+    /// Names the key, if it differs from the field.
+    pub(crate) fn key(mut self, key: &'static str) -> Self {
+        self.row.key = key;
+        self
+    }
+
+    /// A change needs a restart.
+    pub(crate) fn restart(mut self) -> Self {
+        self.row.restart = true;
+        self
+    }
+
+    /// The field is a section with these keys.
+    pub(crate) fn with_keys(mut self, keys: Vec<Row>, repeated: bool) -> Self {
+        (self.row.keys, self.row.repeated) = (keys, repeated);
+        self
+    }
+
+    /// Checks the value together with the section.
+    pub(crate) fn check(self, check: impl FnOnce(&Section<'_>, &T) + 'a) -> Self {
+        let read = move |section: &mut Section<'_>, key: &str| {
+            let value = (self.read)(section, key)?;
+            check(section, &value);
+            Some(value)
+        };
+        Self { row: self.row, read: Box::new(read) }
+    }
+
+    pub(crate) fn map<U: 'a>(self, f: impl FnOnce(T) -> U + 'a) -> Field<'a, U> {
+        Field { row: self.row, read: Box::new(move |section, key| (self.read)(section, key).map(f)) }
+    }
+
+    pub(crate) fn read(self, section: &mut Section<'_>, name: &'static str) -> Option<T> {
+        (self.read)(section, if self.row.key.is_empty() { name } else { self.row.key })
+    }
+
+    /// The row, with the lines of its description.
+    pub(crate) fn row(self, name: &'static str, text: &[&str]) -> Row {
+        let text = text.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ");
+        Row { key: if self.row.key.is_empty() { name } else { self.row.key }, text, ..self.row }
+    }
+}
+
+/// `[name]`; its defaults if it is not set.
+pub(crate) fn section<T: Keys>() -> Field<'static, T> {
+    #[allow(clippy::redundant_closure_for_method_calls, reason = "the method is not general enough over lifetimes")]
+    Field::new("section", "", |section, key| section.section(key)).with_keys(T::rows(), false)
+}
+
+/// A section within another one.
+pub(crate) fn table<T: Keys>() -> Field<'static, Option<T>> {
+    Field::new("table", "none", |section, key| Some(section.table(key))).with_keys(T::rows(), false)
+}
+
+/// `[[name]]`
+pub(crate) fn tables<T: Keys>(default: &str) -> Field<'static, Vec<T>> {
+    Field::new("list of tables", default, |section, key| Some(section.tables(key))).with_keys(T::rows(), true)
+}
+
+/// A list. Each invalid element is reported with its index and location, and skipped.
+pub(crate) fn list<T: 'static>(name: &str, read: fn(&str) -> Read<T>) -> Type<Vec<T>> {
+    let read = move |raw: &Raw, report: Report<'_>| {
+        let texts = read::list(raw).map_err(|invalid| report("", &raw.location, invalid)).ok()?;
+        let location = |index: usize| match &raw.value {
+            Value::List(list) => &list[index].location,
+            _ => &raw.location,
+        };
+        let element = |(index, text): (usize, &str)| {
+            read(text.trim()).map_err(|invalid| report(&format!("[{index}]"), location(index), invalid)).ok()
+        };
+        Some(texts.into_iter().enumerate().filter_map(element).collect())
+    };
+    Type { name: name.to_owned(), read: Box::new(read), show: Raw::to_json }
+}
+
+/// A whole number in a range that `T` can hold.
+pub(crate) fn integer<T: FromStr + 'static>(range: RangeInclusive<usize>) -> Type<T> {
+    let name = format!("{} to {}", range.start(), range.end());
+    Type::new(name, move |raw| {
+        let number = read::integer(raw, &range)?;
+        number.to_string().parse().map_err(|_| read::invalid(format!("{number} is out of range"), ""))
+    })
+}
+
+/// One of several words.
+pub(crate) fn choice<T: Copy + 'static>(
+    words: &'static [(&str, T)],
+    cause: &'static str,
+    hint: &'static str,
+) -> Type<T> {
+    Type::new(listed(words.iter().map(|(word, _)| *word)), move |raw| read::choice(raw, words, cause, hint))
+}
+
+/// `` `"a"`, `"b"` or `"c"` ``
+pub(crate) fn listed<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+    let words = words.into_iter().map(|word| format!("`{word:?}`")).collect::<Vec<_>>().join(", ");
+    words.rsplit_once(", ").map_or(words.clone(), |(rest, last)| format!("{rest} or {last}"))
+}
+
+pub(crate) fn port() -> Type<u16> {
+    Type { name: "port".to_owned(), ..integer(1..=65_535) }
+}
+
+pub(crate) fn boolean() -> Type<bool> {
+    Type::new("boolean", read::boolean)
+}
+
+pub(crate) fn path() -> Type<PathBuf> {
+    Type::path("path", read::path)
+}
+
+pub(crate) fn duration() -> Type<Duration> {
+    Type::new("duration", read::duration)
+}
+
+/// A duration, or [`starling_proto::Route::NO_TIMEOUT`].
+pub(crate) fn timeout() -> Type<Duration> {
+    Type::new("duration or `\"off\"`", read::timeout)
+}
+
+pub(crate) fn service() -> Type<ServiceName> {
+    Type::new("service", read::service)
 }

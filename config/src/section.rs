@@ -1,11 +1,11 @@
-//! A section while it is read. Keys that remain at the end are unknown.
+//! Reading of sections, and the errors and warnings that it collects. Keys that remain in a section at the end are unknown.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
-use super::diagnostics::Diagnostics;
 use super::host::Host;
-use super::problem::{Key, Location, SetValue, Source};
+use super::problem::{Key, Location, Problem, SetValue, Source};
 use super::raw::{Raw, Table, Value};
 use super::read::Invalid;
 use super::schema::{self, Row};
@@ -34,30 +34,22 @@ impl<A: Keys, B: Keys> Keys for (A, B) {
 pub(crate) fn defaults<T: Keys>() -> Option<T> {
     let host = Host { name: None, address: None, source_address: |_| None, cores: NonZeroUsize::MIN };
     let fallback = Location { source: Source::Default, line: None };
-    let diagnostics = Diagnostics { host: &host, schema: &[], fallback, found: RefCell::default() };
+    let diagnostics = Diagnostics::new(&host, &[], fallback);
     T::read(&mut Section::root(&diagnostics, Table::new()))
 }
 
-/// Reports an invalid part of a value: its index such as `[1]`, or "", and its place.
+/// Reports an invalid part of a value: its index such as `[1]`, or "", and its location.
 pub(crate) type Report<'a> = &'a dyn Fn(&str, &Location, Invalid);
 
+/// A section while it is read.
 pub(crate) struct Section<'a> {
     pub(crate) diagnostics: &'a Diagnostics<'a>,
-    /// With indices among all sections of that name, such as `service[3]`; empty for the root.
+    /// Path with indices across all files, such as `service[3]`; empty for the root.
     id: String,
-    /// With indices within one file, as messages name it.
+    /// Path with indices within one file, as messages show it.
     path: String,
     location: Location,
     table: Table,
-}
-
-fn join(path: &str, key: &str) -> String {
-    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
-}
-
-/// `service.route` for `service[0].route`.
-fn without_indices(path: &str) -> String {
-    path.split('[').map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)).collect()
 }
 
 impl<'a> Section<'a> {
@@ -75,7 +67,7 @@ impl<'a> Section<'a> {
         read: &dyn Fn(&Raw, Report<'_>) -> Option<T>,
     ) -> Option<T> {
         let Some(raw) = self.table.remove(name) else {
-            // A key with nearly this name is reported as unknown, with this one as its hint.
+            // A misspelled key is reported as unknown, with this name in the hint.
             let is_misspelt = self.table.keys().any(|word| nearest(word, [name]).is_some());
             if let Some(hint) = required.filter(|_| !is_misspelt) {
                 self.report(name, "is missing", hint);
@@ -102,7 +94,7 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// Takes a section that exists once. One that is not set has its defaults.
+    /// Takes a section that exists once. A section that is not set has its defaults.
     pub(crate) fn section<T: Keys>(&mut self, name: &str) -> Option<T> {
         let (location, table) = match self.table.remove(name) {
             None => (self.diagnostics.fallback.clone(), Table::new()),
@@ -158,7 +150,7 @@ impl<'a> Section<'a> {
                     let id = format!("{}[{}]", join(&self.id, name), read.len());
                     match self.inner(id.clone(), path, location, table).read::<T>() {
                         Some(section) => read.push(section),
-                        // The next one takes its place.
+                        // The next section gets this index.
                         None => self.diagnostics.found.borrow_mut().keys.retain(|path, _| !path.starts_with(&id)),
                     }
                 }
@@ -174,7 +166,7 @@ impl<'a> Section<'a> {
         Section { diagnostics: self.diagnostics, id, path, location, table }
     }
 
-    /// Reads all keys, and reports what is left as unknown.
+    /// Reads all keys, and reports the remaining ones as unknown.
     pub(crate) fn read<T: Keys>(mut self) -> Option<T> {
         let value = T::read(&mut self);
         let (name, rows) = (without_indices(&self.path), T::rows());
@@ -187,21 +179,90 @@ impl<'a> Section<'a> {
         value
     }
 
-    /// Is the value one word instead of a table?
+    /// Whether the value is a word instead of a table.
     pub(crate) fn is_word(&self, name: &str) -> bool {
         matches!(self.table.get(name), Some(Raw { value: Value::Text(_) | Value::Bool(_), .. }))
     }
 
-    /// Is this key set, with a valid value or not?
+    /// Whether this key is set, even to an invalid value.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         self.diagnostics.is_set(&join(&self.id, name))
     }
 
-    /// Reports a key. One that is not set is at the place of the section.
+    /// Reports a key. A key that is not set gets the location of the section.
     pub(crate) fn report(&self, name: &str, cause: &str, hint: &str) {
         let missing = || Key { path: join(&self.path, name), location: self.location.clone() };
         let id = join(&self.id, name);
         let key = if self.diagnostics.is_set(&id) { self.diagnostics.key(&id) } else { missing() };
         self.diagnostics.report(key.problem(cause, hint));
+    }
+}
+
+fn join(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+}
+
+/// `service.route` for `service[0].route`.
+fn without_indices(path: &str) -> String {
+    path.split('[').map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)).collect()
+}
+
+/// Errors, warnings and the locations of keys, collected while a configuration is read.
+#[derive(Debug)]
+pub(crate) struct Diagnostics<'a> {
+    pub(crate) host: &'a Host,
+    /// All sections.
+    schema: &'a [Row],
+    /// The location of keys that are not set.
+    fallback: Location,
+    found: RefCell<Findings>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) problems: Vec<Problem>,
+    pub(crate) warnings: Vec<Problem>,
+    /// The keys and sections that are set, such as `service[2].name`. Unlike in messages, the index counts in all files.
+    pub(crate) keys: BTreeMap<String, Key>,
+    /// The values that are set, in the order of the key table.
+    pub(crate) values: Vec<SetValue>,
+}
+
+impl<'a> Diagnostics<'a> {
+    pub(crate) fn new(host: &'a Host, schema: &'a [Row], fallback: Location) -> Self {
+        Self { host, schema, fallback, found: RefCell::default() }
+    }
+
+    pub(crate) fn into_findings(self) -> Findings {
+        self.found.into_inner()
+    }
+
+    /// The values that are set so far.
+    pub(crate) fn values(&self) -> Vec<SetValue> {
+        self.found.borrow().values.clone()
+    }
+
+    pub(crate) fn report(&self, problem: Problem) {
+        self.found.borrow_mut().problems.push(problem);
+    }
+
+    pub(crate) fn warn(&self, problem: Problem) {
+        self.found.borrow_mut().warnings.push(problem);
+    }
+
+    /// Whether this key is set, even to an invalid value.
+    pub(crate) fn is_set(&self, path: &str) -> bool {
+        self.found.borrow().keys.contains_key(path)
+    }
+
+    /// Whether this key has an error.
+    pub(crate) fn is_reported(&self, path: &str) -> bool {
+        self.found.borrow().problems.iter().any(|problem| problem.key == path)
+    }
+
+    /// A key, set or not.
+    pub(crate) fn key(&self, path: &str) -> Key {
+        let known = self.found.borrow().keys.get(path).cloned();
+        known.unwrap_or_else(|| Key { path: path.to_owned(), location: self.fallback.clone() })
     }
 }

@@ -1,50 +1,62 @@
-//! `[[service]]` and `[[listener]]`: services of this node, and ports of this host that lead to services.
+//! `[[service]]` and `[[listener]]`: services of this node, and local ports that forward to services.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use starling_proto::{Protocol, Route, ServiceName, SplitBy};
+use nix::unistd;
+use starling_proto::{Protocol, Route, ServiceName, SplitBy, SplitByError};
 use starling_routing::ConcurrencyLimit;
 
-use super::keys::keys;
-use super::read;
-use super::service_values::{self as values, User};
-use super::types::{self, Type};
+use super::raw::{Raw, Value};
+use super::read::{Invalid, Read, invalid, text};
+use super::schema::{Type, keys};
+use super::section::Section;
+use super::suggest::did_you_mean;
+use super::{read, schema, suggest};
+
+/// Limits of `service.labels`, so that a record of the catalog stays below 4 KiB.
+const MAX_LABELS: usize = 16;
+const MAX_LABEL_BYTES: usize = 200;
+/// Maximum of `service.limit`.
+const MAX_LIMIT: usize = 1_000_000;
+
+/// Examples of a valid `service.health`.
+const HEALTH_HINT: &str = "write health = { http = \"/healthz\" }, { grpc = \"\" } or { tcp = true }";
 
 keys! {
-    /// `[[service]]`: offered by this node.
+    /// `[[service]]`: a service that this node offers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Service {
         /// Name of the service. A node offers one endpoint of a service.
-        name: ServiceName = types::service().required("write the name that callers use, such as name = \"orders\"");
+        name: ServiceName = schema::service().required("write the name that callers use, such as name = \"orders\"");
         /// Address where the program listens, such as `127.0.0.1:8080`.
-        address: SocketAddr = Type::new("address", values::local_address)
-            .required("write where it listens, such as address = \"127.0.0.1:8080\"");
+        address: SocketAddr = Type::new("address", read_local_address)
+            .required("write the address of the program, such as address = \"127.0.0.1:8080\"");
         /// Protocol of the program. See [Protocols](#protocols).
-        protocol: Protocol = values::protocol().default("http");
+        protocol: Protocol = protocol_type().default("http");
         /// Port that clients use.
-        port: u16 = types::port().or_else("port of `service.address`", |_| Some(address?.port()));
+        port: u16 = schema::port().or_else("port of `service.address`", |_| Some(address?.port()));
         /// Labels, such as `{ version = "v1" }`. At most 16, each with up to 200 bytes including its value.
-        labels: BTreeMap<String, String> = Type::new("table of strings", values::labels).or_else("none", |_| Some(BTreeMap::new()));
+        labels: BTreeMap<String, String> = Type::new("table of strings", read_labels).or_empty();
         /// Session affinity: keep the requests of a user at one endpoint, by the cookie, header or caller that this names, such as
         /// `"cookie:session"`. See [Session affinity](#session-affinity).
-        split_by: Option<SplitBy> = Type::new("list of keys", values::split_by).optional("none");
+        split_by: Option<SplitBy> = Type::new("list of keys", read_split_by).optional("none");
         /// User that the program runs as, by name or number. See [Calling service](#calling-service).
-        user: Option<User> = Type::new("string or integer", values::user).optional("none");
+        user: Option<User> = Type::new("string or integer", read_user).optional("none");
         /// Control group (version 2) of the program, such as `/system.slice/web.service`, including all groups below it.
-        cgroup: Option<PathBuf> = Type::new("string", values::cgroup).optional("none");
+        cgroup: Option<PathBuf> = Type::new("string", read_cgroup).optional("none");
         /// Active health check: [`[service.health]`](#servicehealth).
-        health: Option<Health> = types::table();
+        health: Option<Health> = schema::table();
         /// Capacity relative to other endpoints: one with 200 gets twice the requests.
-        weight: u32 = values::weight().default(100);
+        weight: u32 = weight_type().default(100);
         /// Failover priority. Endpoints of tier 1 get requests only if too few endpoints of tier 0 are healthy.
-        tier: u8 = types::integer(0..=255).default(0);
+        tier: u8 = schema::integer(0..=255).default(0);
         /// Maximum number of concurrent requests to the program. See [Concurrency limit](#concurrency-limit).
-        limit: ConcurrencyLimit = values::limit().default("adaptive");
+        limit: ConcurrencyLimit = limit_type().default("adaptive");
         /// Timeouts, retries and load balancing for this service: [`[service.route]`](#serviceroute).
-        route: Route = types::table().map(Option::unwrap_or_default);
+        route: Route = schema::table().map(Option::unwrap_or_default);
     }
 }
 
@@ -53,23 +65,23 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Health {
         /// Send `GET` for this path, such as `/healthz`. Status codes 2xx and 3xx are healthy.
-        http: Option<String> = Type::new("path", values::url_path).optional("none");
+        http: Option<String> = Type::new("path", read_url_path).optional("none");
         /// Call `grpc.health.v1.Health/Check` for this service, `""` for the whole server. `SERVING` is healthy.
-        grpc: Option<String> = Type::new("string", values::grpc_service).optional("none");
+        grpc: Option<String> = Type::new("string", read_grpc_service).optional("none");
         /// Open a connection. An accepted connection is healthy.
-        tcp: Option<bool> = Type::new("`true`", read::boolean).optional("none").check(values::check_probes);
+        tcp: Option<bool> = Type::new("`true`", read::boolean).optional("none").check(check_probes);
         /// Time between checks, with 10 % jitter. An unhealthy endpoint is checked at least twice a second.
-        interval: Duration = types::duration().default("2s");
+        interval: Duration = schema::duration().default("2s");
         /// Timeout of a check.
-        timeout: Duration = types::duration().default("1s");
+        timeout: Duration = schema::duration().default("1s");
         /// Consecutive successes that make an endpoint healthy.
-        healthy: u32 = types::integer(1..=100).default(2);
+        healthy: u32 = schema::integer(1..=100).default(2);
         /// Consecutive failures that make an endpoint unhealthy. After the first failure, the next checks follow at once.
-        unhealthy: u32 = types::integer(1..=100).default(3);
+        unhealthy: u32 = schema::integer(1..=100).default(3);
     }
 }
 
-/// What a health check sends.
+/// The request of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
     /// GET of this path; 2xx and 3xx are healthy.
@@ -81,7 +93,7 @@ pub enum Probe {
 }
 
 impl Health {
-    /// What is sent: exactly one of `http`, `grpc` and `tcp` is set.
+    /// The request of this check. Exactly one of `http`, `grpc` and `tcp` is set.
     #[must_use]
     pub fn probe(&self) -> Probe {
         match self {
@@ -93,17 +105,165 @@ impl Health {
 }
 
 keys! {
-    /// `[[listener]]`: a port of this host that leads to a service.
+    /// `[[listener]]`: a local port that forwards to a service.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Listener {
         /// Address where programs of this host connect, such as `127.0.0.1:9001`.
         address: SocketAddr = Type::new("address", read::address)
-            .required("write where to listen, such as address = \"127.0.0.1:9001\"");
-        /// Service that the port leads to.
-        service: ServiceName = types::service().required("write where it leads, such as service = \"orders\"");
+            .required("write the listen address, such as address = \"127.0.0.1:9001\"");
+        /// Service that the port forwards to.
+        service: ServiceName = schema::service().required("write the destination service, such as service = \"orders\"");
         /// Protocol of the clients. Required for `udp`.
-        protocol: Option<Protocol> = values::protocol().optional("that of the service");
+        protocol: Option<Protocol> = protocol_type().optional("that of the service");
         /// Calling service of all connections to this port. The certificate must name it.
-        source: Option<ServiceName> = types::service().optional("determined");
+        source: Option<ServiceName> = schema::service().optional("determined");
+    }
+}
+
+/// A user of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum User {
+    /// User id.
+    Id(u32),
+    /// User name, looked up when the node starts.
+    Name(String),
+}
+
+impl User {
+    /// The user id on this host; `None` if there is not a user of that name.
+    #[must_use]
+    pub fn uid(&self) -> Option<u32> {
+        match self {
+            Self::Id(id) => Some(*id),
+            Self::Name(name) => unistd::User::from_name(name).ok().flatten().map(|user| user.uid.as_raw()),
+        }
+    }
+}
+
+fn protocol_type() -> Type<Protocol> {
+    Type::new(schema::listed(Protocol::ALL.iter().map(|protocol| protocol.as_str())), read::protocol)
+}
+
+pub(crate) fn weight_type() -> Type<u32> {
+    schema::integer(1..=10_000)
+}
+
+pub(crate) fn limit_type() -> Type<ConcurrencyLimit> {
+    Type::new(format!("`\"adaptive\"`, `\"off\"` or 1 to {MAX_LIMIT}"), read_limit)
+}
+
+/// An address that a client can connect to.
+fn read_local_address(raw: &Raw) -> Read<SocketAddr> {
+    let address = read::address_or(raw, Ipv4Addr::LOCALHOST)?;
+    if address.ip().is_unspecified() {
+        let ip = if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+        let meant = SocketAddr::new(ip, address.port());
+        return Err(invalid(format!("{address} is not an address to connect to"), did_you_mean(&meant)));
+    }
+    Ok(address)
+}
+
+fn read_limit(raw: &Raw) -> Read<ConcurrencyLimit> {
+    read::or_off(raw, ConcurrencyLimit::Off, "is not a limit", |raw| match &raw.value {
+        Value::Text(text) if text == "adaptive" => Ok(ConcurrencyLimit::default()),
+        Value::Integer(_) => {
+            let limit = read::integer(raw, &(1..=MAX_LIMIT))?;
+            Ok(ConcurrencyLimit::Fixed(u32::try_from(limit).unwrap_or(u32::MAX)))
+        }
+        Value::Text(text) if suggest::count(text).is_some_and(|count| count > 0) => {
+            let meant = suggest::count(text).unwrap_or_default();
+            Err(invalid("is not a limit", format!("did you mean {meant}, without quotes?")))
+        }
+        _ => {
+            Err(invalid("is not a limit", "write \"adaptive\", \"off\", or the maximum number of concurrent requests"))
+        }
+    })
+}
+
+fn read_split_by(raw: &Raw) -> Read<SplitBy> {
+    const HINT: &str = "write \"cookie:NAME\", \"header:NAME\" or \"caller\", or several with commas between them";
+    let keys = text(raw)?;
+    if keys.len() > MAX_LABEL_BYTES {
+        return Err(invalid(format!("has {} bytes", keys.len()), format!("write at most {MAX_LABEL_BYTES}")));
+    }
+    keys.parse().map_err(|error: SplitByError| invalid(error.to_string(), HINT))
+}
+
+fn read_labels(raw: &Raw) -> Read<BTreeMap<String, String>> {
+    const HINT: &str = "write labels = { version = \"v1\" }";
+    let Value::Table(table) = &raw.value else {
+        return Err(invalid(format!("expected a table, found {}", raw.value.kind()), HINT));
+    };
+    if table.len() > MAX_LABELS {
+        return Err(invalid(format!("has {} labels", table.len()), format!("the limit is {MAX_LABELS}")));
+    }
+    let label = |(key, raw): (&String, &Raw)| {
+        let value = text(raw).map_err(|Invalid { cause, .. }| invalid(format!("'{key}': {cause}"), HINT))?;
+        if key.len() + value.len() > MAX_LABEL_BYTES || key.chars().chain(value.chars()).any(char::is_control) {
+            let cause = format!("'{key}' is too long or has control characters");
+            return Err(invalid(cause, format!("a label has at most {MAX_LABEL_BYTES} bytes with its value")));
+        }
+        Ok((key.clone(), value.to_owned()))
+    };
+    table.iter().map(label).collect()
+}
+
+fn read_user(raw: &Raw) -> Read<User> {
+    let number = match &raw.value {
+        Value::Integer(number) => Some(*number),
+        _ => text(raw)?.parse().ok(),
+    };
+    match number {
+        // The system uses the highest id for "no user".
+        Some(id) => match u32::try_from(id) {
+            Ok(id) if id != u32::MAX => Ok(User::Id(id)),
+            _ => Err(invalid(format!("{id} is not a user"), "write a user name or ID, such as \"web\" or 1000")),
+        },
+        None => Ok(User::Name(text(raw)?.to_owned())),
+    }
+}
+
+/// A path within the hierarchy of control groups.
+fn read_cgroup(raw: &Raw) -> Read<PathBuf> {
+    const HINT: &str = "write it as `systemctl show -p ControlGroup UNIT` does, such as \"/system.slice/web.service\"";
+    let text = text(raw)?;
+    let path = Path::new(text);
+    let is_normal = path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
+    if text.starts_with("/sys/fs/cgroup") {
+        let within = text.trim_start_matches("/sys/fs/cgroup");
+        return Err(invalid(format!("'{text}' is a file system path"), did_you_mean(&within)));
+    }
+    if !path.is_absolute() || !is_normal || path.components().count() < 2 {
+        return Err(invalid(format!("'{text}' is not a control group"), HINT));
+    }
+    Ok(path.components().collect())
+}
+
+/// A gRPC service; empty for the whole server.
+fn read_grpc_service(raw: &Raw) -> Read<String> {
+    match &raw.value {
+        Value::Text(name) => Ok(name.clone()),
+        other => Err(invalid(format!("expected text, found {}", other.kind()), HEALTH_HINT)),
+    }
+}
+
+/// Checks that exactly one of `http`, `grpc` and `tcp` is set. Runs at `tcp`, which is read last.
+#[allow(clippy::ref_option, clippy::trivially_copy_pass_by_ref, reason = "checks of keys take a reference")]
+fn check_probes(section: &Section<'_>, tcp: &Option<bool>) {
+    match ["http", "grpc", "tcp"].into_iter().filter(|probe| section.is_set(probe)).count() {
+        0 => section.report("http", "is missing, and so are grpc and tcp", HEALTH_HINT),
+        1 if *tcp == Some(false) => section.report("tcp", "leaves nothing to check", "remove health"),
+        1 => {}
+        _ => section.report("http", "cannot be combined with another kind of check", HEALTH_HINT),
+    }
+}
+
+fn read_url_path(raw: &Raw) -> Read<String> {
+    let text = text(raw)?;
+    let is_valid = text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#');
+    if is_valid {
+        Ok(text.to_owned())
+    } else {
+        Err(invalid(format!("'{text}' is not a path"), "write a path such as \"/healthz\""))
     }
 }

@@ -28,7 +28,7 @@ const PROTOCOLS: &[(&str, &str)] = &[
 ];
 
 /// Lower case, with ASCII letters instead of full-width ones.
-fn plain(text: &str) -> String {
+fn normalize(text: &str) -> String {
     let ordinary = |c: char| match c {
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
         _ => c.to_ascii_lowercase(),
@@ -38,14 +38,14 @@ fn plain(text: &str) -> String {
 
 /// The word of `known` that differs in case or in a few letters.
 pub fn word<'a>(text: &str, known: impl IntoIterator<Item = &'a str> + Clone) -> Option<&'a str> {
-    let lower = plain(text);
+    let lower = normalize(text);
     let same = known.clone().into_iter().find(|word| *word == lower);
     same.or_else(|| nearest(&lower, known))
 }
 
 /// A protocol by its name in other systems, or with a spelling mistake.
 pub fn protocol(text: &str) -> Option<&'static str> {
-    let lower = plain(text);
+    let lower = normalize(text);
     let alias =
         PROTOCOLS.iter().find(|(_, aliases)| aliases.split(' ').any(|alias| alias == lower)).map(|(name, _)| *name);
     alias.or_else(|| word(&lower, PROTOCOLS.iter().map(|(name, _)| *name)))
@@ -102,7 +102,7 @@ pub fn format_duration(duration: Duration) -> String {
 pub fn address(text: &str, any: Ipv4Addr) -> Option<SocketAddr> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
     let authority = rest.split('/').next().unwrap_or_default();
-    let usual = match scheme {
+    let default_port = match scheme {
         "http" => "80",
         "https" => "443",
         _ => "",
@@ -110,26 +110,26 @@ pub fn address(text: &str, any: Ipv4Addr) -> Option<SocketAddr> {
     let (host, port) = match authority.rsplit_once(':') {
         Some(parts) => parts,
         None if authority.bytes().all(|byte| byte.is_ascii_digit()) => ("", authority),
-        None => (authority, usual),
+        None => (authority, default_port),
     };
     let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
     let ip = match host.trim_matches(['[', ']']) {
         "" | "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
         "*" => IpAddr::V4(any),
-        // The last group of an IPv6 address is no port unless it looks like one.
+        // The last group of an IPv6 address is not a port unless it looks like one.
         host if host.contains(':') && port < 10 => return None,
         host => host.parse().ok()?,
     };
     Some(SocketAddr::new(ip, port))
 }
 
-/// A service's name with capitals or underscores, or with a dot at its end.
+/// Corrects a service name with upper case, underscores or a trailing dot.
 pub fn service(text: &str) -> Option<String> {
     let lower = text.trim().trim_end_matches('.').to_ascii_lowercase().replace(['_', ' '], "-");
     (lower != text && lower.parse::<ServiceName>().is_ok()).then_some(lower)
 }
 
-/// Why a text is probably not meant as a path, and a hint.
+/// Cause and hint, if the text is probably not meant as a path.
 pub fn not_a_path(text: &str) -> Option<(String, String)> {
     let lower = text.to_ascii_lowercase();
     if let Some(rest) = text.strip_prefix('~') {
@@ -139,18 +139,18 @@ pub fn not_a_path(text: &str) -> Option<(String, String)> {
                 let meant = PathBuf::from(home).join(rest.trim_start_matches('/'));
                 format!("did you mean \"{}\"?", meant.display())
             }
-            None => "write the whole path".to_owned(),
+            None => "write the full path".to_owned(),
         };
-        return Some((format!("'{text}': ~ is expanded by a shell only, and was not"), hint));
+        return Some((format!("'{text}': ~ is expanded by a shell only"), hint));
     }
     if text.starts_with('$') || text.contains("${") {
-        return Some((format!("'{text}': variables are not expanded here"), "write the whole path".to_owned()));
+        return Some((format!("'{text}': variables are not expanded here"), "write the full path".to_owned()));
     }
     if text.contains(char::is_control) {
-        return Some(("has more than one line: it is no path".to_owned(), "write the path of a file".to_owned()));
+        return Some(("has more than one line: it is not a path".to_owned(), "write the path of a file".to_owned()));
     }
     if text.trim() != text {
-        return Some((format!("'{text}' begins or ends with a blank"), format!("did you mean \"{}\"?", text.trim())));
+        return Some((format!("'{text}' begins or ends with a space"), format!("did you mean \"{}\"?", text.trim())));
     }
     for scheme in ["file://", "unix://", "unix:"] {
         if let Some(path) = text.strip_prefix(scheme) {
@@ -165,12 +165,12 @@ pub fn not_a_path(text: &str) -> Option<(String, String)> {
     }
     if matches!(text.as_bytes(), [drive, b':', b'\\' | b'/', ..] if drive.is_ascii_alphabetic()) {
         return Some((
-            format!("'{text}' is a path of Windows"),
-            "write one of this host, such as \"/var/lib/starling\"".to_owned(),
+            format!("'{text}' is a Windows path"),
+            "write a path of this host, such as \"/var/lib/starling\"".to_owned(),
         ));
     }
     let is_word = boolean(text).is_some() && lower.len() > 1 || ["auto", "default", "system"].contains(&&*lower);
-    let hint = || format!("leave the key out to get the default; a file of that name is \"./{text}\"");
+    let hint = || format!("remove the key to get the default; a file of that name is \"./{text}\"");
     is_word.then(|| (format!("'{text}' is a word, not a path"), hint()))
 }
 
@@ -184,7 +184,7 @@ pub fn look_alike(character: char) -> Option<(&'static str, &'static str)> {
         '\u{2000}'..='\u{200a}' | '\u{3000}' => ("a wide space", "a space"),
         '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{ad}' => ("an invisible character", "nothing"),
         '–' | '—' | '‐' | '‑' | '−' => ("a dash", "-"),
-        '\u{ff01}'..='\u{ff5e}' => ("a wide character", "the ordinary one"),
+        '\u{ff01}'..='\u{ff5e}' => ("a wide character", "the ASCII character"),
         _ => return None,
     })
 }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_of_other_forms_get_the_nearest_valid_one() {
+    fn duration_in_another_format_gets_the_nearest_valid_one() {
         for (text, expected) in [
             ("1.5s", "1500ms"),
             ("1,5s", "1500ms"),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_other_forms_are_understood() {
+    fn address_in_another_format_gets_a_suggestion() {
         for (text, expected) in [
             ("8080", "127.0.0.1:8080"),
             (":8080", "127.0.0.1:8080"),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_other_systems_are_known() {
+    fn terms_of_other_systems_get_a_suggestion() {
         for (text, expected) in [
             ("https", "tcp"),
             ("h2c", "http2"),
@@ -255,18 +255,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_is_told_with_the_reason() {
+    fn text_that_is_not_a_path_gets_a_cause() {
         for (text, words) in [
             ("~/x", "expanded by a shell"),
             ("$HOME/x", "variables"),
             ("True", "a word"),
-            ("/x ", "blank"),
+            ("/x ", "with a space"),
             ("unix:///run/a.sock", "URL"),
             ("127.0.0.1:4191", "an address"),
             ("C:\\data", "Windows"),
             ("-----BEGIN\nAAA", "more than one line"),
         ] {
-            assert!(not_a_path(text).is_some_and(|(what, _)| what.contains(words)), "{text}");
+            assert!(not_a_path(text).is_some_and(|(cause, _)| cause.contains(words)), "{text}");
         }
         for path in ["/var/lib/a", "access.log", "./on", "a~", "C$"] {
             assert_eq!(not_a_path(path), None, "{path}");
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_word_is_one_that_differs_little() {
+    fn only_a_similar_word_is_suggested() {
         let known = ["name", "zone", "data_dir", "shards"];
         for (word, expected) in
             [("nmae", Some("name")), ("datadir", Some("data_dir")), ("shard", Some("shards")), ("colour", None)]
