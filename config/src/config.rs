@@ -227,7 +227,7 @@ drain_timeout = "1m"
     #[test]
     fn every_key_of_the_schema_is_read() {
         let files = Files::new(EVERY_KEY);
-        let every_key = format!("{EVERY_KEY}{}", EVERY_ROUTE_KEY);
+        let every_key = format!("{EVERY_KEY}{EVERY_ROUTE_KEY}");
         for section in sections("", &SCHEMA) {
             assert!(every_key.contains(&format!("[{}]", section.name)), "{}", section.name);
             for key in names(section.rows) {

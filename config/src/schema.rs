@@ -30,11 +30,11 @@ macro_rules! keys {
             $($(#[doc = $text])+ $vis $field: $value,)+
         }
 
-        $keys!($name { $($(#[doc = $text])+ $field: $value = $row;)+ });
+        $crate::schema::keys!($name { $($(#[doc = $text])+ $field: $value = $row;)+ });
 
-        impl $Reload for $name {
+        impl $crate::schema::Reload for $name {
             #[allow(clippy::float_cmp, reason = "the same text in both files is the same number")]
-            fn compare(&mut self, running: &Self, section: &str, changes: &mut $KeyChanges) {
+            fn compare(&mut self, running: &Self, section: &str, changes: &mut $crate::schema::KeyChanges) {
                 let mut rows = <Self as $crate::section::Keys>::rows().into_iter();
                 $(if let Some(row) = rows.next() && self.$field != running.$field {
                     let key = format!("{section}.{}", row.key);
@@ -52,7 +52,7 @@ macro_rules! keys {
         impl $crate::section::Keys for $name {
             fn read(section: &mut $crate::section::Section<'_>) -> Option<Self> {
                 $(let $field: Option<$value> = {
-                    let row: $Field<'_, $value> = $row;
+                    let row: $crate::schema::Field<'_, $value> = $row;
                     row.read(section, stringify!($field))
                 };)+
                 Some(Self { $($field: $field?),+ })
@@ -62,7 +62,7 @@ macro_rules! keys {
             fn rows() -> Vec<$crate::schema::Row> {
                 $(let $field: Option<$value> = None;)+
                 vec![$({
-                    let row: $Field<'_, $value> = $row;
+                    let row: $crate::schema::Field<'_, $value> = $row;
                     row.row(stringify!($field), &[$($text),+])
                 }),+]
             }
@@ -73,6 +73,7 @@ pub(crate) use keys;
 
 /// One key, or a section with keys of its own.
 #[derive(Debug, Clone, Default)]
+#[cfg_attr(not(test), allow(dead_code, reason = "a test writes the reference from `kind` and `text`"))]
 pub(crate) struct Row {
     pub(crate) key: &'static str,
     /// Type and range.
