@@ -1,4 +1,4 @@
-//! The built program from outside: its exit codes, its streams, and what `validate` and `ca` do.
+//! The built program: exit codes, output, and the verbs `validate`, `ca` and `keyring`.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -6,25 +6,33 @@ use std::time::{Duration, Instant};
 
 use starling_identity::ca::{Administrator, EnrollerRequest};
 use starling_identity::{JoinToken, TokenRequest};
+use starling_launcher::{Mesh, Node, Process, isolated};
 
-fn starling(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"STARLING_") {
-            command.env_remove(name);
-        }
+const STARLING: &str = env!("CARGO_BIN_EXE_starling");
+
+/// Exit code, stdout and stderr.
+fn outcome(command: &mut Command) -> (i32, String, String) {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+}
+
+fn run(arguments: &[&str]) -> (i32, String, String) {
+    outcome(isolated(STARLING.as_ref()).args(arguments))
+}
+
+/// The output of a command that must succeed.
+#[track_caller]
+fn stdout_of((code, stdout, stderr): (i32, String, String)) -> String {
+    assert_eq!(code, 0, "{stderr}");
+    stdout
+}
+
+fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let end = Instant::now() + Duration::from_mins(1);
+    while !condition() {
+        assert!(Instant::now() < end, "timeout while waiting for {what}");
+        std::thread::sleep(Duration::from_millis(20));
     }
-    command.args(arguments).output().unwrap()
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
-}
-
-/// Exit code, stdout, stderr.
-fn told(arguments: &[&str]) -> (i32, String, String) {
-    let output = starling(arguments);
-    (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
 }
 
 fn write(dir: &Path, name: &str, text: &str) -> String {
@@ -33,29 +41,29 @@ fn write(dir: &Path, name: &str, text: &str) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-/// A mesh's root in `CA` and the identity of `web-1`, which may run `web`, in `identity`: the paths of both.
+/// Creates a CA, and an identity of `web-1` for the service `web`. Returns both directories.
 fn identity(dir: &Path) -> [String; 2] {
     let [ca, out] = ["CA", "identity"].map(|name| dir.join(name).to_str().unwrap().to_owned());
-    let (code, _, error) = told(&["ca", "init", "--dir", &ca, "--trust-domain", "demo.example"]);
+    let (code, _, error) = run(&["ca", "init", "--dir", &ca, "--trust-domain", "demo.example"]);
     assert_eq!((code, error.as_str()), (0, ""));
-    let (code, data, error) =
-        told(&["ca", "issue", "--dir", &ca, "--name", "web-1", "--service", "web", "--out", &out]);
+    let (code, stdout, error) =
+        run(&["ca", "issue", "--dir", &ca, "--name", "web-1", "--service", "web", "--out", &out]);
     assert_eq!((code, error.as_str()), (0, ""));
-    assert!(data.starts_with("node   spiffe://demo.example/node/web-1\n"), "{data}");
+    assert!(stdout.starts_with("node   spiffe://demo.example/node/web-1\n"), "{stdout}");
     [ca, out]
 }
 
 #[test]
-fn wrong_usage_exits_with_2_and_says_so_on_stderr() {
+fn wrong_usage_exits_with_2_and_an_error_on_stderr() {
     for arguments in [&["flock"][..], &["endpoints"], &["members", "-o", "xml"], &["ca", "issue"], &["endpoints", "A"]]
     {
-        let (code, data, error) = told(arguments);
-        assert_eq!((code, data.as_str()), (2, ""), "{arguments:?}");
+        let (code, stdout, error) = run(arguments);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}");
         assert!(error.starts_with("error: "), "{error}");
     }
-    let (code, data, error) = told(&["--help"]);
+    let (code, stdout, error) = run(&["--help"]);
     assert_eq!((code, error.as_str()), (0, ""));
-    assert!(data.contains("Exit codes: 0 ok, 1 failed"), "{data}");
+    assert!(stdout.contains("Exit codes: 0 ok, 1 failed"), "{stdout}");
 }
 
 #[test]
@@ -65,41 +73,41 @@ fn without_an_agent_the_exit_code_is_3_with_a_hint() {
     let socket = socket.to_str().unwrap();
     let hint = "\n  hint: is the agent running? name its admin.socket with --admin PATH or STARLING_ADMIN\n";
     for verb in [&["status"][..], &["members", "-w"], &["services"], &["endpoints", "a"], &["stat"]] {
-        let (code, data, error) = told(&[verb, &["--admin", socket]].concat());
-        assert_eq!((code, data.as_str()), (3, ""));
+        let (code, stdout, error) = run(&[verb, &["--admin", socket]].concat());
+        assert_eq!((code, stdout.as_str()), (3, ""));
         assert_eq!(error, format!("error: no agent answers at {socket}: there is no such socket{hint}"));
     }
     drop(std::os::unix::net::UnixListener::bind(socket).unwrap());
-    let (code, _, error) = told(&["status", "--admin", socket]);
+    let (code, _, error) = run(&["status", "--admin", socket]);
     assert_eq!(code, 3);
     assert!(error.contains("the socket is a leftover: nobody listens"), "{error}");
     for no_socket in [dir.path().to_str().unwrap(), &write(dir.path(), "plain", "")] {
-        let (code, _, error) = told(&["status", "--admin", no_socket]);
+        let (code, _, error) = run(&["status", "--admin", no_socket]);
         assert_eq!(code, 3);
         assert!(error.contains(&format!("no agent answers at {no_socket}: it is no socket")), "{error}");
     }
 }
 
 #[test]
-fn an_agent_that_says_nothing_is_given_up_with_124() {
+fn unresponsive_agent_times_out_with_124() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("admin.sock");
-    let _mute = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    let (code, _, error) = told(&["status", "--timeout", "50ms", "--admin", socket.to_str().unwrap()]);
+    let _unresponsive = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    let (code, _, error) = run(&["status", "--timeout", "50ms", "--admin", socket.to_str().unwrap()]);
     assert_eq!(code, 124);
     assert_eq!(error, "error: the agent did not answer within 0.05 s\n  hint: give it longer with --timeout\n");
 }
 
 #[test]
-fn version_completion_and_manual_are_data() {
-    assert_eq!(told(&["version"]), (0, format!("starling {}\n", env!("CARGO_PKG_VERSION")), String::new()));
-    assert!(told(&["completion", "bash"]).1.contains("_starling"));
-    let manual = told(&["man"]).1;
+fn version_completion_and_manual_go_to_stdout() {
+    assert_eq!(run(&["version"]), (0, format!("starling {}\n", env!("CARGO_PKG_VERSION")), String::new()));
+    assert!(run(&["completion", "bash"]).1.contains("_starling"));
+    let manual = run(&["man"]).1;
     assert!(manual.contains(".TH starling") && manual.contains("endpoints"), "{manual}");
 }
 
 #[test]
-fn a_good_configuration_with_its_identity_is_valid() {
+fn valid_configuration_is_listed_with_its_sources() {
     let dir = tempfile::tempdir().unwrap();
     identity(dir.path());
     let file = write(
@@ -110,9 +118,9 @@ fn a_good_configuration_with_its_identity_is_valid() {
     let own = dir.path().display();
     let set = ["--set", &format!("node.data_dir={own}/data"), "--set", &format!("admin.socket={own}/a.sock")];
     let validate = [&["validate", "-c", &file][..], &set].concat();
-    let (code, data, error) = told(&validate);
+    let (code, stdout, error) = run(&validate);
     assert_eq!((code, error.as_str()), (0, ""));
-    let lines: Vec<&str> = data.lines().collect();
+    let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!(lines[..2], ["ok: node web-1, 1 service, 0 listeners", &format!("read: {file}")]);
     for (key, value, from) in [
         ("node.name", "web-1", "the certificate"),
@@ -120,10 +128,10 @@ fn a_good_configuration_with_its_identity_is_valid() {
         ("identity.dir", &format!("{own}/identity"), &format!("{file}:4")),
         ("node.data_dir", &format!("{own}/data"), "--set"),
     ] {
-        let found = lines.iter().find(|line| line.starts_with(key)).unwrap_or_else(|| panic!("{key}: {data}"));
+        let found = lines.iter().find(|line| line.starts_with(key)).unwrap_or_else(|| panic!("{key}: {stdout}"));
         assert!(found.contains(value) && found.ends_with(from), "{found}");
     }
-    let json = told(&[&validate[..], &["-o", "json"]].concat()).1;
+    let json = run(&[&validate[..], &["-o", "json"]].concat()).1;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["valid"], &json["node"], &json["files"][0]), (&true.into(), &"web-1".into(), &file.into()));
     assert_eq!(
@@ -133,7 +141,7 @@ fn a_good_configuration_with_its_identity_is_valid() {
 }
 
 #[test]
-fn a_bad_configuration_starts_nothing_and_tells_all_its_errors() {
+fn invalid_configuration_reports_all_errors_and_starts_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "starling.toml", "[node]\nnmae = 'a'\n[dns]\nlisten = 'x'\n");
     let expected = format!(
@@ -142,28 +150,28 @@ fn a_bad_configuration_starts_nothing_and_tells_all_its_errors() {
          for none)\n"
     );
     for verb in ["validate", "agent"] {
-        assert_eq!(told(&[verb, "-c", &file]), (1, String::new(), expected.clone()), "{verb}");
+        assert_eq!(run(&[verb, "-c", &file]), (1, String::new(), expected.clone()), "{verb}");
     }
-    let output = starling(&["validate", "-c", &file, "-o", "json"]);
-    let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(1));
+    let (code, stdout, _) = run(&["validate", "-c", &file, "-o", "json"]);
+    let json: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(code, 1);
     assert_eq!(json["problems"][0]["key"], "node.nmae");
 }
 
 #[test]
-fn policies_in_the_encodings_of_windows_are_read_or_named() {
+fn policy_with_a_bom_is_read_and_utf16_is_reported() {
     const POLICY: &str = "apiVersion: starling/v1\r\nkind: AuthorizationPolicy\r\nmetadata: { name: a }\r\nspec: { services: [orders], rules: [{}] }\r\n";
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "policy.yaml", &format!("\u{feff}{POLICY}"));
-    assert_eq!(told(&["policy", "test", "-f", &file]).0, 0);
+    assert_eq!(run(&["policy", "test", "-f", &file]).0, 0);
     let utf16: Vec<u8> = POLICY.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, utf16).unwrap();
-    let (code, _, error) = told(&["policy", "test", "-f", &file]);
+    let (code, _, error) = run(&["policy", "test", "-f", &file]);
     assert_eq!((code, error), (1, format!("error: {file}: it is UTF-16: save it as UTF-8\n")));
 }
 
 #[test]
-fn keys_beside_the_spec_of_a_policy_are_refused() {
+fn policy_keys_outside_spec_are_refused() {
     const HEAD: &str = "apiVersion: starling/v1\nkind: AuthorizationPolicy\nmetadata: { name: a }\n";
     let dir = tempfile::tempdir().unwrap();
     for (rest, line, key) in [
@@ -171,28 +179,28 @@ fn keys_beside_the_spec_of_a_policy_are_refused() {
         ("spec: { services: [orders], action: Deny }\nrules: [{}]\n", 5, "rules"),
     ] {
         let file = write(dir.path(), "policy.yaml", &format!("{HEAD}{rest}"));
-        let (code, _, error) = told(&["policy", "test", "-f", &file]);
+        let (code, _, error) = run(&["policy", "test", "-f", &file]);
         let cause = format!("{key}: this key has no place beside spec\n  hint: {key} belongs into spec");
         assert_eq!((code, error), (1, format!("error: {file}:{line}: {cause}\n")));
     }
 }
 
 #[test]
-fn an_identity_that_is_missing_or_does_not_fit_is_told_with_its_key() {
+fn missing_or_mismatched_identity_is_reported_with_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let text = "[mesh]\nadvertise = '127.0.0.1'\n[identity]\ndir = 'identity'\n[[service]]\nname = 'orders'\naddress = \
                 '127.0.0.1:80'\n";
     let file = write(dir.path(), "starling.toml", text);
     for verb in ["validate", "agent"] {
-        let (code, _, error) = told(&[verb, "-c", &file]);
+        let (code, _, error) = run(&[verb, "-c", &file]);
         assert_eq!(code, 1);
         assert!(error.contains(&format!("{file}:4: identity.dir: ")), "{error}");
         assert!(error.contains("`starling ca issue --out DIR`"), "{error}");
     }
-    assert_eq!(told(&["validate", "-c", &file, "--no-files"]).0, 0);
+    assert_eq!(run(&["validate", "-c", &file, "--no-files"]).0, 0);
     identity(dir.path());
     for verb in ["validate", "agent"] {
-        let (code, _, error) = told(&[verb, "-c", &file]);
+        let (code, _, error) = run(&[verb, "-c", &file]);
         assert_eq!(code, 1);
         assert_eq!(
             error,
@@ -207,14 +215,14 @@ fn an_identity_that_is_missing_or_does_not_fit_is_told_with_its_key() {
 }
 
 #[test]
-fn files_of_an_ingress_that_cannot_be_used_are_told_with_their_key() {
+fn missing_ingress_certificate_is_reported_with_its_key() {
     let dir = tempfile::tempdir().unwrap();
     identity(dir.path());
     let text = "[mesh]\nadvertise = '127.0.0.1'\n[identity]\ndir = 'identity'\n[[ingress]]\naddress = '127.0.0.1:8443'\nservice = 'web'\n\
                 tls = [{ cert = 'missing.pem', key = 'missing.key' }]\n";
     let file = write(dir.path(), "starling.toml", text);
     for verb in ["validate", "agent"] {
-        let (code, _, error) = told(&[verb, "-c", &file]);
+        let (code, _, error) = run(&[verb, "-c", &file]);
         assert_eq!(code, 1);
         assert!(error.contains("ingress[0].tls: ") && error.contains("missing.pem"), "{error}");
     }
@@ -234,7 +242,7 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
         force: false,
     };
     let store = starling_identity::ca::enroller(&request, Vec::new()).unwrap().1.store;
-    // Nobody responds, so the program tries for some seconds.
+    // The seed never responds, so the program keeps trying for some seconds.
     let seed = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let grant = TokenRequest {
         name: "web-1".to_owned(),
@@ -251,7 +259,7 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
         } else {
             format!("identity.dir={}", identity.display())
         };
-        let mut program = Command::new(env!("CARGO_BIN_EXE_starling"))
+        let mut program = Command::new(STARLING)
             .args(arguments)
             .arg(last)
             .env("STARLING_MESH_ADVERTISE", "127.0.0.1")
@@ -260,7 +268,7 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
             .unwrap();
         let shown = || std::fs::read_to_string(format!("/proc/{}/cmdline", program.id())).unwrap();
         let begun = Instant::now();
-        // Nothing is shown while the program starts again.
+        // The command line is empty while the program executes itself again.
         while shown().is_empty() || shown().contains(&**token) {
             assert!(begun.elapsed() < Duration::from_secs(20), "{}", shown());
             std::thread::yield_now();
@@ -271,11 +279,11 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
 }
 
 #[test]
-fn flags_win_over_variables_and_variables_over_files() {
+fn flags_override_variables_and_variables_override_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "starling.toml", "[node]\nname = 'file'\n[mesh]\nadvertise = '127.0.0.1'\n");
     let name = |env: Option<&str>, set: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+        let mut command = Command::new(STARLING);
         command.args(["validate", "--no-files", "-o", "json"]).args(set).env("STARLING_CONFIG", &file);
         command.envs(env.map(|value| ("STARLING_NODE_NAME", value)));
         let output = command.output().unwrap();
@@ -288,65 +296,65 @@ fn flags_win_over_variables_and_variables_over_files() {
 }
 
 #[test]
-fn an_identity_is_never_overwritten_unasked() {
+fn identity_is_overwritten_only_with_force() {
     let dir = tempfile::tempdir().unwrap();
     let [ca, out] = identity(dir.path());
     let issue = ["ca", "issue", "--dir", &ca, "--name", "web-1", "--out", &out];
-    let (code, data, error) = told(&issue);
-    assert_eq!((code, data.as_str()), (1, ""));
+    let (code, stdout, error) = run(&issue);
+    assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(error.starts_with("error: ") && error.contains("--force"), "{error}");
-    assert_eq!(told(&[&issue[..], &["--force"]].concat()).0, 0);
+    assert_eq!(run(&[&issue[..], &["--force"]].concat()).0, 0);
 }
 
 #[test]
-fn a_certificate_lasts_over_0_and_at_most_as_long_as_a_root() {
+fn certificate_lifetime_is_above_0_and_at_most_ten_years() {
     let dir = tempfile::tempdir().unwrap();
     let [ca, out] = identity(dir.path());
     let out = &format!("{out}-of-b");
-    for (ttl, expected, words) in [
+    for (ttl, expected, message) in [
         ("0d", 2, "it must be over 0"),
         ("soon", 2, "write a number and a unit"),
         ("3651d", 1, "at most ten years (3650d)"),
         ("99999999999999999d", 1, "at most ten years (3650d)"),
         ("3650d", 0, ""),
     ] {
-        let (code, _, error) = told(&["ca", "issue", "--dir", &ca, "--name", "b", "--out", out, "--ttl", ttl]);
+        let (code, _, error) = run(&["ca", "issue", "--dir", &ca, "--name", "b", "--out", out, "--ttl", ttl]);
         assert_eq!(code, expected, "{ttl}: {error}");
-        assert!(error.contains(words), "{ttl}: {error}");
+        assert!(error.contains(message), "{ttl}: {error}");
     }
 }
 
 #[test]
-fn paths_and_services_that_nobody_means_are_refused() {
+fn mistyped_paths_services_and_durations_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let [ca, out] = identity(dir.path());
     let out = &format!("{out}-of-b");
     let issue = ["ca", "issue", "--dir", &ca, "--name", "b"];
-    for (more, words) in [
+    for (more, message) in [
         (&["--out=~/identity"][..], "~ is expanded by a shell only"),
         (&["--out", out, "--service", "orders.mesh"], "write orders"),
         (&["--out", out, "--service", "My_Shop"], "did you mean my-shop?"),
         (&["--out", out, "--ttl", "1y"], "did you mean 365d?"),
     ] {
-        let (code, _, error) = told(&[&issue[..], more].concat());
+        let (code, _, error) = run(&[&issue[..], more].concat());
         assert_eq!(code, 2, "{error}");
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(message), "{error}");
     }
     assert!(!Path::new("~").exists() && !Path::new(out).exists());
 }
 
 #[test]
-fn what_the_agent_cannot_write_is_told_at_once() {
+fn unwritable_paths_are_reported_together() {
     let dir = tempfile::tempdir().unwrap();
     identity(dir.path());
-    // A file where a directory has to be stops root, too.
+    // A file in the place of a directory also stops root.
     let plain = write(dir.path(), "plain", "");
     let text = format!(
         "[mesh]\nadvertise = '127.0.0.1'\n[identity]\ndir = 'identity'\n[node]\ndata_dir = '{plain}/data'\n[admin]\nsocket = \
          '{plain}/admin.sock'\n[log]\naccess = 'identity'\n"
     );
     let file = write(dir.path(), "starling.toml", &text);
-    let (code, _, error) = told(&["validate", "-c", &file]);
+    let (code, _, error) = run(&["validate", "-c", &file]);
     assert_eq!(code, 1);
     for key in [":6: node.data_dir: ", ":8: admin.socket: ", ":10: log.access: "] {
         assert!(error.contains(&format!("{file}{key}")), "{key}: {error}");
@@ -354,38 +362,30 @@ fn what_the_agent_cannot_write_is_told_at_once() {
 }
 
 #[test]
-fn a_missing_authority_is_told_with_the_verb_that_makes_one() {
+fn missing_ca_is_reported_with_the_command_that_creates_it() {
     let dir = tempfile::tempdir().unwrap();
     let [ca, out] = ["NOCA", "out"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
-    let (code, _, error) = told(&["ca", "issue", "--dir", &ca, "--name", "b", "--out", &out]);
+    let (code, _, error) = run(&["ca", "issue", "--dir", &ca, "--name", "b", "--out", &out]);
     assert_eq!(code, 1);
     assert!(error.contains("`starling ca init --dir DIR`") && !error.contains("ca issue"), "{error}");
 }
 
-/// Processes that `parent` has started and that run.
+/// The running child processes of `parent`.
 fn children(parent: u32) -> Vec<u32> {
     let path = format!("/proc/{parent}/task/{parent}/children");
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = std::time::Instant::now() + std::time::Duration::from_mins(1);
-    while !condition() {
-        assert!(std::time::Instant::now() < end, "waited in vain for {what}");
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
-}
-
 #[test]
-fn a_demo_that_is_ended_by_a_signal_leaves_no_process_and_no_file() {
+fn demo_leaves_no_process_or_file_after_a_signal() {
     for (signal, expected) in [("-TERM", 143), ("-INT", 130)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut demo = Command::new(env!("CARGO_BIN_EXE_starling"));
-        let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stdout(std::process::Stdio::null()).spawn().unwrap();
+        let mut demo = Command::new(STARLING);
+        let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stdout(Stdio::null()).spawn().unwrap();
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         // Three nodes and five services.
-        wait_for("the demo's hosts", || children(demo.id()).len() >= 8);
+        wait_for("the processes of the demo", || children(demo.id()).len() >= 8);
         let started = children(demo.id());
         assert_eq!(files(), 1);
         assert!(Command::new("kill").args([signal, &demo.id().to_string()]).status().unwrap().success());
@@ -393,7 +393,7 @@ fn a_demo_that_is_ended_by_a_signal_leaves_no_process_and_no_file() {
         assert_eq!(files(), 0);
         for pid in started {
             let path = format!("/proc/{pid}");
-            wait_for("a process to be gone", || !Path::new(&path).exists());
+            wait_for("the exit of a process", || !Path::new(&path).exists());
         }
     }
 }
@@ -404,8 +404,8 @@ fn command_that_crashes_writes_no_core_file() {
 
     let dir = tempfile::tempdir().unwrap();
     let mut join = Command::new("prlimit");
-    join.args(["--core=unlimited", env!("CARGO_BIN_EXE_starling"), "join", "-"]).current_dir(&dir);
-    let mut join = join.stdin(std::process::Stdio::piped()).spawn().unwrap();
+    join.args(["--core=unlimited", STARLING, "join", "-"]).current_dir(&dir);
+    let mut join = join.stdin(Stdio::piped()).spawn().unwrap();
     let stat = format!("/proc/{}/stat", join.id());
     wait_for("a command that waits for its input", || {
         std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains("(starling) S"))
@@ -413,4 +413,114 @@ fn command_that_crashes_writes_no_core_file() {
     assert!(Command::new("kill").args(["-ABRT", &join.id().to_string()]).status().unwrap().success());
     let ended = join.wait().unwrap();
     assert_eq!((ended.signal(), ended.core_dumped()), (Some(6), false));
+}
+
+/// A running agent.
+struct Agent {
+    node: Node,
+    _process: Process,
+}
+
+impl Agent {
+    /// The first agent of a mesh is the seed.
+    fn start(mesh: &Mesh, name: &str) -> Self {
+        let node = mesh.add(&mesh.loopback_node(name).unwrap()).unwrap();
+        Self { _process: node.start(&[]).unwrap(), node }
+    }
+
+    fn run(&self, arguments: &[&str]) -> (i32, String, String) {
+        outcome(&mut self.node.command(arguments))
+    }
+
+    fn wait_for_keyring(&self, (revision, in_use, accepted, members): (u64, u64, &[u64], usize)) {
+        let expected = (revision, in_use, accepted.to_vec(), members);
+        wait_for(&format!("the keyring {expected:?}"), || self.keyring() == expected);
+    }
+
+    /// Revision, epoch in use, accepted epochs, and the number of members with this revision.
+    fn keyring(&self) -> (u64, u64, Vec<u64>, usize) {
+        let keys = self.node.json(&["keyring", "list"]);
+        let number = |value: &serde_json::Value| value.as_u64().unwrap_or(0);
+        let list = |name: &str| keys[name].as_array().cloned().unwrap_or_default();
+        let accepted = list("keys").into_iter().filter(|key| key["state"] != "removed");
+        let current = list("members").iter().filter(|member| member["current"] == true).count();
+        (
+            number(&keys["revision"]),
+            number(&keys["in_use"]),
+            accepted.map(|key| number(&key["epoch"])).collect(),
+            current,
+        )
+    }
+}
+
+#[test]
+fn administrator_rotates_the_group_key_of_running_agents() {
+    let mesh = Mesh::temporary(STARLING, "keyring").unwrap();
+    let path = |name: &str| mesh.path(name).to_str().unwrap().to_owned();
+    let ca = path("ca");
+    let (one, two) = (Agent::start(&mesh, "node-1"), Agent::start(&mesh, "node-2"));
+    one.wait_for_keyring((0, 1, &[1], 2));
+    // Step by step.
+    let stdout = stdout_of(one.run(&["keyring", "install", "--dir", &ca]));
+    assert_eq!(
+        stdout,
+        "done      epoch 2 installed\nrevision  1\nin use    epoch 1\naccepted  1, 2\nknown to  2 of 2 members\n"
+    );
+    let (code, _, error) = one.run(&["keyring", "install", "--dir", &ca]);
+    assert_eq!(code, 1);
+    assert!(error.starts_with("error: two epochs are accepted already, 1 and 2: remove one first"), "{error}");
+    let (code, _, error) = two.run(&["keyring", "remove", "1", "--dir", &ca]);
+    assert_eq!(code, 1);
+    assert!(error.starts_with("error: epoch 1 is in use: use another one first"), "{error}");
+    stdout_of(two.run(&["keyring", "use", "--dir", &ca]));
+    stdout_of(two.run(&["keyring", "remove", "--dir", &ca]));
+    one.wait_for_keyring((3, 2, &[2], 2));
+    // A complete rotation, then the rest of a rotation that has begun.
+    stdout_of(one.run(&["keyring", "rotate", "--dir", &ca]));
+    two.wait_for_keyring((6, 3, &[3], 2));
+    stdout_of(two.run(&["keyring", "install", "--dir", &ca]));
+    stdout_of(one.run(&["keyring", "rotate", "--dir", &ca]));
+    two.wait_for_keyring((9, 4, &[4], 2));
+    // A node that is issued after the rotation has the new key in its files.
+    let three = Agent::start(&mesh, "node-3");
+    three.wait_for_keyring((9, 4, &[4], 3));
+    let files = std::fs::read_to_string(path("node-3/identity/group.keys")).unwrap();
+    assert!(files.lines().nth(1).unwrap().starts_with("4 ") && files.lines().count() == 2, "{files}");
+    for agent in [&one, &two, &three] {
+        let status = agent.node.json(&["status"]);
+        let rejected = |name: &str| status["rejected"][name].as_u64().unwrap_or(0);
+        assert_eq!((rejected("datagram/epoch"), rejected("datagram/unsealed")), (0, 0), "{status:#}");
+        assert_eq!(status["members"]["alive"], 3);
+    }
+}
+
+#[test]
+fn keyring_change_signed_offline_is_applied_unless_stale_or_of_another_ca() {
+    let mesh = Mesh::temporary(STARLING, "keyring").unwrap();
+    let path = |name: &str| mesh.path(name).to_str().unwrap().to_owned();
+    let (ca, change) = (path("ca"), path("change"));
+    let one = Agent::start(&mesh, "node-1");
+    one.wait_for_keyring((0, 1, &[1], 1));
+    let stdout = stdout_of(run(&["keyring", "install", "--dir", &ca, "--out", &change]));
+    assert!(stdout.starts_with("revision  1\nwrote "), "{stdout}");
+    assert_eq!(one.keyring().0, 0);
+    stdout_of(one.run(&["keyring", "apply", &change]));
+    one.wait_for_keyring((1, 1, &[1, 2], 1));
+    // The next change from the CA directory includes the change that was not applied.
+    let used = path("used");
+    stdout_of(run(&["keyring", "use", "--dir", &ca, "--out", &used]));
+    stdout_of(one.run(&["keyring", "remove", "--dir", &ca]));
+    one.wait_for_keyring((3, 2, &[2], 1));
+    let (code, _, error) = one.run(&["keyring", "apply", &used]);
+    assert_eq!(code, 5);
+    assert!(error.contains("revision 3 already"), "{error}");
+    let stranger = path("stranger");
+    stdout_of(run(&["ca", "init", "--dir", &stranger, "--trust-domain", "demo.example"]));
+    let (code, _, error) = one.run(&["keyring", "install", "--dir", &stranger]);
+    assert_eq!(code, 1);
+    assert!(error.contains("the mesh: signed by a key that is not in admin.pub"), "{error}");
+    stdout_of(run(&["keyring", "install", "--dir", &stranger, "--out", &path("forged")]));
+    let (code, _, error) = one.run(&["keyring", "apply", &path("forged")]);
+    assert_eq!(code, 5, "{error}");
+    assert_eq!(one.keyring(), (3, 2, vec![2], 1));
 }

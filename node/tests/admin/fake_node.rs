@@ -1,4 +1,5 @@
-use std::net::SocketAddr;
+//! A [`Source`] with fixed reports.
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use async_trait::async_trait;
@@ -16,9 +17,8 @@ use starling::admin::{
 use starling_proto::{NodeId, ServiceName};
 use tokio::sync::Notify;
 
-/// A node that says the same each time.
 #[derive(Default)]
-pub(crate) struct Made {
+pub(crate) struct FakeNode {
     pub(crate) unready: AtomicBool,
     pub(crate) blocked: AtomicBool,
     pub(crate) dismissed: Mutex<Vec<(String, bool)>>,
@@ -26,7 +26,6 @@ pub(crate) struct Made {
     pub(crate) changed: Notify,
 }
 
-/// A report from its JSON.
 fn report<T: DeserializeOwned>(json: Value) -> T {
     serde_json::from_value(json).unwrap()
 }
@@ -51,12 +50,8 @@ pub(crate) fn routes() -> Value {
     }])
 }
 
-pub(crate) fn at(text: &str) -> SocketAddr {
-    text.parse().unwrap()
-}
-
 #[async_trait]
-impl Source for Made {
+impl Source for FakeNode {
     fn status(&self) -> StatusReport {
         report(json!({
             "node": {
@@ -218,7 +213,7 @@ impl Source for Made {
     }
 
     fn live(&self) -> Result<(), String> {
-        if self.blocked.load(Ordering::Relaxed) { Err("it sleeps".to_owned()) } else { Ok(()) }
+        if self.blocked.load(Ordering::Relaxed) { Err("the loop is blocked".to_owned()) } else { Ok(()) }
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -1,24 +1,24 @@
-//! What the last successful commands asked for, on each side of a network partition.
+//! The model: the state that the last successful commands specify, on each side of a network partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_documents::DefaultAction;
 use starling_proto::NodeId;
 
-use super::step::{CALLERS, POLICIES, PolicyName, Right, SERVICES, Who};
+use super::step::{CALLERS, POLICIES, PolicyName, Right, SERVICES, Signer};
 
-/// Something that commands change.
+/// A part of the state that commands change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fact {
     /// The body of a policy.
     Policy(PolicyName),
-    /// What happens to a request that no policy decides.
+    /// The action for a request that no policy selects.
     Default,
-    /// May this administrator sign that?
-    May(Who, Right),
-    /// Is this host's key revoked?
+    /// Whether an administrator has a right.
+    May(Signer, Right),
+    /// Whether the key of a host is revoked.
     Revoked(NodeId),
-    /// Does the host's certificate count, with its service?
+    /// Whether the certificate of a host is valid for its service.
     Certificate(NodeId),
 }
 
@@ -29,10 +29,10 @@ pub(crate) enum Value {
     Flag(bool),
 }
 
-/// Whatever a change depends on: it does not count if that ends on the other side of a partition.
+/// The signer or authority of a change. The change is void if the other side of a partition removes it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Basis {
-    Signer(Who),
+    Signer(Signer),
     Authority(String),
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Expected {
     pub(crate) facts: BTreeMap<Fact, Vec<Value>>,
     /// All changes.
     changes: Vec<(Fact, Basis)>,
-    /// Whatever lost its rights.
+    /// Signers and authorities that lost their rights.
     ended: Vec<Basis>,
 }
 
@@ -69,15 +69,15 @@ impl Expected {
         self.value(fact) == Some(&Value::Flag(true))
     }
 
-    pub(crate) fn may(&self, who: Who, right: Right) -> bool {
-        who == Who::Owner || self.is_true(Fact::May(who, right))
+    pub(crate) fn may(&self, signer: Signer, right: Right) -> bool {
+        signer == Signer::Owner || self.is_true(Fact::May(signer, right))
     }
 
     pub(crate) fn is_member(&self, host: NodeId) -> bool {
         self.is_true(Fact::Certificate(host)) && !self.is_true(Fact::Revoked(host))
     }
 
-    pub(crate) fn is_shut_out(&self, host: NodeId) -> bool {
+    pub(crate) fn is_excluded(&self, host: NodeId) -> bool {
         self.is_true(Fact::Revoked(host)) || self.value(Fact::Certificate(host)) == Some(&Value::Flag(false))
     }
 
@@ -88,14 +88,14 @@ impl Expected {
         }
     }
 
-    /// What counts after a partition that began with `base`, or once a file is applied that was signed then. `is_lost`: all hosts of this side were shut out by the other.
-    /// Also returns the facts that both sides changed differently with rights that still exist: `starling get` shows these
-    /// conflicts.
+    /// The state after a partition that began at `base`, or after a file is applied that was signed at `base`. `is_lost`: the other
+    /// side has excluded all hosts of this side. Also returns the conflicts that `starling get` shows: facts that both sides
+    /// changed differently, with rights that still exist.
     pub(crate) fn merge(base: &Self, sides: [&Self; 2], is_lost: [bool; 2]) -> (Self, Vec<Fact>) {
         let (mut merged, mut conflicts) = (Self::default(), Vec::new());
         let facts: BTreeSet<Fact> = sides.iter().flat_map(|side| side.facts.keys()).copied().collect();
         for fact in facts {
-            // A host that joined since then.
+            // A host that joined later has no fact in `base`.
             let before = base.facts.get(&fact).cloned().unwrap_or_else(|| vec![Value::Flag(false)]);
             let changed = |this: usize| {
                 let (side, other) = (sides[this], sides[1 - this]);
@@ -126,7 +126,7 @@ impl Expected {
         (merged, conflicts)
     }
 
-    /// Is a request served?
+    /// Whether a request is allowed.
     fn allows(&self, caller: &str, (service, namespace): (&str, &str)) -> bool {
         let selecting = POLICIES.iter().filter(|name| name.0 == namespace).filter_map(|name| self.policy(*name));
         let selecting = selecting.filter(|spec| spec["services"][0] == service || spec["services"][0] == "*");
@@ -149,7 +149,7 @@ impl Expected {
     }
 }
 
-/// Of two contradicting changes, refusals count.
+/// If two changes conflict, the more restrictive one applies.
 fn safer(fact: Fact, values: Vec<Value>) -> Vec<Value> {
     let refusal = match fact {
         Fact::Policy(_) => return values,

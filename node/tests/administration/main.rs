@@ -1,8 +1,8 @@
-//! Administration as a whole: random sequences of commands, on both sides of network partitions and with several signers.
-//! Afterwards each host decides and admits as the last successful commands asked.
+//! Random sequences of administrative commands, on both sides of network partitions and with several signers. After each step,
+//! every host must authorize and admit as the last successful commands specify.
 //!
-//! The commands are those of the built program. They talk to the admin sockets of hosts that exchange documents without a
-//! network. A failure shows the commands that lead to it. `PROPTEST_RNG_SEED=7 PROPTEST_CASES=500` tries others.
+//! The built program talks to the admin sockets of hosts that exchange documents without a network. A failure lists its
+//! commands. `PROPTEST_RNG_SEED=7 PROPTEST_CASES=500` runs other sequences.
 
 mod agent;
 mod expected;
@@ -15,9 +15,9 @@ use play::play;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestError, TestRunner};
 use step::Right::Edit;
+use step::Signer::{Alice, Carol, Owner};
 use step::Step::{Apply, ApplyFile, Delete, Grant, Heal, Remove, Revoke, Sign, Split};
-use step::Who::{Alice, Carol, Owner};
-use step::{PolicyName, Step, Who};
+use step::{PolicyName, Signer, Step};
 
 /// Number of sequences.
 const CASES: u32 = 24;
@@ -25,7 +25,7 @@ const CASES: u32 = 24;
 const MAX_STEPS: usize = 30;
 
 #[test]
-fn each_host_does_what_the_last_successful_commands_asked_for() {
+fn each_host_follows_the_last_successful_commands() {
     let mut config =
         Config { failure_persistence: None, max_shrink_iters: 2_000, max_shrink_time: 120_000, ..Config::default() };
     if std::env::var_os("PROPTEST_CASES").is_none() {
@@ -49,24 +49,24 @@ fn each_host_does_what_the_last_successful_commands_asked_for() {
 const POLICY: PolicyName = ("shop", "first");
 
 /// A policy that closes the services of its namespace for all other callers.
-fn only(caller: Option<&'static str>, by: Who) -> Step {
+fn only(caller: Option<&'static str>, by: Signer) -> Step {
     Apply { by, policy: POLICY, service: "*", action: "Allow", from: caller }
 }
 
 #[track_caller]
 fn check(steps: &[(usize, Step)]) {
-    play(steps).unwrap_or_else(|wrong| panic!("{wrong}"));
+    play(steps).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
-fn right_given_on_the_other_side_of_a_partition_ends_with_its_administrator() {
+fn right_granted_across_a_partition_ends_with_its_administrator() {
     let give = Grant { to: Alice, right: Edit("bank") };
-    check(&[(1, Split), (0, give), (2, Remove { whom: Alice, namespace: None, stolen: false }), (0, Heal)]);
+    check(&[(1, Split), (0, give), (2, Remove { target: Alice, namespace: None, stolen: false }), (0, Heal)]);
 }
 
 #[test]
-fn right_given_on_the_other_side_of_a_partition_outlives_the_removal_of_another_one() {
-    let remove = Remove { whom: Carol, namespace: Some("bank"), stolen: false };
+fn right_granted_across_a_partition_survives_the_removal_of_another_right() {
+    let remove = Remove { target: Carol, namespace: Some("bank"), stolen: false };
     check(&[(0, Split), (1, remove), (0, Grant { to: Carol, right: Edit("shop") }), (0, Heal)]);
 }
 
@@ -79,7 +79,7 @@ fn policy_that_was_lost_with_a_revoked_host_can_be_applied_again() {
 #[test]
 fn policy_of_a_removed_editor_stays_although_the_owner_has_signed_another_into_a_file() {
     let sign = Sign(Box::new(only(Some("web.shop"), Owner)));
-    check(&[(0, only(None, Alice)), (0, sign), (0, Remove { whom: Alice, namespace: None, stolen: false })]);
+    check(&[(0, only(None, Alice)), (0, sign), (0, Remove { target: Alice, namespace: None, stolen: false })]);
 }
 
 #[test]

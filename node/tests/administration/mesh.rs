@@ -13,7 +13,7 @@ use starling_identity::trust::{Role, unix_time};
 use starling_identity::{PeerIdentity, Trust};
 use starling_proto::{NodeId, ServiceName};
 
-/// Rounds in which all hosts have met all others. Documents that still differ then differ for ever.
+/// Maximum rounds of exchange between all hosts. Documents that differ after them never converge.
 const MAX_ROUNDS: usize = 10;
 
 /// A host with its agent.
@@ -51,12 +51,12 @@ impl Host {
         Trust::from_mesh(self.store.domain().clone(), mesh, revocations).unwrap()
     }
 
-    /// Does it accept another host's certificate, and its service? Revocations are left aside.
+    /// Whether this host accepts the certificate and the service of another one. Ignores revocations.
     pub(crate) fn accepts(&self, other: &Self) -> bool {
         self.check(other, Revocations::default()).is_some()
     }
 
-    /// Does it accept connections of another host?
+    /// Whether this host accepts connections of another one.
     pub(crate) fn admits(&self, other: &Self) -> bool {
         self.check(other, self.store.revocations()).is_some()
     }
@@ -84,7 +84,7 @@ impl Host {
         }
     }
 
-    /// Starts the agent again, with the files of the one before.
+    /// Restarts the agent from its stored files.
     pub(crate) fn restart(&mut self) {
         let stored = starling_documents::to_text(self.store.documents());
         let domain = self.store.domain().clone();
@@ -128,7 +128,7 @@ impl Mesh {
                 for second in first + 1..self.hosts.len() {
                     if self.hosts[first].side == self.hosts[second].side {
                         let [one, other] = self.hosts.get_disjoint_mut([first, second]).unwrap();
-                        changed |= meet(one, other, self.now);
+                        changed |= exchange(one, other, self.now);
                     }
                 }
             }
@@ -136,7 +136,7 @@ impl Mesh {
                 return;
             }
         }
-        panic!("the documents of connected hosts never become the same");
+        panic!("the documents of connected hosts do not converge");
     }
 
     /// Hosts that this one is connected to.
@@ -153,11 +153,11 @@ impl Mesh {
     }
 }
 
-/// Returns whether one of them learned something.
-fn meet(one: &mut Host, other: &mut Host, now: i64) -> bool {
+/// Exchanges documents, certificates and keys. Returns whether any document changed.
+fn exchange(one: &mut Host, other: &mut Host, now: i64) -> bool {
     let mut changed = false;
     if !one.admits(other) || !other.admits(one) {
-        // One may not know the authority of the other's certificate yet.
+        // One host may not know the authority of the other's certificate yet.
         if one.store.mesh().map(|mesh| mesh.document.hash()) == other.store.mesh().map(|mesh| mesh.document.hash()) {
             return false;
         }

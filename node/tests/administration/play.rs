@@ -1,4 +1,4 @@
-//! Takes steps with the real commands, and keeps what the successful ones asked for.
+//! Runs the steps with the real commands, and updates the model after each successful one.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -12,25 +12,25 @@ use starling_proto::{NodeId, SpiffeId};
 
 use super::expected::{Basis, Expected, Fact, Value};
 use super::mesh::Host;
-use super::step::{NAMESPACES, POLICIES, RIGHTS, Right, Step, Who, document_name, policy_spec};
-use super::world::{Output, STEP, SignedFile, World, Wrong, copy, ids, recovery_key};
+use super::step::{NAMESPACES, POLICIES, RIGHTS, Right, Signer, Step, document_name, policy_spec};
+use super::world::{Failure, Output, STEP_SECONDS, SignedFile, World, copy, ids, recovery_key};
 
-/// Takes the steps one after another. The error tells the commands, for a person who wants to repeat them.
-pub(crate) fn play(steps: &[(usize, Step)]) -> Result<(), Wrong> {
+/// Runs the steps in order. The error lists the commands, so that they can be repeated by hand.
+pub(crate) fn play(steps: &[(usize, Step)]) -> Result<(), Failure> {
     let mut world = World::new();
     for (host, step) in steps {
-        let done = world.take(*host, step).and_then(|()| world.check());
-        done.map_err(|wrong| format!("{wrong}\n\nafter these commands:\n{}", world.log))?;
+        let done = world.run_step(*host, step).and_then(|()| world.check());
+        done.map_err(|failure| format!("{failure}\n\nafter these commands:\n{}", world.log))?;
     }
     Ok(())
 }
 
-fn ensure(holds: bool, wrong: impl FnOnce() -> Wrong) -> Result<(), Wrong> {
-    if holds { Ok(()) } else { Err(wrong()) }
+fn ensure(condition: bool, failure: impl FnOnce() -> Failure) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(failure()) }
 }
 
-/// The command succeeds if `may`, and only then.
-fn as_expected(may: bool, output: &Output) -> Result<bool, Wrong> {
+/// Checks that the command has succeeded exactly if `may` is true.
+fn as_expected(may: bool, output: &Output) -> Result<bool, Failure> {
     ensure(output.ok == may, || {
         format!("the command {}, and should not", if output.ok { "succeeded" } else { "failed" })
     })?;
@@ -42,15 +42,15 @@ impl World {
         self.mesh.lock().hosts.iter().find(|host| host.id == at).unwrap().side
     }
 
-    /// A host that is a member, from this number on.
+    /// The first member at or after this index.
     fn member(&self, number: usize) -> Option<NodeId> {
         let mesh = self.mesh.lock();
         let order = mesh.hosts.iter().cycle().skip(number % mesh.hosts.len()).take(mesh.hosts.len());
         order.filter(|host| self.expected[host.side].is_member(host.id)).map(|host| host.id).next()
     }
 
-    /// Runs a command that changes documents. In a partition it must name those who do not have them.
-    fn change(&mut self, at: NodeId, arguments: &str, stdin: &str) -> Result<Output, Wrong> {
+    /// Runs a command that changes documents. In a partition, it must warn of the hosts that lack them.
+    fn change(&mut self, at: NodeId, arguments: &str, stdin: &str) -> Result<Output, Failure> {
         if let Some(file) = &self.out {
             return Ok(self.run(at, &format!("{arguments} --out {file}"), stdin));
         }
@@ -59,14 +59,14 @@ impl World {
         let this = mesh.hosts.iter().position(|host| host.id == at).unwrap();
         let is_partial = mesh.cut_off(this).next().is_some();
         ensure(!output.ok || !is_partial || output.stderr.contains("not yet known to"), || {
-            "nothing warns that hosts are cut off".to_owned()
+            "no warning of unreachable hosts".to_owned()
         })?;
         Ok(output)
     }
 
     #[allow(clippy::too_many_lines, reason = "one arm for each step")]
-    fn take(&mut self, number: usize, step: &Step) -> Result<(), Wrong> {
-        self.mesh.lock().now += STEP;
+    fn run_step(&mut self, number: usize, step: &Step) -> Result<(), Failure> {
+        self.mesh.lock().now += STEP_SECONDS;
         let Some(at) = self.member(number) else { return Ok(()) };
         let side = self.side(at);
         let basis = |by| Basis::Signer(by);
@@ -83,7 +83,7 @@ impl World {
                 let may = !is_new || self.expected[side].may(*by, Right::Edit(namespace));
                 let output = self.change(at, &format!("apply -f - {signer}"), &manifest.to_string())?;
                 if as_expected(may, &output)? && is_new {
-                    self.asked.push((*by, *policy, Some(spec.clone())));
+                    self.policy_changes.push((*by, *policy, Some(spec.clone())));
                     self.expected[side].set(Fact::Policy(*policy), Value::Policy(Some(spec)), basis(*by));
                 }
             }
@@ -94,34 +94,34 @@ impl World {
                 let may = expected.policy(*policy).is_some() && expected.may(*by, Right::Edit(namespace));
                 let output = self.change(at, &format!("delete AuthorizationPolicy {namespace}/{name} {signer}"), "")?;
                 if as_expected(may, &output)? {
-                    self.asked.push((*by, *policy, None));
+                    self.policy_changes.push((*by, *policy, None));
                     self.expected[side].set(Fact::Policy(*policy), Value::Policy(None), basis(*by));
                 }
             }
             Step::Default(action) => {
-                let signer = self.signer(side, Who::Owner);
+                let signer = self.signer(side, Signer::Owner);
                 let output = self.change(at, &format!("policy default {action} {signer}"), "")?;
                 as_expected(true, &output)?;
                 let action = if *action == "deny" { DefaultAction::Deny } else { DefaultAction::Allow };
-                self.expected[side].set(Fact::Default, Value::Default(action), basis(Who::Owner));
+                self.expected[side].set(Fact::Default, Value::Default(action), basis(Signer::Owner));
             }
             Step::Grant { to, right } => {
-                let (name, signer) = (to.name(), self.signer(side, Who::Owner));
+                let (name, signer) = (to.name(), self.signer(side, Signer::Owner));
                 let role = match right {
                     Right::Edit(namespace) => format!("editor --namespace {namespace}"),
                     Right::Operate => "operator".to_owned(),
                 };
                 let output = self.change(at, &format!("admin add {name} {name}.key.pub --role {role} {signer}"), "")?;
                 as_expected(true, &output)?;
-                self.expected[side].set(Fact::May(*to, *right), Value::Flag(true), basis(Who::Owner));
+                self.expected[side].set(Fact::May(*to, *right), Value::Flag(true), basis(Signer::Owner));
             }
-            Step::Remove { whom, namespace, stolen } => self.remove(at, *whom, *namespace, *stolen)?,
+            Step::Remove { target, namespace, stolen } => self.remove(at, *target, *namespace, *stolen)?,
             Step::Revoke { by, host } => self.revoke(at, *by, *host)?,
             Step::Unrevoke { by, host } => self.unrevoke(at, *by, *host)?,
             Step::Enroller { host, services } => self.make_enroller(at, *host, services)?,
             Step::RemoveAuthority { name, since } => self.remove_authority(at, name, *since)?,
             Step::Rotate => {
-                let signer = self.signer(side, Who::Owner);
+                let signer = self.signer(side, Signer::Owner);
                 let output = self.change(at, &format!("ca rotate {signer}"), "")?;
                 as_expected(true, &output)?;
             }
@@ -141,12 +141,18 @@ impl World {
         Ok(())
     }
 
-    fn remove(&mut self, at: NodeId, whom: Who, namespace: Option<&'static str>, stolen: bool) -> Result<(), Wrong> {
+    fn remove(
+        &mut self,
+        at: NodeId,
+        target: Signer,
+        namespace: Option<&'static str>,
+        stolen: bool,
+    ) -> Result<(), Failure> {
         let side = self.side(at);
-        let (name, signer) = (whom.name(), self.signer(side, Who::Owner));
+        let (name, signer) = (target.name(), self.signer(side, Signer::Owner));
         let is_meant = |right: &Right| namespace.is_none_or(|namespace| *right == Right::Edit(namespace));
         let rights: Vec<Right> = RIGHTS.into_iter().filter(is_meant).collect();
-        let may = rights.iter().any(|right| self.expected[side].may(whom, *right));
+        let may = rights.iter().any(|right| self.expected[side].may(target, *right));
         let mut arguments = format!("admin remove {name} {signer}");
         if let Some(namespace) = namespace {
             write!(arguments, " --namespace {namespace}").unwrap();
@@ -154,39 +160,39 @@ impl World {
         if stolen {
             arguments.push_str(" --stolen");
         }
-        let of_thief: Vec<_> = POLICIES.into_iter().filter(|name| self.signed_by(at, *name, whom)).collect();
+        let of_thief: Vec<_> = POLICIES.into_iter().filter(|name| self.signed_by(at, *name, target)).collect();
         let output = self.change(at, &arguments, "")?;
         if !as_expected(may, &output)? {
             return Ok(());
         }
-        let asked = self.asked.clone();
+        let policy_changes = self.policy_changes.clone();
         let expected = &mut self.expected[side];
         for right in rights {
-            expected.set(Fact::May(whom, right), Value::Flag(false), Basis::Signer(Who::Owner));
+            expected.set(Fact::May(target, right), Value::Flag(false), Basis::Signer(Signer::Owner));
         }
-        expected.end(Basis::Signer(whom));
+        expected.end(Basis::Signer(target));
         for policy in of_thief.into_iter().filter(|_| stolen) {
-            let others = asked.iter().filter(|(by, name, _)| *by != whom && *name == policy);
+            let others = policy_changes.iter().filter(|(by, name, _)| *by != target && *name == policy);
             let others = others.map(|(_, _, spec)| Value::Policy(spec.clone()));
             let values = [Value::Policy(expected.policy(policy).cloned()), Value::Policy(None)];
             let values = values.into_iter().chain(others).collect();
-            expected.allow(Fact::Policy(policy), values, Basis::Signer(Who::Owner));
+            expected.allow(Fact::Policy(policy), values, Basis::Signer(Signer::Owner));
         }
         Ok(())
     }
 
-    fn signed_by(&self, at: NodeId, policy: super::step::PolicyName, who: Who) -> bool {
+    fn signed_by(&self, at: NodeId, policy: super::step::PolicyName, signer: Signer) -> bool {
         let mesh = self.mesh.lock();
         let host = mesh.hosts.iter().find(|host| host.id == at).unwrap();
-        host.store.effective(&document_name(policy)).is_some_and(|found| found.document.signer() == self.key(who))
+        host.store.effective(&document_name(policy)).is_some_and(|found| found.document.signer() == self.key(signer))
     }
 
-    fn revoke(&mut self, at: NodeId, by: Who, host: usize) -> Result<(), Wrong> {
+    fn revoke(&mut self, at: NodeId, by: Signer, host: usize) -> Result<(), Failure> {
         let side = self.side(at);
         let (target, name) = {
             let mesh = self.mesh.lock();
             let Some(host) = mesh.hosts.get(host) else { return Ok(()) };
-            // Somebody must stay.
+            // At least two members must remain.
             let members = mesh.hosts.iter().filter(|other| self.expected[other.side].is_member(other.id));
             let left = members.filter(|other| other.side == side && other.name != host.name).count();
             if left < 2 {
@@ -214,14 +220,14 @@ impl World {
             for key in keys {
                 expected.set(Fact::Revoked(key), Value::Flag(true), Basis::Signer(by));
             }
-            if by == Who::Owner {
+            if by == Signer::Owner {
                 expected.end(Basis::Authority(name));
             }
         }
         Ok(())
     }
 
-    fn unrevoke(&mut self, at: NodeId, by: Who, host: usize) -> Result<(), Wrong> {
+    fn unrevoke(&mut self, at: NodeId, by: Signer, host: usize) -> Result<(), Failure> {
         let side = self.side(at);
         let (named, name) = {
             let mesh = self.mesh.lock();
@@ -235,7 +241,9 @@ impl World {
         let output = self.change(at, &format!("unrevoke {name} {signer}"), "")?;
         if as_expected(may, &output)? {
             let keys = ids(&output.json["keys"]);
-            ensure(!keys.is_empty() && keys.iter().all(|key| named.contains(key)), || "other keys".to_owned())?;
+            ensure(!keys.is_empty() && keys.iter().all(|key| named.contains(key)), || {
+                "wrong keys were restored".to_owned()
+            })?;
             for key in keys {
                 self.expected[side].set(Fact::Revoked(key), Value::Flag(false), Basis::Signer(by));
             }
@@ -243,7 +251,7 @@ impl World {
         Ok(())
     }
 
-    fn make_enroller(&mut self, at: NodeId, host: usize, services: &[&str]) -> Result<(), Wrong> {
+    fn make_enroller(&mut self, at: NodeId, host: usize, services: &[&str]) -> Result<(), Failure> {
         let side = self.side(at);
         let (id, name) = {
             let mesh = self.mesh.lock();
@@ -267,43 +275,43 @@ impl World {
             mesh.settle();
             drop(mesh);
             self.expected[side].set(Fact::Certificate(id), Value::Flag(true), Basis::Authority("root".to_owned()));
-            // On both sides of a partition, one of two limits counts.
+            // If both sides of a partition change the limits of an enroller, only one change applies.
             self.expected[side].end(Basis::Authority(name));
         }
         Ok(())
     }
 
-    fn remove_authority(&mut self, at: NodeId, name: &str, since: Option<i64>) -> Result<(), Wrong> {
+    fn remove_authority(&mut self, at: NodeId, name: &str, since: Option<i64>) -> Result<(), Failure> {
         let side = self.side(at);
-        let since = since.map(|steps| Timestamp::from_second(self.mesh.lock().now - steps * STEP).unwrap());
-        let signer = self.signer(side, Who::Owner);
+        let since = since.map(|steps| Timestamp::from_second(self.mesh.lock().now - steps * STEP_SECONDS).unwrap());
+        let signer = self.signer(side, Signer::Owner);
         let option = since.map(|since| format!(" --since {since}")).unwrap_or_default();
         let refused = since.map(|since| self.first_seen_after(at, name, since)).unwrap_or_default();
         if self.change(at, &format!("ca remove {name} {signer}{option}"), "")?.ok {
             let expected = &mut self.expected[side];
             for id in refused {
-                expected.set(Fact::Certificate(id), Value::Flag(false), Basis::Signer(Who::Owner));
+                expected.set(Fact::Certificate(id), Value::Flag(false), Basis::Signer(Signer::Owner));
             }
             expected.end(Basis::Authority(name.to_owned()));
         }
         Ok(())
     }
 
-    /// Hosts with a certificate of an authority that nobody saw before a time, the authority's own host left aside.
+    /// Hosts whose certificate from this authority was first seen after `since`. Reports of the authority's own host do not count.
     fn first_seen_after(&self, at: NodeId, authority: &str, since: Timestamp) -> Vec<NodeId> {
         let mesh = self.mesh.lock();
         let this = mesh.hosts.iter().position(|host| host.id == at).unwrap();
-        let believed = || mesh.peers(this).chain([&mesh.hosts[this]]).filter(|host| host.name != authority);
+        let witnesses = || mesh.peers(this).chain([&mesh.hosts[this]]).filter(|host| host.name != authority);
         let hosts = mesh.hosts.iter().filter(|host| {
             let certificate = Hash::of(&host.certificate).to_string();
-            let mut seen = believed().filter_map(|one| one.seen.get(&certificate)).peekable();
+            let mut seen = witnesses().filter_map(|one| one.seen.get(&certificate)).peekable();
             let is_issued = seen.peek().is_some_and(|one| one.issuer == authority);
             is_issued && seen.all(|one| one.seen >= since)
         });
         hosts.map(|host| host.id).collect()
     }
 
-    fn recover(&mut self, at: NodeId) -> Result<(), Wrong> {
+    fn recover(&mut self, at: NodeId) -> Result<(), Failure> {
         let side = self.side(at);
         let wanted = {
             let mesh = self.mesh.lock();
@@ -317,11 +325,11 @@ impl World {
         as_expected(true, &output)?;
         self.recovery_keys.extend(recovery_key(&output.stderr));
         self.authority[side] = directory;
-        self.expected[side].end(Basis::Signer(Who::Owner));
+        self.expected[side].end(Basis::Signer(Signer::Owner));
         Ok(())
     }
 
-    fn join(&mut self, at: NodeId, by: Who, name: &str, service: &str) -> Result<(), Wrong> {
+    fn join(&mut self, at: NodeId, by: Signer, name: &str, service: &str) -> Result<(), Failure> {
         let side = self.side(at);
         let enroller = {
             let mesh = self.mesh.lock();
@@ -367,15 +375,15 @@ impl World {
         Ok(())
     }
 
-    fn sign(&mut self, number: usize, at: NodeId, step: &Step) -> Result<(), Wrong> {
+    fn sign(&mut self, number: usize, at: NodeId, step: &Step) -> Result<(), Failure> {
         // The owner's revocation of an enroller changes the Mesh document, too, and later changes of it build on that.
-        if matches!(step, Step::Revoke { by: Who::Owner, .. }) {
+        if matches!(step, Step::Revoke { by: Signer::Owner, .. }) {
             return Ok(());
         }
         let (side, name) = (self.side(at), format!("signed-{}", self.log.len()));
         let base = self.expected[side].clone();
         self.out = Some(name.clone());
-        let signed = self.take(number, step);
+        let signed = self.run_step(number, step);
         self.out = None;
         let expected = std::mem::replace(&mut self.expected[side], base.clone());
         if self.path(&name).exists() {
@@ -384,12 +392,12 @@ impl World {
         signed
     }
 
-    fn apply_file(&mut self, at: NodeId) -> Result<(), Wrong> {
+    fn apply_file(&mut self, at: NodeId) -> Result<(), Failure> {
         let side = self.side(at);
         let Some(SignedFile { name, base, expected, .. }) = self.file.take_if(|file| file.side == side) else {
             return Ok(());
         };
-        // It fails if a later version counts.
+        // The command fails if the mesh has a later version.
         if self.change(at, &format!("apply -f {name}"), "")?.ok {
             let (merged, conflicts) = Expected::merge(&base, [&self.expected[side], &expected], [false; 2]);
             self.expected[side] = merged;
@@ -399,13 +407,13 @@ impl World {
     }
 
     /// `starling get` and `starling check` show these conflicts.
-    fn check_conflicts(&self, at: NodeId, facts: &[Fact]) -> Result<(), Wrong> {
+    fn check_conflicts(&self, at: NodeId, facts: &[Fact]) -> Result<(), Failure> {
         let mesh = self.mesh.lock();
         let host = mesh.hosts.iter().find(|host| host.id == at).unwrap();
         for fact in facts {
             let Fact::Policy(name) = fact else { continue };
             let is_shown = host.store.conflicts().any(|found| *found.document.name() == document_name(*name));
-            ensure(is_shown, || format!("nothing shows the conflict about {name:?}"))?;
+            ensure(is_shown, || format!("the conflict of {name:?} is not shown"))?;
         }
         Ok(())
     }
@@ -430,7 +438,7 @@ impl World {
         self.authority[1] = copied;
     }
 
-    fn heal(&mut self) -> Result<(), Wrong> {
+    fn heal(&mut self) -> Result<(), Failure> {
         let Some(base) = self.base.take() else { return Ok(()) };
         self.file = None;
         writeln!(self.log, "# all reach each other again").unwrap();
@@ -438,14 +446,14 @@ impl World {
         let mut mesh = mesh.lock();
         let is_lost = [0, 1].map(|side| {
             let mut hosts = mesh.hosts.iter().filter(|host| host.side == side);
-            !hosts.any(|host| self.expected.iter().all(|expected| !expected.is_shut_out(host.id)))
+            !hosts.any(|host| self.expected.iter().all(|expected| !expected.is_excluded(host.id)))
         });
         let (merged, conflicts) = Expected::merge(&base, [&self.expected[0], &self.expected[1]], is_lost);
         self.expected = [merged, Expected::default()];
         mesh.hosts.iter_mut().for_each(|host| host.side = 0);
         mesh.settle();
         let Some(host) = mesh.hosts.iter().find(|host| self.expected[0].is_member(host.id)) else { return Ok(()) };
-        // Of two copies, that of the owner is kept.
+        // Keep the copy of the CA directory that has the key of the owner.
         let (at, owner) = (host.id, host.store.mesh().unwrap().spec.owner);
         drop(mesh);
         self.check_conflicts(at, &conflicts)?;
@@ -453,7 +461,7 @@ impl World {
             SigningKey::read(&self.path(directory).join("admin.key")).unwrap().public_key() == owner
         };
         let kept = self.authority.iter().find(|directory| is_owner(directory)).cloned();
-        self.authority[0] = kept.ok_or("nobody owns the mesh any more")?;
+        self.authority[0] = kept.ok_or("no directory has the key of the owner")?;
         Ok(())
     }
 }

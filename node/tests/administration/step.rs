@@ -1,20 +1,20 @@
-//! What administrators do, in random order.
+//! The steps of a test case, and their random generation.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use starling_documents::DocumentName;
 use starling_policy::KIND;
 
-/// Whose key signs.
+/// The holder of a signing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Who {
+pub(crate) enum Signer {
     Owner,
     Alice,
     Bob,
     Carol,
 }
 
-/// What an administrator may sign.
+/// A right of an administrator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Right {
     /// Documents of this namespace.
@@ -26,43 +26,43 @@ pub(crate) enum Right {
 /// Namespace and name of a policy.
 pub(crate) type PolicyName = (&'static str, &'static str);
 
-/// One step, beside the agent of a host.
+/// One step. It runs against the agent of one host.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Apply {
-        by: Who,
+        by: Signer,
         policy: PolicyName,
         service: &'static str,
         action: &'static str,
         from: Option<&'static str>,
     },
     Delete {
-        by: Who,
+        by: Signer,
         policy: PolicyName,
     },
     Default(&'static str),
     Grant {
-        to: Who,
+        to: Signer,
         right: Right,
     },
     Remove {
-        whom: Who,
+        target: Signer,
         namespace: Option<&'static str>,
         stolen: bool,
     },
     Revoke {
-        by: Who,
+        by: Signer,
         host: usize,
     },
     Unrevoke {
-        by: Who,
+        by: Signer,
         host: usize,
     },
     Enroller {
         host: usize,
         services: &'static [&'static str],
     },
-    /// `since`: the key was stolen so many steps ago.
+    /// `since`: the number of steps since the theft of the key.
     RemoveAuthority {
         name: &'static str,
         since: Option<i64>,
@@ -70,14 +70,14 @@ pub(crate) enum Step {
     Rotate,
     Recover,
     Join {
-        by: Who,
+        by: Signer,
         name: &'static str,
         service: &'static str,
     },
     Restart,
     /// Signs a document into a file.
     Sign(Box<Step>),
-    /// Puts the last such file into effect.
+    /// Applies the last signed file.
     ApplyFile,
     /// Cuts this host and all before it off from the others.
     Split,
@@ -85,14 +85,14 @@ pub(crate) enum Step {
 }
 
 pub(crate) const NAMESPACES: [&str; 2] = ["shop", "bank"];
-pub(crate) const ADMINISTRATORS: [Who; 3] = [Who::Alice, Who::Bob, Who::Carol];
+pub(crate) const ADMINISTRATORS: [Signer; 3] = [Signer::Alice, Signer::Bob, Signer::Carol];
 pub(crate) const RIGHTS: [Right; 3] = [Right::Edit("shop"), Right::Edit("bank"), Right::Operate];
 pub(crate) const POLICIES: [PolicyName; 3] = [("shop", "first"), ("shop", "second"), ("bank", "first")];
 /// Services with their namespaces, and callers.
 pub(crate) const SERVICES: [(&str, &str); 3] = [("orders", "shop"), ("stock", "shop"), ("ledger", "bank")];
 pub(crate) const CALLERS: [&str; 3] = ["web.shop", "batch.bank", "stranger.street"];
 
-impl Who {
+impl Signer {
     /// Name of the administrator, and of the key file.
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -114,16 +114,16 @@ pub(crate) fn policy_spec(service: &str, action: &str, from: Option<&str>) -> Va
     json!({ "services": [service], "action": action, "rules": rules })
 }
 
-fn who() -> impl Strategy<Value = Who> {
-    prop_oneof![3 => Just(Who::Owner), 2 => Just(Who::Alice), 2 => Just(Who::Bob), 1 => Just(Who::Carol)]
+fn signer() -> impl Strategy<Value = Signer> {
+    prop_oneof![3 => Just(Signer::Owner), 2 => Just(Signer::Alice), 2 => Just(Signer::Bob), 1 => Just(Signer::Carol)]
 }
 
-fn operator() -> impl Strategy<Value = Who> {
-    prop_oneof![3 => Just(Who::Owner), 3 => Just(Who::Bob), 1 => Just(Who::Alice)]
+fn operator() -> impl Strategy<Value = Signer> {
+    prop_oneof![3 => Just(Signer::Owner), 3 => Just(Signer::Bob), 1 => Just(Signer::Alice)]
 }
 
-fn administrator() -> impl Strategy<Value = Who> {
-    prop_oneof![3 => Just(Who::Alice), 2 => Just(Who::Bob), 1 => Just(Who::Carol)]
+fn administrator() -> impl Strategy<Value = Signer> {
+    prop_oneof![3 => Just(Signer::Alice), 2 => Just(Signer::Bob), 1 => Just(Signer::Carol)]
 }
 
 fn one_of<T: Copy + std::fmt::Debug + 'static>(all: &'static [T]) -> impl Strategy<Value = T> {
@@ -135,10 +135,10 @@ fn host() -> impl Strategy<Value = usize> {
     0..6_usize
 }
 
-/// A step, and the number of the host beside whose agent it runs.
+/// A step, and the number of the host on which it runs.
 pub(crate) fn step() -> impl Strategy<Value = (usize, Step)> {
     let apply =
-        (who(), one_of(&POLICIES), 0..3_usize, any::<bool>(), proptest::option::weighted(0.8, one_of(&CALLERS)));
+        (signer(), one_of(&POLICIES), 0..3_usize, any::<bool>(), proptest::option::weighted(0.8, one_of(&CALLERS)));
     let apply = apply.prop_map(|(by, policy, service, denies, from)| Step::Apply {
         by,
         policy,
@@ -152,7 +152,7 @@ pub(crate) fn step() -> impl Strategy<Value = (usize, Step)> {
         from,
     });
     let apply = apply.boxed();
-    let delete = (who(), one_of(&POLICIES)).prop_map(|(by, policy)| Step::Delete { by, policy }).boxed();
+    let delete = (signer(), one_of(&POLICIES)).prop_map(|(by, policy)| Step::Delete { by, policy }).boxed();
     let revoke = (operator(), host()).prop_map(|(by, host)| Step::Revoke { by, host }).boxed();
     let unrevoke = (operator(), host()).prop_map(|(by, host)| Step::Unrevoke { by, host }).boxed();
     let signed = prop_oneof![apply.clone(), delete.clone(), revoke.clone(), unrevoke.clone()];
@@ -163,7 +163,7 @@ pub(crate) fn step() -> impl Strategy<Value = (usize, Step)> {
         2 => one_of(&["allow", "deny"]).prop_map(Step::Default),
         4 => (administrator(), one_of(&RIGHTS)).prop_map(|(to, right)| Step::Grant { to, right }),
         4 => (administrator(), proptest::option::weighted(0.3, one_of(&NAMESPACES)), any::<bool>())
-            .prop_map(|(whom, namespace, stolen)| Step::Remove { whom, namespace, stolen: stolen && namespace.is_none() }),
+            .prop_map(|(target, namespace, stolen)| Step::Remove { target, namespace, stolen: stolen && namespace.is_none() }),
         4 => revoke,
         3 => unrevoke,
         3 => signed.prop_map(|step| Step::Sign(Box::new(step))),

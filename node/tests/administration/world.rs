@@ -1,10 +1,10 @@
-//! A mesh with its administrators: runs commands, and compares the hosts with what was asked for.
+//! A mesh with its administrators. Runs commands, and compares the hosts with the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
@@ -22,11 +22,11 @@ use tokio_util::sync::CancellationToken;
 use super::agent::Agent;
 use super::expected::{Basis, Expected, Fact, Value};
 use super::mesh::{Host, Mesh};
-use super::step::{ADMINISTRATORS, POLICIES, PolicyName, RIGHTS, Right, Who, document_name};
+use super::step::{ADMINISTRATORS, POLICIES, PolicyName, RIGHTS, Right, Signer, document_name};
 
 /// Seconds between two steps.
-pub(crate) const STEP: i64 = 60;
-const BEGIN: i64 = 1_800_000_000;
+pub(crate) const STEP_SECONDS: i64 = 60;
+const START_TIME: i64 = 1_800_000_000;
 
 /// Serves the admin sockets.
 static RUNTIME: LazyLock<Handle> = LazyLock::new(|| {
@@ -49,46 +49,43 @@ pub(crate) struct Output {
 pub(crate) struct World {
     dir: tempfile::TempDir,
     pub(crate) mesh: Arc<Mutex<Mesh>>,
-    /// On each side of a partition; the first one without.
+    /// The model of each side of a partition. Without a partition, only the first one is used.
     pub(crate) expected: [Expected; 2],
-    /// What counted when the partition began.
+    /// The model at the start of the partition.
     pub(crate) base: Option<Expected>,
     /// Directory of the authority, on each side.
     pub(crate) authority: [String; 2],
     pub(crate) recovery_keys: Vec<String>,
-    /// All policies that somebody has applied or deleted.
-    pub(crate) asked: Vec<(Who, PolicyName, Option<Json>)>,
-    /// Where commands write their documents, instead of publishing them.
+    /// All policies that were applied or deleted.
+    pub(crate) policy_changes: Vec<(Signer, PolicyName, Option<Json>)>,
+    /// If set, commands write their documents to this file instead of publishing them.
     pub(crate) out: Option<String>,
-    /// The last such file.
+    /// The last signed file.
     pub(crate) file: Option<SignedFile>,
-    /// Steps and commands so far, for a person.
+    /// Steps and commands so far, for the failure message.
     pub(crate) log: String,
     stop: CancellationToken,
 }
 
-/// Documents that nobody has published yet.
+/// Signed documents that are not published yet.
 pub(crate) struct SignedFile {
     pub(crate) name: String,
     pub(crate) side: usize,
-    /// What counted when they were signed.
+    /// The model at the time of signing.
     pub(crate) base: Expected,
-    /// What would count with them.
+    /// The model with these documents.
     pub(crate) expected: Expected,
 }
 
-/// Why a case fails.
-pub(crate) type Wrong = String;
+/// The reason why a case fails.
+pub(crate) type Failure = String;
 
 fn run(dir: &Path, arguments: &[&str], stdin: &str) -> Output {
     let program = std::env::var_os("STARLING_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"STARLING_")) {
-        command.env_remove(name);
-    }
+    let mut command = starling_launcher::isolated(program.as_ref());
     command.current_dir(dir).args(arguments).args(["-o", "json"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // It may end without reading.
+    // The command may exit without reading.
     child.stdin.take().unwrap().write_all(stdin.as_bytes()).ok();
     let output = child.wait_with_output().unwrap();
     Output {
@@ -149,12 +146,12 @@ impl World {
         copy(files.path(), dir.path());
         let mut this = Self {
             dir,
-            mesh: Arc::new(Mutex::new(Mesh { hosts: Vec::new(), now: BEGIN })),
+            mesh: Arc::new(Mutex::new(Mesh { hosts: Vec::new(), now: START_TIME })),
             expected: [Expected::default(), Expected::default()],
             base: None,
             authority: ["ca".to_owned(), "ca".to_owned()],
             recovery_keys: vec![recovery_key.clone()],
-            asked: Vec::new(),
+            policy_changes: Vec::new(),
             out: None,
             file: None,
             log: String::new(),
@@ -166,15 +163,18 @@ impl World {
         }
         this.mesh.lock().settle();
         let expected = &mut this.expected[0];
-        let owner = || Basis::Signer(Who::Owner);
+        let owner = || Basis::Signer(Signer::Owner);
         expected.set(Fact::Default, Value::Default(DefaultAction::Allow), owner());
         for name in POLICIES {
             expected.set(Fact::Policy(name), Value::Policy(None), owner());
         }
-        for (who, right) in ADMINISTRATORS.into_iter().flat_map(|who| RIGHTS.map(|right| (who, right))) {
-            let first =
-                [(Who::Alice, Right::Edit("shop")), (Who::Bob, Right::Operate), (Who::Carol, Right::Edit("bank"))];
-            expected.set(Fact::May(who, right), Value::Flag(first.contains(&(who, right))), owner());
+        for (signer, right) in ADMINISTRATORS.into_iter().flat_map(|signer| RIGHTS.map(|right| (signer, right))) {
+            let first = [
+                (Signer::Alice, Right::Edit("shop")),
+                (Signer::Bob, Right::Operate),
+                (Signer::Carol, Right::Edit("bank")),
+            ];
+            expected.set(Fact::May(signer, right), Value::Flag(first.contains(&(signer, right))), owner());
         }
         this
     }
@@ -218,27 +218,27 @@ impl World {
         RUNTIME.spawn(async move { server.serve(agent, stop).await });
     }
 
-    pub(crate) fn signer(&self, side: usize, by: Who) -> String {
+    pub(crate) fn signer(&self, side: usize, by: Signer) -> String {
         match by {
-            Who::Owner => format!("--dir {}", self.authority[side]),
+            Signer::Owner => format!("--dir {}", self.authority[side]),
             _ => format!("--key {}.key", by.name()),
         }
     }
 
-    /// Runs a command beside the agent of a host.
+    /// Runs a command against the agent of a host.
     pub(crate) fn run(&mut self, at: NodeId, arguments: &str, stdin: &str) -> Output {
         let arguments = format!("{arguments} --admin {}", socket(at));
         let given = if stdin.is_empty() { String::new() } else { format!("echo '{stdin}' | ") };
         writeln!(self.log, "{given}starling {arguments}").unwrap();
         let output = run(self.dir.path(), &arguments.split(' ').collect::<Vec<_>>(), stdin);
-        let said = output.stderr.replace('\n', "\n#   ");
-        writeln!(self.log, "# {}: {} {}", if output.ok { "ok" } else { "failed" }, output.json, said.trim_end())
+        let stderr = output.stderr.replace('\n', "\n#   ");
+        writeln!(self.log, "# {}: {} {}", if output.ok { "ok" } else { "failed" }, output.json, stderr.trim_end())
             .unwrap();
         output
     }
 
-    pub(crate) fn key(&self, who: Who) -> PublicKey {
-        SigningKey::read(&self.path(&format!("{}.key", who.name()))).unwrap().public_key()
+    pub(crate) fn key(&self, signer: Signer) -> PublicKey {
+        SigningKey::read(&self.path(&format!("{}.key", signer.name()))).unwrap().public_key()
     }
 
     fn actual(&self, mesh: &Mesh, host: &Host, fact: Fact) -> Value {
@@ -249,9 +249,9 @@ impl World {
                 Value::Policy(found.and_then(|found| serde_json::from_slice(found.document.body()?).ok()))
             }
             Fact::Default => Value::Default(spec.authorization.default),
-            Fact::May(who, Right::Operate) => Value::Flag(spec.may_sign_tokens(self.key(who))),
-            Fact::May(who, Right::Edit(namespace)) => {
-                Value::Flag(spec.may_sign(self.key(who), &document_name((namespace, "any"))))
+            Fact::May(signer, Right::Operate) => Value::Flag(spec.may_sign_tokens(self.key(signer))),
+            Fact::May(signer, Right::Edit(namespace)) => {
+                Value::Flag(spec.may_sign(self.key(signer), &document_name((namespace, "any"))))
             }
             Fact::Revoked(id) => Value::Flag(host.store.revocations().has_key(id)),
             Fact::Certificate(id) => {
@@ -261,8 +261,8 @@ impl World {
         }
     }
 
-    /// Compares each host with what was asked for on its side.
-    pub(crate) fn check(&mut self) -> Result<(), Wrong> {
+    /// Compares each host with the model of its side.
+    pub(crate) fn check(&mut self) -> Result<(), Failure> {
         let mesh = Arc::clone(&self.mesh);
         let mesh = mesh.lock();
         for side in 0..2 {
@@ -283,12 +283,12 @@ impl World {
                 found.push((*fact, vec![actual]));
             }
             self.expected[side].facts.extend(found);
-            // One may have been left open until now.
+            // The model now has the actual value of each fact that allowed several.
             let expected = &self.expected[side];
             let members = mesh.hosts.iter().filter(|host| host.side == side && expected.is_member(host.id));
             for host in members {
                 if host.store.hash() != first.store.hash() {
-                    return Err(format!("{} and {} have other documents", first.name, host.name));
+                    return Err(format!("{} and {} have different documents", first.name, host.name));
                 }
             }
             check_decisions(first, expected)?;
@@ -297,7 +297,7 @@ impl World {
     }
 }
 
-fn check_decisions(host: &Host, expected: &Expected) -> Result<(), Wrong> {
+fn check_decisions(host: &Host, expected: &Expected) -> Result<(), Failure> {
     let policies = Policies::of_store(&host.store);
     for (caller, (service, namespace), is_served) in expected.decisions() {
         let service: ServiceName = format!("{service}.{namespace}").parse().unwrap();
@@ -319,7 +319,7 @@ fn socket(id: NodeId) -> String {
     format!("./{}.sock", id.short())
 }
 
-/// Names of hosts in the output of a command.
+/// Node IDs in the output of a command.
 pub(crate) fn ids(json: &Json) -> BTreeSet<NodeId> {
     json.as_array().into_iter().flatten().filter_map(|id| id.as_str()?.parse().ok()).collect()
 }

@@ -1,8 +1,9 @@
-//! Services: small real servers on a port of their own, which remember what they saw.
+//! Test servers. Each has its own port; HTTP servers record their requests.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use http::{Request, Response, request};
@@ -14,46 +15,45 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// A request as a service saw it.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct ReceivedRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: Bytes,
 }
 
-impl Seen {
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+impl ReceivedRequest {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).map(|value| value.to_str().unwrap())
     }
 }
 
-/// A running service.
+/// A running test server.
 #[derive(Clone)]
 pub(crate) struct Backend {
     pub(crate) address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<ReceivedRequest>>>,
 }
 
 impl Backend {
-    /// A service that reads each request whole and answers as `answer` says.
-    pub(crate) async fn http(answer: impl Fn(&Seen) -> Response<AnyBody> + Clone + Send + 'static) -> Self {
+    /// An HTTP/1 server that reads each request completely and responds with `respond`.
+    pub(crate) async fn http(respond: impl Fn(&ReceivedRequest) -> Response<AnyBody> + Clone + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let backend = Self { address: listener.local_addr().unwrap(), seen: Arc::default() };
         let seen = Arc::clone(&backend.seen);
         Self::accept(listener, move |stream| {
-            let (seen, answer) = (Arc::clone(&seen), answer.clone());
+            let (seen, respond) = (Arc::clone(&seen), respond.clone());
             let service = service_fn(move |request: Request<Incoming>| {
-                let (seen, answer) = (Arc::clone(&seen), answer.clone());
+                let (seen, respond) = (Arc::clone(&seen), respond.clone());
                 async move {
                     let (head, body) = request.into_parts();
-                    // A caller that goes away is not worth an answer.
+                    // A client that has disconnected gets no response.
                     let body = body.collect().await.map_err(|error| error.to_string())?;
-                    let request = Seen { head, body: body.to_bytes() };
-                    let response = answer(&request);
+                    let request = ReceivedRequest { head, body: body.to_bytes() };
+                    let response = respond(&request);
                     seen.lock().push(request);
                     Ok::<_, String>(response)
                 }
@@ -68,12 +68,17 @@ impl Backend {
         backend
     }
 
-    /// A service that answers 200 and this.
-    pub(crate) async fn says(text: &'static str) -> Self {
+    /// Responds with 200 and this body.
+    pub(crate) async fn fixed(text: &'static str) -> Self {
         Self::http(move |_| Response::new(full(text))).await
     }
 
-    /// A service that does what `serve` does with each connection.
+    /// Responds with 200 and the body of the request.
+    pub(crate) async fn echo_body() -> Self {
+        Self::http(|request| Response::new(full(request.body.clone()))).await
+    }
+
+    /// Runs `serve` for each connection.
     pub(crate) async fn raw<F>(serve: impl Fn(TcpStream) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -84,23 +89,23 @@ impl Backend {
         backend
     }
 
-    /// The same; what `serve` returns for each connection comes through the channel.
-    pub(crate) async fn telling<F, T>(
+    /// Like [`Self::raw`], and sends each result of `serve` to the channel.
+    pub(crate) async fn reporting<F, T>(
         serve: impl Fn(TcpStream) -> F + Send + 'static,
     ) -> (Self, mpsc::UnboundedReceiver<T>)
     where
         F: Future<Output = T> + Send + 'static,
         T: Send + 'static,
     {
-        let (tell, told) = mpsc::unbounded_channel();
+        let (sender, results) = mpsc::unbounded_channel();
         let backend = Self::raw(move |stream| {
-            let (serving, tell) = (serve(stream), tell.clone());
-            async move { drop(tell.send(serving.await)) }
+            let (serving, sender) = (serve(stream), sender.clone());
+            async move { drop(sender.send(serving.await)) }
         });
-        (backend.await, told)
+        (backend.await, results)
     }
 
-    /// A service that sends `greeting` and then all that it gets.
+    /// Sends `greeting`, then echoes all bytes.
     pub(crate) async fn echo(greeting: &'static str) -> Self {
         Self::raw(move |mut stream| async move {
             stream.write_all(greeting.as_bytes()).await.unwrap();
@@ -110,7 +115,7 @@ impl Backend {
         .await
     }
 
-    /// A service that reads the head of a request, sends these bytes and closes the connection.
+    /// Reads a request head, sends these bytes and closes the connection.
     pub(crate) async fn replies(response: impl Into<Bytes>) -> Self {
         let response = response.into();
         Self::raw(move |mut stream| {
@@ -123,8 +128,8 @@ impl Backend {
         .await
     }
 
-    /// A service that reads the head of a request, sends these bytes and leaves the connection open.
-    pub(crate) async fn holds_after(response: &'static str) -> Self {
+    /// Reads a request head, sends these bytes and leaves the connection open.
+    pub(crate) async fn hangs_after(response: &'static str) -> Self {
         Self::raw(move |mut stream| async move {
             read_head(&mut stream).await;
             let _ = stream.write_all(response.as_bytes()).await;
@@ -145,11 +150,11 @@ impl Backend {
     }
 
     /// All requests so far.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
         self.seen.lock().clone()
     }
 
-    pub(crate) fn last(&self) -> Seen {
+    pub(crate) fn last(&self) -> ReceivedRequest {
         self.seen.lock().last().unwrap().clone()
     }
 }
@@ -158,8 +163,8 @@ pub(crate) fn full(text: impl Into<Bytes>) -> AnyBody {
     Full::new(text.into()).map_err(|never: Infallible| match never {}).boxed_unsync()
 }
 
-/// An address where nobody listens.
-pub(crate) async fn nobody() -> SocketAddr {
+/// An address without a listener.
+pub(crate) async fn closed_port() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
 }
@@ -174,4 +179,34 @@ pub(crate) async fn read_head(stream: &mut TcpStream) -> String {
         }
     }
     String::from_utf8(head).unwrap()
+}
+
+/// Holds each request until the `Notify` fires. The counter has the number of requests so far.
+pub(crate) async fn holding_backend() -> (Backend, Arc<Notify>, Arc<AtomicUsize>) {
+    let (go, held) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
+    let (gate, count) = (Arc::clone(&go), Arc::clone(&held));
+    let backend = Backend::raw(move |mut stream| {
+        let (gate, count) = (Arc::clone(&gate), Arc::clone(&count));
+        async move {
+            while !read_head(&mut stream).await.is_empty() {
+                count.fetch_add(1, Ordering::Relaxed);
+                gate.notified().await;
+                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nheld").await.unwrap();
+            }
+        }
+    })
+    .await;
+    (backend, go, held)
+}
+
+/// Responds with this status. The counter has the number of requests so far.
+pub(crate) async fn status_backend(status: u16) -> (Backend, Arc<AtomicUsize>) {
+    let served = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&served);
+    let backend = Backend::http(move |_| {
+        count.fetch_add(1, Ordering::Relaxed);
+        Response::builder().status(status).body(full("sorry")).unwrap()
+    })
+    .await;
+    (backend, served)
 }

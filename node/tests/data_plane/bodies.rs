@@ -1,4 +1,4 @@
-//! Bodies stream both ways, whole and under back-pressure.
+//! Streaming of bodies in both directions, with back-pressure.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,29 +15,29 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Notify, mpsc};
 
 use crate::backend::{Backend, full, read_head};
-use crate::caller::{call, exchange, expect, expect_head, get, post, send_bytes, try_exchange, with};
-use crate::hosts::{eventually, pair, soon};
+use crate::client::{call, exchange, expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
+use crate::nodes::{eventually, pair, wait_for};
 
 const LARGE: usize = 64 << 20;
-const PIECE: usize = 64 << 10;
-/// What may be under way between two applications while one does not read: the windows of the hop and the buffers of
-/// four sockets, of which the kernel lets the one that its node reads grow to 32 MiB.
-const UNDER_WAY: usize = 48 << 20;
+const CHUNK: usize = 64 << 10;
+/// Maximum bytes in flight while one program does not read: the windows between nodes and the buffers of four sockets. The kernel
+/// grows one of those buffers to 32 MiB.
+const MAX_IN_FLIGHT: usize = 48 << 20;
 
-/// A long text that tells a lost, doubled or moved piece.
+/// A test pattern that reveals lost, duplicated or reordered data.
 fn byte(at: usize) -> u8 {
     (at ^ at >> 8 ^ at >> 16 ^ at >> 24).to_le_bytes()[0]
 }
 
-fn piece(at: usize) -> Bytes {
-    (at..LARGE.min(at + PIECE)).map(byte).collect()
+fn chunk(at: usize) -> Bytes {
+    (at..LARGE.min(at + CHUNK)).map(byte).collect()
 }
 
-/// Reads to the end, comparing. How much there was.
+/// Reads until EOF, checks the pattern and returns the number of bytes.
 async fn check(mut reader: impl AsyncRead + Unpin, length: usize) -> usize {
-    let (mut at, mut buffer) = (0, vec![0; PIECE]);
+    let (mut at, mut buffer) = (0, vec![0; CHUNK]);
     while at < length {
-        let read = soon("more of the body", reader.read(&mut buffer)).await.unwrap();
+        let read = wait_for("more of the body", reader.read(&mut buffer)).await.unwrap();
         if read == 0 {
             break;
         }
@@ -47,7 +47,7 @@ async fn check(mut reader: impl AsyncRead + Unpin, length: usize) -> usize {
     at
 }
 
-/// A body of [`LARGE`] bytes that counts what was taken of it.
+/// A body of [`LARGE`] bytes that counts the bytes read from it.
 struct Counted {
     at: Arc<AtomicUsize>,
 }
@@ -61,75 +61,75 @@ impl Body for Counted {
         if at == LARGE {
             return Poll::Ready(None);
         }
-        let piece = piece(at);
-        self.at.fetch_add(piece.len(), Ordering::Relaxed);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        let chunk = chunk(at);
+        self.at.fetch_add(chunk.len(), Ordering::Relaxed);
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 }
 
-/// Waits until the count has stood still for a while: the writer waits for the reader.
+/// Waits until the count stops growing, which means that the writer is blocked.
 async fn stalled(count: &AtomicUsize) -> usize {
     let still = async {
-        let (mut last, mut looks) = (0, 0);
+        let (mut last, mut unchanged) = (0, 0);
         let mut tick = tokio::time::interval(Duration::from_millis(25));
-        while looks < 16 {
+        while unchanged < 16 {
             tick.tick().await;
             let now = count.load(Ordering::Relaxed);
-            looks = if now == last && now > 0 { looks + 1 } else { 0 };
+            unchanged = if now == last && now > 0 { unchanged + 1 } else { 0 };
             last = now;
         }
         last
     };
-    soon("a writer that waits", still).await
+    wait_for("a blocked writer", still).await
 }
 
-/// A connection whose receive buffer is small, so that what is measured is the mesh.
-async fn narrow(to: std::net::SocketAddr) -> TcpStream {
+/// A connection with a small receive buffer, so that the test measures the buffers of the mesh.
+async fn connect_with_small_buffer(to: std::net::SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(128 << 10).unwrap();
     socket.connect(to).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_slow_reader_slows_the_writer_of_a_download_and_all_of_it_arrives() {
+async fn slow_reader_applies_back_pressure_to_a_download() {
     let taken = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&taken);
     let backend = Backend::http(move |_| Response::new(Counted { at: Arc::clone(&count) }.boxed_unsync())).await;
-    let (_world, _orders, web) = pair(backend.address).await;
-    let mut stream = narrow(web.way("orders")).await;
-    // HTTP/1.0: the body comes as it is, up to the end of the connection.
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    let mut stream = connect_with_small_buffer(web.listener("orders")).await;
+    // With HTTP/1.0 the body is not chunked, and ends with the connection.
     stream.write_all(b"GET / HTTP/1.0\r\nhost: orders.mesh\r\n\r\n").await.unwrap();
     expect_head(&mut stream, 200).await;
-    let under_way = stalled(&taken).await;
-    assert!(under_way < UNDER_WAY, "{under_way} bytes");
+    let in_flight = stalled(&taken).await;
+    assert!(in_flight < MAX_IN_FLIGHT, "{in_flight} bytes");
     assert_eq!(check(stream, LARGE).await, LARGE);
 }
 
 #[tokio::test]
-async fn a_slow_reader_slows_the_writer_of_an_upload_and_all_of_it_arrives() {
+async fn slow_reader_applies_back_pressure_to_an_upload() {
     static BEGUN: Notify = Notify::const_new();
-    static READ_ON: Notify = Notify::const_new();
+    static RESUME: Notify = Notify::const_new();
     let backend = Backend::raw(|mut stream| async move {
         let head = read_head(&mut stream).await;
         assert!(head.contains(&format!("content-length: {LARGE}\r\n")), "{head}");
         BEGUN.notify_one();
-        READ_ON.notified().await;
+        RESUME.notified().await;
         let read = check(&mut stream, LARGE).await;
-        let answer = format!("HTTP/1.1 200 OK\r\nx-read: {read}\r\ncontent-length: 0\r\n\r\n");
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        let response = format!("HTTP/1.1 200 OK\r\nx-read: {read}\r\ncontent-length: 0\r\n\r\n");
+        stream.write_all(response.as_bytes()).await.unwrap();
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let taken = Arc::new(AtomicUsize::new(0));
     let request = Request::put("/").header("host", "orders.mesh").header("content-length", LARGE);
     let request = request.body(Counted { at: Arc::clone(&taken) }).unwrap();
-    let calling = tokio::spawn(call(web.way("orders"), request));
+    let calling = tokio::spawn(call(web.listener("orders"), request));
     BEGUN.notified().await;
-    let under_way = stalled(&taken).await;
-    assert!(under_way < UNDER_WAY, "{under_way} bytes");
-    READ_ON.notify_one();
-    let answer = calling.await.unwrap();
-    assert_eq!((answer.status.as_u16(), answer.field("x-read")), (200, Some(LARGE.to_string().as_str())));
+    let in_flight = stalled(&taken).await;
+    assert!(in_flight < MAX_IN_FLIGHT, "{in_flight} bytes");
+    RESUME.notify_one();
+    let response = calling.await.unwrap();
+    assert_eq!((response.status.as_u16(), response.header("x-read")), (200, Some(LARGE.to_string().as_str())));
 }
 
 #[tokio::test]
@@ -143,33 +143,33 @@ async fn trailers_pass_both_ways() {
         stream.write_all((head.to_owned() + &body).as_bytes()).await.unwrap();
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
     let head = "POST / HTTP/1.1\r\nhost: orders.mesh\r\nte: trailers\r\nconnection: te\r\ntrailer: x-sum\r\n\
                 transfer-encoding: chunked\r\n\r\n";
     let body = "5\r\nhello\r\n0\r\nx-sum: 12\r\n\r\n";
     stream.write_all((head.to_owned() + body).as_bytes()).await.unwrap();
-    let head = soon("the answer", read_head(&mut stream)).await;
-    assert!(head.starts_with("HTTP/1.1 200 ") && head.contains("trailer: x-sum\r\n"), "{head}");
-    assert_eq!(soon("its body", read_head(&mut stream)).await, body);
+    let head = expect_head(&mut stream, 200).await;
+    assert!(head.contains("trailer: x-sum\r\n"), "{head}");
+    assert_eq!(wait_for("the body", read_head(&mut stream)).await, body);
     let cut = web.metric("starling_requests_total", &["4xx"]) + web.metric("starling_requests_total", &["5xx"]);
     assert_eq!(cut, 0);
 }
 
 #[tokio::test]
-async fn a_get_may_have_a_body_of_unknown_length() {
-    let backend = Backend::http(|request| Response::new(full(request.body.clone()))).await;
-    let (_world, _orders, web) = pair(backend.address).await;
+async fn get_may_have_a_chunked_body() {
+    let backend = Backend::echo_body().await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let request = "GET /search HTTP/1.1\r\nhost: orders.mesh\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n\
                    5\r\nquery\r\n0\r\n\r\n";
-    let answer = exchange(web.way("orders"), request).await;
-    assert!(answer.ends_with("\r\n\r\nquery"), "{answer}");
+    let response = exchange(web.listener("orders"), request).await;
+    assert!(response.ends_with("\r\n\r\nquery"), "{response}");
 }
 
 #[tokio::test]
-async fn that_a_body_is_empty_is_told_where_one_is_expected() {
-    let backend = Backend::says("ok").await;
-    let (_world, _orders, web) = pair(backend.address).await;
+async fn empty_body_has_content_length_0_where_a_body_is_expected() {
+    let backend = Backend::fixed("ok").await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     for (head, length) in [
         ("POST / HTTP/1.1\r\ncontent-length: 0\r\n", Some("0")),
         ("PUT / HTTP/1.1\r\n", Some("0")),
@@ -177,20 +177,20 @@ async fn that_a_body_is_empty_is_told_where_one_is_expected() {
         ("GET / HTTP/1.1\r\ncontent-length: 0\r\n", Some("0")),
     ] {
         let request = format!("{head}host: orders.mesh\r\nconnection: close\r\n\r\n");
-        let answer = try_exchange(web.way("orders"), request.as_bytes()).await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{head}");
-        assert_eq!(backend.last().field("content-length"), length, "{head}");
+        let response = try_exchange(web.listener("orders"), request.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{head}");
+        assert_eq!(backend.last().header("content-length"), length, "{head}");
     }
 }
 
 #[tokio::test]
-async fn answers_without_a_body_have_none_and_keep_what_they_say_of_one() {
+async fn head_204_and_304_responses_keep_their_headers_and_have_no_body() {
     let backend = Backend::http(|request| {
-        let answer = Response::builder();
+        let response = Response::builder();
         match request.head.uri.path() {
-            "/204" => answer.status(204).body(full("")),
-            "/304" => answer.status(304).header("etag", "\"1\"").body(full("")),
-            _ => answer.header("content-length", "1234").body(full(if request.head.method == Method::HEAD {
+            "/204" => response.status(204).body(full("")),
+            "/304" => response.status(304).header("etag", "\"1\"").body(full("")),
+            _ => response.header("content-length", "1234").body(full(if request.head.method == Method::HEAD {
                 String::new()
             } else {
                 "x".repeat(1234)
@@ -199,29 +199,29 @@ async fn answers_without_a_body_have_none_and_keep_what_they_say_of_one() {
         .unwrap()
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let mut head = get("/");
     *head.method_mut() = Method::HEAD;
-    for (request, status, field, value, body) in [
+    for (request, status, header, value, body) in [
         (head, 200, "content-length", Some("1234"), 0),
         (get("/"), 200, "content-length", Some("1234"), 1234),
         (get("/204"), 204, "content-length", None, 0),
         (get("/304"), 304, "etag", Some("\"1\""), 0),
     ] {
-        let answer = call(web.way("orders"), request).await;
-        assert_eq!((answer.status.as_u16(), answer.field(field), answer.body.len()), (status, value, body));
+        let response = web.call(request).await;
+        assert_eq!((response.status.as_u16(), response.header(header), response.body.len()), (status, value, body));
     }
-    // A request is counted once its answer is written, which its caller may read sooner.
+    // A request is counted after its response is written, so the client may read it earlier.
     eventually("all are counted", || web.metric("starling_requests_total", &["outbound"]) == 4).await;
-    assert_eq!(web.metric("starling_requests_total", &["4xx"]), 0, "none counts as cut");
+    assert_eq!(web.metric("starling_requests_total", &["4xx"]), 0, "no request counts as aborted");
 }
 
 #[tokio::test]
-async fn a_caller_that_waits_for_100_continue_is_told_to_go_on() {
-    let backend = Backend::http(|request| Response::new(full(request.body.clone()))).await;
-    let (_world, _orders, web) = pair(backend.address).await;
+async fn client_that_expects_100_continue_gets_it() {
+    let backend = Backend::echo_body().await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let head = "POST / HTTP/1.1\r\nhost: orders.mesh\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n";
-    let mut stream = send_bytes(web.way("orders"), head).await;
+    let mut stream = send_bytes(web.listener("orders"), head).await;
     expect_head(&mut stream, 100).await;
     stream.write_all(b"hello").await.unwrap();
     expect_head(&mut stream, 200).await;
@@ -229,9 +229,9 @@ async fn a_caller_that_waits_for_100_continue_is_told_to_go_on() {
 }
 
 #[tokio::test]
-async fn an_upload_that_breaks_off_is_never_taken_for_a_whole_one() {
+async fn aborted_upload_never_looks_complete() {
     static BEGUN: Notify = Notify::const_new();
-    let (backend, mut told) = Backend::telling(|mut stream| async move {
+    let (backend, mut results) = Backend::reporting(|mut stream| async move {
         read_head(&mut stream).await;
         expect(&mut stream, "4\r\nhalf\r\n").await;
         BEGUN.notify_one();
@@ -240,89 +240,89 @@ async fn an_upload_that_breaks_off_is_never_taken_for_a_whole_one() {
         String::from_utf8(rest).unwrap()
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let request = "POST / HTTP/1.1\r\nhost: orders.mesh\r\ntransfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n";
-    let stream = send_bytes(web.way("orders"), request).await;
-    // Earlier, nothing might have left the node yet.
-    soon("the first half", BEGUN.notified()).await;
+    let stream = send_bytes(web.listener("orders"), request).await;
+    // Before this, the request may not have left the node.
+    wait_for("the first half", BEGUN.notified()).await;
     drop(stream);
-    let got = soon("the application's view", told.recv()).await.unwrap();
+    let got = wait_for("the bytes at the program", results.recv()).await.unwrap();
     assert!(!got.ends_with("0\r\n\r\n"), "{got}");
 }
 
 #[tokio::test]
-async fn a_small_post_and_its_answer_are_the_same_bytes() {
-    let backend = Backend::http(|request| Response::new(full(request.body.clone()))).await;
-    let (_world, _orders, web) = pair(backend.address).await;
+async fn bodies_of_all_sizes_arrive_unchanged() {
+    let backend = Backend::echo_body().await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     for size in [0, 1, 1000, 16 << 10, 64 << 10, (64 << 10) + 1, 1 << 20] {
         let body: Bytes = (0..size).map(byte).collect();
-        let answer = call(web.way("orders"), with(post("/", body.clone()), &[("x-size", &size.to_string())])).await;
-        assert_eq!(answer.status, 200);
-        assert!(answer.body == body, "{size} bytes, {} came back", answer.body.len());
+        let response = web.call(with_headers(post("/", body.clone()), &[("x-size", &size.to_string())])).await;
+        assert_eq!(response.status, 200);
+        assert!(response.body == body, "{size} bytes, {} came back", response.body.len());
     }
 }
 
-/// A body whose pieces come one by one.
+/// A body whose chunks come from a channel.
 pub(crate) fn channel_body() -> (mpsc::Sender<Bytes>, impl Body<Data = Bytes, Error = std::io::Error> + Send + 'static)
 {
     let (sender, receiver) = mpsc::channel(1);
-    (sender, Pieces(receiver))
+    (sender, ChannelBody(receiver))
 }
 
-struct Pieces(mpsc::Receiver<Bytes>);
+struct ChannelBody(mpsc::Receiver<Bytes>);
 
-impl Body for Pieces {
+impl Body for ChannelBody {
     type Data = Bytes;
     type Error = std::io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
-        self.0.poll_recv(cx).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        self.0.poll_recv(cx).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
 #[tokio::test]
-async fn what_is_large_gets_a_connection_over_tcp_and_what_is_small_none() {
+async fn only_large_bodies_open_a_tcp_connection_between_nodes() {
     let backend = Backend::http(|request| {
         let length: usize = request.head.uri.path().rsplit('/').next().unwrap().parse().unwrap();
         Response::new(full(if length == 0 { request.body.clone() } else { vec![b'x'; length].into() }))
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let by_tcp = || web.metric("starling_hop_connections", &["tcp"]);
-    // Where the host stood still TCP stands in for QUIC at first.
-    eventually("all runs over QUIC", || by_tcp() == 0).await;
+    // If the host has stalled, the node uses TCP until QUIC connects.
+    eventually("all traffic uses QUIC", || by_tcp() == 0).await;
     for path in ["/small/9", "/files/60000"] {
         for _ in 0..5 {
-            assert_eq!(call(web.way("orders"), get(path)).await.status, 200);
+            assert_eq!(web.call(get(path)).await.status, 200);
         }
     }
     assert_eq!(by_tcp(), 0);
     let large = vec![b'y'; 300_000];
-    assert!(call(web.way("orders"), post("/echo/0", large.clone())).await.body == large);
-    eventually("one is made", || by_tcp() == 1).await;
+    assert!(web.call(post("/echo/0", large.clone())).await.body == large);
+    eventually("a TCP connection opens", || by_tcp() == 1).await;
     for _ in 0..9 {
-        assert!(call(web.way("orders"), post("/echo/0", large.clone())).await.body == large);
-        assert!(call(web.way("orders"), get("/files/200000")).await.body == vec![b'x'; 200_000]);
+        assert!(web.call(post("/echo/0", large.clone())).await.body == large);
+        assert!(web.call(get("/files/200000")).await.body == vec![b'x'; 200_000]);
     }
-    assert_eq!(by_tcp(), 1, "all share it");
+    assert_eq!(by_tcp(), 1, "all requests share the connection");
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_tell_its_length_shows_it_by_its_end() {
+async fn large_chunked_response_opens_a_tcp_connection_for_the_next_request() {
     let backend = Backend::http(|request| {
         let length = request.head.uri.path().rsplit('/').next().unwrap().parse().unwrap();
-        let (sender, pieces) = channel_body();
+        let (sender, chunks) = channel_body();
         tokio::spawn(async move { _ = sender.send(vec![b'x'; length].into()).await });
-        Response::new(BodyExt::boxed_unsync(pieces))
+        Response::new(BodyExt::boxed_unsync(chunks))
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let by_tcp = || web.metric("starling_hop_connections", &["tcp"]);
-    eventually("all runs over QUIC", || by_tcp() == 0).await;
+    eventually("all traffic uses QUIC", || by_tcp() == 0).await;
     for path in ["/small/9", "/small/9", "/large/300000"] {
-        assert_eq!(call(web.way("orders"), get(path)).await.status, 200);
+        assert_eq!(web.call(get(path)).await.status, 200);
     }
     assert_eq!(by_tcp(), 0);
-    assert_eq!(call(web.way("orders"), get("/large/300000")).await.body.len(), 300_000);
-    eventually("one is made", || by_tcp() == 1).await;
+    assert_eq!(web.call(get("/large/300000")).await.body.len(), 300_000);
+    eventually("a TCP connection opens", || by_tcp() == 1).await;
 }

@@ -1,4 +1,4 @@
-//! The world outside: what comes in by an ingress, and what is reached by an egress.
+//! Ingress and egress: traffic from and to hosts outside the mesh.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,35 +13,35 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::backend::{Backend, full, nobody};
-use crate::caller::{Answer, call, get, read_rest, send_bytes, try_exchange, with};
-use crate::hosts::{Running, World, eventually, soon};
+use crate::backend::{Backend, closed_port, full};
+use crate::client::{FullResponse, call, get, read_rest, send_bytes, try_exchange, with_headers};
 use crate::http2::{h2_backend, read};
+use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
 
 const INGRESS: u16 = 8443;
 
-/// A certificate for these names that vouches for itself, as files.
+/// Writes a self-signed certificate for these names, and its key.
 fn certificate(dir: &TempDir, file: &str, names: &[&str]) -> (PathBuf, PathBuf) {
     let key = rcgen::KeyPair::generate().unwrap();
     let names = names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-    let made = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
+    let certificate = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
     let (chain, at) = (dir.path().join(format!("{file}.pem")), dir.path().join(format!("{file}.key")));
-    fs::write(&chain, made.pem()).unwrap();
+    fs::write(&chain, certificate.pem()).unwrap();
     fs::write(&at, key.serialize_pem()).unwrap();
     (chain, at)
 }
 
-fn ingress(node: &Running) -> SocketAddr {
-    SocketAddr::new(node.place().ip, INGRESS)
+fn ingress(node: &TestNode) -> SocketAddr {
+    SocketAddr::new(node.setup().ip, INGRESS)
 }
 
-async fn http1(to: SocketAddr, client: &EdgeClient, request: Request<Full<Bytes>>) -> Answer {
+async fn http1(to: SocketAddr, client: &EdgeClient, request: Request<Full<Bytes>>) -> FullResponse {
     let stream = client.connect(TcpStream::connect(to).await.unwrap()).await.unwrap();
     assert!(!stream.is_http2());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
-    let (head, body) = soon("an answer", sender.send_request(request)).await.unwrap().into_parts();
-    Answer { status: head.status, headers: head.headers, body: body.collect().await.unwrap().to_bytes() }
+    let (head, body) = wait_for("a response", sender.send_request(request)).await.unwrap().into_parts();
+    FullResponse { status: head.status, headers: head.headers, body: body.collect().await.unwrap().to_bytes() }
 }
 
 fn to(host: &str, path: &str) -> Request<Full<Bytes>> {
@@ -49,13 +49,13 @@ fn to(host: &str, path: &str) -> Request<Full<Bytes>> {
 }
 
 #[tokio::test]
-async fn the_world_comes_in_over_tls_and_is_led_by_host_and_path() {
-    let (front, api) = (Backend::says("front").await, Backend::says("api").await);
+async fn tls_ingress_routes_by_host_and_path() {
+    let (front, api) = (Backend::fixed("front").await, Backend::fixed("api").await);
     let files = tempfile::tempdir().unwrap();
     let (shop, shop_key) = certificate(&files, "shop", &["shop.example"]);
     let (other, other_key) = certificate(&files, "other", &["*.other.example"]);
-    let world = World::new();
-    let _services = world.node("services-1").offers("front", front.address).offers("api", api.address).start();
+    let mesh = TestMesh::new();
+    let _services = mesh.node("services-1").offers("front", front.address).offers("api", api.address).start();
     let config = format!(
         "[[ingress]]\naddress = \"<ip>:{INGRESS}\"\nsource = \"edge\"\n\
          tls = [{{ cert = {shop:?}, key = {shop_key:?} }}, {{ cert = {other:?}, key = {other_key:?} }}]\n\
@@ -64,14 +64,14 @@ async fn the_world_comes_in_over_tls_and_is_led_by_host_and_path() {
          [[ingress.route]]\nhost = \"*.other.example\"\nservice = \"api\"\n"
     );
     let config = config + "[[route]]\nservice = \"front\"\ntimeout = \"15s\"\n";
-    let edge = world.node("edge-1").may_run("edge").with(&config).start();
-    edge.finds("front", 1).await;
-    edge.finds("api", 1).await;
+    let edge = mesh.node("edge-1").may_run("edge").with(&config).start();
+    edge.wait_for_endpoints("front", 1).await;
+    edge.wait_for_endpoints("api", 1).await;
     let client = |host: &str, roots: &PathBuf, protocol| EdgeClient::load(host, Some(roots), protocol).unwrap();
     let shop_client = client("shop.example", &shop, EdgeProtocol::Http1);
     for (path, body) in [("/", "front"), ("/apis", "front"), ("/api/x", "api")] {
-        let answer = http1(ingress(&edge), &shop_client, to("shop.example", path)).await;
-        assert_eq!((answer.status.as_u16(), &answer.body[..]), (200, body.as_bytes()), "{path}");
+        let response = http1(ingress(&edge), &shop_client, to("shop.example", path)).await;
+        assert_eq!((response.status.as_u16(), &response.body[..]), (200, body.as_bytes()), "{path}");
     }
     let forged = Request::get("/").header("host", "shop.example").header("starling-source", "ns/a/svc/b");
     let forged = forged
@@ -80,18 +80,18 @@ async fn the_world_comes_in_over_tls_and_is_led_by_host_and_path() {
         .header("grpc-timeout", "23H");
     http1(ingress(&edge), &shop_client, forged.body(Full::default()).unwrap()).await;
     let seen = front.last();
-    assert_eq!(seen.field("starling-source"), Some("ns/default/svc/edge"));
-    assert_eq!((seen.field("x-forwarded-for"), seen.field("x-forwarded-proto")), (Some("127.0.0.1"), Some("https")));
-    let left: u32 = seen.field("grpc-timeout").unwrap().strip_suffix('m').unwrap().parse().unwrap();
-    assert!(left <= 15_000, "its owners say how long it may take: {left} ms");
-    assert_eq!((seen.field("host"), seen.field("x-forwarded-host")), (Some("shop.example"), Some("shop.example")));
+    assert_eq!(seen.header("starling-source"), Some("ns/default/svc/edge"));
+    assert_eq!((seen.header("x-forwarded-for"), seen.header("x-forwarded-proto")), (Some("127.0.0.1"), Some("https")));
+    let left: u32 = seen.header("grpc-timeout").unwrap().strip_suffix('m').unwrap().parse().unwrap();
+    assert!(left <= 15_000, "the timeout of the route applies: {left} ms");
+    assert_eq!((seen.header("host"), seen.header("x-forwarded-host")), (Some("shop.example"), Some("shop.example")));
     let other_client = client("a.other.example", &other, EdgeProtocol::Http1);
-    let answer = http1(ingress(&edge), &other_client, to("a.other.example:8443", "/")).await;
-    assert_eq!(&answer.body[..], b"api");
-    let answer = http1(ingress(&edge), &shop_client, to("unknown.example", "/")).await;
-    assert_eq!(answer.error(), (404, "no-route"));
+    let response = http1(ingress(&edge), &other_client, to("a.other.example:8443", "/")).await;
+    assert_eq!(&response.body[..], b"api");
+    let response = http1(ingress(&edge), &shop_client, to("unknown.example", "/")).await;
+    assert_eq!(response.error(), (404, "no-route"));
     assert_eq!(edge.metric("starling_bad_requests_total", &["no-route"]), 1);
-    // HTTP/2, where the client says that it can.
+    // HTTP/2, if the client offers it with ALPN.
     let stream = TcpStream::connect(ingress(&edge)).await.unwrap();
     let stream = client("shop.example", &shop, EdgeProtocol::Http).connect(stream).await.unwrap();
     assert!(stream.is_http2());
@@ -99,14 +99,15 @@ async fn the_world_comes_in_over_tls_and_is_led_by_host_and_path() {
     tokio::spawn(connection);
     let request = Request::get("https://shop.example/api").body(()).unwrap();
     let (response, _) = sender.send_request(request, true).unwrap();
-    let answer = soon("an answer", response).await.unwrap();
-    assert_eq!(soon("its body", read(answer.into_body())).await.unwrap().0, b"api");
-    // Plaintext is no TLS.
+    let response = wait_for("a response", response).await.unwrap();
+    assert_eq!(wait_for("the body", read(response.into_body())).await.unwrap().0, b"api");
+    // Plaintext on a TLS port is rejected.
     let mut stream = send_bytes(ingress(&edge), b"GET / HTTP/1.1\r\nhost: shop.example\r\n\r\n").await;
     let mut rest = Vec::new();
-    let _ = soon("the end", stream.read_to_end(&mut rest)).await;
+    let _ = wait_for("EOF", stream.read_to_end(&mut rest)).await;
     assert!(!rest.starts_with(b"HTTP/"));
-    eventually("the count of it", || edge.metric("starling_bad_requests_total", &["\"tls\""]) == 1).await;
+    eventually("the failed handshake is counted", || edge.metric("starling_bad_requests_total", &["\"tls\""]) == 1)
+        .await;
 }
 
 /// An ingress without TLS, with these routes.
@@ -118,21 +119,21 @@ fn routes(routes: &[(&str, &str, &str)]) -> String {
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_request_leads_past_the_route_of_a_login() {
-    let (shop, login) = (Backend::says("shop").await, Backend::says("login").await);
-    let world = World::new();
+async fn no_spelling_of_path_or_host_bypasses_a_route() {
+    let (shop, login) = (Backend::fixed("shop").await, Backend::fixed("login").await);
+    let mesh = TestMesh::new();
     let config = routes(&[("*", "/", "shop"), ("*", "/private", "login"), ("admin.example", "/", "login")]);
-    let services = world.node("services-1").offers("shop", shop.address).offers("login", login.address).start();
-    let edge = world.node("edge-1").with(&config).start();
-    edge.finds("shop", 1).await;
-    edge.finds("login", 1).await;
-    let ask = async |target: &str, host: &str| {
+    let services = mesh.node("services-1").offers("shop", shop.address).offers("login", login.address).start();
+    let edge = mesh.node("edge-1").with(&config).start();
+    edge.wait_for_endpoints("shop", 1).await;
+    edge.wait_for_endpoints("login", 1).await;
+    let route_of = async |target: &str, host: &str| {
         let request = format!("GET {target} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-        let answer = try_exchange(ingress(&edge), request).await;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = try_exchange(ingress(&edge), request).await;
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         if head.starts_with("HTTP/1.1 200 ") { body.to_owned() } else { head[9..12].to_owned() }
     };
-    for (target, host, answer) in [
+    for (target, host, expected) in [
         ("/", "shop.example", "shop"),
         ("/a//b/projects%2F1", "shop.example", "shop"),
         ("/private/key", "shop.example", "login"),
@@ -149,9 +150,9 @@ async fn no_spelling_of_a_request_leads_past_the_route_of_a_login() {
         ("/", "admin.example:x", "400"),
         ("/", "admin.example..", "400"),
     ] {
-        assert_eq!(ask(target, host).await, answer, "{target} {host}");
+        assert_eq!(route_of(target, host).await, expected, "{target} {host}");
     }
-    // Over HTTP/2, the host of the target comes in a field of its own.
+    // HTTP/2 has the host in `:authority`.
     let mut sender = crate::http2::connect(ingress(&edge)).await;
     for (authority, path, status) in
         [("x@admin.example", "/", 400), ("admin.example:x", "/", 400), ("shop.example", "/x/../private", 400)]
@@ -164,30 +165,30 @@ async fn no_spelling_of_a_request_leads_past_the_route_of_a_login() {
 }
 
 #[tokio::test]
-async fn errors_tell_the_world_nothing_but_their_code() {
+async fn ingress_errors_reveal_only_their_code() {
     let broken = h2_backend(|_, mut respond| async move {
         let response = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
         let mut stream = respond.send_response(response, false).unwrap();
         stream.send_reset(h2::Reason::INTERNAL_ERROR);
     })
     .await;
-    let world = World::new();
+    let mesh = TestMesh::new();
     let config = routes(&[("*", "/", "payments"), ("*", "/billing", "billing"), ("*", "/shop.Orders", "broken")]);
-    let services = world.node("services-1").offers("payments", nobody().await);
-    let _services = services.offers_speaking("broken", broken.address, "grpc").start();
-    let edge = world.node("edge-1").with(&config).start();
-    edge.finds("payments", 1).await;
-    edge.finds("broken", 1).await;
+    let services = mesh.node("services-1").offers("payments", closed_port().await);
+    let _services = services.offers_protocol("broken", broken.address, "grpc").start();
+    let edge = mesh.node("edge-1").with(&config).start();
+    edge.wait_for_endpoints("payments", 1).await;
+    edge.wait_for_endpoints("broken", 1).await;
     for (path, error) in [("/", (503, "upstream-connect")), ("/billing", (503, "no-such-service"))] {
-        let answer = call(ingress(&edge), get(path)).await;
-        assert_eq!(answer.error(), error);
-        let explanation = answer.explanation();
+        let response = call(ingress(&edge), get(path)).await;
+        assert_eq!(response.error(), error);
+        let explanation = response.explanation();
         assert_eq!((&explanation["detail"], &explanation["service"]), (&"".into(), &"".into()), "{explanation}");
     }
     let mut sender = crate::http2::connect(ingress(&edge)).await;
     let response = crate::grpc::buy(&mut sender, &[]).await;
     let head = response.headers().clone();
-    let trailers = soon("the end", read(response.into_body())).await.unwrap().1.unwrap_or(head);
+    let trailers = wait_for("EOF", read(response.into_body())).await.unwrap().1.unwrap_or(head);
     assert_eq!(
         (&trailers["grpc-status"], &trailers["grpc-message"]),
         (&"13".parse().unwrap(), &"upstream-reset".parse().unwrap())
@@ -195,44 +196,44 @@ async fn errors_tell_the_world_nothing_but_their_code() {
 }
 
 #[tokio::test]
-async fn a_client_of_ipv4_is_known_by_its_address_where_both_families_are_served() {
-    let front = Backend::says("front").await;
-    let world = World::new();
+async fn dual_stack_ingress_reports_the_ipv4_address_of_a_client() {
+    let front = Backend::fixed("front").await;
+    let mesh = TestMesh::new();
     let trusted = "trusted = [\"127.0.0.0/8\"]\n[[ingress.route]]\nservice = \"front\"\n";
     let config = format!("[[ingress]]\naddress = \"[::ffff:<ip>]:{INGRESS}\"\n{trusted}");
-    let edge = world.node("edge-1").offers("front", front.address).with(&config).start();
-    edge.finds("front", 1).await;
-    call(ingress(&edge), with(get("/"), &[("x-forwarded-proto", "https")])).await;
+    let edge = mesh.node("edge-1").offers("front", front.address).with(&config).start();
+    edge.wait_for_endpoints("front", 1).await;
+    call(ingress(&edge), with_headers(get("/"), &[("x-forwarded-proto", "https")])).await;
     let seen = front.last();
-    assert_eq!((seen.field("x-forwarded-for"), seen.field("x-forwarded-proto")), (Some("127.0.0.1"), Some("https")));
+    assert_eq!((seen.header("x-forwarded-for"), seen.header("x-forwarded-proto")), (Some("127.0.0.1"), Some("https")));
 }
 
 #[tokio::test]
-async fn an_ingress_to_one_service_carries_whatever_comes() {
+async fn ingress_to_one_service_carries_any_protocol() {
     let echo = Backend::echo("welcome ").await;
     let files = tempfile::tempdir().unwrap();
     let (chain, key) = certificate(&files, "db", &["db.example"]);
-    let world = World::new();
-    let _db = world.node("db-1").offers_speaking("db", echo.address, "tcp").start();
+    let mesh = TestMesh::new();
+    let _db = mesh.node("db-1").offers_protocol("db", echo.address, "tcp").start();
     let config = format!(
         "[[ingress]]\naddress = \"<ip>:{INGRESS}\"\nservice = \"db\"\n[[ingress]]\naddress = \"<ip>:9443\"\nservice = \"db\"\n\
          tls = [{{ cert = {chain:?}, key = {key:?} }}]\n"
     );
-    let edge = world.node("edge-1").with(&config).start();
-    edge.finds("db", 1).await;
+    let edge = mesh.node("edge-1").with(&config).start();
+    edge.wait_for_endpoints("db", 1).await;
     let mut plain = send_bytes(ingress(&edge), b"hello").await;
     plain.shutdown().await.unwrap();
     assert_eq!(read_rest(&mut plain).await, "welcome hello");
     let client = EdgeClient::load("db.example", Some(&chain), EdgeProtocol::Opaque).unwrap();
-    let stream = TcpStream::connect((edge.place().ip, 9443)).await.unwrap();
+    let stream = TcpStream::connect((edge.setup().ip, 9443)).await.unwrap();
     let mut stream = client.connect(stream).await.unwrap();
     stream.write_all(b"hello").await.unwrap();
     stream.shutdown().await.unwrap();
     assert_eq!(read_rest(&mut stream).await, "welcome hello");
 }
 
-/// A host outside that speaks HTTP over TLS and tells what it saw.
-async fn outside(server: EdgeServer) -> SocketAddr {
+/// An external HTTPS server that responds with the target and some headers of the request.
+async fn external_server(server: EdgeServer) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -241,13 +242,13 @@ async fn outside(server: EdgeServer) -> SocketAddr {
             tokio::spawn(async move {
                 let Ok(stream) = server.accept(stream).await else { return };
                 let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-                    let field = |name: &str| {
+                    let header = |name: &str| {
                         let value = request.headers().get(name).map(|value| value.to_str().unwrap());
                         format!("{name}={} ", value.unwrap_or("-"))
                     };
-                    let internal = ["x-forwarded-host", "x-forwarded-proto", "starling-retries"].map(field).concat();
+                    let internal = ["x-forwarded-host", "x-forwarded-proto", "starling-retries"].map(header).concat();
                     assert_eq!(internal, "x-forwarded-host=- x-forwarded-proto=- starling-retries=- ");
-                    let seen = ["host", "starling-source", "x-kept"].map(field).concat();
+                    let seen = ["host", "starling-source", "x-kept"].map(header).concat();
                     Ok::<_, std::convert::Infallible>(Response::new(full(format!("{} {seen}", request.uri()))))
                 });
                 let _ =
@@ -259,27 +260,30 @@ async fn outside(server: EdgeServer) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_service_outside_is_called_by_its_name_in_the_mesh_and_hears_its_own() {
+async fn egress_sends_the_external_host_name_and_no_internal_headers() {
     let files = tempfile::tempdir().unwrap();
     let (chain, key) = certificate(&files, "pay", &["localhost"]);
     let (stranger, _) = certificate(&files, "stranger", &["localhost"]);
-    let address = outside(EdgeServer::load(&[(chain.clone(), key)], EdgeProtocol::Http1).unwrap()).await;
-    let world = World::new();
+    let address = external_server(EdgeServer::load(&[(chain.clone(), key)], EdgeProtocol::Http1).unwrap()).await;
+    let mesh = TestMesh::new();
     let egress = |name: &str, roots: &PathBuf| {
         let port = address.port();
         format!("[[egress]]\nname = {name:?}\naddress = \"localhost:{port}\"\ntls = true\nca = {roots:?}\n")
     };
     let config = egress("payments", &chain) + &egress("untrusted", &stranger);
-    let _out = world.node("out-1").may_run("payments").may_run("untrusted").with(&config).start();
-    let web = world.node("web-1").reaches("payments").reaches("untrusted").start();
-    web.finds("payments", 1).await;
-    web.finds("untrusted", 1).await;
+    let _out = mesh.node("out-1").may_run("payments").may_run("untrusted").with(&config).start();
+    let web = mesh.node("web-1").with_listener("payments").with_listener("untrusted").start();
+    web.wait_for_endpoints("payments", 1).await;
+    web.wait_for_endpoints("untrusted", 1).await;
     for _ in 0..3 {
-        let answer =
-            call(web.way("payments"), with(get("/pay?a=b"), &[("x-kept", "yes"), ("starling-retries", "1")])).await;
-        let text = String::from_utf8(answer.body.to_vec()).unwrap();
+        let response = call(
+            web.listener("payments"),
+            with_headers(get("/pay?a=b"), &[("x-kept", "yes"), ("starling-retries", "1")]),
+        )
+        .await;
+        let text = String::from_utf8(response.body.to_vec()).unwrap();
         let expected = format!("/pay?a=b host=localhost:{} starling-source=- x-kept=yes ", address.port());
-        assert_eq!((answer.status.as_u16(), text), (200, expected));
+        assert_eq!((response.status.as_u16(), text), (200, expected));
     }
-    assert_eq!(call(web.way("untrusted"), get("/")).await.error(), (503, "upstream-connect"));
+    assert_eq!(call(web.listener("untrusted"), get("/")).await.error(), (503, "upstream-connect"));
 }

@@ -1,4 +1,4 @@
-//! What hosts without a certificate get from a real enroller, and what certificates are worth that it may not issue.
+//! Enrollment of hosts without a certificate at a real enroller, and certificates that exceed the rights of an enroller.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,55 +9,56 @@ use bytes::Bytes;
 use prost::Message;
 use starling::admin::DocumentsPart;
 use starling_documents::{Document, PublicKey, Revocation, Signer as _, Store};
-use starling_identity::ca::{self, Administrator, EnrollerRequest};
+use starling_identity::ca::{Administrator, EnrollerRequest};
 use starling_identity::enrollment::{Binding, EnrollmentKeys, sign};
-use starling_identity::{CertificateRequest, Enroller, JoinToken, NewIdentity, SigningKey, TokenRequest};
+use starling_identity::{CertificateRequest, Enroller, JoinToken, NewIdentity, SigningKey, TokenRequest, ca};
 use starling_membership::{EnrollClient, EnrollError, JoinRequest, PodJoinRequest};
-use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
+use starling_proto::mesh::v1;
+use starling_proto::mesh::v1::{enroll_request, enroll_response, enrollment_content};
 use starling_proto::{Seed, frame};
 use starling_transport::{Alpn, Connection, Dialer, Expected, Identity, Limits, Tls, TransportMode};
 
 use crate::backend::Backend;
-use crate::hosts::{Running, World, soon};
-use crate::identity::header;
+use crate::nodes::{TestMesh, TestNode, wait_for};
+use crate::peers::header;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that offers `orders` at this address, and may issue certificates for `orders` and `web`.
-fn enroller(orders: SocketAddr) -> (World, Running, Store) {
-    let (world, [seed], store) = enrollers(orders, ["seed-1"]);
-    (world, seed, store)
+fn enroller(orders: SocketAddr) -> (TestMesh, TestNode, Store) {
+    let (mesh, [seed], store) = enrollers(orders, ["seed-1"]);
+    (mesh, seed, store)
 }
 
-fn enrollers<const N: usize>(orders: SocketAddr, names: [&'static str; N]) -> (World, [Running; N], Store) {
-    let world = World::new();
+fn enrollers<const N: usize>(orders: SocketAddr, names: [&'static str; N]) -> (TestMesh, [TestNode; N], Store) {
+    let mesh = TestMesh::new();
     let mut store = None;
-    let places = names.map(|name| {
-        let (place, _) = world.node(name).offers("orders", orders).write();
+    let setups = names.map(|name| {
+        let (setup, _) = mesh.node(name).offers("orders", orders).write();
         let request = EnrollerRequest {
-            dir: world.path("ca"),
+            dir: mesh.path("ca"),
             name: name.to_owned(),
             services: ["orders", "web"].map(|service| service.parse().unwrap()).into(),
             lifetime: Some(Duration::from_hours(24)),
-            out: place.dir.join("identity"),
+            out: setup.dir.join("identity"),
             force: false,
         };
         store = Some(ca::enroller(&request, Vec::new()).unwrap().1.store);
-        place
+        setup
     });
-    (world, places.map(|place| World::restart(&place)), store.unwrap())
+    (mesh, setups.map(|setup| TestMesh::restart(&setup)), store.unwrap())
 }
 
 /// A token for `uses` hosts with the names `web-*`.
-fn token(world: &World, store: &Store, uses: u32) -> JoinToken {
+fn token(mesh: &TestMesh, store: &Store, uses: u32) -> JoinToken {
     let expires = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 600;
     let (name, services) = ("web-*".to_owned(), vec!["web".parse().unwrap()]);
-    let grant = TokenRequest { name, services, uses, expires, seeds: vec![world.seed().to_string()] };
-    JoinToken::create(grant, store, &Administrator::open(&world.path("ca")).unwrap()).unwrap()
+    let grant = TokenRequest { name, services, uses, expires, seeds: vec![mesh.seed().to_string()] };
+    JoinToken::create(grant, store, &Administrator::open(&mesh.path("ca")).unwrap()).unwrap()
 }
 
-/// A new host joins with a token. The error is the code of the refusal.
-async fn join(to: &Running, store: &Store, token: &JoinToken, name: &str) -> Result<(), String> {
+/// New keys of a host, and the content of its request.
+fn enrollment(token: &JoinToken, name: &str) -> (EnrollmentKeys, v1::EnrollmentContent) {
     let keys = EnrollmentKeys {
         gossip: SigningKey::generate(),
         certificate: SigningKey::generate(),
@@ -69,6 +70,12 @@ async fn join(to: &Running, store: &Store, token: &JoinToken, name: &str) -> Res
         certificate_key: Bytes::copy_from_slice(&keys.certificate.public_key().0),
         proof: Some(enrollment_content::Proof::Grant(token.signed_grant())),
     };
+    (keys, content)
+}
+
+/// A new host joins with a token. The error is the code of the refusal.
+async fn join(to: &TestNode, store: &Store, token: &JoinToken, name: &str) -> Result<(), String> {
+    let (keys, content) = enrollment(token, name);
     let (_dialer, connection) = connect(to).await;
     let node = to.membership.id();
     let enroller = store.mesh().unwrap().spec.enrollers().find(|(_, entry)| entry.gossip_key.id() == node);
@@ -81,9 +88,9 @@ async fn join(to: &Running, store: &Store, token: &JoinToken, name: &str) -> Res
 }
 
 /// Connects without a certificate.
-async fn connect(to: &Running) -> (Dialer, Connection) {
+async fn connect(to: &TestNode) -> (Dialer, Connection) {
     let tls = Tls::try_new(&Identity::temporary().unwrap()).unwrap();
-    let dialer = Dialer::bind(to.place().ip, &tls, &Limits::default()).unwrap();
+    let dialer = Dialer::bind(to.setup().ip, &tls, &Limits::default()).unwrap();
     let connection = dialer.connect_anonymously(to.quic(), Expected::Anyone, CONNECT_TIMEOUT).await.unwrap();
     (dialer, connection)
 }
@@ -92,11 +99,11 @@ async fn request(connection: &Connection, kind: enroll_request::Kind) -> enroll_
     let (mut send, mut recv) = connection.open().await.unwrap();
     send.send_head(&v1::EnrollRequest { kind: Some(kind) }).await.unwrap();
     send.finish().unwrap();
-    let response: v1::EnrollResponse = soon("a response", recv.recv_head(1 << 20)).await.unwrap();
+    let response: v1::EnrollResponse = wait_for("a response", recv.recv_head(1 << 20)).await.unwrap();
     response.kind.unwrap()
 }
 
-/// What a request on this connection must be bound to.
+/// The challenge that binds a request to this connection.
 async fn challenge(connection: &Connection, store: &Store) -> [u8; 32] {
     let fingerprint = Bytes::copy_from_slice(&store.fingerprint().unwrap().0);
     let mesh = v1::MeshRequest { fingerprint, documents: Vec::new() };
@@ -110,25 +117,15 @@ async fn challenge(connection: &Connection, store: &Store) -> [u8; 32] {
 async fn status(connection: &Connection, source: &str) -> Option<u32> {
     let (mut send, mut recv) = connection.open().await.ok()?;
     send.send_head_and(&header(source, "ns/default/svc/orders"), Bytes::new(), true).await.ok()?;
-    let response = soon("a response", recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD)).await;
+    let response = wait_for("a response", recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD)).await;
     response.ok().map(|head| head.status)
 }
 
 #[tokio::test]
-async fn recorded_join_gets_no_certificate_on_another_connection() {
-    let (world, seed, store) = enroller(Backend::says("served").await.address);
-    let token = token(&world, &store, 1);
-    let keys = EnrollmentKeys {
-        gossip: SigningKey::generate(),
-        certificate: SigningKey::generate(),
-        proof: Some(token.key()),
-    };
-    let content = v1::EnrollmentContent {
-        name: "web-1".to_owned(),
-        gossip_key: Bytes::copy_from_slice(&keys.gossip.public_key().0),
-        certificate_key: Bytes::copy_from_slice(&keys.certificate.public_key().0),
-        proof: Some(enrollment_content::Proof::Grant(token.signed_grant())),
-    };
+async fn replayed_join_gets_no_certificate_on_another_connection() {
+    let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
+    let token = token(&mesh, &store, 1);
+    let (keys, content) = enrollment(&token, "web-1");
     let enroller = store.mesh().unwrap().spec.enrollers().next().unwrap().1.gossip_key;
 
     let ((_dialer, own), (_other_dialer, other)) = (connect(&seed).await, connect(&seed).await);
@@ -144,16 +141,16 @@ async fn recorded_join_gets_no_certificate_on_another_connection() {
 }
 
 #[tokio::test]
-async fn host_joins_once_a_busy_enroller_has_time() {
-    let (world, seed, store) = enroller(Backend::says("served").await.address);
-    let token = token(&world, &store, 1);
-    // More than an enroller serves at a time. Silent ones make room.
+async fn host_joins_at_a_busy_enroller() {
+    let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
+    let token = token(&mesh, &store, 1);
+    // More connections than an enroller serves at a time. Idle ones are evicted.
     let mut others = Vec::new();
     for _ in 0..300 {
         others.push(connect(&seed).await);
     }
-    let client = EnrollClient::new(seed.place().ip, TransportMode::Both).unwrap();
-    let dir = world.path("web-1");
+    let client = EnrollClient::new(seed.setup().ip, TransportMode::Both).unwrap();
+    let dir = mesh.path("web-1");
     let joined =
         client.join(&JoinRequest { token: &token, name: "web-1", dir: &dir, replace_revoked_key: false }).await;
     assert_eq!(joined.unwrap().peer.spiffe.node(), "web-1");
@@ -161,10 +158,10 @@ async fn host_joins_once_a_busy_enroller_has_time() {
 }
 
 #[tokio::test]
-async fn older_mesh_document_than_that_of_the_token_counts_if_its_enroller_was_not_removed() {
-    let (world, seed, mut store) = enroller(Backend::says("served").await.address);
+async fn older_mesh_document_is_accepted_unless_its_enroller_was_removed() {
+    let (mesh, seed, mut store) = enroller(Backend::fixed("served").await.address);
     // Versions that have not reached the seed.
-    let administrator = Administrator::open(&world.path("ca")).unwrap();
+    let administrator = Administrator::open(&mesh.path("ca")).unwrap();
     let mut with_next_version = |has_enroller: bool| {
         let mut spec = store.mesh().unwrap().spec.clone();
         spec.authorities.retain(|authority| has_enroller || authority.enroller.is_none());
@@ -174,9 +171,9 @@ async fn older_mesh_document_than_that_of_the_token_counts_if_its_enroller_was_n
     };
     let stores = [true, false].map(&mut with_next_version);
     drop(administrator);
-    let client = EnrollClient::new(seed.place().ip, TransportMode::Both).unwrap();
+    let client = EnrollClient::new(seed.setup().ip, TransportMode::Both).unwrap();
     let join = async |store: &Store, name: &str| {
-        let (token, dir) = (token(&world, store, 1), world.path(name));
+        let (token, dir) = (token(&mesh, store, 1), mesh.path(name));
         client.join(&JoinRequest { token: &token, name, dir: &dir, replace_revoked_key: false }).await
     };
     assert!(join(&stores[0], "web-1").await.is_ok());
@@ -185,17 +182,17 @@ async fn older_mesh_document_than_that_of_the_token_counts_if_its_enroller_was_n
 }
 
 #[tokio::test]
-async fn token_admits_one_host_however_many_enrollers_are_asked_at_once() {
-    let (world, [a, b], store) = enrollers(Backend::says("served").await.address, ["seed-1", "seed-2"]);
+async fn single_use_token_admits_one_host_with_concurrent_enrollers() {
+    let (mesh, [a, b], store) = enrollers(Backend::fixed("served").await.address, ["seed-1", "seed-2"]);
     for node in [&a, &b] {
         let both = |view: &starling_gossip::View| view.members.values().filter(|one| one.state.is_up()).count() == 2;
         let mut views = node.membership.subscribe();
-        soon("both are members", views.wait_for(|view| both(view))).await.unwrap();
+        wait_for("both are members", views.wait_for(|view| both(view))).await.unwrap();
         let mut documents = node.membership.documents().subscribe();
-        soon("both know both enrollers", documents.wait_for(|known| known.hash() == store.hash())).await.unwrap();
+        wait_for("both know both enrollers", documents.wait_for(|known| known.hash() == store.hash())).await.unwrap();
     }
     for round in 0..5 {
-        let token = token(&world, &store, 1);
+        let token = token(&mesh, &store, 1);
         let names = [0, 1].map(|host| format!("web-{round}-{host}"));
         let joined = tokio::join!(join(&a, &store, &token, &names[0]), join(&b, &store, &token, &names[1]));
         let spent = || Err("spent".to_owned());
@@ -210,10 +207,10 @@ async fn token_admits_one_host_however_many_enrollers_are_asked_at_once() {
 }
 
 #[tokio::test]
-async fn enroller_that_was_off_knows_which_tokens_were_used_however_many_pods_joined() {
+async fn restarted_enroller_learns_all_token_uses() {
     const EARLIER: u32 = 300;
-    let (world, [a, b], store) = enrollers(Backend::says("served").await.address, ["seed-1", "seed-2"]);
-    let places = [&a, &b].map(|node| node.place().clone());
+    let (mesh, [a, b], store) = enrollers(Backend::fixed("served").await.address, ["seed-1", "seed-2"]);
+    let setups = [&a, &b].map(|node| node.setup().clone());
     a.stop().await.unwrap();
     b.stop().await.unwrap();
     let expires = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 86_400;
@@ -222,13 +219,13 @@ async fn enroller_that_was_off_knows_which_tokens_were_used_however_many_pods_jo
         let one = v1::TokenUse { token, gossip_key, expires, pod: true, ..v1::TokenUse::default() };
         BASE64_STANDARD.encode(one.encode_to_vec()) + "\n"
     };
-    std::fs::write(places[0].dir.join("data/tokens"), (0..EARLIER).map(pod).collect::<String>()).unwrap();
+    std::fs::write(setups[0].dir.join("data/tokens"), (0..EARLIER).map(pod).collect::<String>()).unwrap();
 
-    let (a, token) = (World::restart(&places[0]), token(&world, &store, 1));
+    let (a, token) = (TestMesh::restart(&setups[0]), token(&mesh, &store, 1));
     assert_eq!(join(&a, &store, &token, "web-1").await, Ok(()));
-    let b = World::restart(&places[1]);
+    let b = TestMesh::restart(&setups[1]);
     let mut tick = tokio::time::interval(Duration::from_millis(20));
-    soon("it has all uses", async {
+    wait_for("all token uses", async {
         while b.membership.known_token_uses().await.len() <= EARLIER as usize {
             tick.tick().await;
         }
@@ -239,28 +236,28 @@ async fn enroller_that_was_off_knows_which_tokens_were_used_however_many_pods_jo
 }
 
 #[tokio::test]
-async fn silent_connections_keep_no_host_out() {
-    let (world, seed, store) = enroller(Backend::says("served").await.address);
-    let token = token(&world, &store, 2);
+async fn idle_connections_do_not_block_a_join() {
+    let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
+    let token = token(&mesh, &store, 2);
     let tls = Tls::try_new(&Identity::temporary().unwrap()).unwrap();
-    let dialer = Dialer::bind(seed.place().ip, &tls, &Limits::default()).unwrap();
+    let dialer = Dialer::bind(seed.setup().ip, &tls, &Limits::default()).unwrap();
     let mut silent = Vec::new();
-    // More than there are places.
+    // More connections than the limit.
     for _ in 0..300 {
         let dialed = dialer.connect_anonymously(seed.quic(), Expected::Anyone, CONNECT_TIMEOUT).await.unwrap();
         silent.push(dialed);
     }
     assert_eq!(join(&seed, &store, &token, "web-1").await, Ok(()));
     let open = silent.iter().filter(|connection| connection.close_reason().is_none()).count();
-    assert!(open < silent.len(), "the oldest have made room");
+    assert!(open < silent.len(), "the oldest connections are evicted");
 }
 
 #[tokio::test]
 async fn enroller_whose_key_is_revoked_issues_nothing() {
-    let (world, seed, store) = enroller(Backend::says("served").await.address);
-    let token = token(&world, &store, 2);
+    let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
+    let token = token(&mesh, &store, 2);
     assert_eq!(join(&seed, &store, &token, "web-1").await, Ok(()));
-    let administrator = Administrator::open(&world.path("ca")).unwrap();
+    let administrator = Administrator::open(&mesh.path("ca")).unwrap();
     let revocation = Revocation { node: "seed-1".to_owned(), reason: String::new(), expires: u64::MAX };
     let body = Some(serde_json::to_vec(&revocation).unwrap());
     let draft = store.draft(PublicKey(administrator.public_key()), Revocation::name(seed.membership.id()), body, 0);
@@ -270,19 +267,19 @@ async fn enroller_whose_key_is_revoked_issues_nothing() {
 }
 
 #[tokio::test]
-async fn pod_asks_no_enroller_that_a_newer_mesh_document_removes() {
-    let (world, seed, store) = enroller(Backend::says("served").await.address);
+async fn pod_does_not_use_a_removed_enroller() {
+    let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
     let fingerprint = store.fingerprint().unwrap();
     let removal = ca::RemoveRequest { name: "seed-1".to_owned(), keep: Vec::new() };
-    ca::remove(&world.path("ca"), &removal, Vec::new()).unwrap();
-    // A node that knows of it, but not the one that was removed.
-    let (place, _) = world.node("seed-2").write();
-    let file = place.dir.join("starling.toml");
+    ca::remove(&mesh.path("ca"), &removal, Vec::new()).unwrap();
+    // This node knows of the removal; the removed enroller does not.
+    let (setup, _) = mesh.node("seed-2").write();
+    let file = setup.dir.join("starling.toml");
     let config = std::fs::read_to_string(&file).unwrap();
-    std::fs::write(&file, config.replace(&seed.quic().to_string(), &format!("{}:7947", place.ip))).unwrap();
-    let newer = World::restart(&place);
-    let (seeds, dir) = ([&seed, &newer].map(|node| Seed::Addr(node.quic())), world.path("web-1"));
-    let client = EnrollClient::new(place.ip, TransportMode::Both).unwrap();
+    std::fs::write(&file, config.replace(&seed.quic().to_string(), &format!("{}:7947", setup.ip))).unwrap();
+    let newer = TestMesh::restart(&setup);
+    let (seeds, dir) = ([&seed, &newer].map(|node| Seed::Addr(node.quic())), mesh.path("web-1"));
+    let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
     let request = PodJoinRequest { token: "secret", fingerprint, seeds: &seeds, name: "web-1", dir: &dir };
     let joined = client.join_as_pod(&request).await;
     assert!(matches!(joined, Err(EnrollError::NoEnroller)), "{joined:?}");
@@ -290,29 +287,29 @@ async fn pod_asks_no_enroller_that_a_newer_mesh_document_removes() {
 
 #[tokio::test]
 async fn connection_without_a_certificate_can_only_enroll() {
-    let backend = Backend::says("served").await;
-    let (_world, seed, _store) = enroller(backend.address);
+    let backend = Backend::fixed("served").await;
+    let (_mesh, seed, _store) = enroller(backend.address);
     let (dialer, connection) = connect(&seed).await;
     assert!(dialer.connect(seed.quic(), None, Alpn::Data, CONNECT_TIMEOUT).await.is_err());
     assert!(dialer.connect(seed.quic(), None, Alpn::Control, CONNECT_TIMEOUT).await.is_err());
     assert!(status(&connection, "ns/default/svc/web").await.is_none_or(|status| status == 0));
-    assert_eq!(backend.seen().len(), 0);
+    assert_eq!(backend.requests().len(), 0);
 }
 
 #[tokio::test]
-async fn service_beyond_the_entry_of_its_enroller_counts_on_no_node() {
-    let backend = Backend::says("served").await;
-    let (world, seed, store) = enroller(backend.address);
-    let enroller = Enroller::load(&seed.place().dir.join("identity")).unwrap().unwrap();
-    let mesh = &store.mesh().unwrap().spec;
-    let own = Identity::load(&seed.place().dir.join("identity")).unwrap();
+async fn service_outside_the_rights_of_the_enroller_is_refused() {
+    let backend = Backend::fixed("served").await;
+    let (mesh, seed, store) = enroller(backend.address);
+    let enroller = Enroller::load(&seed.setup().dir.join("identity")).unwrap().unwrap();
+    let spec = &store.mesh().unwrap().spec;
+    let own = Identity::load(&seed.setup().dir.join("identity")).unwrap();
     let group_keys: Vec<v1::GroupKey> = own
         .group_keys()
         .into_iter()
         .map(|(epoch, key)| v1::GroupKey { epoch, key: Bytes::copy_from_slice(&key) })
         .collect();
     for (service, expected) in [("web", Some(200)), ("payments", Some(403))] {
-        let (dir, gossip, key) = (world.path(service), SigningKey::generate(), SigningKey::generate());
+        let (dir, gossip, key) = (mesh.path(service), SigningKey::generate(), SigningKey::generate());
         let certificate = enroller.issue(&CertificateRequest {
             spiffe: format!("spiffe://demo.example/node/{service}").parse().unwrap(),
             services: vec![service.parse().unwrap()],
@@ -324,10 +321,10 @@ async fn service_beyond_the_entry_of_its_enroller_counts_on_no_node() {
         NewIdentity {
             certificate: &certificate.unwrap(),
             key: &key,
-            authorities: mesh.authorities.iter().map(|authority| &authority.certificate[..]).collect(),
+            authorities: spec.authorities.iter().map(|authority| &authority.certificate[..]).collect(),
             group_keys: &group_keys,
             group_statement: None,
-            owner: mesh.owner,
+            owner: spec.owner,
             documents: store.mesh_documents().collect(),
             seeds: &[],
         }
@@ -335,7 +332,7 @@ async fn service_beyond_the_entry_of_its_enroller_counts_on_no_node() {
         .write(&dir)
         .unwrap();
         let tls = Tls::try_new(&Identity::load(&dir).unwrap()).unwrap();
-        let dialer = Dialer::bind(seed.place().ip, &tls, &Limits::default()).unwrap();
+        let dialer = Dialer::bind(seed.setup().ip, &tls, &Limits::default()).unwrap();
         let status = match dialer.connect(seed.quic(), None, Alpn::Data, CONNECT_TIMEOUT).await {
             Ok(connection) => status(&connection, &format!("ns/default/svc/{service}")).await,
             Err(_) => None,

@@ -1,4 +1,4 @@
-//! Frames of HTTP/2, written by hand, for what no library would send (RFC 9113, section 4.1; RFC 7541).
+//! Raw HTTP/2 frames, for input that no library sends (RFC 9113, section 4.1; RFC 7541).
 
 use std::io;
 
@@ -8,7 +8,6 @@ use tokio::net::TcpStream;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
-/// One frame.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let mut frame = vec![len[1], len[2], len[3], kind, flags];
@@ -17,54 +16,54 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     frame
 }
 
-/// What a client sends first.
+/// The connection preface of a client.
 pub(crate) fn hello() -> Vec<u8> {
     hello_with(&[])
 }
 
-/// The same with such settings.
+/// The connection preface with this SETTINGS payload.
 pub(crate) fn hello_with(settings: &[u8]) -> Vec<u8> {
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &frame(4, 0, 0, settings)[..]].concat()
 }
 
-/// The fields of a GET of `/`: method, scheme and path by their index, and an authority.
+/// The header block of `GET /`: indexed method, scheme and path, and an authority.
 pub(crate) fn get() -> Vec<u8> {
     vec![0x82, 0x86, 0x84, 0x41, 0x01, b'a']
 }
 
-/// Those of a POST.
+/// The header block of `POST /`.
 pub(crate) fn post() -> Vec<u8> {
     vec![0x83, 0x86, 0x84, 0x41, 0x01, b'a']
 }
 
-/// A field that is not indexed.
+/// A literal header without indexing.
 pub(crate) fn literal(name: &[u8], value: &[u8]) -> Vec<u8> {
-    field(0x00, name, value)
+    header(0x00, name, value)
 }
 
-/// A field that enters the table.
+/// A literal header that enters the dynamic table.
 pub(crate) fn indexed_literal(name: &[u8], value: &[u8]) -> Vec<u8> {
-    field(0x40, name, value)
+    header(0x40, name, value)
 }
 
-fn field(first: u8, name: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut field = vec![first];
+fn header(first: u8, name: &[u8], value: &[u8]) -> Vec<u8> {
+    let mut header = vec![first];
     for part in [name, value] {
         let mut left = part.len();
         if left < 0x7f {
-            field.push(u8::try_from(left).unwrap());
+            header.push(u8::try_from(left).unwrap());
         } else {
-            field.push(0x7f);
+            header.push(0x7f);
             left -= 0x7f;
             while left >= 0x80 {
-                field.push(u8::try_from(left & 0x7f).unwrap() | 0x80);
+                header.push(u8::try_from(left & 0x7f).unwrap() | 0x80);
                 left >>= 7;
             }
-            field.push(u8::try_from(left).unwrap());
+            header.push(u8::try_from(left).unwrap());
         }
-        field.extend_from_slice(part);
+        header.extend_from_slice(part);
     }
-    field
+    header
 }
 
 /// Reads a frame: its type, its flags and its payload.
@@ -76,13 +75,13 @@ pub(crate) async fn read_frame(stream: &mut TcpStream) -> io::Result<(u8, u8, Ve
     Ok((header[3], header[4], payload))
 }
 
-/// Reads frames up to the answer to a PING.
+/// Reads frames up to a PING acknowledgement.
 pub(crate) async fn until_pong(stream: &mut TcpStream) -> io::Result<()> {
     while !matches!(read_frame(stream).await?, (6, 1, _)) {}
     Ok(())
 }
 
-/// Speaks as a server until the first request has come, and acknowledges what must be.
+/// Acts as a server until the first request arrives. Acknowledges SETTINGS and PING.
 pub(crate) async fn until_request(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0; 24]).await?;
     stream.write_all(&frame(4, 0, 0, &[])).await?;

@@ -1,4 +1,4 @@
-//! What a node tells of itself when something of it stands still: the program behind a service, or its own mesh side.
+//! Health reports of a node when a program fails or the gossip thread is blocked.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,13 +7,13 @@ use starling::admin::{CheckReport, CheckState, Client, ClientError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use crate::backend::{Backend, full, nobody};
-use crate::caller::{call, get};
-use crate::hosts::{DEADLINE, Running, World, eventually, pair, pair_with, trio};
+use crate::backend::{Backend, closed_port, full};
+use crate::client::{call, get};
+use crate::nodes::{DEADLINE, TestMesh, TestNode, eventually, pair, pair_with, trio};
 
 /// The response of the admin socket, with its head.
-async fn admin_get(node: &Running, path: &str) -> String {
-    let mut stream = UnixStream::connect(node.place().dir.join("admin.sock")).await.unwrap();
+async fn admin_get(node: &TestNode, path: &str) -> String {
+    let mut stream = UnixStream::connect(node.setup().dir.join("admin.sock")).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
@@ -21,7 +21,7 @@ async fn admin_get(node: &Running, path: &str) -> String {
     response
 }
 
-/// The line of `starling check` about this, which must be a warning.
+/// The result of one check of `starling check`, which must be a warning.
 fn warning(reports: Vec<CheckReport>, check: &str) -> CheckReport {
     let found = reports.into_iter().find(|report| report.check == check).unwrap();
     assert_eq!(found.state, CheckState::Warning, "{found:?}");
@@ -29,49 +29,49 @@ fn warning(reports: Vec<CheckReport>, check: &str) -> CheckReport {
 }
 
 #[tokio::test]
-async fn a_program_that_accepts_no_connections_is_told_of_and_so_is_its_return() {
-    let (dead, backend) = (nobody().await, Backend::says("alive").await);
-    let (_world, [_gone, _well, web]) = trio([dead, backend.address], "", "").await;
+async fn endpoint_is_unhealthy_while_its_program_refuses_connections() {
+    let (dead, backend) = (closed_port().await, Backend::fixed("alive").await);
+    let (_mesh, [_gone, _healthy, web]) = trio([dead, backend.address], "", "").await;
     let state = |node: &str| {
         web.endpoints("orders").into_iter().find(|endpoint| endpoint.node == node).map(|endpoint| endpoint.state)
     };
     while state("orders-1").as_deref() != Some("unhealthy") {
-        assert_eq!(call(web.way("orders"), get("/")).await.status, 200);
+        assert_eq!(web.call(get("/")).await.status, 200);
     }
     assert_eq!(state("orders-2").as_deref(), Some("ready"));
     let failing = || {
         let members = web.source.members();
         members.iter().find(|member| member.name == "orders-1").map_or(0, |member| member.load.unhealthy)
     };
-    eventually("each packet says how many fail", || failing() == 1).await;
+    eventually("gossip carries the number of unhealthy endpoints", || failing() == 1).await;
     // The program starts.
     let _back = tokio::net::TcpListener::bind(dead).await.unwrap();
-    eventually("it is well again", || state("orders-1").as_deref() == Some("ready") && failing() == 0).await;
+    eventually("the endpoint recovers", || state("orders-1").as_deref() == Some("ready") && failing() == 0).await;
 }
 
 #[tokio::test]
 async fn admin_api_and_requests_are_served_while_the_gossip_thread_is_blocked() {
-    let backend = Backend::says("alive").await;
-    let world = World::new();
-    let node = world.node("web-1").offers("web", backend.address).reaches("web").start();
-    node.finds("web", 1).await;
-    let client = Client::new(node.place().dir.join("admin.sock"), DEADLINE);
+    let backend = Backend::fixed("alive").await;
+    let mesh = TestMesh::new();
+    let node = mesh.node("web-1").offers("web", backend.address).with_listener("web").start();
+    node.wait_for_endpoints("web", 1).await;
+    let client = Client::new(node.setup().dir.join("admin.sock"), DEADLINE);
     assert_eq!(client.status().await.unwrap().node.name, "web-1");
     let (unblock, blocked) = std::sync::mpsc::channel::<()>();
     node.runtime.spawn(async move { blocked.recv().ok() });
-    eventually("it stands still", || node.source.live().is_err()).await;
-    let Err(ClientError::Refused { status, complaint }) = client.status().await else { panic!("an answer") };
+    eventually("the node is not live", || node.source.live().is_err()).await;
+    let Err(ClientError::Refused { status, complaint }) = client.status().await else { panic!("expected an error") };
     assert_eq!(status.as_u16(), 503);
     assert!(complaint.error.contains("the node is not live: the gossip loop has stood still for"), "{complaint:?}");
     let live = admin_get(&node, "/live").await;
     assert!(live.starts_with("HTTP/1.1 503") && live.contains("the gossip loop has stood still for"), "{live}");
     let metrics = admin_get(&node, "/metrics").await;
     assert!(metrics.contains("\nstarling_gossip_stalled 1\n") && metrics.contains("starling_members"), "{metrics}");
-    assert_eq!(call(node.way("web"), get("/")).await.status, 200);
-    // The watchdog looks every 250 ms.
-    eventually("it is counted", || node.metric("starling_gossip_stalls_total", &[]) == 1).await;
+    assert_eq!(call(node.listener("web"), get("/")).await.status, 200);
+    // The watchdog runs every 250 ms.
+    eventually("the stall is counted", || node.metric("starling_gossip_stalls_total", &[]) == 1).await;
     unblock.send(()).unwrap();
-    eventually("it turns again", || node.source.live().is_ok()).await;
+    eventually("the node is live again", || node.source.live().is_ok()).await;
     assert_eq!(client.status().await.unwrap().node.name, "web-1");
     assert_eq!(node.metric("starling_gossip_stalls_total", &[]), 1);
     assert_eq!(node.metric("starling_gossip_stalled", &[]), 0);
@@ -79,7 +79,7 @@ async fn admin_api_and_requests_are_served_while_the_gossip_thread_is_blocked() 
 }
 
 #[tokio::test]
-async fn a_program_that_fails_its_checks_is_told_of_before_any_request_meets_it() {
+async fn health_check_marks_an_endpoint_without_any_request() {
     static SERVES: AtomicBool = AtomicBool::new(true);
     let backend = Backend::http(|request| {
         let is_good = request.head.uri.path() != "/healthz" || SERVES.load(Ordering::Relaxed);
@@ -87,22 +87,22 @@ async fn a_program_that_fails_its_checks_is_told_of_before_any_request_meets_it(
     })
     .await;
     let checks = "health = { http = \"/healthz\", interval = \"100ms\" }\n";
-    let (_world, _orders, web) = pair_with(backend.address, checks, "").await;
-    assert_eq!(call(web.way("orders"), get("/")).await.status, 200);
-    for (healthy, told) in [(false, "unhealthy"), (true, "ready"), (false, "unhealthy")] {
+    let (_mesh, _orders, web) = pair_with(backend.address, checks, "").await;
+    assert_eq!(web.call(get("/")).await.status, 200);
+    for (healthy, state) in [(false, "unhealthy"), (true, "ready"), (false, "unhealthy")] {
         SERVES.store(healthy, Ordering::Relaxed);
-        eventually(told, || web.endpoint_state("orders").as_deref() == Some(told)).await;
+        eventually(state, || web.endpoint_state("orders").as_deref() == Some(state)).await;
     }
-    let asked = backend.seen().iter().filter(|request| request.head.uri.path() != "/healthz").count();
-    assert_eq!(asked, 1, "no request was needed");
+    let requests = backend.requests().iter().filter(|request| request.head.uri.path() != "/healthz").count();
+    assert_eq!(requests, 1, "no request was needed");
 }
 
 #[tokio::test]
-async fn a_service_without_a_usable_endpoint_is_named_by_check_and_by_metrics() {
-    let (_world, _serving, web) = pair(nobody().await).await;
-    // The first request that fails shows it.
+async fn service_without_a_usable_endpoint_is_reported_by_check_and_metrics() {
+    let (_mesh, _serving, web) = pair(closed_port().await).await;
+    // The first failed request marks the endpoint.
     while web.endpoint_state("orders").as_deref() != Some("unhealthy") {
-        assert_eq!(call(web.way("orders"), get("/")).await.status, 503);
+        assert_eq!(web.call(get("/")).await.status, 503);
     }
     let found = warning(web.source.check().await, "endpoints");
     assert!(found.found.contains("orders (orders-1 is unhealthy)") && !found.hint.is_empty(), "{found:?}");
@@ -110,11 +110,11 @@ async fn a_service_without_a_usable_endpoint_is_named_by_check_and_by_metrics() 
 }
 
 #[tokio::test]
-async fn service_whose_requests_all_fail_is_named_by_check() {
+async fn service_whose_requests_all_fail_is_reported_by_check() {
     let backend = Backend::http(|_| Response::builder().status(500).body(full("")).unwrap()).await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     while web.endpoint_state("orders").as_deref() != Some("ejected") {
-        assert_eq!(call(web.way("orders"), get("/")).await.status, 500);
+        assert_eq!(web.call(get("/")).await.status, 500);
     }
     let found = warning(web.source.check().await, "endpoints");
     assert!(found.found.contains("orders (orders-1 failed ") && found.found.contains(" requests"), "{found:?}");

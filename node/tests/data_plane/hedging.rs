@@ -1,4 +1,4 @@
-//! A second instance is asked where the first is slower than nearly all.
+//! Hedged requests and parallel attempts: a slow request is also sent to a second endpoint.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,21 +16,24 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
 use crate::backend::{Backend, read_head};
-use crate::caller::{call, get, with};
-use crate::hosts::{Running, World, eventually, soon, trio};
-use crate::identity::{header, peer};
+use crate::client::{call, get, with_headers};
+use crate::nodes::{TestMesh, TestNode, eventually, trio, wait_for};
+use crate::peers::{header, peer};
 
-/// Requests for each path, at all instances.
-type Seen = Arc<Mutex<HashMap<String, usize>>>;
+/// Number of requests for each path, at all endpoints together.
+type RequestCounts = Arc<Mutex<HashMap<String, usize>>>;
 
-/// An instance that answers the nth request for a path, at whichever instance, with the status that `answer` gives for it.
-async fn counts<F>(seen: &Seen, answer: impl Fn(String, usize) -> F + Clone + Send + Sync + 'static) -> Backend
+/// Responds with the status that `status_of` returns for the path and the number of the request.
+async fn counting_backend<F>(
+    seen: &RequestCounts,
+    status_of: impl Fn(String, usize) -> F + Clone + Send + Sync + 'static,
+) -> Backend
 where
     F: Future<Output = u16> + Send + 'static,
 {
     let seen = Arc::clone(seen);
     Backend::raw(move |mut stream| {
-        let (seen, answer) = (Arc::clone(&seen), answer.clone());
+        let (seen, status_of) = (Arc::clone(&seen), status_of.clone());
         async move {
             loop {
                 let head = read_head(&mut stream).await;
@@ -41,77 +44,80 @@ where
                     *count += 1;
                     *count
                 };
-                let status = answer(path.to_owned(), nth).await;
-                let answer = format!("HTTP/1.1 {status} So\r\ncontent-length: 2\r\n\r\nok");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                let status = status_of(path.to_owned(), nth).await;
+                let response = format!("HTTP/1.1 {status} So\r\ncontent-length: 2\r\n\r\nok");
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         }
     })
     .await
 }
 
-/// An instance that never answers the first two requests for `/2/...`, whichever instance they reach, but the third.
-async fn sticks(seen: &Seen) -> Backend {
-    counts(seen, |path, nth| async move {
-        let unanswered = path.split('/').nth(1).and_then(|count| count.parse().ok()).unwrap_or(0);
-        if nth <= unanswered { std::future::pending().await } else { 200 }
+/// Never responds to the first N requests for `/N/...`, counted over all endpoints.
+async fn stalling_backend(seen: &RequestCounts) -> Backend {
+    counting_backend(seen, |path, nth| async move {
+        let stalled = path.split('/').nth(1).and_then(|count| count.parse().ok()).unwrap_or(0);
+        if nth <= stalled { std::future::pending().await } else { 200 }
     })
     .await
 }
 
-/// Two such instances, and a node that has asked them until it knows how long nearly all answers take.
-async fn hedging(try_timeout: &str) -> (World, [Running; 3]) {
-    let seen = Seen::default();
-    let (one, two) = (sticks(&seen).await, sticks(&seen).await);
+/// Two such endpoints, and a node that has sent enough requests to know their usual latency.
+async fn hedging(try_timeout: &str) -> (TestMesh, [TestNode; 3]) {
+    let seen = RequestCounts::default();
+    let (one, two) = (stalling_backend(&seen).await, stalling_backend(&seen).await);
     hedging_between(&one, &two, try_timeout).await
 }
 
-async fn hedging_between(one: &Backend, two: &Backend, try_timeout: &str) -> (World, [Running; 3]) {
-    // Where the machine is busy many are slower than nearly all were: the budget must last.
-    let said = format!(
+async fn hedging_between(one: &Backend, two: &Backend, try_timeout: &str) -> (TestMesh, [TestNode; 3]) {
+    // A busy machine causes many hedged requests, so the budget must be large.
+    let route = format!(
         "[service.route]\nhedge = true\nretry_budget = 100\ntry_timeout = \"{try_timeout}\"\ntimeout = \"3m\"\n"
     );
-    let (world, nodes) = trio([one.address, two.address], &said, "").await;
+    let (mesh, nodes) = trio([one.address, two.address], &route, "").await;
     for _ in 0..80 {
-        assert_eq!(call(nodes[2].way("orders"), get("/")).await.status, 200);
+        assert_eq!(call(nodes[2].listener("orders"), get("/")).await.status, 200);
     }
-    (world, nodes)
+    (mesh, nodes)
 }
 
-/// What `work` gives, while others go on asking.
-async fn amid_others<T>(way: SocketAddr, work: impl Future<Output = T>) -> T {
+/// Awaits `work` while other requests are sent.
+async fn with_background_load<T>(listener: SocketAddr, work: impl Future<Output = T>) -> T {
     let others = Box::pin(async {
         loop {
-            call(way, get("/")).await;
+            call(listener, get("/")).await;
         }
     });
     tokio::select! {
         done = Box::pin(work) => done,
-        () = others => unreachable!("they never end"),
+        () = others => unreachable!("the loop never ends"),
     }
 }
 
 #[tokio::test]
-async fn where_the_first_instance_is_slower_than_nearly_all_a_second_one_is_asked() {
-    let (_world, [_one, _two, web]) = hedging("80s").await;
+async fn slow_request_is_hedged_to_a_second_endpoint() {
+    let (_mesh, [_one, _two, web]) = hedging("80s").await;
     let before = web.metric("starling_hedges_total", &[]);
-    let way = web.way("orders");
+    let listener = web.listener("orders");
     for n in 0..5 {
-        let answer = soon("an answer, long before any timeout", amid_others(way, call(way, get(&format!("/1/{n}")))));
-        assert_eq!(answer.await.status, 200);
+        let response = wait_for(
+            "a response, long before any timeout",
+            with_background_load(listener, call(listener, get(&format!("/1/{n}")))),
+        );
+        assert_eq!(response.await.status, 200);
     }
     assert!(web.metric("starling_hedges_total", &[]) >= before + 5);
 }
 
 #[tokio::test]
-async fn whoever_found_no_budget_for_a_second_instance_looks_again() {
-    let (_world, [_one, _two, web]) = hedging("80s").await;
-    let way = web.way("orders");
-    // More than are asked twice at once.
+async fn request_without_hedging_budget_is_hedged_later() {
+    let (_mesh, [_one, _two, web]) = hedging("80s").await;
+    let listener = web.listener("orders");
+    // More requests than the budget allows to hedge at once.
     let paths: Vec<_> = (0..15).map(|n| format!("/1/{n}")).collect();
-    let stuck = join_all(paths.iter().map(|path| call(way, get(path))));
-    for answer in soon("all answers, long before any timeout", amid_others(way, stuck)).await {
-        assert_eq!(answer.status, 200);
+    let stuck = join_all(paths.iter().map(|path| call(listener, get(path))));
+    for response in wait_for("all responses, long before any timeout", with_background_load(listener, stuck)).await {
+        assert_eq!(response.status, 200);
     }
 }
 
@@ -128,26 +134,26 @@ impl EncodeHeader for OlderHedge {
 
 #[tokio::test]
 async fn hedged_request_of_an_older_node_is_served_by_a_busy_instance() {
-    let seen = Seen::default();
-    let backend = sticks(&seen).await;
-    let (_world, _orders, _dialer, connection) = peer(backend.address).await;
-    let usual = header("", "ns/default/svc/orders");
+    let seen = RequestCounts::default();
+    let backend = stalling_backend(&seen).await;
+    let (_mesh, _orders, _dialer, connection) = peer(backend.address).await;
+    let request = header("", "ns/default/svc/orders");
     let (mut send, _recv) = connection.open().await.unwrap();
-    let unanswered = v1::StreamHeader { target: "/1/stuck".into(), ..usual.clone() };
-    send.send_head_and(&unanswered, Bytes::new(), true).await.unwrap();
-    eventually("it is busy", || seen.lock().contains_key("/1/stuck")).await;
+    let stalled = v1::StreamHeader { target: "/1/stuck".into(), ..request.clone() };
+    send.send_head_and(&stalled, Bytes::new(), true).await.unwrap();
+    eventually("the endpoint is busy", || seen.lock().contains_key("/1/stuck")).await;
     let (mut send, mut recv) = connection.open().await.unwrap();
-    send.send_head_and(OlderHedge(usual), Bytes::new(), true).await.unwrap();
-    let answer: v1::ResponseHead = soon("an answer", recv.recv_head(frame::MAX_HEAD)).await.unwrap();
-    assert_eq!(answer.status, 200);
+    send.send_head_and(OlderHedge(request), Bytes::new(), true).await.unwrap();
+    let response: v1::ResponseHead = wait_for("a response", recv.recv_head(frame::MAX_HEAD)).await.unwrap();
+    assert_eq!(response.status, 200);
 }
 
 #[tokio::test]
-async fn a_second_try_under_way_stands_in_for_a_first_one_that_fails() {
+async fn running_hedge_replaces_a_failed_first_attempt() {
     static SECOND: Notify = Notify::const_new();
     static FAILED: Notify = Notify::const_new();
-    let seen = Seen::default();
-    let answer = |path: String, nth| async move {
+    let seen = RequestCounts::default();
+    let status_of = |path: String, nth| async move {
         match nth {
             1 if path == "/late" => {
                 SECOND.notified().await;
@@ -161,22 +167,22 @@ async fn a_second_try_under_way_stands_in_for_a_first_one_that_fails() {
             _ => 200,
         }
     };
-    let (one, two) = (counts(&seen, answer).await, counts(&seen, answer).await);
-    let (_world, [one, two, web]) = hedging_between(&one, &two, "80s").await;
-    let way = web.way("orders");
+    let (one, two) = (counting_backend(&seen, status_of).await, counting_backend(&seen, status_of).await);
+    let (_mesh, [one, two, web]) = hedging_between(&one, &two, "80s").await;
+    let listener = web.listener("orders");
     let release = async {
-        let failures = |node: &Running| node.metric("starling_requests_total", &["inbound", "5xx"]);
-        eventually("the first has failed", || failures(&one) + failures(&two) == 1).await;
+        let failures = |node: &TestNode| node.metric("starling_requests_total", &["inbound", "5xx"]);
+        eventually("the first attempt fails", || failures(&one) + failures(&two) == 1).await;
         FAILED.notify_one();
     };
-    let both = async { tokio::join!(call(way, get("/late")), release).0 };
-    assert_eq!(soon("the answer of the second", amid_others(way, both)).await.status, 200);
-    assert_eq!(seen.lock()["/late"], 2, "no third try was made");
+    let both = async { tokio::join!(call(listener, get("/late")), release).0 };
+    assert_eq!(wait_for("the response to the second attempt", with_background_load(listener, both)).await.status, 200);
+    assert_eq!(seen.lock()["/late"], 2, "no third attempt");
 }
 
-/// Two instances that answer the first request for a path when `go` allows it, and any second one never.
-async fn first_answers(go: &'static Notify, seen: &Seen) -> (World, [Running; 3]) {
-    let answer = move |path: String, nth| async move {
+/// Two endpoints that respond to the first request for a path after `go`, and never to a second one.
+async fn slow_first_attempt(go: &'static Notify, seen: &RequestCounts) -> (TestMesh, [TestNode; 3]) {
+    let status_of = move |path: String, nth| async move {
         match nth {
             1 if path.starts_with("/slow") => go.notified().await,
             _ if path.starts_with("/slow") => std::future::pending().await,
@@ -184,21 +190,21 @@ async fn first_answers(go: &'static Notify, seen: &Seen) -> (World, [Running; 3]
         }
         200
     };
-    let (one, two) = (counts(seen, answer).await, counts(seen, answer).await);
+    let (one, two) = (counting_backend(seen, status_of).await, counting_backend(seen, status_of).await);
     trio([one.address, two.address], "", "[defaults]\ntry_timeout = \"50ms\"\n").await
 }
 
 #[tokio::test]
 async fn slow_get_continues_while_a_second_instance_gets_it_too() {
     static GO: Notify = Notify::const_new();
-    let seen = Seen::default();
-    let (_world, [_one, _two, web]) = first_answers(&GO, &seen).await;
+    let seen = RequestCounts::default();
+    let (_mesh, [_one, _two, web]) = slow_first_attempt(&GO, &seen).await;
     for (path, headers) in [("/slow/poll", &[][..]), ("/slow/timed", &[("starling-timeout", "60s")])] {
         let release = async {
-            eventually("a second instance has it", || seen.lock().get(path) == Some(&2)).await;
+            eventually("a second endpoint has the request", || seen.lock().get(path) == Some(&2)).await;
             GO.notify_one();
         };
-        let (response, ()) = tokio::join!(call(web.way("orders"), with(get(path), headers)), release);
+        let (response, ()) = tokio::join!(web.call(with_headers(get(path), headers)), release);
         assert_eq!(response.status, 200);
         assert_eq!(seen.lock()[path], 2, "the first attempt was not cancelled");
     }
@@ -207,17 +213,15 @@ async fn slow_get_continues_while_a_second_instance_gets_it_too() {
 #[tokio::test]
 async fn slow_delete_is_sent_once() {
     static GO: Notify = Notify::const_new();
-    let seen = Seen::default();
-    let (_world, [_one, _two, web]) = first_answers(&GO, &seen).await;
+    let seen = RequestCounts::default();
+    let (_mesh, [_one, _two, web]) = slow_first_attempt(&GO, &seen).await;
     let mut delete = get("/slow/record");
     *delete.method_mut() = Method::DELETE;
-    let deleting = tokio::spawn(call(web.way("orders"), delete));
-    eventually("an instance has it", || seen.lock().contains_key("/slow/record")).await;
-    // The node probes others twice a second: the time for a second attempt has passed.
-    let probes = || web.metric("starling_gossip_probes_total", &[]);
-    let before = probes();
-    eventually("it takes long", || probes() >= before + 2).await;
+    let deleting = tokio::spawn(web.call(delete));
+    eventually("an endpoint has the request", || seen.lock().contains_key("/slow/record")).await;
+    // Wait until the time for a second attempt has passed.
+    web.wait_for_probes(2).await;
     GO.notify_waiters();
-    assert_eq!(soon("the response", deleting).await.unwrap().status, 200);
+    assert_eq!(wait_for("the response", deleting).await.unwrap().status, 200);
     assert_eq!(seen.lock()["/slow/record"], 1);
 }

@@ -1,5 +1,5 @@
-//! Clients that mean harm: each is refused and counted, costs bounded memory, and others are served meanwhile. The node under
-//! attack is a process of its own, so that its memory can be told.
+//! Abusive clients are rejected and counted, cost bounded memory, and do not affect other clients. The node under test is a child
+//! process, so that its memory can be measured.
 
 use std::time::Duration;
 
@@ -8,40 +8,40 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::{Backend, full, read_head};
-use crate::caller::{call, get, send_bytes};
-use crate::frames::{self, END_HEADERS, END_STREAM, frame};
-use crate::hosts::{HASTY, Running, World, pair, soon};
-use crate::process::Process;
+use crate::client::{call, get, send_bytes};
+use crate::frames;
+use crate::frames::{END_HEADERS, END_STREAM, frame};
+use crate::nodes::{Process, SHORT_TIMEOUTS, TestMesh, TestNode, pair, wait_for};
 
 const MIB: u64 = 1 << 20;
-/// What an attack may cost, beside what the node had before: buffers of one connection, and slack of the allocator.
-const COST: u64 = 24 * MIB;
+/// Maximum memory growth during an attack: the buffers of one connection, and slack of the allocator.
+const MAX_MEMORY_GROWTH: u64 = 24 * MIB;
 
-/// A service on one node, and a node of its own for those who call it.
-struct Scene {
-    _orders: Running,
+/// A service on one node, and the calling node as a child process.
+struct Fixture {
+    _orders: TestNode,
     web: Process,
     /// The memory of `web` before an attack.
     before: u64,
-    _world: World,
+    _mesh: TestMesh,
 }
 
-impl Scene {
-    async fn new(answer: usize) -> Self {
-        let body = Bytes::from(vec![b'x'; answer]);
+impl Fixture {
+    async fn new(body_size: usize) -> Self {
+        let body = Bytes::from(vec![b'x'; body_size]);
         let backend = Backend::http(move |_| http::Response::new(full(body.clone()))).await;
-        let world = World::new();
-        let orders = world.node("orders-1").offers("orders", backend.address).start();
-        let web = world.node("web-1").with(HASTY).reaches("orders").spawn();
-        web.finds("orders", 1).await;
-        let mut scene = Self { _orders: orders, web, before: 0, _world: world };
-        scene.others_are_served().await;
-        scene.before = scene.web.memory();
-        scene
+        let mesh = TestMesh::new();
+        let orders = mesh.node("orders-1").offers("orders", backend.address).start();
+        let web = mesh.node("web-1").with(SHORT_TIMEOUTS).with_listener("orders").spawn();
+        web.wait_for_endpoints("orders", 1).await;
+        let mut fixture = Self { _orders: orders, web, before: 0, _mesh: mesh };
+        fixture.assert_serves().await;
+        fixture.before = fixture.web.memory();
+        fixture
     }
 
     async fn connect(&self) -> TcpStream {
-        TcpStream::connect(self.web.way("orders")).await.unwrap()
+        TcpStream::connect(self.web.listener("orders")).await.unwrap()
     }
 
     async fn http2(&self) -> TcpStream {
@@ -50,23 +50,23 @@ impl Scene {
         stream
     }
 
-    async fn others_are_served(&self) {
-        assert_eq!(call(self.web.way("orders"), get("/")).await.status, 200);
+    async fn assert_serves(&self) {
+        assert_eq!(call(self.web.listener("orders"), get("/")).await.status, 200);
     }
 
     /// Others are served, and the attack has cost little memory.
-    async fn is_unharmed(&self, after: &str) {
-        self.others_are_served().await;
+    async fn assert_healthy(&self, after: &str) {
+        self.assert_serves().await;
         let (before, now) = (self.before, self.web.memory());
-        assert!(now < before + COST, "after {after}: {now} and {before}");
+        assert!(now < before + MAX_MEMORY_GROWTH, "after {after}: {now} and {before}");
     }
 
-    async fn counts(&self, reason: &str, at_least: u64) {
-        self.web.counts("starling_bad_requests_total", &format!("reason=\"{reason}\""), at_least).await;
+    async fn wait_for_count(&self, reason: &str, at_least: u64) {
+        self.web.wait_for_count("starling_bad_requests_total", &format!("reason=\"{reason}\""), at_least).await;
     }
 
-    /// Sends these frames, until the node hangs up.
-    async fn hangs_up_on(&self, bytes: &[u8]) {
+    /// Sends these frames and waits until the node closes the connection.
+    async fn send_until_closed(&self, bytes: &[u8]) {
         let mut stream = self.http2().await;
         let (mut reader, mut writer) = stream.split();
         let sending = async {
@@ -74,7 +74,7 @@ impl Scene {
             std::future::pending::<()>().await;
         };
         let mut rest = Vec::new();
-        soon("the end of an attack", async {
+        wait_for("the end of an attack", async {
             tokio::select! { _ = reader.read_to_end(&mut rest) => {}, () = sending => {} }
         })
         .await;
@@ -82,50 +82,50 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn heads_of_http2_without_an_end_are_cut_off() {
-    let scene = Scene::new(2).await;
+async fn continuation_flood_closes_the_connection() {
+    let fixture = Fixture::new(2).await;
     let mut bytes = frame(1, 0, 1, &frames::get());
-    let field = frames::literal(b"x-a", &[b'a'; 8000]);
-    bytes.extend_from_slice(&(0..2_000).flat_map(|_| frame(9, 0, 1, &field)).collect::<Vec<u8>>());
-    scene.hangs_up_on(&bytes).await;
-    scene.counts("http2-flood", 1).await;
-    // Empty pieces, which no limit of bytes ever meets.
+    let header = frames::literal(b"x-a", &[b'a'; 8000]);
+    bytes.extend_from_slice(&(0..2_000).flat_map(|_| frame(9, 0, 1, &header)).collect::<Vec<u8>>());
+    fixture.send_until_closed(&bytes).await;
+    fixture.wait_for_count("http2-flood", 1).await;
+    // Empty CONTINUATION frames never reach a limit in bytes.
     let mut bytes = frame(1, 0, 1, &frames::get());
     bytes.extend_from_slice(&frame(9, 0, 1, &[]).repeat(100_000));
-    scene.hangs_up_on(&bytes).await;
-    scene.counts("http2-flood", 2).await;
-    scene.is_unharmed("the attack").await;
+    fixture.send_until_closed(&bytes).await;
+    fixture.wait_for_count("http2-flood", 2).await;
+    fixture.assert_healthy("the attack").await;
 }
 
 #[tokio::test]
-async fn a_small_head_that_unpacks_to_a_huge_one_is_refused() {
-    let scene = Scene::new(2).await;
+async fn hpack_bomb_is_rejected() {
+    let fixture = Fixture::new(2).await;
     for round in 0..8 {
-        let mut stream = scene.http2().await;
-        // A field of nearly all the table, and then its index over and over: 4 KiB for each byte.
+        let mut stream = fixture.http2().await;
+        // One header fills the dynamic table; each further byte refers to it and expands to 4 KiB.
         let mut block = frames::get();
         block.extend_from_slice(&frames::indexed_literal(b"x-bomb", &[b'b'; 3_900]));
         block.extend_from_slice(&[0xbe; 12_000]);
         let _ = stream.write_all(&frame(1, END_HEADERS | END_STREAM, 1, &block)).await;
         let mut rest = Vec::new();
-        let _ = soon("the end", stream.read_to_end(&mut rest)).await;
-        scene.counts("http2-flood", round + 1).await;
+        let _ = wait_for("EOF", stream.read_to_end(&mut rest)).await;
+        fixture.wait_for_count("http2-flood", round + 1).await;
     }
-    scene.is_unharmed("the attack").await;
+    fixture.assert_healthy("the attack").await;
 }
 
 #[tokio::test]
-async fn floods_of_frames_that_carry_nothing_cost_nothing_but_their_sender() {
-    let scene = Scene::new(2).await;
-    // Nobody reads what is answered: it must not pile up.
+async fn floods_of_control_frames_cost_bounded_memory() {
+    let fixture = Fixture::new(2).await;
+    // The client reads no acknowledgement, so the node must not buffer them without a limit.
     for (name, bytes) in [
         ("settings", frame(4, 0, 0, &[0, 3, 0, 0, 0, 100]).repeat(1_000)),
         ("pings", frame(6, 0, 0, &[7; 8]).repeat(1_000)),
         ("priorities", frame(2, 0, 1, &[0, 0, 0, 0, 1]).repeat(1_000)),
         ("frames of no known kind", frame(0x5a, 0, 0, &[0; 64]).repeat(1_000)),
     ] {
-        let mut stream = scene.http2().await;
-        // It takes so much, or hangs up, or takes no more: as long as nothing is read, it has to stop.
+        let mut stream = fixture.http2().await;
+        // The node may accept all frames, close the connection or stop reading.
         let flood = async {
             for _ in 0..200 {
                 if stream.write_all(&bytes).await.is_err() {
@@ -134,65 +134,65 @@ async fn floods_of_frames_that_carry_nothing_cost_nothing_but_their_sender() {
             }
         };
         let _ = tokio::time::timeout(Duration::from_millis(1_500), flood).await;
-        scene.is_unharmed(name).await;
+        fixture.assert_healthy(name).await;
     }
 }
 
 #[tokio::test]
-async fn bodies_of_frames_with_a_byte_or_none_end_their_connection_or_wait() {
-    let scene = Scene::new(2).await;
+async fn floods_of_tiny_data_frames_cost_bounded_memory() {
+    let fixture = Fixture::new(2).await;
     for payload in [&b""[..], b"x"] {
-        let mut stream = scene.http2().await;
+        let mut stream = fixture.http2().await;
         let mut bytes = frame(1, END_HEADERS, 1, &frames::post());
         bytes.extend_from_slice(&frame(0, 0, 1, payload).repeat(400_000));
         let _ = tokio::time::timeout(Duration::from_secs(3), stream.write_all(&bytes)).await;
-        scene.is_unharmed("the attack").await;
+        fixture.assert_healthy("the attack").await;
     }
 }
 
 #[tokio::test]
-async fn windows_that_grow_beyond_measure_or_by_nothing_end_what_they_are_of() {
-    let scene = Scene::new(2).await;
-    for (bytes, words) in [
-        (frame(8, 0, 0, &0x7fff_ffff_u32.to_be_bytes()).repeat(3), "beyond 2^31"),
-        (frame(8, 0, 0, &[0; 4]), "by nothing"),
+async fn http2_protocol_errors_close_the_connection() {
+    let fixture = Fixture::new(2).await;
+    for (bytes, name) in [
+        (frame(8, 0, 0, &0x7fff_ffff_u32.to_be_bytes()).repeat(3), "a window above 2^31"),
+        (frame(8, 0, 0, &[0; 4]), "a window update of 0"),
         (frame(4, 0, 0, &[0, 4, 0xff, 0xff, 0xff, 0xff]), "a setting beyond 2^31"),
-        (frame(4, 0, 0, &[0, 5, 0, 0, 0, 1]), "frames smaller than they may be"),
-        (frame(0, 0, 0, b"data"), "data of no stream"),
-        (frame(1, END_HEADERS | END_STREAM, 2, &frames::get()), "a stream of the server's"),
+        (frame(4, 0, 0, &[0, 5, 0, 0, 0, 1]), "a frame size below the minimum"),
+        (frame(0, 0, 0, b"data"), "data on stream 0"),
+        (frame(1, END_HEADERS | END_STREAM, 2, &frames::get()), "an even stream ID"),
         (frame(5, END_HEADERS, 1, &[0, 0, 0, 2]), "a push"),
-        (frame(0, 0, 1, &vec![0; 20_000]), "a frame larger than it may be"),
+        (frame(0, 0, 1, &vec![0; 20_000]), "an oversized frame"),
     ] {
-        let mut stream = scene.http2().await;
+        let mut stream = fixture.http2().await;
         let _ = stream.write_all(&bytes).await;
         let mut rest = Vec::new();
-        let _ = soon(words, stream.read_to_end(&mut rest)).await;
+        let _ = wait_for(name, stream.read_to_end(&mut rest)).await;
     }
-    scene.counts("http2", 8).await;
-    scene.others_are_served().await;
+    fixture.wait_for_count("http2", 8).await;
+    fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn requests_that_make_the_node_reset_them_are_not_answered_for_ever() {
-    let scene = Scene::new(2).await;
-    // Each body is longer than it said: the node has to reset its stream, whose place is free again (CVE-2025-8671).
+async fn flood_of_provoked_resets_closes_the_connection() {
+    let fixture = Fixture::new(2).await;
+    // Each body exceeds its content-length, so the node resets the stream, which frees its slot (CVE-2025-8671).
     let head = [frames::post(), frames::literal(b"content-length", b"1")].concat();
     let mut bytes = Vec::new();
     for id in (1..10_000_u32).step_by(2) {
         bytes.extend_from_slice(&frame(1, END_HEADERS, id, &head));
         bytes.extend_from_slice(&frame(0, 0, id, b"xx"));
     }
-    scene.hangs_up_on(&bytes).await;
-    scene.counts("http2-flood", 1).await;
-    scene.is_unharmed("the attack").await;
+    fixture.send_until_closed(&bytes).await;
+    fixture.wait_for_count("http2-flood", 1).await;
+    fixture.assert_healthy("the attack").await;
 }
 
 #[tokio::test]
-async fn streams_that_are_reset_one_by_one_before_their_answers_end_their_connection() {
-    let scene = Scene::new(2).await;
-    let mut stream = scene.http2().await;
+async fn slow_rapid_reset_closes_the_connection() {
+    let fixture = Fixture::new(2).await;
+    let mut stream = fixture.http2().await;
     let attack = async {
-        // Few at a time, each taken before it is reset: no limit of the library is met.
+        // Small batches, each accepted before its reset, stay below the limits of the h2 crate.
         for round in 0..2_000_u32 {
             let ids = (0..10).map(|n| 2 * (10 * round + n) + 1);
             let mut opening: Vec<u8> = ids.clone().flat_map(|id| frame(1, END_HEADERS, id, &frames::post())).collect();
@@ -204,100 +204,100 @@ async fn streams_that_are_reset_one_by_one_before_their_answers_end_their_connec
         }
         Ok::<_, std::io::Error>(())
     };
-    assert!(soon("the end", attack).await.is_err(), "20,000 streams were taken and reset");
-    scene.counts("rapid-reset", 1).await;
-    scene.others_are_served().await;
+    assert!(wait_for("EOF", attack).await.is_err(), "the node accepted 20,000 resets");
+    fixture.wait_for_count("rapid-reset", 1).await;
+    fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn answers_that_nobody_reads_take_little_and_hold_up_nobody() {
-    let scene = Scene::new(512 * 1024).await;
-    let before = scene.web.memory();
-    // The window of each stream is nothing: the node may send no byte of an answer.
-    let mut stream = scene.connect().await;
+async fn unread_responses_cost_bounded_memory_and_block_no_client() {
+    let fixture = Fixture::new(512 * 1024).await;
+    let before = fixture.web.memory();
+    // The stream window is 0, so the node cannot send any response body.
+    let mut stream = fixture.connect().await;
     stream.write_all(&frames::hello_with(&[0, 4, 0, 0, 0, 0])).await.unwrap();
     let requests: Vec<u8> =
         (0..50_u32).flat_map(|n| frame(1, END_HEADERS | END_STREAM, 2 * n + 1, &frames::get())).collect();
     stream.write_all(&requests).await.unwrap();
     let mut slow = Vec::new();
     for _ in 0..20 {
-        let mut stream = scene.connect().await;
+        let mut stream = fixture.connect().await;
         stream.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n".repeat(50).as_slice()).await.unwrap();
         slow.push(stream);
     }
     for _ in 0..5 {
-        scene.others_are_served().await;
+        fixture.assert_serves().await;
     }
-    // What came over the hop and waits is bounded by the windows of its connections: 64 MiB each, and what it costs to hold it.
-    assert!(scene.web.memory() < before + 192 * MIB, "{} and {before}", scene.web.memory());
+    // The windows between nodes bound the buffered data: 64 MiB for each connection, plus overhead.
+    assert!(fixture.web.memory() < before + 192 * MIB, "{} and {before}", fixture.web.memory());
 }
 
 #[tokio::test]
-async fn many_heads_that_come_drop_by_drop_are_let_go_of_and_others_are_served() {
-    const MANY: usize = 200;
-    let scene = Scene::new(2).await;
+async fn many_slow_heads_time_out_while_others_are_served() {
+    const CLIENTS: usize = 200;
+    let fixture = Fixture::new(2).await;
     let mut slow = Vec::new();
-    for _ in 0..MANY {
-        let mut stream = scene.connect().await;
+    for _ in 0..CLIENTS {
+        let mut stream = fixture.connect().await;
         let head = format!("GET / HTTP/1.1\r\nhost: a\r\nx-a: {}\r\n", "a".repeat(30_000));
         stream.write_all(head.as_bytes()).await.unwrap();
         slow.push(stream);
     }
-    scene.others_are_served().await;
-    scene.counts("slow-head", MANY as u64).await;
+    fixture.assert_serves().await;
+    fixture.wait_for_count("slow-head", CLIENTS as u64).await;
     for mut stream in slow {
-        let answer = soon("a refusal", read_head(&mut stream)).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+        let response = wait_for("a refusal", read_head(&mut stream)).await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
     }
-    scene.is_unharmed("the attack").await;
+    fixture.assert_healthy("the attack").await;
 }
 
 #[tokio::test]
-async fn requests_without_end_and_without_a_reader_stop_at_a_bound() {
-    let scene = Scene::new(2).await;
+async fn endless_pipelining_without_reading_costs_bounded_memory() {
+    let fixture = Fixture::new(2).await;
     let mut flooding = Vec::new();
     for _ in 0..8 {
-        let mut stream = scene.connect().await;
+        let mut stream = fixture.connect().await;
         flooding.push(tokio::spawn(async move {
             let many = b"GET / HTTP/1.1\r\nhost: a\r\n\r\n".repeat(1_000);
             while stream.write_all(&many).await.is_ok() {}
         }));
     }
     for _ in 0..20 {
-        scene.others_are_served().await;
+        fixture.assert_serves().await;
     }
-    scene.is_unharmed("the attack").await;
+    fixture.assert_healthy("the attack").await;
     flooding.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 #[tokio::test]
-async fn connections_that_do_nothing_make_room_for_those_that_ask() {
+async fn idle_connections_are_evicted_for_new_requests() {
     const DESCRIPTORS: u32 = 300;
-    let backend = Backend::says("served").await;
-    let world = World::new();
-    let _orders = world.node("orders-1").offers("orders", backend.address).start();
-    let web = world.node("web-1").with(HASTY).reaches("orders").spawn_with(DESCRIPTORS);
-    web.finds("orders", 1).await;
+    let backend = Backend::fixed("served").await;
+    let mesh = TestMesh::new();
+    let _orders = mesh.node("orders-1").offers("orders", backend.address).start();
+    let web = mesh.node("web-1").with(SHORT_TIMEOUTS).with_listener("orders").spawn_with(DESCRIPTORS);
+    web.wait_for_endpoints("orders", 1).await;
     for hello in [Vec::new(), frames::hello()] {
         let mut idle = Vec::new();
-        // Half of all descriptors are places.
+        // The connection limit is half of the file descriptors.
         for _ in 0..DESCRIPTORS / 2 + 20 {
-            let stream = send_bytes(web.way("orders"), &hello).await;
+            let stream = send_bytes(web.listener("orders"), &hello).await;
             idle.push(stream);
         }
-        assert_eq!(call(web.way("orders"), get("/")).await.status, 200);
+        assert_eq!(call(web.listener("orders"), get("/")).await.status, 200);
     }
 }
 
 #[tokio::test]
-async fn a_client_that_speaks_another_protocol_than_http_fails_at_once() {
-    let (_world, _orders, web) = pair(Backend::says("ok").await.address).await;
+async fn client_of_another_protocol_gets_400_at_once() {
+    let (_mesh, _orders, web) = pair(Backend::fixed("ok").await.address).await;
     for first in
         [&b"*1\r\n$4\r\nPING\r\n"[..], b"\0\0\0\x08\x04\xd2\x16\x2f", b"SSH-2.0-OpenSSH_9.2\r\n", b"\x16\x03\x01"]
     {
-        let mut client = send_bytes(web.way("orders"), first).await;
+        let mut client = send_bytes(web.listener("orders"), first).await;
         let mut response = Vec::new();
-        let _ = soon("the end", client.read_to_end(&mut response)).await;
+        let _ = wait_for("EOF", client.read_to_end(&mut response)).await;
         assert!(response.starts_with(b"HTTP/1.1 400 "), "{}", String::from_utf8_lossy(&response));
     }
 }

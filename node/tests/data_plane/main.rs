@@ -1,47 +1,32 @@
-//! The data plane of whole nodes over real sockets: what goes in at one node comes out at another, or is said to have
-//! failed, and why.
+//! The data plane of complete nodes over real sockets. Traffic that enters one node leaves at another, or fails with a cause.
+
+// Test harness.
+mod backend;
+mod client;
+mod frames;
+mod nodes;
 
 mod authorization;
-mod backend;
-mod caller;
-mod frames;
-mod health;
-mod hosts;
-mod process;
-
 mod bodies;
-mod detect;
-mod drain;
-mod early;
+mod concurrency_limit;
+mod early_responses;
 mod edge;
 mod enrollment;
+mod entry_points;
 mod errors;
-mod external_hosts;
-mod fields;
 mod grpc;
-mod handover;
+mod headers;
+mod health;
 mod hedging;
 mod hostile_applications;
 mod hostile_clients;
 mod http2;
-mod http2_resets;
-mod identity;
-mod interim;
-mod limit;
-mod limits;
-mod malformed;
-mod own_restart;
-mod resilience;
-mod response_heads;
+mod invalid_requests;
+mod peers;
 mod retries;
-mod routes;
-mod session_affinity;
-mod smuggling;
+mod routing;
+mod shutdown;
 mod tcp;
 mod telemetry;
-mod trailers;
 mod udp;
-mod uploads;
-mod vanish;
-mod ways;
 mod websocket;

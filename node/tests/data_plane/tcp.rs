@@ -1,13 +1,16 @@
-//! Opaque TCP: each direction ends by itself, either side may speak first, and a break stays a break.
+//! TCP services: half-close, resets, the handover of bulk transfers to their own connection, and protocol detection.
 
 use std::io::ErrorKind;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use futures_util::future::join_all;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 
-use crate::backend::{Backend, nobody};
-use crate::caller::{expect, read_rest, send_bytes};
-use crate::hosts::{eventually, pair_speaking, soon, trio};
+use crate::backend::{Backend, closed_port};
+use crate::client::{expect, get, read_rest, send_bytes};
+use crate::http2::{connect, fetch, h2_backend, read, request};
+use crate::nodes::{TestMesh, TestNode, eventually, pair_with_protocol, trio, wait_for};
 
 fn reset(stream: TcpStream) {
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
@@ -15,105 +18,105 @@ fn reset(stream: TcpStream) {
 }
 
 #[tokio::test]
-async fn the_caller_may_end_its_half_and_still_read() {
+async fn client_can_read_after_half_close() {
     let backend = Backend::raw(|mut stream| async move {
         let mut all = String::new();
         stream.read_to_string(&mut all).await.unwrap();
         stream.write_all(format!("got {all}").as_bytes()).await.unwrap();
     })
     .await;
-    let (_world, _orders, web) = pair_speaking(backend.address, "tcp").await;
-    let mut stream = send_bytes(web.way("orders"), b"all of it").await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "tcp").await;
+    let mut stream = send_bytes(web.listener("orders"), b"all of it").await;
     stream.shutdown().await.unwrap();
     assert_eq!(read_rest(&mut stream).await, "got all of it");
 }
 
 #[tokio::test]
-async fn the_service_may_end_its_half_and_still_read() {
-    let (backend, mut told) = Backend::telling(|mut stream| async move {
+async fn service_can_read_after_half_close() {
+    let (backend, mut results) = Backend::reporting(|mut stream| async move {
         stream.write_all(b"that was all").await.unwrap();
         stream.shutdown().await.unwrap();
         read_rest(&mut stream).await
     })
     .await;
-    let (_world, _orders, web) = pair_speaking(backend.address, "tcp").await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "tcp").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
     assert_eq!(read_rest(&mut stream).await, "that was all");
     stream.write_all(b"and yet").await.unwrap();
     stream.shutdown().await.unwrap();
-    assert_eq!(soon("what was said after", told.recv()).await.unwrap(), "and yet");
+    assert_eq!(wait_for("the data after the half-close", results.recv()).await.unwrap(), "and yet");
 }
 
 #[tokio::test]
-async fn the_service_may_speak_first() {
+async fn service_can_send_first() {
     let backend = Backend::raw(|mut stream| async move {
         stream.write_all(b"220 ready\r\n").await.unwrap();
         expect(&mut stream, "QUIT\r\n").await;
         stream.write_all(b"221 bye\r\n").await.unwrap();
     })
     .await;
-    let (_world, _orders, web) = pair_speaking(backend.address, "tcp").await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "tcp").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
     expect(&mut stream, "220 ready\r\n").await;
     stream.write_all(b"QUIT\r\n").await.unwrap();
     assert_eq!(read_rest(&mut stream).await, "221 bye\r\n");
 }
 
 #[tokio::test]
-async fn a_reset_by_the_service_is_a_reset_for_the_caller() {
+async fn reset_by_the_service_reaches_the_client() {
     let backend = Backend::raw(|mut stream| async move {
         stream.write_all(b"half").await.unwrap();
         stream.read_u8().await.unwrap();
         reset(stream);
     })
     .await;
-    let (_world, _orders, web) = pair_speaking(backend.address, "tcp").await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "tcp").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
     expect(&mut stream, "half").await;
     stream.write_all(b"!").await.unwrap();
-    let error = soon("the break", stream.read_u8()).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionReset, "an end would look as if all had come");
+    let error = wait_for("the reset", stream.read_u8()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset, "EOF would hide the truncation");
 }
 
 #[tokio::test]
-async fn a_reset_by_the_caller_is_a_reset_for_the_service() {
-    let (backend, mut told) = Backend::telling(|mut stream| async move {
+async fn reset_by_the_client_reaches_the_service() {
+    let (backend, mut results) = Backend::reporting(|mut stream| async move {
         stream.write_all(b"?").await.unwrap();
         stream.read_u8().await
     })
     .await;
-    let (_world, _orders, web) = pair_speaking(backend.address, "tcp").await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
-    soon("the connection stands", stream.read_u8()).await.unwrap();
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "tcp").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
+    wait_for("the first byte", stream.read_u8()).await.unwrap();
     reset(stream);
-    let error = soon("the break", told.recv()).await.unwrap().unwrap_err();
+    let error = wait_for("the reset", results.recv()).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_there_is_a_reset() {
-    let (_world, _orders, web) = pair_speaking(nobody().await, "tcp").await;
-    let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
-    let error = soon("the refusal", stream.read_u8()).await.unwrap_err();
+async fn stopped_program_causes_a_reset() {
+    let (_mesh, _orders, web) = pair_with_protocol(closed_port().await, "tcp").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
+    let error = wait_for("the refusal", stream.read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn a_connection_goes_to_the_node_where_the_service_is_up() {
+async fn connection_is_retried_at_the_running_program() {
     let backend = Backend::raw(|mut stream| async move { stream.write_all(b"up").await.unwrap() }).await;
-    let (_world, [_down, _up, web]) = trio([nobody().await, backend.address], "protocol = \"tcp\"\n", "").await;
+    let (_mesh, [_down, _up, web]) = trio([closed_port().await, backend.address], "protocol = \"tcp\"\n", "").await;
     for _ in 0..10 {
-        let mut stream = TcpStream::connect(web.way("orders")).await.unwrap();
+        let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
         assert_eq!(read_rest(&mut stream).await, "up");
     }
 }
 
 #[tokio::test]
-async fn megabytes_go_both_ways_at_once_and_are_counted() {
+async fn large_transfer_in_both_directions_is_complete_and_counted() {
     const SIZE: usize = 8 << 20;
     let echo = Backend::echo("").await;
-    let (_world, orders, web) = pair_speaking(echo.address, "tcp").await;
-    let (mut reader, mut writer) = TcpStream::connect(web.way("orders")).await.unwrap().into_split();
+    let (_mesh, orders, web) = pair_with_protocol(echo.address, "tcp").await;
+    let (mut reader, mut writer) = TcpStream::connect(web.listener("orders")).await.unwrap().into_split();
     let sent: Vec<u8> = (0..SIZE).map(|n| (n ^ n >> 9).to_le_bytes()[0]).collect();
     let copy = sent.clone();
     let writing = tokio::spawn(async move {
@@ -121,7 +124,7 @@ async fn megabytes_go_both_ways_at_once_and_are_counted() {
         writer.shutdown().await.unwrap();
     });
     let mut back = Vec::new();
-    soon("all of it back", reader.read_to_end(&mut back)).await.unwrap();
+    wait_for("the complete echo", reader.read_to_end(&mut back)).await.unwrap();
     writing.await.unwrap();
     assert!(back == sent, "{} of {SIZE} bytes", back.len());
     for (node, direction) in [(&web, "direction=\"outbound\""), (&orders, "direction=\"inbound\"")] {
@@ -131,5 +134,152 @@ async fn megabytes_go_both_ways_at_once_and_are_counted() {
         assert_eq!(count("starling_tcp_connections_total"), 1);
         assert_eq!(count("starling_tcp_read_bytes_total"), SIZE as u64, "{direction}");
         assert_eq!(count("starling_tcp_write_bytes_total"), SIZE as u64, "{direction}");
+    }
+}
+
+const MIB: usize = 1 << 20;
+const CHUNK: usize = 60_000;
+
+/// The test pattern from offset `at`. It differs at each offset.
+fn pattern(at: usize, len: usize) -> Vec<u8> {
+    (at..at + len).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13).to_le_bytes()[0]).collect()
+}
+
+async fn send_pattern(mut to: impl AsyncWrite + Unpin, len: usize) {
+    for at in (0..len).step_by(CHUNK) {
+        to.write_all(&pattern(at, CHUNK.min(len - at))).await.unwrap();
+    }
+    to.shutdown().await.unwrap();
+}
+
+/// Reads until EOF, checks the pattern and returns the number of bytes.
+async fn receive_pattern(mut from: impl AsyncRead + Unpin) -> usize {
+    let (mut received, mut read) = (0, vec![0; CHUNK]);
+    loop {
+        let len = from.read(&mut read).await.unwrap();
+        if len == 0 {
+            return received;
+        }
+        assert!(read[..len] == pattern(received, len), "wrong bytes at or after offset {received}");
+        received += len;
+    }
+}
+
+async fn transfer(mut stream: TcpStream, len: usize) -> usize {
+    let (from, to) = stream.split();
+    tokio::join!(receive_pattern(from), send_pattern(to, len)).0
+}
+
+/// Two nodes, and a service that sends `len` bytes and reports how many it has received.
+async fn bulk_service(
+    mesh: &TestMesh,
+    len: usize,
+    carrier: &'static str,
+) -> (TestNode, TestNode, mpsc::UnboundedReceiver<usize>) {
+    let (backend, results) = Backend::reporting(move |stream| transfer(stream, len)).await;
+    let db = mesh.node("db-1").offers_protocol("db", backend.address, "tcp").start();
+    let web = mesh.node("web-1").with_listener("db").carrier(carrier).start();
+    web.wait_for_endpoints("db", 1).await;
+    (db, web, results)
+}
+
+fn handovers(web: &TestNode) -> u64 {
+    web.metric("starling_tcp_handovers_total", &[])
+}
+
+async fn check_handover(download: usize, upload: usize) {
+    let mesh = TestMesh::new();
+    let (_db, web, mut results) = bulk_service(&mesh, download, "auto").await;
+    let stream = TcpStream::connect(web.listener("db")).await.unwrap();
+    assert_eq!(wait_for("all bytes of the service", transfer(stream, upload)).await, download);
+    assert_eq!(wait_for("the byte count of the service", results.recv()).await, Some(upload));
+    eventually("the handover is counted", || handovers(&web) == 1).await;
+}
+
+#[tokio::test]
+async fn handover_keeps_all_bytes_in_both_directions() {
+    check_handover(30 * MIB, 30 * MIB).await;
+}
+
+#[tokio::test]
+async fn handover_keeps_a_download_after_the_client_half_closes() {
+    check_handover(40 * MIB, 1).await;
+}
+
+#[tokio::test]
+async fn handover_keeps_an_upload_after_the_service_half_closes() {
+    check_handover(1, 40 * MIB).await;
+}
+
+/// The handover and the half-closes race.
+#[tokio::test]
+async fn half_close_during_the_handover_loses_nothing() {
+    let mesh = TestMesh::new();
+    let (_db, web, _results) = bulk_service(&mesh, 9 * MIB, "auto").await;
+    let lengths = (0..6).map(|n| 7 * MIB - 200_000 + n * 200_000);
+    let listener = web.listener("db");
+    let calls = lengths.map(|len| async move { transfer(TcpStream::connect(listener).await.unwrap(), len).await });
+    for received in wait_for("all connections", join_all(calls)).await {
+        assert_eq!(received, 9 * MIB);
+    }
+}
+
+#[tokio::test]
+async fn quic_carrier_prevents_the_handover() {
+    let mesh = TestMesh::new();
+    let (_db, web, mut results) = bulk_service(&mesh, 20 * MIB, "quic").await;
+    let stream = TcpStream::connect(web.listener("db")).await.unwrap();
+    assert_eq!(wait_for("all bytes of the service", transfer(stream, 1)).await, 20 * MIB);
+    assert_eq!(wait_for("the byte count of the service", results.recv()).await, Some(1));
+    assert_eq!(handovers(&web), 0);
+}
+
+#[tokio::test]
+async fn detected_http_keeps_the_version_of_the_client() {
+    let backend = Backend::fixed("hello").await;
+    let (_mesh, orders, web) = pair_with_protocol(backend.address, "detect").await;
+    let response = web.call(get("/")).await;
+    assert_eq!((response.status.as_u16(), &response.body[..]), (200, &b"hello"[..]));
+    for node in [&web, &orders] {
+        eventually("the request is counted", || node.metric("starling_requests_total", &["2xx"]) == 1).await;
+    }
+    let backend = h2_backend(|_, mut respond| async move {
+        let response = http::Response::builder().status(204).body(()).unwrap();
+        respond.send_response(response, true).unwrap();
+    })
+    .await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "detect").await;
+    assert_eq!(fetch(&mut connect(web.listener("orders")).await, request("GET", "/")).await.status(), 204);
+}
+
+#[tokio::test]
+async fn detection_does_not_delay_a_server_greeting() {
+    let backend = Backend::echo("220 mail.example ESMTP\r\n").await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "detect").await;
+    let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
+    expect(&mut stream, "220 mail.example ESMTP\r\n").await;
+    stream.write_all(b"EHLO me\r\n").await.unwrap();
+    stream.shutdown().await.unwrap();
+    assert_eq!(read_rest(&mut stream).await, "EHLO me\r\n");
+}
+
+#[tokio::test]
+async fn detection_forwards_other_protocols_and_incomplete_methods() {
+    let backend = Backend::echo("").await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "detect").await;
+    for bytes in ["*1\r\n$4\r\nPING\r\n", "GET", "\u{16}\u{3}\u{1}"] {
+        expect(&mut send_bytes(web.listener("orders"), bytes).await, bytes).await;
+    }
+}
+
+#[tokio::test]
+async fn detected_http2_client_reaches_an_http1_program() {
+    let backend = Backend::fixed("hello").await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "detect").await;
+    let mut sender = connect(web.listener("orders")).await;
+    for _ in 0..3 {
+        let response = fetch(&mut sender, request("GET", "/")).await;
+        assert_eq!(response.status(), 200, "{response:?}");
+        assert_eq!(wait_for("the body", read(response.into_body())).await.unwrap().0, b"hello");
     }
 }

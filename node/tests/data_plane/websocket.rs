@@ -1,4 +1,4 @@
-//! Other protocols that a request of HTTP switches to, `WebSocket` above all.
+//! Protocol upgrades of HTTP, mainly `WebSocket`.
 
 use bytes::Bytes;
 use http::{Request, Version};
@@ -6,17 +6,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::{Backend, read_head};
-use crate::caller::{exchange, expect_head, read_rest, send_bytes};
-use crate::hosts::{Running, pair, pair_speaking, soon};
+use crate::client::{exchange, expect_head, read_rest, send_bytes};
 use crate::http2::{connect, h2_backend};
+use crate::nodes::{TestNode, pair, pair_with_protocol, wait_for};
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 
-/// Sends back what comes; ends when the caller does.
+/// Echoes all bytes until the client closes.
 async fn http1_service() -> Backend {
     Backend::raw(|mut stream| async move {
-        switch(&mut stream).await;
+        accept_upgrade(&mut stream).await;
         stream.write_all(b"welcome ").await.unwrap();
         let (mut reader, mut writer) = stream.split();
         tokio::io::copy(&mut reader, &mut writer).await.unwrap();
@@ -25,15 +25,15 @@ async fn http1_service() -> Backend {
 }
 
 /// Reads a request for a `WebSocket` and accepts it.
-async fn switch(stream: &mut TcpStream) {
+async fn accept_upgrade(stream: &mut TcpStream) {
     let head = read_head(stream).await;
     assert!(head.contains("connection: upgrade\r\n") && head.contains("upgrade: websocket\r\n"), "{head}");
     let accept = accept(head.lines().find_map(|line| line.strip_prefix("sec-websocket-key: ")).unwrap());
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: chat\r\n\r\n"
     );
-    stream.write_all(answer.as_bytes()).await.unwrap();
+    stream.write_all(response.as_bytes()).await.unwrap();
 }
 
 fn accept(key: &str) -> String {
@@ -59,12 +59,12 @@ async fn http2_service() -> Backend {
     .await
 }
 
-async fn over_http1(web: &Running) {
-    let asks = format!(
+async fn over_http1(web: &TestNode) {
+    let request = format!(
         "GET /room?a=b HTTP/1.1\r\nHost: orders.mesh\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\
          Sec-WebSocket-Key: {KEY}\r\nSec-WebSocket-Version: 13\r\n\r\n"
     );
-    let mut stream = send_bytes(web.way("orders"), asks).await;
+    let mut stream = send_bytes(web.listener("orders"), request).await;
     let head = expect_head(&mut stream, 101).await;
     assert!(head.contains("connection: upgrade\r\nupgrade: websocket\r\n"), "{head}");
     assert!(head.contains(&format!("sec-websocket-accept: {ACCEPT}\r\n")), "{head}");
@@ -76,61 +76,61 @@ async fn over_http1(web: &Running) {
 }
 
 /// Opens a WebSocket on a stream of HTTP/2 (RFC 8441).
-async fn open(web: &Running) -> (http::Response<h2::RecvStream>, h2::SendStream<Bytes>) {
-    let mut sender = connect(web.way("orders")).await;
+async fn open(web: &TestNode) -> (http::Response<h2::RecvStream>, h2::SendStream<Bytes>) {
+    let mut sender = connect(web.listener("orders")).await;
     let connected = async {
         while !sender.is_extended_connect_protocol_enabled() {
             tokio::task::yield_now().await;
         }
     };
-    soon("the node allows it", connected).await;
+    wait_for("the setting for extended CONNECT", connected).await;
     let mut request =
         Request::builder().method("CONNECT").uri("http://orders.mesh/room").version(Version::HTTP_2).body(()).unwrap();
     request.headers_mut().insert("sec-websocket-version", "13".parse().unwrap());
     request.extensions_mut().insert(h2::ext::Protocol::from_static("websocket"));
     let (response, stream) = sender.send_request(request, false).unwrap();
-    let response = soon("the switch", response).await.unwrap();
+    let response = wait_for("the upgrade", response).await.unwrap();
     assert_eq!(response.status(), 200, "{:?}", response.headers());
     assert!(!response.headers().contains_key("sec-websocket-accept"));
     (response, stream)
 }
 
-async fn over_http2(web: &Running) {
+async fn over_http2(web: &TestNode) {
     let (response, mut stream) = open(web).await;
     stream.send_data(Bytes::from_static(b"hello"), true).unwrap();
-    let (all, _) = soon("the end", crate::http2::read(response.into_body())).await.unwrap();
+    let (all, _) = wait_for("EOF", crate::http2::read(response.into_body())).await.unwrap();
     assert_eq!(all, b"welcome hello");
 }
 
 #[tokio::test]
-async fn a_websocket_opens_whatever_version_of_http_either_side_speaks() {
+async fn websocket_opens_between_all_http_versions() {
     for (backend, protocol) in [(http1_service().await, "http"), (http2_service().await, "http2")] {
-        let (_world, _orders, web) = pair_speaking(backend.address, protocol).await;
+        let (_mesh, _orders, web) = pair_with_protocol(backend.address, protocol).await;
         over_http1(&web).await;
         over_http2(&web).await;
     }
 }
 
 #[tokio::test]
-async fn a_service_that_does_not_switch_answers_as_ever() {
-    let backend = Backend::says("no").await;
-    let (_world, _orders, web) = pair(backend.address).await;
-    let asks = "GET / HTTP/1.1\r\nHost: orders.mesh\r\nConnection: Upgrade, close\r\nUpgrade: websocket\r\n\r\n";
-    let all = exchange(web.way("orders"), asks).await;
+async fn declined_upgrade_returns_a_normal_response() {
+    let backend = Backend::fixed("no").await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    let request = "GET / HTTP/1.1\r\nHost: orders.mesh\r\nConnection: Upgrade, close\r\nUpgrade: websocket\r\n\r\n";
+    let all = exchange(web.listener("orders"), request).await;
     assert!(all.starts_with("HTTP/1.1 200 ") && all.ends_with("\r\n\r\nno"), "{all}");
 }
 
 #[tokio::test]
-async fn websocket_over_http2_that_breaks_off_is_cancelled() {
+async fn reset_websocket_over_http2_is_cancelled() {
     let backend = Backend::raw(|mut stream| async move {
-        switch(&mut stream).await;
+        accept_upgrade(&mut stream).await;
         stream.read_u8().await.unwrap();
         stream.set_zero_linger().unwrap();
     })
     .await;
-    let (_world, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
     let (response, mut stream) = open(&web).await;
     stream.send_data(Bytes::from_static(b"x"), false).unwrap();
-    let broken = soon("the end", crate::http2::read(response.into_body())).await.unwrap_err();
+    let broken = wait_for("EOF", crate::http2::read(response.into_body())).await.unwrap_err();
     assert_eq!(broken.reason(), Some(h2::Reason::CANCEL));
 }

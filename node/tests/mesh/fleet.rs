@@ -1,5 +1,4 @@
-//! Whole nodes in one process: each has a thread and a runtime of its own, an address of its own in 127/8, and what
-//! `starling ca` would have given it.
+//! Nodes in one process. Each has its own thread, runtime, address in 127.0.0.0/8 and certificate.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,10 +15,10 @@ use starling_transport::{
 };
 use tokio::sync::oneshot;
 
-/// Longer than anything here takes on a slow and busy machine.
+/// Timeout of each wait. Long enough for a slow and busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
 
-/// An authority and the directories of its nodes.
+/// A CA and the directories of its nodes.
 pub(crate) struct Fleet {
     mesh: Mesh,
 }
@@ -29,13 +28,13 @@ pub(crate) struct Node {
     pub(crate) membership: Membership,
     pub(crate) address: NodeAddress,
     pub(crate) tls: Tls,
-    /// The one thread of its mesh side.
+    /// The runtime of the gossip thread.
     pub(crate) runtime: tokio::runtime::Handle,
     kill: oneshot::Sender<()>,
     thread: JoinHandle<()>,
 }
 
-/// An address that no other node of any test has: hosts differ, ports are the same.
+/// A unique IP address with the default ports.
 pub(crate) fn address() -> NodeAddress {
     NodeAddress { ip: loopback_address().unwrap().into(), gossip_port: GOSSIP_PORT, quic_port: QUIC_PORT }
 }
@@ -49,7 +48,7 @@ impl Fleet {
         Self { mesh: Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "test").unwrap() }
     }
 
-    /// Running nodes of these names; the first one is the seed of the others.
+    /// Starts nodes with these names. The first one is the seed.
     pub(crate) fn of<const N: usize>(names: [&str; N]) -> (Self, [Node; N]) {
         let (fleet, mut seeds) = (Self::new(), Vec::new());
         let nodes = names.map(|name| {
@@ -66,12 +65,12 @@ impl Fleet {
         self.mesh.path(name)
     }
 
-    /// The files of a node; made when it is first named.
+    /// The identity of a node. The first call issues it.
     pub(crate) fn identity(&self, name: &str) -> Identity {
         self.identity_in(name, name)
     }
 
-    /// The same in a directory of this name: each one has keys of its own.
+    /// Like [`Self::identity`], in the directory `dir`. Each directory gets its own keys.
     pub(crate) fn identity_in(&self, dir: &str, name: &str) -> Identity {
         let out = self.path(dir);
         self.mesh.issue(name, &["*"], &out).unwrap();
@@ -80,6 +79,12 @@ impl Fleet {
 
     pub(crate) fn config(&self, name: &str, address: NodeAddress, seeds: Vec<Seed>) -> MembershipConfig {
         config(self.identity(name), address, seeds, &self.path(&format!("{name}-data")))
+    }
+
+    /// Starts a node that binds another address than it advertises: its datagrams are refused, and none reaches it.
+    pub(crate) fn start_with_blocked_gossip(&self, name: &str, through: &Node) -> Node {
+        let config = self.config(name, address(), vec![seed(through.address)]);
+        Node::start(MembershipConfig { bind: address().ip, ..config }).unwrap()
     }
 
     pub(crate) fn start(&self, name: &str, address: NodeAddress, seeds: Vec<Seed>) -> Node {
@@ -128,7 +133,7 @@ impl Node {
                 started.send(Ok((membership, tokio::runtime::Handle::current()))).unwrap();
                 killed.await.ok();
             });
-            // What runs ends where it stands, and tells nobody; a write to disk under way keeps the lock until it is done.
+            // Tasks stop without notice to peers. A running write to disk holds the lock until it is complete.
             runtime.shutdown_timeout(DEADLINE);
         });
         let (membership, runtime) = start.recv().unwrap()?;
@@ -146,8 +151,14 @@ impl Node {
         self.membership.register(record(service)).await.unwrap();
     }
 
-    /// Waits until the node sees what is wanted.
-    pub(crate) async fn sees(&self, what: &str, condition: impl Fn(&View) -> bool) {
+    /// Offers a service with the label `note`, which can make its record too large for a gossip packet.
+    pub(crate) async fn offer_with_label(&self, service: &str, note: &str) {
+        let labels = [("note".to_owned(), note.to_owned())].into();
+        self.membership.register(v1::ServiceRecord { labels, ..record(service) }).await.unwrap();
+    }
+
+    /// Waits until the view of the node meets the condition.
+    pub(crate) async fn wait_for_view(&self, what: &str, condition: impl Fn(&View) -> bool) {
         let mut views = self.membership.subscribe();
         let seen = tokio::time::timeout(DEADLINE, views.wait_for(|view| condition(view))).await;
         assert!(seen.is_ok(), "not seen within {DEADLINE:?}: {what}; the view: {:#?}", self.membership.view().load());
@@ -161,8 +172,12 @@ pub(crate) async fn dial(tls: &Tls, to: &Node) -> (Dialer, Connection) {
     (dialer, connection)
 }
 
-/// What a node answers on such a connection.
-pub(crate) async fn ask(tls: &Tls, to: &Node, kind: Option<control_request::Kind>) -> Option<control_response::Kind> {
+/// Sends a control request and returns the response.
+pub(crate) async fn send_control(
+    tls: &Tls,
+    to: &Node,
+    kind: Option<control_request::Kind>,
+) -> Option<control_response::Kind> {
     let (_dialer, connection) = dial(tls, to).await;
     let (mut send, mut recv) = connection.open().await.unwrap();
     send.send_head(&v1::ControlRequest { kind }).await.unwrap();
@@ -170,7 +185,7 @@ pub(crate) async fn ask(tls: &Tls, to: &Node, kind: Option<control_request::Kind
     recv.recv_head::<v1::ControlResponse>(1 << 20).await.unwrap().kind
 }
 
-pub(crate) fn record(service: &str) -> v1::ServiceRecord {
+fn record(service: &str) -> v1::ServiceRecord {
     v1::ServiceRecord {
         service: format!("ns/default/svc/{service}"),
         port: 80,
@@ -184,16 +199,16 @@ pub(crate) fn alive(view: &View) -> usize {
     view.members.values().filter(|member| member.state == State::Alive).count()
 }
 
-/// Waits until each of these sees what is wanted.
-pub(crate) async fn see(nodes: &[&Node], what: &str, condition: impl Fn(&View) -> bool) {
+/// Waits until the view of each node meets the condition.
+pub(crate) async fn wait_for_views(nodes: &[&Node], what: &str, condition: impl Fn(&View) -> bool) {
     for node in nodes {
-        node.sees(what, &condition).await;
+        node.wait_for_view(what, &condition).await;
     }
 }
 
-/// Waits until each of these sees all of them.
-pub(crate) async fn meet(nodes: &[&Node]) {
-    see(nodes, "all", |view| alive(view) == nodes.len()).await;
+/// Waits until all nodes list each other as alive.
+pub(crate) async fn wait_for_all_alive(nodes: &[&Node]) {
+    wait_for_views(nodes, "all", |view| alive(view) == nodes.len()).await;
 }
 
 pub(crate) fn state_of(view: &View, name: &str) -> Option<State> {
@@ -204,7 +219,7 @@ pub(crate) fn offers(view: &View, service: &str) -> usize {
     view.services.get(&service.parse().unwrap()).map_or(0, |endpoints| endpoints.len())
 }
 
-/// Waits for something that no watch tells of.
+/// Polls a condition that has no watch channel.
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let check = async {
         let mut tick = tokio::time::interval(Duration::from_millis(10));
@@ -215,11 +230,11 @@ pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     assert!(tokio::time::timeout(DEADLINE, check).await.is_ok(), "not within {DEADLINE:?}: {what}");
 }
 
-pub(crate) fn refused(node: &Membership, place: &str, reason: &str) -> u64 {
-    node.counts().refused.get(place).and_then(|reasons| reasons.get(reason)).copied().unwrap_or(0)
+pub(crate) fn refused(node: &Membership, source: &str, reason: &str) -> u64 {
+    node.counts().refused.get(source).and_then(|reasons| reasons.get(reason)).copied().unwrap_or(0)
 }
 
-/// A socket on an address that a killed node leaves behind.
+/// Binds the address of a killed node.
 pub(crate) async fn take_over(address: SocketAddr) -> tokio::net::UdpSocket {
     tokio::net::UdpSocket::bind(address).await.unwrap()
 }

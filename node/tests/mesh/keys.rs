@@ -8,9 +8,9 @@ use starling_membership::ChangeKeysError;
 use starling_proto::mesh::v1;
 use starling_transport::ca::Administrator;
 
-use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, meet, refused, seed};
+use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, refused, seed, wait_for_all_alive};
 
-/// The three steps of a rotation, each signed on what the one before left.
+/// The three steps of a rotation. Each builds on the previous one.
 fn rotation(fleet: &Fleet) -> [v1::KeyringState; 3] {
     let administrator = Administrator::open(&fleet.path("ca")).unwrap();
     let mut standing = Standing::find(&administrator, None).unwrap();
@@ -24,14 +24,14 @@ async fn revision(node: &Node) -> u64 {
     node.membership.keys().await.unwrap().revision
 }
 
-/// Waits until a node, and as far as it knows all others, have a revision.
-async fn all_have(nodes: &[&Node], wanted: u64) {
+/// Waits until each node has this revision and knows that all others have it.
+async fn wait_for_revision(nodes: &[&Node], expected: u64) {
     let has = async |node: &Node| {
         let keys = node.membership.keys().await.unwrap();
-        keys.revision == wanted && keys.peers.len() + 1 == nodes.len() && keys.peers.values().all(|p| p.current)
+        keys.revision == expected && keys.peers.len() + 1 == nodes.len() && keys.peers.values().all(|p| p.current)
     };
     let all = async {
-        // Packets tell: there is nothing to wait on but the next one.
+        // Revisions arrive with gossip packets, and have no watch channel.
         let mut tick = tokio::time::interval(std::time::Duration::from_millis(10));
         for node in nodes {
             while !has(node).await {
@@ -39,50 +39,48 @@ async fn all_have(nodes: &[&Node], wanted: u64) {
             }
         }
     };
-    assert!(tokio::time::timeout(DEADLINE, all).await.is_ok(), "not all have revision {wanted}");
+    assert!(tokio::time::timeout(DEADLINE, all).await.is_ok(), "not all have revision {expected}");
 }
 
-/// Datagrams that a node could not open.
-fn unopened(node: &Node) -> u64 {
+/// Datagrams that a node could not decrypt.
+fn undecrypted(node: &Node) -> u64 {
     refused(&node.membership, "datagram", "epoch") + refused(&node.membership, "datagram", "unsealed")
 }
 
 #[tokio::test]
-async fn a_rotation_loses_no_packet_and_restarts_nobody() {
+async fn rotation_loses_no_packet_and_needs_no_restart() {
     let (fleet, [a, b, c]) = Fleet::of(["a", "b", "c"]);
     let nodes = [&a, &b, &c];
-    meet(&nodes).await;
-    // Each at another node, and none waits for the last one to be known.
+    wait_for_all_alive(&nodes).await;
+    // Each step goes to another node, without a wait for the previous step to spread.
     for (node, state) in nodes.into_iter().zip(rotation(&fleet)) {
         node.membership.change_keys(state.clone()).await.unwrap();
         node.membership.change_keys(state).await.unwrap();
     }
-    all_have(&nodes, 3).await;
+    wait_for_revision(&nodes, 3).await;
     for node in nodes {
         let keys = node.membership.keys().await.unwrap();
         assert_eq!((keys.in_use, keys.keys.len()), (2, 1));
         let received = node.membership.counts().datagrams_received;
-        eventually("packets go on", || node.membership.counts().datagrams_received > received + 10).await;
-        assert_eq!(unopened(node), 0);
+        eventually("further packets arrive", || node.membership.counts().datagrams_received > received + 10).await;
+        assert_eq!(undecrypted(node), 0);
         assert_eq!(alive(&node.membership.view().load()), 3);
     }
 }
 
 #[tokio::test]
-async fn keys_outlive_a_kill_and_who_was_away_gets_them_when_it_joins() {
-    let fleet = Fleet::new();
-    let (at_a, at_b, at_c) = (address(), address(), address());
-    let a = fleet.start("a", at_a, vec![]);
-    let b = fleet.start("b", at_b, vec![seed(at_a)]);
-    // Its files are of before the rotation.
+async fn keys_survive_a_kill_and_reach_a_node_that_joins_later() {
+    let (fleet, [a, b]) = Fleet::of(["a", "b"]);
+    let (at_a, at_b, at_c) = (a.address, b.address, address());
+    // The identity of `c` is issued before the rotation.
     fleet.identity("c");
-    a.sees("b", |view| alive(view) == 2).await;
+    a.wait_for_view("b", |view| alive(view) == 2).await;
     for state in rotation(&fleet) {
         b.membership.change_keys(state).await.unwrap();
     }
-    all_have(&[&a, &b], 3).await;
+    wait_for_revision(&[&a, &b], 3).await;
     let c = fleet.start("c", at_c, vec![seed(at_b)]);
-    all_have(&[&a, &b, &c], 3).await;
+    wait_for_revision(&[&a, &b, &c], 3).await;
     let nodes = [("a", a), ("b", b), ("c", c)];
     for (name, _) in &nodes {
         let file = fleet.path(&format!("{name}-data/keyring"));
@@ -94,48 +92,45 @@ async fn keys_outlive_a_kill_and_who_was_away_gets_them_when_it_joins() {
     for (_, node) in nodes {
         node.kill();
     }
-    // All at once, and no seed: each starts with what its disk holds.
+    // Restart all nodes without seeds: each uses its stored state.
     let (a, b, c) = (fleet.start("a", at_a, vec![]), fleet.start("b", at_b, vec![]), fleet.start("c", at_c, vec![]));
     for node in [&a, &b, &c] {
         assert_eq!(revision(node).await, 3);
-        node.sees("all again", |view| alive(view) == 3).await;
-        assert_eq!(unopened(node), 0);
+        node.wait_for_view("all again", |view| alive(view) == 3).await;
+        assert_eq!(undecrypted(node), 0);
     }
 }
 
 #[tokio::test]
-async fn what_no_administrator_signed_changes_nothing_and_its_bearer_is_named() {
-    let (fleet, other) = (Fleet::new(), Fleet::new());
-    let (at_a, at_b) = (address(), address());
-    let a = fleet.start("a", at_a, vec![]);
-    let b = fleet.start("b", at_b, vec![seed(at_a)]);
-    meet(&[&b, &a]).await;
+async fn keyring_without_a_valid_signature_is_refused_and_counted() {
+    let ((fleet, [a, b]), other) = (Fleet::of(["a", "b"]), Fleet::new());
+    wait_for_all_alive(&[&b, &a]).await;
     let [forged, ..] = rotation(&other);
-    let told = a.membership.change_keys(forged.clone()).await;
-    assert!(matches!(told, Err(ChangeKeysError::Refused(StatementError::UnknownAdministrator))));
-    // b's certificate in other hands.
-    let answer = fleet::ask(&b.tls, &a, Some(v1::control_request::Kind::Keyring(forged))).await;
-    assert_eq!(answer, Some(v1::control_response::Kind::Keyring(v1::KeyringState::default())));
+    let result = a.membership.change_keys(forged.clone()).await;
+    assert!(matches!(result, Err(ChangeKeysError::Refused(StatementError::UnknownAdministrator))));
+    // An attacker with the certificate of `b`.
+    let response = fleet::send_control(&b.tls, &a, Some(v1::control_request::Kind::Keyring(forged))).await;
+    assert_eq!(response, Some(v1::control_response::Kind::Keyring(v1::KeyringState::default())));
     assert_eq!(refused(&a.membership, "keys", "unknown-administrator"), 1);
     assert_eq!((revision(&a).await, revision(&b).await), (0, 0));
-    // An older one than what counts is no error of its bearer, and tells the operator so.
+    // An older revision is not an offence, and the operator gets an error.
     let [installed, used, _] = rotation(&fleet);
     a.membership.change_keys(used).await.unwrap();
     assert!(matches!(a.membership.change_keys(installed).await, Err(ChangeKeysError::Stale(2))));
 }
 
 #[tokio::test]
-async fn what_others_offer_is_on_disk_and_back_as_soon_as_they_are() {
+async fn records_of_other_nodes_are_stored_and_restored_after_a_restart() {
     let fleet = Fleet::new();
     let (at_a, at_b) = (address(), address());
     let a = fleet.start("a", at_a, vec![]);
     a.offer("web").await;
     let b = fleet.start("b", at_b, vec![seed(at_a)]);
-    b.sees("a", |view| alive(view) == 2).await;
+    b.wait_for_view("a", |view| alive(view) == 2).await;
     let file = fleet.path("b-data/records");
     let holds = || std::fs::read(&file).unwrap_or_default().windows(17).any(|window| window == b"svc/default/web/0");
     eventually("written", holds).await;
     b.kill();
     let b = fleet.start("b", at_b, vec![]);
-    b.sees("a, without a seed", |view| alive(view) == 2 && crate::fleet::offers(view, "web") == 1).await;
+    b.wait_for_view("a, without a seed", |view| alive(view) == 2 && crate::fleet::offers(view, "web") == 1).await;
 }

@@ -1,7 +1,6 @@
-//! Meshes of whole nodes, in process, over real sockets on loopback. That things happen is tested here; how soon they must, on
-//! the virtual time of the gossip simulator and by `starling-chaos reach`.
+//! Membership and gossip between nodes in one process, over real sockets on loopback. These tests do not check timing: the gossip
+//! simulator and `starling-chaos reach` do.
 
-mod blocked;
 mod fleet;
 mod keys;
 mod operation;
@@ -9,18 +8,20 @@ mod refusals;
 
 use std::collections::BTreeSet;
 
-use fleet::{DEADLINE, Fleet, Node, address, alive, eventually, meet, offers, see, seed, state_of};
 use starling_gossip::State;
 use starling_membership::MembershipError;
-use starling_proto::mesh::v1;
 use starling_proto::{NodeAddress, Seed};
 
+use fleet::{
+    DEADLINE, Fleet, Node, address, alive, eventually, offers, seed, state_of, wait_for_all_alive, wait_for_views,
+};
+
 #[tokio::test]
-async fn two_nodes_join_by_address_and_know_what_each_offers() {
+async fn two_nodes_join_by_address_and_exchange_their_services() {
     let (_fleet, [a, b]) = Fleet::of(["a", "b"]);
     a.offer("web").await;
     b.offer("orders").await;
-    see(&[&a, &b], "both alive, both services", |view| {
+    wait_for_views(&[&a, &b], "both alive, both services", |view| {
         alive(view) == 2 && offers(view, "web") == 1 && offers(view, "orders") == 1
     })
     .await;
@@ -32,9 +33,9 @@ async fn two_nodes_join_by_address_and_know_what_each_offers() {
 }
 
 #[tokio::test]
-async fn a_seed_given_by_name_is_resolved_and_joined() {
+async fn seed_with_a_dns_name_is_resolved_and_joined() {
     let fleet = Fleet::new();
-    // The one test on 127.0.0.1, which is what the name stands for; ports are free ones.
+    // The only test on 127.0.0.1, the address of `localhost`. It uses free ports.
     let free = || {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let tcp = std::net::TcpListener::bind(socket.local_addr().unwrap()).ok()?;
@@ -48,7 +49,7 @@ async fn a_seed_given_by_name_is_resolved_and_joined() {
     let a = fleet.start("a", at(0), vec![]);
     let name = Seed::Dns { name: "localhost".into(), port: a.address.quic_port };
     let b = fleet.start("b", at(2), vec![name]);
-    meet(&[&b, &a]).await;
+    wait_for_all_alive(&[&b, &a]).await;
 }
 
 #[tokio::test]
@@ -66,7 +67,7 @@ async fn five_nodes_started_together_know_each_other() {
         node.offer(&format!("svc-{name}")).await;
     }
     for node in &nodes {
-        node.sees("all five and all services", |view| {
+        node.wait_for_view("all five and all services", |view| {
             alive(view) == 5 && names.iter().all(|name| offers(view, &format!("svc-{name}")) == 1)
         })
         .await;
@@ -87,7 +88,7 @@ async fn five_nodes_started_together_know_each_other() {
     for node in &nodes {
         let counts = node.membership.counts();
         let refused: Vec<_> = counts.refused.values().flat_map(|reasons| reasons.keys()).collect();
-        // A datagram that an exchange of states overtakes lies below the floor which that names: it counts as a replay.
+        // A datagram that a state exchange overtakes is below the new replay floor, and counts as a replay.
         let early = ["not-admitted", "unknown-sender", "unknown-author", "unknown-generation", "replay"];
         assert!(refused.iter().all(|reason| early.contains(reason)), "{counts:?}");
         assert_eq!((counts.inputs_dropped, counts.unwritten), (0, 0));
@@ -95,63 +96,60 @@ async fn five_nodes_started_together_know_each_other() {
 }
 
 #[tokio::test]
-async fn a_record_that_changes_or_is_withdrawn_is_known_to_all() {
+async fn changed_or_withdrawn_record_reaches_all_nodes() {
     let (_fleet, [a, b, c]) = Fleet::of(["a", "b", "c"]);
     a.offer("web").await;
-    see(&[&b, &c], "all", |view| alive(view) == 3 && offers(view, "web") == 1).await;
+    wait_for_views(&[&b, &c], "all", |view| alive(view) == 3 && offers(view, "web") == 1).await;
     let draining = |view: &starling_gossip::View| {
         view.services.get(&"web".parse().unwrap()).is_some_and(|endpoints| endpoints[0].draining)
     };
     a.membership.go_away("test").await.unwrap();
-    see(&[&b, &c], "web drains", draining).await;
+    wait_for_views(&[&b, &c], "web drains", draining).await;
     a.membership.withdraw(&"web".parse().unwrap(), 0).await.unwrap();
-    see(&[&b, &c], "web gone", |view| offers(view, "web") == 0).await;
+    wait_for_views(&[&b, &c], "web gone", |view| offers(view, "web") == 0).await;
 }
 
 #[tokio::test]
-async fn a_record_too_large_for_gossip_travels_by_chitchat() {
+async fn record_too_large_for_gossip_travels_by_chitchat() {
     let (_fleet, [a, b, c]) = Fleet::of(["a", "b", "c"]);
-    meet(&[&a, &b, &c]).await;
+    wait_for_all_alive(&[&a, &b, &c]).await;
     let label = "x".repeat(3_000);
-    let labels = [("note".to_owned(), label.clone())].into();
-    a.membership.register(v1::ServiceRecord { labels, ..fleet::record("web") }).await.unwrap();
-    see(&[&b, &c], "the label", |view| {
+    a.offer_with_label("web", &label).await;
+    wait_for_views(&[&b, &c], "the label", |view| {
         let web = view.services.get(&"web".parse().unwrap());
         web.is_some_and(|endpoints| endpoints[0].labels.get("note") == Some(&label))
     })
     .await;
-    // Whoever hears that there is something new asks for it, too, and may have it by that way first.
+    // A node also pulls a record when it learns of a new version, and the pull may be faster.
     for node in [&b, &c] {
-        eventually("chitchat brings it", || node.membership.counts().values > 0).await;
+        eventually("the record arrives by chitchat", || node.membership.counts().values > 0).await;
     }
 }
 
 #[tokio::test]
-async fn a_node_that_leaves_is_listed_as_left_and_offers_nothing() {
+async fn node_that_leaves_is_listed_as_left_without_services() {
     let (_fleet, [a, b]) = Fleet::of(["a", "b"]);
     b.offer("web").await;
-    a.sees("web", |view| offers(view, "web") == 1).await;
+    a.wait_for_view("web", |view| offers(view, "web") == 1).await;
     b.membership.leave("test").await.unwrap();
-    a.sees("b left", |view| state_of(view, "b") == Some(State::Left) && offers(view, "web") == 0).await;
+    a.wait_for_view("b left", |view| state_of(view, "b") == Some(State::Left) && offers(view, "web") == 0).await;
     let again = tokio::time::timeout(DEADLINE, b.membership.leave("again")).await;
     assert!(matches!(again, Ok(Err(MembershipError::Stopped))));
 }
 
 #[tokio::test]
-async fn a_killed_node_is_listed_down_and_back_after_its_return() {
-    let fleet = Fleet::new();
-    let a = fleet.start("a", address(), vec![]);
-    let b_address = address();
-    let b = fleet.start("b", b_address, vec![seed(a.address)]);
-    let c = fleet.start("c", address(), vec![seed(a.address)]);
+async fn killed_node_is_down_until_it_restarts() {
+    let (fleet, [a, b, c]) = Fleet::of(["a", "b", "c"]);
+    let b_address = b.address;
     b.offer("web").await;
-    see(&[&a, &c], "web", |view| alive(view) == 3 && offers(view, "web") == 1).await;
+    wait_for_views(&[&a, &c], "web", |view| alive(view) == 3 && offers(view, "web") == 1).await;
     let before = a.membership.view().load().members[&b.membership.id()].generation;
     b.kill();
-    see(&[&a, &c], "b down", |view| state_of(view, "b") == Some(State::Down) && offers(view, "web") == 0).await;
+    wait_for_views(&[&a, &c], "b down", |view| state_of(view, "b") == Some(State::Down) && offers(view, "web") == 0)
+        .await;
     let b = fleet.start("b", b_address, vec![]);
     b.offer("web").await;
-    see(&[&a, &c], "b is back", |view| {
+    wait_for_views(&[&a, &c], "b is back", |view| {
         let b = view.members.values().find(|member| member.name == "b").unwrap();
         b.state == State::Alive && b.generation > before && offers(view, "web") == 1
     })
@@ -159,46 +157,45 @@ async fn a_killed_node_is_listed_down_and_back_after_its_return() {
 }
 
 #[tokio::test]
-async fn nodes_without_seeds_find_each_other_again_by_what_they_remember() {
+async fn nodes_without_seeds_rejoin_from_stored_members() {
     let (fleet, [a, b]) = Fleet::of(["a", "b"]);
     let (at_a, at_b) = (a.address, b.address);
-    meet(&[&a, &b]).await;
+    wait_for_all_alive(&[&a, &b]).await;
     let names = |name: &str| std::fs::read_to_string(fleet.path(&format!("{name}-data/members"))).unwrap_or_default();
     eventually("both remember", || names("a").contains(" b .") && names("b").contains(" a .")).await;
     a.kill();
     b.kill();
     let a = fleet.start("a", at_a, vec![]);
     let b = fleet.start("b", at_b, vec![]);
-    meet(&[&a, &b]).await;
+    wait_for_all_alive(&[&a, &b]).await;
 }
 
 #[tokio::test]
-async fn a_seed_whose_place_another_node_takes_is_a_seed_again() {
+async fn new_node_at_the_address_of_a_seed_is_joined() {
     let fleet = Fleet::new();
     let seed_at = address();
     let first = fleet.start("first", seed_at, vec![]);
     let member = fleet.start("member", address(), vec![seed(seed_at)]);
-    member.sees("both", |view| alive(view) == 2).await;
+    member.wait_for_view("both", |view| alive(view) == 2).await;
     first.kill();
-    member.sees("it is down", |view| state_of(view, "first") == Some(State::Down)).await;
-    // A new machine has its address, and knows nobody.
+    member.wait_for_view("the seed is down", |view| state_of(view, "first") == Some(State::Down)).await;
+    // A new machine without seeds gets the same address.
     let second = fleet.start("second", seed_at, vec![]);
-    meet(&[&member, &second]).await;
+    wait_for_all_alive(&[&member, &second]).await;
 }
 
 #[tokio::test]
-async fn a_node_that_withdraws_without_end_is_believed_by_chitchat() {
+async fn records_are_accepted_after_many_withdrawals() {
     let (_fleet, [a, b]) = Fleet::of(["a", "b"]);
-    b.sees("both", |view| alive(view) == 2).await;
+    b.wait_for_view("both", |view| alive(view) == 2).await;
     let before = b.membership.view().load().members[&b.membership.view().load().this].generation;
     for n in 0..130 {
         let service = format!("passing-{n}");
         b.offer(&service).await;
         b.membership.withdraw(&service.parse().unwrap(), 0).await.unwrap();
     }
-    let labels = [("note".to_owned(), "x".repeat(3_000))].into();
-    b.membership.register(v1::ServiceRecord { labels, ..fleet::record("large") }).await.unwrap();
-    a.sees("what it offers now", |view| {
+    b.offer_with_label("large", &"x".repeat(3_000)).await;
+    a.wait_for_view("the current services", |view| {
         offers(view, "large") == 1
             && view.members.values().any(|member| member.name == "b" && member.generation > before)
     })
@@ -207,30 +204,29 @@ async fn a_node_that_withdraws_without_end_is_believed_by_chitchat() {
 }
 
 #[tokio::test]
-async fn a_node_whose_clock_and_disk_were_reset_starts_above_what_the_mesh_remembers() {
+async fn node_with_reset_clock_and_disk_starts_above_its_last_generation() {
     let fleet = Fleet::new();
     let (at_a, at_b) = (address(), address());
     let a = fleet.start("a", at_a, vec![]);
-    // As if its clock had been far ahead.
+    // A generation from a clock that was far ahead.
     let disk = fleet.path("b-data");
     std::fs::create_dir_all(&disk).unwrap();
     std::fs::write(disk.join("generation"), "1 4000000000 0\n").unwrap();
     let b = fleet.start("b", at_b, vec![seed(at_a)]);
     b.offer("web").await;
-    a.sees("web", |view| alive(view) == 2 && offers(view, "web") == 1).await;
+    a.wait_for_view("web", |view| alive(view) == 2 && offers(view, "web") == 1).await;
     b.kill();
     std::fs::remove_dir_all(&disk).unwrap();
     let b = fleet.start("b", at_b, vec![seed(at_a)]);
     b.offer("orders").await;
-    a.sees("b in a generation of its own", |view| {
+    a.wait_for_view("b in a new generation", |view| {
         let b = view.members.values().find(|member| member.name == "b").unwrap();
         b.generation.0 > 4_000_000_001 && b.state == State::Alive
     })
     .await;
-    // What it offers now counts, and travels by chitchat too; what it offered once does not.
-    let labels = [("note".to_owned(), "x".repeat(3_000))].into();
-    b.membership.register(v1::ServiceRecord { labels, ..fleet::record("large") }).await.unwrap();
-    a.sees("its services", |view| {
+    // The new records count, also over chitchat. Those of the old generation do not.
+    b.offer_with_label("large", &"x".repeat(3_000)).await;
+    a.wait_for_view("its services", |view| {
         offers(view, "orders") == 1 && offers(view, "large") == 1 && offers(view, "web") == 0
     })
     .await;
@@ -239,18 +235,17 @@ async fn a_node_whose_clock_and_disk_were_reset_starts_above_what_the_mesh_remem
 }
 
 #[tokio::test]
-async fn twelve_nodes_agree_though_none_tells_all_others_itself() {
+async fn record_reaches_twelve_nodes_through_relays() {
     let fleet = Fleet::new();
     let addresses: Vec<_> = (0..12).map(|_| address()).collect();
     let seeds: Vec<Seed> = addresses[..3].iter().map(|address| seed(*address)).collect();
     let start = |(n, address): (usize, &NodeAddress)| fleet.start(&format!("n{n}"), *address, seeds.clone());
     let nodes: Vec<Node> = addresses.iter().enumerate().map(start).collect();
     for node in &nodes {
-        node.sees("all", |view| alive(view) == 12).await;
+        node.wait_for_view("all", |view| alive(view) == 12).await;
     }
-    let labels = [("note".to_owned(), "x".repeat(3_000))].into();
-    nodes[7].membership.register(v1::ServiceRecord { labels, ..fleet::record("large") }).await.unwrap();
+    nodes[7].offer_with_label("large", &"x".repeat(3_000)).await;
     for node in &nodes {
-        node.sees("the record", |view| offers(view, "large") == 1).await;
+        node.wait_for_view("the record", |view| offers(view, "large") == 1).await;
     }
 }

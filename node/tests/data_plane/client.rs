@@ -1,4 +1,4 @@
-//! Applications that call: over hyper, or by hand where HTTP's own words matter.
+//! HTTP/1 clients: hyper, or raw bytes where the exact syntax matters.
 
 use std::net::SocketAddr;
 
@@ -11,33 +11,33 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::read_head;
-use crate::hosts::soon;
+use crate::nodes::wait_for;
 
-/// An answer, read whole.
+/// A response with its complete body.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct FullResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+impl FullResponse {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    /// The status, and what the mesh says went wrong.
+    /// The status and the `starling-error` header.
     pub(crate) fn error(&self) -> (u16, &str) {
-        (self.status.as_u16(), self.field("starling-error").unwrap_or(""))
+        (self.status.as_u16(), self.header("starling-error").unwrap_or(""))
     }
 
-    /// The JSON that the mesh explains an error with.
+    /// The JSON body of an error of the mesh.
     pub(crate) fn explanation(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap()
     }
 }
 
-/// Sends a request on a connection of its own.
+/// Sends a request on a new connection.
 pub(crate) async fn send<B>(to: SocketAddr, request: Request<B>) -> hyper::Result<Response<Incoming>>
 where
     B: Body<Data = Bytes> + Send + 'static,
@@ -50,21 +50,21 @@ where
     sender.send_request(request).await
 }
 
-/// Sends a request and reads its answer whole.
-pub(crate) async fn try_call<B>(to: SocketAddr, request: Request<B>) -> hyper::Result<Answer>
+/// Sends a request and reads the complete response.
+pub(crate) async fn try_call<B>(to: SocketAddr, request: Request<B>) -> hyper::Result<FullResponse>
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    soon("an answer", async {
+    wait_for("a response", async {
         let (head, body) = send(to, request).await?.into_parts();
         let body = body.collect().await?;
-        Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+        Ok(FullResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
     })
     .await
 }
 
-pub(crate) async fn call<B>(to: SocketAddr, request: Request<B>) -> Answer
+pub(crate) async fn call<B>(to: SocketAddr, request: Request<B>) -> FullResponse
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -81,8 +81,8 @@ pub(crate) fn post(path: &str, body: impl Into<Bytes>) -> Request<Full<Bytes>> {
     Request::post(path).header("host", "orders.mesh").body(Full::new(body.into())).unwrap()
 }
 
-pub(crate) fn with<B>(mut request: Request<B>, fields: &[(&'static str, &str)]) -> Request<B> {
-    for (name, value) in fields {
+pub(crate) fn with_headers<B>(mut request: Request<B>, headers: &[(&'static str, &str)]) -> Request<B> {
+    for (name, value) in headers {
         request.headers_mut().append(*name, value.parse().unwrap());
     }
     request
@@ -95,37 +95,37 @@ pub(crate) async fn send_bytes(to: SocketAddr, bytes: impl AsRef<[u8]>) -> TcpSt
     stream
 }
 
-/// Reads to the end of a connection, which must not break off.
+/// Reads until EOF. Panics on a reset.
 pub(crate) async fn read_rest(stream: &mut (impl AsyncRead + Unpin)) -> String {
     let mut rest = String::new();
-    soon("the end of the connection", stream.read_to_string(&mut rest)).await.unwrap();
+    wait_for("EOF", stream.read_to_string(&mut rest)).await.unwrap();
     rest
 }
 
-/// Reads as many bytes as these, which they must be.
+/// Reads exactly these bytes.
 pub(crate) async fn expect(stream: &mut TcpStream, expected: impl AsRef<[u8]>) {
     let mut read = vec![0; expected.as_ref().len()];
-    soon("the expected bytes", stream.read_exact(&mut read)).await.unwrap();
+    wait_for("the expected bytes", stream.read_exact(&mut read)).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&read), String::from_utf8_lossy(expected.as_ref()));
 }
 
-/// Reads the head of an answer, which must have this status.
+/// Reads the head of a response, which must have this status.
 pub(crate) async fn expect_head(stream: &mut TcpStream, status: u16) -> String {
-    let head = soon("the head of an answer", read_head(stream)).await;
+    let head = wait_for("the head of a response", read_head(stream)).await;
     assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
     head
 }
 
-/// Sends these bytes, and gives all that comes back until the end.
+/// Sends these bytes and reads until EOF.
 pub(crate) async fn exchange(to: SocketAddr, bytes: impl AsRef<[u8]>) -> String {
     read_rest(&mut send_bytes(to, bytes).await).await
 }
 
-/// The same of what may be refused before all of it was read: the connection may break off.
+/// Like [`exchange`], but accepts a reset: the node may reject a request before it has read all of it.
 pub(crate) async fn try_exchange(to: SocketAddr, bytes: impl AsRef<[u8]>) -> String {
     let mut stream = TcpStream::connect(to).await.unwrap();
     let _ = stream.write_all(bytes.as_ref()).await;
-    let mut answer = Vec::new();
-    let _ = soon("the end of the connection", stream.read_to_end(&mut answer)).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = wait_for("EOF", stream.read_to_end(&mut response)).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
