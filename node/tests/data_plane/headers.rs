@@ -5,7 +5,7 @@ use http::{HeaderMap, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::backend::{Backend, full, read_head};
-use crate::client::{call, exchange, get, post, send_bytes, try_exchange, with_headers};
+use crate::client::{exchange, get, post, send_bytes, try_exchange, with_headers};
 use crate::http2::{connect, h2_backend, read, request};
 use crate::nodes::{TestMesh, TestNode, pair, wait_for};
 
