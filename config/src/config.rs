@@ -163,6 +163,7 @@ address = "127.0.0.1:8080"
 protocol = "tcp"
 port = 80
 labels = { version = "v1" }
+split_by = "caller"
 user = "web"
 cgroup = "/system.slice/web.service/"
 [[listener]]
@@ -262,7 +263,7 @@ drain_timeout = "1m"
                 protocol: Protocol::Tcp,
                 port: 80,
                 labels: BTreeMap::from([("version".to_owned(), "v1".to_owned())]),
-                split_by: None,
+                split_by: Some("caller".parse().unwrap()),
                 user: Some(User::Name("web".to_owned())),
                 cgroup: Some("/system.slice/web.service".into()),
                 weight: 100,

@@ -24,9 +24,6 @@ pub mod suggest;
 
 pub use starling_proto::Seed;
 
-use config::SCHEMA;
-use section::{Diagnostics, Findings, Section};
-
 pub use agent::{
     AccessLog, Account, Admin, Capture, Defaults, Dns, Identity, Limits, Listen, Log, MAX_HEADER_FIELDS, Mesh,
     Namespace, Node, Pods, Proxy, Telemetry, UnknownDestination, parse_seed,
@@ -34,7 +31,7 @@ pub use agent::{
 pub use config::Config;
 pub use edge::{Egress, HostPort, Ingress};
 pub use host::Host;
-pub use loaded::Loaded;
+pub use loaded::{Loaded, load};
 pub use problem::{ConfigError, Key, Location, Problem, SetValue, Source};
 pub use read::parse_duration;
 pub use route::status_codes;
@@ -56,26 +53,6 @@ pub mod default {
     pub const QUIC_PORT: u16 = 7947;
     /// `dns.suffix`
     pub use starling_proto::DNS_SUFFIX;
-}
-
-/// Reads and checks a configuration. It opens no sockets and reads no certificates, so a running agent can call it.
-///
-/// # Errors
-/// All errors at once.
-pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
-    let (read, fallback) = (sources.read()?, sources.main_location());
-    let diagnostics = Diagnostics::new(host, &SCHEMA, fallback.clone());
-    let config: Option<Config> = Section::root(&diagnostics, read.table).read();
-    if let Some(config) = &config {
-        checks::check(config, &diagnostics);
-    }
-    let Findings { mut problems, warnings, keys, values } = diagnostics.into_findings();
-    problems.sort_by(|a, b| (&a.location, &a.key).cmp(&(&b.location, &b.key)));
-    problems.dedup();
-    ConfigError::check(read.unknown.into_iter().chain(problems).collect())?;
-    let warnings = read.warnings.into_iter().chain(warnings).collect();
-    let config = config.expect("a configuration without errors is complete");
-    Ok(Loaded { config, files: read.files, values, warnings, keys, fallback })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A loaded configuration, and its checks against the certificate and against this host: users, control groups,
+//! Loading of a configuration, and its checks against the certificate and against this host: users, control groups,
 //! namespaces and permissions. The checks write nothing.
 
 use std::collections::BTreeMap;
@@ -10,10 +10,13 @@ use starling_host::sock_diag::control_groups;
 use starling_proto::{POD_SUFFIX, ServiceName, ServicePatterns};
 
 use super::agent::AccessLog;
-use super::config::Config;
-use super::default;
+use super::config::{Config, SCHEMA};
+use super::host::Host;
 use super::problem::{ConfigError, Key, Location, Problem, SetValue};
+use super::section::{Diagnostics, Findings, Section};
 use super::service::User;
+use super::sources::Sources;
+use super::{checks, default};
 
 /// Default of `starling join --dir`.
 const JOIN_DIR: &str = "/etc/starling/identity";
@@ -30,9 +33,29 @@ pub struct Loaded {
     /// Valid values that are probably mistakes.
     pub warnings: Vec<Problem>,
     /// The keys that are set, by path. Indices count across all files.
-    pub(crate) keys: BTreeMap<String, Key>,
+    keys: BTreeMap<String, Key>,
     /// The location of keys that are not set.
-    pub(crate) fallback: Location,
+    fallback: Location,
+}
+
+/// Reads and checks a configuration. It opens no sockets and reads no certificates, so a running agent can call it.
+///
+/// # Errors
+/// All errors at once.
+pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
+    let (read, fallback) = (sources.read()?, sources.main_location());
+    let diagnostics = Diagnostics::new(host, &SCHEMA, fallback.clone());
+    let config: Option<Config> = Section::root(&diagnostics, read.table).read();
+    if let Some(config) = &config {
+        checks::check(config, &diagnostics);
+    }
+    let Findings { mut problems, warnings, keys, values } = diagnostics.into_findings();
+    problems.sort_by(|a, b| (&a.location, &a.key).cmp(&(&b.location, &b.key)));
+    problems.dedup();
+    ConfigError::check(read.unknown.into_iter().chain(problems).collect())?;
+    let warnings = read.warnings.into_iter().chain(warnings).collect();
+    let config = config.expect("a configuration without errors is complete");
+    Ok(Loaded { config, files: read.files, values, warnings, keys, fallback })
 }
 
 impl Loaded {
