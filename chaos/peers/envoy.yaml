@@ -1,4 +1,4 @@
-# Envoy at the caller's side, as well as its manual allows for a deadline of 1 s.
+# Envoy on the client host, tuned according to its manual for a deadline of 1 s.
 static_resources:
   listeners:
   - name: in
@@ -24,7 +24,7 @@ static_resources:
                   retry_policy:
                     retry_on: 5xx,reset,connect-failure,refused-stream
                     num_retries: 3
-                    # Three tries fit into the deadline, and usual answers take a third of it.
+                    # Three tries fit into the deadline, and normal responses take a third of this.
                     per_try_timeout: 0.3s
                     retry_back_off: {base_interval: 0.005s, max_interval: 0.05s}
                     # Each on another host.
@@ -40,7 +40,7 @@ static_resources:
   - name: orders
     type: STATIC
     connect_timeout: 0.2s
-    # Fewest requests under way, among three.
+    # Least requests, among three random choices.
     load_balancing_policy:
       policies:
       - typed_extension_config:
@@ -51,11 +51,11 @@ static_resources:
     circuit_breakers:
       thresholds:
       - max_connections: 2000
-        # More than that would wait too long for a try's time, and be tried elsewhere: 100 take 0.1 s to serve, at 1,000 a
+        # More requests would exceed the per-try timeout and be retried: 100 take 0.1 s to serve at 1,000 per
         # second. Three hosts that hang hold half of them until their tries end.
         max_requests: 100
         max_pending_requests: 100
-        # The usual fifth; and 50 at a time at any rate, so that what hangs on dead connections is tried again at once.
+        # The usual 20 %, and at least 50 concurrent retries, so that requests on dead connections are retried immediately.
         retry_budget: {budget_percent: {value: 20}, min_retry_concurrency: 50}
     # Active checks: out after two failures, in after two successes.
     health_checks:
@@ -65,7 +65,7 @@ static_resources:
       unhealthy_threshold: 2
       healthy_threshold: 2
       http_health_check: {path: /health}
-    # Passive ones: in a row, far below the others, or a tenth of all. That checks pass does not bring a host back.
+    # Outlier detection: consecutive errors, a low success rate, or 10 % failures. A passed health check does not end an ejection.
     outlier_detection:
       consecutive_5xx: 5
       consecutive_gateway_failure: 5

@@ -1,4 +1,4 @@
-//! The programs under test, built once a process.
+//! Finds or builds the programs under test.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -9,40 +9,39 @@ use std::{env, fs};
 
 use serde_json::Value;
 
-/// The binary `starling`: `$STARLING_BIN`, or what `cargo build` makes of this workspace in this profile. Panics with
-/// cargo's words where it can't be built.
+/// Path of `starling`: `$STARLING_BIN`, or the result of `cargo build` in the current profile. Panics if the build fails.
 pub fn starling() -> PathBuf {
     static FOUND: LazyLock<PathBuf> =
-        LazyLock::new(|| given("STARLING_BIN").unwrap_or_else(|| build("starling", "bin", "starling")));
+        LazyLock::new(|| from_env("STARLING_BIN").unwrap_or_else(|| build("starling", "bin", "starling")));
     FOUND.clone()
 }
 
-/// The binary `starling-chaos`: `$STARLING_CHAOS_BIN`, or built as [`starling`] is.
+/// Path of `starling-chaos`: `$STARLING_CHAOS_BIN`, or built like [`starling`].
 pub fn starling_chaos() -> PathBuf {
     static FOUND: LazyLock<PathBuf> = LazyLock::new(|| {
         let itself = || env::current_exe().ok().filter(|exe| exe.file_name() == Some(OsStr::new("starling-chaos")));
-        let found = given("STARLING_CHAOS_BIN").or_else(itself);
+        let found = from_env("STARLING_CHAOS_BIN").or_else(itself);
         found.unwrap_or_else(|| build("starling-chaos", "bin", "starling-chaos"))
     });
     FOUND.clone()
 }
 
-/// The Rust program of the example shop: `$SHOP_ORDERS`, or built as [`starling`] is.
+/// Path of the example shop's Rust program: `$SHOP_ORDERS`, or built like [`starling`].
 pub fn shop_orders() -> PathBuf {
-    given("SHOP_ORDERS").unwrap_or_else(|| build("starling-shop-orders", "bin", "shop-orders"))
+    from_env("SHOP_ORDERS").unwrap_or_else(|| build("starling-shop-orders", "bin", "shop-orders"))
 }
 
-/// An example of a room, built as [`starling`] is.
+/// Path of an example of a crate, built like [`starling`].
 pub fn example(package: &str, name: &str) -> PathBuf {
     build(package, "example", name)
 }
 
-fn given(variable: &str) -> Option<PathBuf> {
+fn from_env(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 fn build(package: &str, kind: &str, binary: &str) -> PathBuf {
-    if let Some(built) = built_beside(kind, binary) {
+    if let Some(built) = already_built(kind, binary) {
         return built;
     }
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -54,18 +53,18 @@ fn build(package: &str, kind: &str, binary: &str) -> PathBuf {
     }
     command.current_dir(env!("CARGO_MANIFEST_DIR")).stderr(Stdio::inherit());
     let output = command.output().unwrap_or_else(|error| panic!("cargo could not be run: {error}"));
-    assert!(output.status.success(), "cargo did not build {binary}; its words stand above");
+    assert!(output.status.success(), "cargo failed to build {binary}; see its output above");
     let messages = output.stdout.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
     let mut made = messages.filter_map(|message: Value| {
         let ours = message["target"]["name"] == binary && message["target"]["kind"][0] == kind;
         message["executable"].as_str().filter(|_| ours).map(PathBuf::from)
     });
-    made.next_back().unwrap_or_else(|| panic!("cargo built {binary} and did not say where"))
+    made.next_back().unwrap_or_else(|| panic!("cargo did not report the path of {binary}"))
 }
 
-/// What `cargo test --workspace` made of it when it made this program, unless a source is newer by now. Cargo would build a package on
-/// its own anew, with the features that it needs alone, and all below it.
-fn built_beside(kind: &str, binary: &str) -> Option<PathBuf> {
+/// The program that `cargo test --workspace` has built, unless a source file is newer. Building a single package would select
+/// other features, and rebuild its dependencies.
+fn already_built(kind: &str, binary: &str) -> Option<PathBuf> {
     static SOURCES: LazyLock<Option<SystemTime>> =
         LazyLock::new(|| newest_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..")));
     let this = env::current_exe().ok()?;
@@ -78,7 +77,7 @@ fn built_beside(kind: &str, binary: &str) -> Option<PathBuf> {
     (*SOURCES)?.le(&at).then_some(built)
 }
 
-/// When a source below this directory was changed last; tests are not counted.
+/// Latest modification time of the source files in a directory tree, without tests.
 fn newest_source(directory: &Path) -> Option<SystemTime> {
     let newest = |entry: fs::DirEntry| {
         let (path, kind) = (entry.path(), entry.file_type().ok()?);
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_source_is_found_below_and_tests_are_none() {
+    fn newest_source_ignores_tests_and_target() {
         let directory = tempfile::tempdir().expect("a directory");
         let write = |name: &str, seconds| {
             let path = directory.path().join(name);

@@ -1,4 +1,4 @@
-//! How soon a policy and a revocation end open connections, on all nodes of a mesh of real hosts.
+//! Measures the time until a new policy or a revocation has closed the open connections on all nodes.
 
 use std::fmt;
 use std::fs;
@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::{MeshOfHosts, MeshPlan, Process, rows, wait_until};
+use crate::{MeshOfHosts, MeshPlan, Process, print_table, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const ADDRESS: &str = "127.0.0.1:8081";
-/// Accepts connections and keeps them.
+/// Python server that keeps its connections open.
 pub const SERVER: &str =
     "import socket\ns = socket.create_server(('127.0.0.1', 8081))\nall = []\nwhile True: all.append(s.accept())";
-/// Ends with its connection.
+/// Python client that exits when its connection closes.
 pub const CLIENT: &str = "import socket\ns = socket.create_connection(('127.0.0.1', 9001))\ns.sendall(b'x')\nprint('open', flush=True)\ntry:\n    s.recv(1)\nexcept OSError:\n    pass";
 const POLICY: &str =
     "{ apiVersion: starling/v1, kind: AuthorizationPolicy, metadata: { name: db }, spec: { services: [db] } }";
 
-/// What `starling-chaos changes` measures.
+/// Options of `starling-chaos changes`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ChangesOptions {
-    /// Nodes; the last one serves, the others call.
+    /// Number of nodes; the last one has the server, the others have clients.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=20))]
     pub nodes: u8,
-    /// Rounds.
+    /// Repetitions of each measurement.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=50))]
     pub rounds: u8,
     /// Print JSON.
@@ -32,26 +32,26 @@ pub struct ChangesOptions {
     pub json: bool,
 }
 
-/// Times from the start of the command until the last connection ended, in milliseconds.
+/// Time from the start of a command until the last connection closed, in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Changed {
+pub struct ChangeLatency {
     /// The command.
     pub change: &'static str,
-    /// Middle of all rounds.
+    /// Median of all rounds.
     pub median_ms: u128,
-    /// Longest.
+    /// Maximum of all rounds.
     pub longest_ms: u128,
 }
 
-const HEAD: &str = "| change | median ms | longest ms |\n| --- | ---: | ---: |";
+const TABLE_HEADER: &str = "| change | median ms | longest ms |\n| --- | ---: | ---: |";
 
-impl fmt::Display for Changed {
+impl fmt::Display for ChangeLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "| {} | {} | {} |", self.change, self.median_ms, self.longest_ms)
     }
 }
 
-impl Changed {
+impl ChangeLatency {
     fn of(change: &'static str, mut times: Vec<Duration>) -> Self {
         times.sort();
         let at = |index: usize| times.get(index).map_or(0, Duration::as_millis);
@@ -59,10 +59,7 @@ impl Changed {
     }
 }
 
-/// Runs it and prints a table.
-///
-/// # Errors
-/// If a file cannot be written.
+/// Measures both commands and prints a table.
 pub fn run(options: &ChangesOptions) -> anyhow::Result<()> {
     let last = usize::from(options.nodes) - 1;
     let mesh = MeshPlan::new("changes", last + 1).start(|number, node| {
@@ -72,7 +69,7 @@ pub fn run(options: &ChangesOptions) -> anyhow::Result<()> {
             node.listener("127.0.0.1:9001", "db");
         }
     });
-    mesh.wait_until_whole(WAIT_TIMEOUT);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let _server = mesh.host(last).python(SERVER, &[]);
     let ca = mesh.ca();
     let file = mesh.host(0).directory().join("policy.yaml");
@@ -80,23 +77,26 @@ pub fn run(options: &ChangesOptions) -> anyhow::Result<()> {
     let (file, name) = (file.display().to_string(), format!("node-{last}"));
     let (mut policies, mut revocations) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
-        policies.push(ends(&mesh, last, &["apply", "-f", &file, "--dir", &ca]));
+        policies.push(time_until_closed(&mesh, last, &["apply", "-f", &file, "--dir", &ca]));
         command(&mesh, &["delete", "AuthorizationPolicy", "db", "--dir", &ca]);
-        revocations.push(ends(&mesh, last, &["revoke", &name, "--dir", &ca]));
+        revocations.push(time_until_closed(&mesh, last, &["revoke", &name, "--dir", &ca]));
         command(&mesh, &["unrevoke", &name, "--dir", &ca]);
-        mesh.wait_until_whole(WAIT_TIMEOUT);
+        mesh.wait_until_converged(WAIT_TIMEOUT);
     }
-    let changed = [Changed::of("`starling apply`", policies), Changed::of("`starling revoke`", revocations)];
-    Ok(rows::print(HEAD, &changed, options.json)?)
+    let changed =
+        [ChangeLatency::of("`starling apply`", policies), ChangeLatency::of("`starling revoke`", revocations)];
+    Ok(print_table(TABLE_HEADER, &changed, options.json)?)
 }
 
 fn command(mesh: &MeshOfHosts, arguments: &[&str]) {
     mesh.starling(0, arguments).expect_success("the change is made");
 }
 
-/// Opens a connection from each caller, and measures until a command has ended all.
-fn ends(mesh: &MeshOfHosts, callers: usize, arguments: &[&str]) -> Duration {
-    wait_until(WAIT_TIMEOUT, "all find the service", || (0..callers).all(|number| mesh.instances(number, "db") == 1));
+/// Opens a connection from each client, runs a command, and returns the time until all connections are closed.
+fn time_until_closed(mesh: &MeshOfHosts, callers: usize, arguments: &[&str]) -> Duration {
+    wait_until(WAIT_TIMEOUT, "all nodes know the service", || {
+        (0..callers).all(|number| mesh.instances(number, "db") == 1)
+    });
     let mut clients: Vec<Process> = (0..callers).map(|number| mesh.host(number).python(CLIENT, &[])).collect();
     wait_until(WAIT_TIMEOUT, "all are connected", || clients.iter().all(|client| client.log().contains("open")));
     let began = Instant::now();

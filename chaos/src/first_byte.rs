@@ -1,71 +1,70 @@
-//! How soon a service that speaks first is heard, through two real agents with a long path between them.
+//! Measures the time to the first byte of a server-first protocol, through two agents with a high-latency path between them.
 //!
-//! With no mesh, over such a path, a caller has the first byte two round trips after it began to dial: SYN and SYN-ACK, then ACK
-//! and greeting. That figure is reckoned, not measured: no program can delay a SYN. Through the mesh the caller dials its own agent, and
-//! over a connection between the agents that is open already one round trip is enough: the stream's head out, the greeting back.
+//! A direct connection takes two round trips: SYN and SYN-ACK, then ACK and greeting. That value is calculated, because a relay
+//! cannot delay a SYN. The mesh needs one round trip if the agents are connected: the stream header out, and the greeting back.
 
 mod relay;
-mod relay_tcp;
-mod report;
 
+use std::fmt;
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::builder::TypedValueParser as _;
+use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::pair::{Offer, Pair, Services, addresses, listen};
-use relay::{Carried, ECHO, Relay};
-pub use report::{Carriage, Figure, FirstByteReport, Greeted};
+use relay::DirectionCounters;
+use relay::{ECHO_PORT, Relay, RelayCounters};
 
 const GREETING: &[u8] = b"220 hello, speak\r\n";
-/// A greeting that takes longer is none.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Sent through the relay and back, one after the other.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Datagrams that measure the round-trip time of the relay.
 const ECHOES: usize = 20;
+/// An open connection needs one round trip, and the mesh may add one.
+const MAX_MEDIAN_ROUND_TRIPS: f64 = 2.0;
+/// A direct connection needs two round trips, and the mesh may add one.
+const MAX_ROUND_TRIPS: f64 = 3.0;
 
-/// What to measure.
+/// Options of `starling-chaos first-byte`.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct FirstBytePlan {
-    /// The path's round trip, in milliseconds.
-    // Between the two agents; half of it each way.
+pub struct FirstByteOptions {
+    /// Round-trip time between the agents, in milliseconds.
     #[arg(long = "rtt", value_name = "MS", default_value = "40",
         value_parser = clap::value_parser!(u64).range(2..=2_000).map(Duration::from_millis))]
     pub round_trip: Duration,
-    /// Connections to each of two services, behind the first.
+    /// Connections to each of the two services, after the first one.
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub connections: u16,
 }
 
-/// Measures it.
-///
-/// # Panics
-/// If the agents do not start, or do not find each other.
+/// Runs the measurement. Panics if the mesh does not start.
 #[track_caller]
-pub fn measure(plan: &FirstBytePlan) -> FirstByteReport {
-    let carried = Arc::new(Carried::default());
+pub fn measure(plan: &FirstByteOptions) -> FirstByteReport {
+    let carried = Arc::new(RelayCounters::default());
     let (nodes, fronts) = (addresses(), addresses());
     let relay = Relay { delay: plan.round_trip / 2, fronts, nodes, carried: Arc::clone(&carried) };
     let (_services, offers) = serve(relay);
     let mut failed = Vec::new();
     let path = echo(nodes[0], fronts[1], &mut failed);
     let mut agents = Pair::start(nodes, fronts, offers.clone());
-    let before = Carriage::of(&carried);
-    // The first connection of all comes as soon as the caller's agent knows the services, and nothing has been asked before.
+    let before = RelayTraffic::of(&carried);
+    // The first connection starts as soon as the caller's agent knows the services, without any warm-up.
     let firsts: Vec<_> = offers.iter().map(|offer| first_byte(agents.listener(offer.name))).collect();
-    let mut greeted = Vec::new();
+    let mut latencies = Vec::new();
     for (offer, first) in offers.iter().zip(firsts) {
         let further = (0..plan.connections).map(|_| first_byte(agents.listener(offer.name)));
-        greeted.push(Greeted::new(offer, plan.round_trip, first, further.collect(), &mut failed));
+        latencies.push(ServiceLatency::new(offer, plan.round_trip, first, further.collect(), &mut failed));
     }
-    let carriage = Carriage::of(&carried).since(before);
+    let traffic = RelayTraffic::of(&carried).since(before);
     failed.extend(agents.failures());
-    FirstByteReport::new(plan, path, greeted, carriage, failed)
+    FirstByteReport::new(plan, path, latencies, traffic, failed)
 }
 
-/// The relay, and two services that speak first.
+/// Starts the relay and two server-first services.
 fn serve(relay: Relay) -> (Services, Vec<Offer>) {
     Services::start(move || async move {
         relay.start().await.expect("the relay's ports are free");
@@ -77,44 +76,293 @@ fn serve(relay: Relay) -> (Services, Vec<Offer>) {
     })
 }
 
-/// Speaks as soon as it has accepted, and goes when the caller does.
+/// Sends the greeting, and waits until the client closes.
 async fn greet(mut stream: tokio::net::TcpStream) {
     if stream.write_all(GREETING).await.is_ok() {
-        let _ = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await;
+        let _ = tokio::time::timeout(GREETING_TIMEOUT, stream.read(&mut [0])).await;
     }
 }
 
-/// From the beginning of `connect()` to the first byte of the greeting, which must be right.
-fn first_byte(way: SocketAddr) -> Result<Duration, String> {
-    let failed = |what: &str, error: &std::io::Error| format!("{way}: {what}: {error}");
-    let begun = Instant::now();
-    let mut stream = TcpStream::connect_timeout(&way, PATIENCE).map_err(|error| failed("connect", &error))?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(|error| failed("connect", &error))?;
+/// Time from `connect()` to the first byte. Also checks the greeting.
+fn first_byte(listener: SocketAddr) -> Result<Duration, String> {
+    let failed = |what: &str, error: &std::io::Error| format!("{listener}: {what}: {error}");
+    let start = Instant::now();
+    let mut stream =
+        TcpStream::connect_timeout(&listener, GREETING_TIMEOUT).map_err(|error| failed("connect", &error))?;
+    stream.set_read_timeout(Some(GREETING_TIMEOUT)).map_err(|error| failed("connect", &error))?;
     let mut greeting = vec![0; GREETING.len()];
     stream.read_exact(&mut greeting[..1]).map_err(|error| failed("first byte", &error))?;
-    let took = begun.elapsed();
+    let latency = start.elapsed();
     stream.read_exact(&mut greeting[1..]).map_err(|error| failed("greeting", &error))?;
-    if greeting == GREETING { Ok(took) } else { Err(format!("{way}: a greeting of {greeting:?}")) }
+    if greeting == GREETING { Ok(latency) } else { Err(format!("{listener}: wrong greeting {greeting:?}")) }
 }
 
-/// The median of what datagrams take through the relay and back. They need no mesh, and show what the path is.
+/// Median round-trip time of datagrams through the relay, without the mesh.
 fn echo(here: Ipv4Addr, at: Ipv4Addr, failed: &mut Vec<String>) -> Duration {
     let once = || {
         let socket = UdpSocket::bind((here, 0))?;
-        socket.connect((at, ECHO))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        let begun = Instant::now();
+        socket.connect((at, ECHO_PORT))?;
+        socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
+        let start = Instant::now();
         socket.send(b"echo")?;
         socket.recv(&mut [0; 64])?;
-        Ok::<_, std::io::Error>(begun.elapsed())
+        Ok::<_, std::io::Error>(start.elapsed())
     };
-    let mut took: Vec<Duration> = Vec::new();
+    let mut latency: Vec<Duration> = Vec::new();
     for _ in 0..ECHOES {
         match once() {
-            Ok(round_trip) => took.push(round_trip),
+            Ok(round_trip) => latency.push(round_trip),
             Err(error) => failed.push(format!("an echo through the relay: {error}")),
         }
     }
-    took.sort_unstable();
-    took.get(took.len() / 2).copied().unwrap_or_default()
+    latency.sort_unstable();
+    latency.get(latency.len() / 2).copied().unwrap_or_default()
+}
+
+/// Results of a run.
+#[derive(Debug, Clone, Serialize)]
+pub struct FirstByteReport {
+    /// Configured round-trip time, in ms.
+    pub round_trip_ms: f64,
+    /// Median round-trip time of datagrams through the relay, in ms.
+    pub path_ms: f64,
+    /// Latencies of the services, in the order of their first connection.
+    pub services: Vec<ServiceLatency>,
+    /// Traffic of the relay during the measurement.
+    pub carried: RelayTraffic,
+    /// Error messages.
+    pub failed: Vec<String>,
+}
+
+/// Time to the first byte of one service.
+#[derive(Debug, Clone, Serialize)]
+pub struct ServiceLatency {
+    /// Service name.
+    pub name: String,
+    /// Value of `service.protocol`.
+    pub protocol: String,
+    /// Greetings received.
+    pub greetings: usize,
+    /// Connections opened.
+    pub connections: usize,
+    /// Latency of the first connection. For the first service, it may include the handshake between the agents.
+    pub first: Option<Latency>,
+    /// Minimum of the later connections.
+    pub soonest: Option<Latency>,
+    /// Median of the later connections.
+    pub median: Option<Latency>,
+    /// Maximum of the later connections.
+    pub largest: Option<Latency>,
+}
+
+/// Time from `connect()` to the first byte.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct Latency {
+    /// In milliseconds.
+    pub ms: f64,
+    /// In multiples of the configured round-trip time.
+    pub round_trips: f64,
+}
+
+/// Traffic of the relay: towards the server's agent, and back.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct RelayTraffic {
+    /// Gossip datagrams.
+    pub gossip: [u64; 2],
+    /// QUIC datagrams.
+    pub quic: [u64; 2],
+    /// TCP reads on the QUIC port.
+    pub tcp: [u64; 2],
+    /// Datagrams dropped because a queue was full.
+    pub dropped: u64,
+}
+
+impl RelayTraffic {
+    fn of(carried: &RelayCounters) -> Self {
+        let both =
+            |passed: &DirectionCounters| [passed.towards.load(Ordering::Relaxed), passed.back.load(Ordering::Relaxed)];
+        let dropped = carried.dropped.load(Ordering::Relaxed);
+        Self { gossip: both(&carried.gossip), quic: both(&carried.quic), tcp: both(&carried.tcp), dropped }
+    }
+
+    fn since(self, before: Self) -> Self {
+        let less = |now: [u64; 2], then: [u64; 2]| [now[0] - then[0], now[1] - then[1]];
+        Self {
+            gossip: less(self.gossip, before.gossip),
+            quic: less(self.quic, before.quic),
+            tcp: less(self.tcp, before.tcp),
+            dropped: self.dropped - before.dropped,
+        }
+    }
+
+    /// Each connection needs at least one packet in each direction.
+    const fn covers(&self, connections: u64) -> bool {
+        self.quic[0] + self.tcp[0] >= connections && self.quic[1] + self.tcp[1] >= connections
+    }
+}
+
+impl Latency {
+    fn new(latency: Duration, round_trip: Duration) -> Self {
+        let seconds = latency.as_secs_f64();
+        Self { ms: seconds * 1e3, round_trips: seconds / round_trip.as_secs_f64() }
+    }
+}
+
+impl ServiceLatency {
+    fn new(
+        offer: &Offer,
+        round_trip: Duration,
+        first: Result<Duration, String>,
+        further: Vec<Result<Duration, String>>,
+        failed: &mut Vec<String>,
+    ) -> Self {
+        let connections = 1 + further.len();
+        let mut keep = |greeting: Result<Duration, String>| greeting.map_err(|what| failed.push(what)).ok();
+        let first = keep(first);
+        let mut further: Vec<Duration> = further.into_iter().filter_map(keep).collect();
+        further.sort_unstable();
+        let figure = |latency: Option<&Duration>| latency.map(|latency| Latency::new(*latency, round_trip));
+        Self {
+            name: offer.name.to_owned(),
+            protocol: offer.protocol.to_owned(),
+            greetings: further.len() + usize::from(first.is_some()),
+            connections,
+            first: figure(first.as_ref()),
+            soonest: figure(further.first()),
+            median: figure(further.get(further.len() / 2)),
+            largest: figure(further.last()),
+        }
+    }
+
+    /// True if no first byte arrived faster than one round trip.
+    fn is_delayed(&self) -> bool {
+        [self.first, self.soonest].into_iter().flatten().all(|figure| figure.round_trips >= 1.0)
+    }
+}
+
+impl FirstByteReport {
+    fn new(
+        plan: &FirstByteOptions,
+        path: Duration,
+        services: Vec<ServiceLatency>,
+        carried: RelayTraffic,
+        mut failed: Vec<String>,
+    ) -> Self {
+        let sooner = services.iter().filter(|service| !service.is_delayed());
+        failed.extend(
+            sooner.map(|service| format!("{}: a first byte arrived faster than the relay allows", service.name)),
+        );
+        let connections = services.iter().map(|service| service.connections as u64).sum();
+        if !carried.covers(connections) {
+            failed.push(format!("the relay cannot have carried {connections} connections: {carried}"));
+        }
+        let ms = |d: Duration| d.as_secs_f64() * 1e3;
+        Self { round_trip_ms: ms(plan.round_trip), path_ms: ms(path), services, carried, failed }
+    }
+
+    /// True if all greetings arrived through the relay, however late.
+    pub const fn is_valid(&self) -> bool {
+        self.failed.is_empty()
+    }
+
+    /// True if the run is valid, and the mesh added at most one round trip.
+    pub fn passed(&self) -> bool {
+        self.is_valid()
+            && self.within(|service| service.median, MAX_MEDIAN_ROUND_TRIPS)
+            && self.within(|service| service.largest, MAX_ROUND_TRIPS)
+    }
+
+    /// True if a latency of each service is at most `bound` round trips.
+    fn within(&self, of: impl Fn(&ServiceLatency) -> Option<Latency>, bound: f64) -> bool {
+        self.services.iter().all(|service| of(service).is_some_and(|figure| figure.round_trips <= bound))
+    }
+}
+
+impl fmt::Display for RelayTraffic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { gossip, quic, tcp, dropped } = self;
+        let both = |[towards, back]: &[u64; 2]| format!("{towards} out and {back} back");
+        write!(f, "QUIC {}, TCP {}, gossip {}, {dropped} dropped", both(quic), both(tcp), both(gossip))
+    }
+}
+
+impl fmt::Display for FirstByteReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { round_trip_ms, path_ms, services, carried, failed } = self;
+        let verdict = |good| if good { "ok" } else { "MISSED" };
+        writeln!(f, "round-trip time {round_trip_ms:.0} ms; datagrams without the mesh took {path_ms:.1} ms (median)")?;
+        writeln!(f, "from connect() to the first byte of the greeting, in ms and in round trips:")?;
+        writeln!(f, "{:<20} {:>14} {:>14} {:>14} {:>14}", "", "first", "minimum", "median", "maximum")?;
+        for service in services {
+            write!(f, "{:<20}", format!("protocol = {:?}", service.protocol))?;
+            for figure in [service.first, service.soonest, service.median, service.largest] {
+                let text = figure.map(|Latency { ms, round_trips }| format!("{ms:.1} = {round_trips:.2}"));
+                write!(f, " {:>14}", text.as_deref().unwrap_or("none"))?;
+            }
+            writeln!(f, "   {} of {} greeted", service.greetings, service.connections)?;
+        }
+        writeln!(f, "forwarded by the relay: {carried}")?;
+        writeln!(f, "limits, in round trips:")?;
+        writeln!(f, "  an open connection needs 1 (stream header out, greeting back), and the mesh may add 1:")?;
+        writeln!(
+            f,
+            "  the median is at most {MAX_MEDIAN_ROUND_TRIPS:.0}: {}",
+            verdict(self.within(|service| service.median, MAX_MEDIAN_ROUND_TRIPS))
+        )?;
+        writeln!(f, "  a direct connection needs 2 (SYN, SYN-ACK; ACK, greeting), and the mesh may add 1:")?;
+        writeln!(
+            f,
+            "  the maximum is at most {MAX_ROUND_TRIPS:.0}: {}",
+            verdict(self.within(|service| service.largest, MAX_ROUND_TRIPS))
+        )?;
+        writeln!(f, "  the very first connection may include the handshake between the agents,")?;
+        writeln!(f, "  so it has no limit")?;
+        failed.iter().try_for_each(|what| writeln!(f, "FAILED: {what}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Latencies are in tenths of a round trip; `None` is a failed connection.
+    fn report(first: Option<u64>, further: &[Option<u64>], passed: u64) -> FirstByteReport {
+        let plan = FirstByteOptions { round_trip: Duration::from_millis(10), connections: 1 };
+        let greeting = |tenths: &Option<u64>| tenths.map(Duration::from_millis).ok_or_else(|| "reset".to_owned());
+        let address = ([127, 0, 0, 1], 1).into();
+        let offer = Offer { name: "a", protocol: "tcp", port: 1, address };
+        let further = further.iter().map(greeting).collect();
+        let mut failed = Vec::new();
+        let latencies = ServiceLatency::new(&offer, plan.round_trip, greeting(&first), further, &mut failed);
+        let carried = RelayTraffic { quic: [passed; 2], ..RelayTraffic::default() };
+        FirstByteReport::new(&plan, plan.round_trip, vec![latencies], carried, failed)
+    }
+
+    #[test]
+    fn median_and_maximum_exclude_the_first_connection() {
+        let report = report(Some(90), &[Some(13), Some(30), Some(11)], 4);
+        let tenths = |figure: Option<Latency>| figure.map(|figure| figure.ms.round());
+        let service = &report.services[0];
+        assert_eq!(
+            [service.first, service.soonest, service.median, service.largest].map(tenths),
+            [90.0, 11.0, 13.0, 30.0].map(Some)
+        );
+        assert!(report.passed(), "{report}");
+    }
+
+    #[test]
+    fn high_median_or_maximum_fails() {
+        for late in [[Some(11), Some(21), Some(21)], [Some(11), Some(11), Some(31)]] {
+            let report = report(Some(11), &late, 4);
+            assert!(report.is_valid() && !report.passed(), "{report}");
+        }
+    }
+
+    #[test]
+    fn missing_or_undelayed_greeting_is_invalid() {
+        assert!(!report(Some(9), &[Some(11)], 2).is_valid());
+        assert!(!report(Some(11), &[Some(9), Some(11)], 3).is_valid());
+        assert!(!report(Some(11), &[None, Some(11)], 3).is_valid());
+        assert!(!report(Some(11), &[Some(11)], 1).is_valid());
+    }
 }

@@ -1,26 +1,25 @@
-use std::ffi::OsStr;
-use std::fs;
+//! A host in network namespaces, and the commands that run on it.
+
+use std::ffi::{OsStr, OsString};
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use starling_launcher::{Process, wait_until};
 
 use crate::net::{HostsError, Namespaces, Switch, hardware_address};
 
-mod program;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Id of `nobody` on most systems. It needs no entry in `/etc/passwd`.
+pub(crate) const NOBODY: u32 = 65_534;
 
-pub(crate) use program::NOBODY;
-pub use program::{Output, Program};
-
-/// How long [`Host::run`] lets a command take.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
-
-/// One host: an address on the bridge, a loopback, an `/etc/resolv.conf` and programs of its own. Files and process
-/// ids are those of the machine.
+/// A host with its own bridge address, loopback interface and `/etc/resolv.conf`. It shares files and process ids with the
+/// machine.
 pub struct Host {
     number: usize,
     address: Ipv4Addr,
@@ -45,12 +44,12 @@ impl Host {
         fs::write(host.resolv_conf(), "# this host has no resolver\n").map_err(step)?;
         let system = fs::canonicalize("/etc/resolv.conf").map_err(step)?;
         let script = format!("mount --bind {} {}\n", host.resolv_conf().display(), system.display());
-        host.namespaces.feed("sh", &["-e"], &script)?;
+        host.namespaces.run_with_input("sh", &["-e"], &script)?;
         Ok(host)
     }
 
-    /// Tells it where the others are, for good: it need not ask them by broadcast.
-    pub(crate) fn learn_neighbours(&self, hosts: &[Self]) -> Result<(), HostsError> {
+    /// Adds permanent ARP entries for all other hosts.
+    pub(crate) fn add_static_neighbours(&self, hosts: &[Self]) -> Result<(), HostsError> {
         let others = hosts.iter().filter(|other| other.number != self.number).map(|other| {
             let (address, hardware) = (other.address, hardware_address(other.address));
             format!("neigh replace {address} lladdr {hardware} dev eth0 nud permanent\n")
@@ -58,53 +57,53 @@ impl Host {
         self.namespaces.batch(&others.collect::<String>())
     }
 
-    /// Tells its holder to end it, and does not wait.
-    pub(crate) fn begin_end(&mut self) {
+    /// Starts the shutdown of the host without waiting for it.
+    pub(crate) fn begin_shutdown(&mut self) {
         self.namespaces.release();
     }
 
-    /// Its number in its net, from 0.
+    /// Index in the [`Net`](crate::Net), from 0.
     pub const fn number(&self) -> usize {
         self.number
     }
 
-    /// Its address on the bridge.
+    /// Address on the bridge.
     pub const fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// A directory for its files, gone with the net.
+    /// Temporary directory of the host.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// What the host's programs see as `/etc/resolv.conf`; write it in place.
+    /// The file that the host sees as `/etc/resolv.conf`. It is a bind mount, so write it in place.
     pub fn resolv_conf(&self) -> PathBuf {
         self.directory.join("resolv.conf")
     }
 
-    /// Is root on this host an ordinary user of the machine?
+    /// True if root of this host is an ordinary user of the machine.
     pub const fn is_rootless(&self) -> bool {
         self.namespaces.is_rootless()
     }
 
-    /// Runs a command as root of this host, for at most 30 s, and gives back what it said.
+    /// Runs a command as root of this host, with a timeout of 30 s.
     #[track_caller]
     pub fn run<A: AsRef<OsStr>>(&self, program: impl AsRef<OsStr>, arguments: impl IntoIterator<Item = A>) -> Output {
         self.run_program(Program::new(program).args(arguments))
     }
 
-    /// As [`Host::run`], with environment and user of the program's own.
+    /// Like [`Host::run`], with the environment and user of a [`Program`].
     #[track_caller]
     pub fn run_program(&self, program: &Program) -> Output {
         let mut command = self.namespaces.command("timeout");
-        command.args(["--foreground", "--kill-after=1", &COMMAND_DEADLINE.as_secs().to_string()]);
+        command.args(["--foreground", "--kill-after=1", &COMMAND_TIMEOUT.as_secs().to_string()]);
         program.append_to(&mut command, self.is_rootless());
         let output = command.stdin(std::process::Stdio::null()).output();
         output.map_or_else(|error| panic!("{program} did not run on {self}: {error}"), Output::from)
     }
 
-    /// Starts a program as root of this host, or without privilege if it says so.
+    /// Starts a program in the background, in a process group of its own.
     #[track_caller]
     pub fn spawn(&self, program: &Program) -> Process {
         let log = self.next_file(&format!("{}.log", program.name()));
@@ -114,46 +113,46 @@ impl Host {
             .unwrap_or_else(|error| panic!("{program} did not start on {self}: {error}"))
     }
 
-    /// Starts a Python program with these arguments.
+    /// Starts a Python script.
     #[track_caller]
     pub fn python(&self, script: &str, arguments: &[&str]) -> Process {
         self.spawn(Program::new("python3").args(["-u", "-c", script]).args(arguments))
     }
 
-    /// Starts a web server and waits until it answers. Each GET gets `text`, in which `{source}`, `{peer}` and `{path}` stand
-    /// for the calling service as its node says it, the address of the connection, and the path.
+    /// Starts a web server and waits until it responds. The body of each response is `text`, with `{source}`, `{peer}` and
+    /// `{path}` replaced by the calling service, the client address and the path.
     #[track_caller]
     pub fn web_server(&self, address: &str, text: &str) -> Process {
         let server = self.python(include_str!("host/web.py"), &[address, text]);
         let url = format!("http://{}/", address.replace("0.0.0.0", "127.0.0.1").replace("[::]", "[::1]"));
-        wait_until(Duration::from_mins(1), "the web server answers", || {
+        wait_until(Duration::from_mins(1), "the web server responds", || {
             self.run("curl", ["-s", &url]).status.success()
         });
         server
     }
 
-    /// A file of its directory that nobody else was given.
+    /// A new, unique path in the host's directory.
     pub(crate) fn next_file(&self, name: &str) -> PathBuf {
         self.directory.join(format!("{}-{name}", self.files.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Ends every process of this host at once, with SIGKILL, as a power cut does. The host itself stays.
+    /// Kills all processes of the host, like a power failure. Its namespaces remain.
     pub fn kill9(&self) {
         self.namespaces.kill_all();
     }
 
-    /// How many processes run here.
+    /// Number of processes on the host.
     pub fn process_count(&self) -> usize {
         self.namespaces.processes().len()
     }
 
-    /// Pulls its cable: nothing comes in or goes out, and no program is told.
+    /// Takes the link down at the switch, so that packets are dropped silently.
     #[track_caller]
     pub fn link_down(&self) {
         self.switch.set_link(self.number, false).unwrap_or_else(|error| panic!("{self}: {error}"));
     }
 
-    /// Plugs its cable in again.
+    /// Brings the link up again.
     #[track_caller]
     pub fn link_up(&self) {
         self.switch.set_link(self.number, true).unwrap_or_else(|error| panic!("{self}: {error}"));
@@ -163,5 +162,99 @@ impl Host {
 impl std::fmt::Display for Host {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "host {} ({})", self.number, self.address)
+    }
+}
+
+/// A command line for a host, with its environment and user.
+#[derive(Debug, Clone)]
+pub struct Program {
+    path: OsString,
+    arguments: Vec<OsString>,
+    environment: Vec<(OsString, OsString)>,
+    unprivileged: bool,
+}
+
+/// Result of a command.
+#[derive(Debug, Clone)]
+pub struct Output {
+    /// Exit status; 124 after a timeout.
+    pub status: ExitStatus,
+    /// Standard output.
+    pub stdout: String,
+    /// Standard error.
+    pub stderr: String,
+}
+
+impl Program {
+    /// A program by path, or by name in PATH.
+    pub fn new(path: impl AsRef<OsStr>) -> Self {
+        Self { path: path.as_ref().into(), arguments: Vec::new(), environment: Vec::new(), unprivileged: false }
+    }
+
+    /// Adds an argument.
+    pub fn arg(&mut self, argument: impl AsRef<OsStr>) -> &mut Self {
+        self.arguments.push(argument.as_ref().into());
+        self
+    }
+
+    /// Adds arguments.
+    pub fn args<A: AsRef<OsStr>>(&mut self, arguments: impl IntoIterator<Item = A>) -> &mut Self {
+        self.arguments.extend(arguments.into_iter().map(|argument| argument.as_ref().into()));
+        self
+    }
+
+    /// Sets an environment variable.
+    pub fn env(&mut self, key: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> &mut Self {
+        self.environment.push((key.as_ref().into(), value.as_ref().into()));
+        self
+    }
+
+    /// Runs the program as user 65534, or in a user namespace without capabilities.
+    pub fn unprivileged(&mut self) -> &mut Self {
+        self.unprivileged = true;
+        self
+    }
+
+    pub(crate) fn name(&self) -> String {
+        Path::new(&self.path).file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// Appends the program to a wrapper command.
+    fn append_to(&self, command: &mut Command, rootless: bool) {
+        if self.unprivileged && rootless {
+            command.args(["setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs"]);
+        } else if self.unprivileged {
+            let nobody = NOBODY.to_string();
+            command.args(["setpriv", "--reuid", &nobody, "--regid", &nobody, "--clear-groups", "--no-new-privs"]);
+        }
+        command.arg(&self.path).args(&self.arguments);
+        command.envs(self.environment.iter().map(|(key, value)| (key, value)));
+    }
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "'{}", self.path.display())?;
+        self.arguments.iter().try_for_each(|argument| write!(f, " {}", argument.display()))?;
+        f.write_str("'")
+    }
+}
+
+impl Output {
+    /// Standard output. Panics with all output if the command failed.
+    #[track_caller]
+    pub fn expect_success(&self, what: &str) -> &str {
+        assert!(self.status.success(), "{what}: {}\n{}{}", self.status, self.stdout, self.stderr);
+        &self.stdout
+    }
+}
+
+impl From<std::process::Output> for Output {
+    fn from(output: std::process::Output) -> Self {
+        Self {
+            status: output.status,
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
     }
 }

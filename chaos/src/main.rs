@@ -4,19 +4,18 @@ use std::fmt::Display;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 use starling_chaos::backend::{self, BackendOptions};
 use starling_chaos::changes::{self, ChangesOptions};
-use starling_chaos::churn::{self, ChurnPlan};
-use starling_chaos::first_byte::{self, FirstBytePlan};
-use starling_chaos::footprint;
-use starling_chaos::goodput::{self, GoodputOptions, OfferOptions};
+use starling_chaos::churn::{self, ChurnOptions};
+use starling_chaos::first_byte::{self, FirstByteOptions};
+use starling_chaos::goodput::{self, GoodputOptions};
+use starling_chaos::offer::{OfferOptions, offer};
 use starling_chaos::prequal::{self, PrequalOptions};
-use starling_chaos::reach::{self, Fault};
+use starling_chaos::reach::{self, Part};
 use starling_chaos::roll::{self, RollOptions};
 use starling_chaos::serf::{self, Comparison};
 use starling_chaos::sim::{self, Scenario};
@@ -24,7 +23,7 @@ use starling_chaos::storm::{self, StormOptions};
 use starling_chaos::upgrade::{self, UpgradeOptions};
 use starling_chaos::{Net, OpenLoop, Program};
 
-/// Weather for a mesh: real hosts in network namespaces, faults and load.
+/// Fault and load tests for Starling.
 #[derive(Parser)]
 #[command(version)]
 struct Cli {
@@ -34,59 +33,58 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Checks whether this machine can have hosts in network namespaces.
+    /// Check whether this machine supports hosts in network namespaces.
     Hosts {
-        /// Keep two hosts until standard input ends, and print the ids of the processes there.
+        /// Keep two hosts until standard input ends, and print the ids of their processes.
         #[arg(long)]
         hold: bool,
     },
-    /// Plays what a mesh must reach on five hosts and holds each figure against its bound. Exits with 1 if one is missed.
+    /// Measure the required figures on five hosts. Exits with 1 if a limit is exceeded.
     Reach {
         /// Only this part.
         #[arg(long, value_enum)]
         only: Option<Part>,
     },
-    /// Measures real agents, a host each, beside as many of serf. Exits with 1 if either did not do its work.
+    /// Compare gossip with Serf, with one agent per host. Exits with 1 if a run is invalid.
     Serf(Serf),
-    /// Sends requests through two agents on loopback, over connections that are opened, cut and half-closed at random. Exits with 1
-    /// if one got another's answer, or if anything leaked.
+    /// Send requests through two agents on loopback, over connections that are closed and reset at random. Exits with 1 after a
+    /// mismatched response or a leak.
     Churn {
         #[command(flatten)]
-        plan: ChurnPlan,
+        plan: ChurnOptions,
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Measures how soon a service that speaks first is heard through two agents on loopback, with a long path between them. Exits
-    /// with 1 if the mesh adds more than one round trip.
+    /// Measure the time to the first byte of a server-first protocol over a high-latency path. Exits with 1 if the mesh adds more
+    /// than one round trip.
     FirstByte {
         #[command(flatten)]
-        plan: FirstBytePlan,
+        plan: FirstByteOptions,
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Sends GET requests at a fixed rate that does not wait for answers. Exits with 1 if any failed.
+    /// Send GET requests at a fixed rate, as an open loop. Exits with 1 if any failed.
     Load(Load),
-    /// Counts what is answered in time while backends crash, hang, slow down or turn grey, beside other proxies, and prints a table
-    /// in Markdown. Exits with 1 if a bound is missed.
+    /// Compare goodput with other proxies while backends fail, and print a Markdown table. Exits with 1 if a limit is exceeded.
     Goodput(GoodputOptions),
-    /// Counts what reaches each of five services that call one another while the last one fails. Exits with 1 if it is over 1.2
-    /// for each request.
+    /// Measure retry amplification in a chain of five services while the last one fails. Exits with 1 if it exceeds 1.2.
     Storm(StormOptions),
-    /// Restarts every node and every backend under load. Exits with 1 if a request failed.
+    /// Restart every node and every backend under load. Exits with 1 if a request failed.
     Roll(RollOptions),
-    /// Upgrades a mesh of an older version with policies, enrollers and a revoked host under load. Exits with 1 if a request failed.
+    /// Upgrade a mesh of an older version with policies, enrollers and a revoked host under load. Exits with 1 if a request
+    /// failed.
     Upgrade(UpgradeOptions),
-    /// How soon a policy and a revocation end open connections on all nodes.
+    /// Measure the time until a policy and a revocation close open connections on all nodes.
     Changes(ChangesOptions),
-    /// Measures balances beside one another: twenty uneven backends, antagonists, a load of nine tenths.
+    /// Compare load balancing algorithms with twenty uneven backends and antagonists, at 90 % utilization.
     Prequal(PrequalOptions),
-    /// Serves as a backend of known capacity, until SIGTERM.
+    /// Run a backend with a known capacity until SIGTERM.
     Backend(BackendOptions),
-    /// Sends GET requests by a schedule of Poisson arrivals, and reports on each.
+    /// Send GET requests with Poisson arrivals, and record each result.
     Offer(OfferOptions),
-    /// Plays a scenario on virtual time: the real engine on a simulated network. Exits with 1 if a bound is missed.
+    /// Simulate a scenario on virtual time, with the real gossip engine. Exits with 1 if a limit is exceeded.
     Sim(Sim),
 }
 
@@ -94,13 +92,13 @@ enum Verb {
 struct Sim {
     /// A file, or the name of one in `chaos/scenarios`.
     scenario: String,
-    /// One seed, one run.
+    /// Seed of the first run; equal seeds give equal results.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Nodes, in place of what the scenario says.
+    /// Override the number of nodes.
     #[arg(long)]
     nodes: Option<usize>,
-    /// Runs with a seed each, in place of what the scenario says.
+    /// Override the number of runs.
     #[arg(long)]
     runs: Option<u64>,
     /// Print JSON.
@@ -112,10 +110,10 @@ struct Sim {
 struct Serf {
     #[command(flatten)]
     plan: serf::Plan,
-    /// Without serf.
+    /// Measure only Starling.
     #[arg(long)]
     alone: bool,
-    /// Write all figures to this file, as JSON.
+    /// Write all results to this file, as JSON.
     #[arg(long)]
     report: Option<PathBuf>,
 }
@@ -124,7 +122,7 @@ struct Serf {
 struct Load {
     #[command(flatten)]
     open_loop: OpenLoop,
-    /// What to print.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Format,
     /// Write every request to this file, as JSON, and exit with 0 even if some failed.
@@ -142,15 +140,15 @@ fn main() -> ExitCode {
     let done = match Cli::parse().verb {
         Verb::Hosts { hold: true } => hold(),
         Verb::Hosts { hold: false } => check(),
-        Verb::Reach { only } => reach_all(only),
-        Verb::Serf(serf) => beside_serf(&serf),
+        Verb::Reach { only } => reach::run(only),
+        Verb::Serf(serf) => compare_with_serf(&serf),
         Verb::Churn { plan, json } => {
-            let report = churn::play(&plan);
-            conclude(&report, json, report.is_good(), "something is not as it must be")
+            let report = churn::run(&plan);
+            print_report(&report, json, report.passed(), "a check failed")
         }
         Verb::FirstByte { plan, json } => {
             let report = first_byte::measure(&plan);
-            conclude(&report, json, report.is_good(), "something is not as it must be")
+            print_report(&report, json, report.passed(), "a check failed")
         }
         Verb::Goodput(options) => goodput::run(&options),
         Verb::Storm(options) => storm::run(&options),
@@ -159,7 +157,7 @@ fn main() -> ExitCode {
         Verb::Changes(options) => changes::run(&options),
         Verb::Prequal(options) => prequal::run(&options),
         Verb::Backend(options) => backend::serve(&options),
-        Verb::Offer(options) => goodput::offer(&options),
+        Verb::Offer(options) => offer(&options),
         Verb::Load(load) => run(&load),
         Verb::Sim(sim) => simulate(&sim),
     };
@@ -172,14 +170,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints a report, as JSON or for people; an error if it is not good.
-fn conclude(report: &(impl Display + Serialize), json: bool, good: bool, otherwise: &str) -> anyhow::Result<()> {
+/// Prints a report as JSON or text. Fails with `otherwise` unless `passed`.
+fn print_report(report: &(impl Display + Serialize), json: bool, passed: bool, otherwise: &str) -> anyhow::Result<()> {
     if json {
         println!("{}", serde_json::to_string_pretty(report)?);
     } else {
         print!("{report}");
     }
-    ensure!(good, "{otherwise}");
+    ensure!(passed, "{otherwise}");
     Ok(())
 }
 
@@ -207,115 +205,23 @@ fn check() -> anyhow::Result<()> {
     ensure!(fetch("10"), "one host does not reach the other by TCP");
     println!("one reaches the other: yes");
     let cut = net.partition(&[0], &[1]);
-    ensure!(!fetch("0"), "a partition does not part");
+    ensure!(!fetch("0"), "a partition does not block traffic");
     drop(cut);
     ensure!(fetch("10"), "a partition does not heal");
     println!("partitions by nftables: yes");
     one.link_down();
-    ensure!(!fetch("0"), "a pulled cable still carries");
+    ensure!(!fetch("0"), "a link that is down carries traffic");
     one.link_up();
-    ensure!(fetch("10"), "a cable does not carry again");
-    println!("cables: yes");
+    ensure!(fetch("10"), "a link does not come up again");
+    println!("links: yes");
     Ok(())
 }
 
-/// One line of the table; false if the bound is missed.
-fn line(what: &str, figure: &str, bound: &str, good: bool) -> bool {
-    println!("{what:<48} {figure:>12}   {bound:<22} {}", if good { "ok" } else { "MISSED" });
-    good
-}
-
-/// A part of what a mesh must reach.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
-    /// An answer by name.
-    Names,
-    /// A service appears, and a program of one dies.
-    Service,
-    /// A host's link goes down.
-    Cut,
-    /// A host's processes are killed.
-    Kill,
-    /// What a node takes.
-    Footprint,
-    /// 5,000 silent or slow connections without a certificate.
-    Strangers,
-}
-
-fn reach_all(only: Option<Part>) -> anyhow::Result<()> {
-    let plays = |part| only.is_none_or(|only| only == part);
-    let ms = |d: Duration| format!("{:.0} ms", d.as_secs_f64() * 1000.0);
-    let within = |what: &str, figure: Duration, bound: u64| {
-        line(what, &ms(figure), &format!("at most {bound} ms"), figure <= Duration::from_millis(bound))
-    };
-    let mut good = true;
-    for (captured, how) in [(true, "after capture install"), (false, "with none")] {
-        if !plays(Part::Names) {
-            break;
-        }
-        good &= within(&format!("answer by name, {how}"), reach::by_name(captured), 2_000);
-    }
-    if plays(Part::Service) {
-        good &= within("a new service answers by name", reach::service_appears(), 1_000);
-        let death = reach::program_dies(200);
-        println!("a program dies, under {} GETs", death.report.sent);
-        // An answer that it had begun ends with it.
-        good &= line("  failed", &death.report.failed.to_string(), "at most 1", death.report.failed <= 1);
-        good &= match death.avoided {
-            Some(avoided) => within("  the last that was sent to it", avoided, 100),
-            None => line("  the last that was sent to it", "none seen", "at most 100 ms", false),
-        };
-    }
-    for (fault, part) in [(Fault::Cut, Part::Cut), (Fault::Kill, Part::Kill)] {
-        if !plays(part) {
-            continue;
-        }
-        let met = reach::under_load(fault, 200);
-        println!("{fault}, under {} GETs", met.sent);
-        good &= line("  failed", &met.failed.to_string(), "at most 3", met.failed <= 3);
-        good &= within("  the longest", met.longest, 1_000);
-        good &= within("  last failure after the fault", met.last_failure.unwrap_or_default(), 1_000);
-        good &= within("  listed down", met.listed_down, 7_000);
-        good &= within("  back in service after its return", met.back_in_service, 3_000);
-        print!("{}", met.report);
-    }
-    good &= !plays(Part::Footprint) || footprint_all();
-    good &= !plays(Part::Strangers) || strangers();
-    ensure!(good, "a bound is missed");
-    Ok(())
-}
-
-fn footprint_all() -> bool {
-    const MIB: u64 = 1 << 20;
-    let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / MIB as f64);
-    let idle = footprint::idle();
-    let mut good = line("an idle node, resident", &mib(idle.resident), "at most 20 MiB", idle.resident <= 20 * MIB);
-    good &= line("an idle node, of a core", &format!("{:.2} %", idle.core * 100.0), "under 1 %", idle.core < 0.01);
-    let bulk = footprint::bulk(1 << 30);
-    good &= line("1 GiB each way at once, growth", &mib(bulk.growth), "at most 20 MiB", bulk.growth <= 20 * MIB);
-    let written = bulk.written_to_slow_reader;
-    good & line("written to a reader that took 1 MiB", &mib(written), "at most 32 MiB", written <= 32 * MIB)
-}
-
-fn strangers() -> bool {
-    const MIB: u64 = 1 << 20;
-    let met = reach::strangers(5_000);
-    println!("5,000 silent or slow connections without a certificate");
-    let mut good = true;
-    for (what, report, longer) in met.requests {
-        let figure = format!("{:.0} ms longer", longer.as_secs_f64() * 1000.0);
-        let is_good = longer < Duration::from_millis(100) && report.failed == 0;
-        good &= line(&format!("  {what}, {} failed", report.failed), &figure, "under 100 ms, 0 failed", is_good);
-    }
-    let mib = format!("{:.1} MiB", met.growth as f64 / MIB as f64);
-    line("  memory for them", &mib, "under 64 MiB", met.growth < 64 * MIB) & good
-}
-
-fn beside_serf(options: &Serf) -> anyhow::Result<()> {
+fn compare_with_serf(options: &Serf) -> anyhow::Result<()> {
     let Serf { plan, alone, report } = options;
-    ensure!(plan.kills + 2 <= plan.agents, "--kills: two agents must stay");
+    ensure!(plan.kills + 2 <= plan.agents, "--kills: two agents must remain");
     let serf = if *alone { None } else { Some(serf::measure_serf(plan, &serf::find()?)?) };
-    // Serf's side takes and gives back the lock by itself.
+    // `serf_bench.py` takes the lock by itself.
     let lock = serf::Lock::take()?;
     let starling = serf::measure(plan);
     drop(lock);
@@ -324,7 +230,7 @@ fn beside_serf(options: &Serf) -> anyhow::Result<()> {
         std::fs::write(path, serde_json::to_vec_pretty(&comparison)?).with_context(|| path.display().to_string())?;
     }
     print!("{comparison}");
-    ensure!(comparison.is_sound(), "one of them did not do its work");
+    ensure!(comparison.is_valid(), "a run is invalid");
     Ok(())
 }
 
@@ -337,8 +243,8 @@ fn simulate(sim: &Sim) -> anyhow::Result<()> {
     let mut scenario = Scenario::try_new(&text, sim.nodes).with_context(|| path.display().to_string())?;
     scenario.runs = sim.runs.unwrap_or(scenario.runs);
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let report = sim::play(&name, &scenario, sim.seed);
-    conclude(&report, sim.json, report.is_good(), "a bound is missed")
+    let report = sim::simulate(&name, &scenario, sim.seed);
+    print_report(&report, sim.json, report.passed(), "a limit is exceeded")
 }
 
 fn run(load: &Load) -> anyhow::Result<()> {
@@ -352,6 +258,6 @@ fn run(load: &Load) -> anyhow::Result<()> {
         std::fs::write(path, serde_json::to_vec(&report)?).with_context(|| path.display().to_string())?;
     }
     report.requests.clear();
-    let what = format!("{failed} requests failed");
-    conclude(&report, *output == Format::Json, failed == 0 || file.is_some(), &what)
+    let label = format!("{failed} requests failed");
+    print_report(&report, *output == Format::Json, failed == 0 || file.is_some(), &label)
 }

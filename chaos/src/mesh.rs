@@ -1,4 +1,4 @@
-//! A mesh of real agents, a host each.
+//! A mesh with one agent per host in network namespaces.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,10 +12,12 @@ use crate::binary;
 use crate::host::{Host, NOBODY, Output, Program};
 use crate::net::Net;
 
-/// Nodes that the others ask for admission, unless it is said: more than one, so that each may be away.
+/// Default number of seeds. With several, any one may be down.
 const SEEDS: usize = 3;
+/// Keeps the listening sockets of an agent during a restart.
+const SERVICE_MANAGER: &str = include_str!("mesh/service_manager.py");
 
-/// What mesh to start.
+/// Builder of a [`MeshOfHosts`].
 #[derive(Debug, Clone)]
 pub struct MeshPlan {
     name: String,
@@ -24,19 +26,16 @@ pub struct MeshPlan {
     unprivileged: bool,
     captured: bool,
     managed: bool,
-    first_program: Option<PathBuf>,
+    old_program: Option<PathBuf>,
 }
 
-/// A mesh of agents; ended and removed when dropped.
+/// A running mesh. A drop kills its processes and removes its files.
 pub struct MeshOfHosts {
-    // Agents end before their hosts.
+    // Agents are dropped before their hosts.
     nodes: Vec<MeshNode>,
     net: Net,
     plan: MeshPlan,
 }
-
-/// Keeps what an agent listens on while it restarts.
-const SERVICE_MANAGER: &str = include_str!("mesh/service_manager.py");
 
 /// A node and its agent, running or not.
 struct MeshNode {
@@ -49,7 +48,7 @@ struct MeshNode {
 }
 
 impl MeshPlan {
-    /// A mesh of that many hosts, whose agents run as root of their hosts and without `starling capture install`.
+    /// By default, agents run as root of their hosts, without `starling capture install`.
     pub fn new(name: &str, hosts: usize) -> Self {
         Self {
             name: name.to_owned(),
@@ -58,61 +57,60 @@ impl MeshPlan {
             unprivileged: false,
             captured: false,
             managed: false,
-            first_program: None,
+            old_program: None,
         }
     }
 
-    /// The agents run without any privilege.
+    /// Runs the agents without privileges.
     #[must_use]
     pub const fn unprivileged(mut self) -> Self {
         self.unprivileged = true;
         self
     }
 
-    /// `starling capture install` is run on every host before its agent.
+    /// Runs `starling capture install` on every host.
     #[must_use]
     pub const fn captured(mut self) -> Self {
         self.captured = true;
         self
     }
 
-    /// The agents run under a service manager that keeps their listening sockets while they restart.
+    /// Runs the agents under a service manager that keeps their listening sockets during restarts.
     #[must_use]
     pub const fn managed(mut self) -> Self {
         self.managed = true;
         self
     }
 
-    /// Certificates, captures and agents are an older program's, until [`MeshOfHosts::upgrade`].
+    /// Uses an older program for certificates, capture and agents, until [`MeshOfHosts::upgrade`].
     #[must_use]
-    pub fn first_program(mut self, older: &Path) -> Self {
-        self.first_program = Some(older.to_owned());
+    pub fn old_program(mut self, older: &Path) -> Self {
+        self.old_program = Some(older.to_owned());
         self
     }
 
-    /// So many nodes, the first ones, are the seeds of all.
+    /// Makes the first `seeds` nodes the seeds.
     #[must_use]
     pub const fn seeds(mut self, seeds: usize) -> Self {
         self.seeds = seeds;
         self
     }
 
-    /// Starts it, as [`MeshPlan::lay_out`] made it. Returns without waiting for anything.
+    /// Like [`MeshPlan::prepare`], and starts all agents without waiting for them.
     #[track_caller]
-    pub fn start(&self, complete: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
-        let mut mesh = self.lay_out(complete);
+    pub fn start(&self, configure: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
+        let mut mesh = self.prepare(configure);
         (0..self.hosts).for_each(|number| mesh.start_agent(number));
         mesh
     }
 
-    /// Makes hosts, certificates and configurations, and starts no agent. The closure gets each node's number and completes
-    /// its configuration, which has a name (`node-0`...), an address, seeds, an identity, files of its own and nothing to
-    /// offer.
+    /// Creates hosts, certificates and configurations. `configure` gets the index and the configuration of each node, which is
+    /// named `node-INDEX` and has no services yet.
     #[track_caller]
-    pub fn lay_out(&self, mut complete: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
+    pub fn prepare(&self, mut configure: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
         let net = Net::new(&self.name, self.hosts);
-        let starling = net.within_reach(&binary::starling());
-        let first = self.first_program.as_deref().unwrap_or(&starling);
+        let starling = net.accessible_to_all(&binary::starling());
+        let first = self.old_program.as_deref().unwrap_or(&starling);
         let mesh = Mesh::open(first, net.directory()).expect("a certificate authority");
         let seeds: Vec<_> =
             net.hosts().iter().take(self.seeds).map(|host| SocketAddr::from((host.address(), QUIC_PORT))).collect();
@@ -120,13 +118,13 @@ impl MeshPlan {
         for host in net.hosts() {
             let name = format!("node-{}", host.number());
             let mut config = NodeConfig::new(&name, host.directory(), host.address(), &seeds);
-            complete(host.number(), &mut config);
+            configure(host.number(), &mut config);
             let mut node = mesh.add(&config).expect("the files of a node");
             node.program.clone_from(&starling);
             let program = host.directory().join("starling");
             link(first, &program);
             if self.unprivileged && !host.is_rootless() {
-                give_away(host.directory());
+                chown_to_nobody(host.directory());
             }
             if self.captured {
                 host.run(first, ["capture", "install", "-c", &text(node.config())]).expect_success("capture install");
@@ -138,38 +136,38 @@ impl MeshPlan {
 }
 
 impl MeshOfHosts {
-    /// The hosts and what is between them.
+    /// The network of the hosts.
     pub const fn net(&self) -> &Net {
         &self.net
     }
 
-    /// The directory of its certificate authority, as an argument.
+    /// Directory of the certificate authority, as a command-line argument.
     pub fn ca(&self) -> String {
         text(&self.net.directory().join("ca"))
     }
 
-    /// A host.
+    /// The host with this index.
     pub fn host(&self, number: usize) -> &Host {
         self.net.host(number)
     }
 
-    /// A node.
+    /// The node with this index.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number].node
     }
 
-    /// The agent of a node that runs.
+    /// The agent of a node. Panics if it was not started.
     #[track_caller]
     pub fn agent(&mut self, number: usize) -> &mut Process {
         self.nodes[number].agent.as_mut().unwrap_or_else(|| panic!("node-{number} has no agent"))
     }
 
-    /// Does a node's agent run?
+    /// True if the node's agent runs.
     pub fn is_running(&mut self, number: usize) -> bool {
         self.nodes[number].agent.as_mut().is_some_and(Process::is_running)
     }
 
-    /// Starts a node's agent, again if it was killed.
+    /// Starts a node's agent, and kills the old one if it still runs.
     #[track_caller]
     pub fn start_agent(&mut self, number: usize) {
         let node = &mut self.nodes[number];
@@ -186,8 +184,8 @@ impl MeshOfHosts {
         node.agent = Some(self.net.host(number).spawn(&program));
     }
 
-    /// A node's wall clock is this far off, such as `+17d` or `-1h`: from its next start on, or at once if its clock was set
-    /// before its start, too.
+    /// Offsets a node's wall clock, such as by `+17d` or `-1h`. The first call takes effect at the next start of the agent, later
+    /// calls immediately.
     #[track_caller]
     pub fn set_clock(&mut self, number: usize, offset: &str) {
         let file = self.net.host(number).directory().join("clock");
@@ -197,41 +195,41 @@ impl MeshOfHosts {
         self.nodes[number].clock = Some(file);
     }
 
-    /// Has a node's service manager end its agent and start it again, and waits until it has ended.
+    /// Restarts an agent through its service manager, and waits until the old process has exited.
     #[track_caller]
     pub fn restart_agent(&mut self, number: usize, deadline: Duration) {
         let agent = self.agent(number);
         let ends = |agent: &Process| agent.log().matches("ended with").count();
         let before = ends(agent);
         agent.hang_up();
-        wait_until(deadline, "the agent ends, to be started again", || ends(agent) > before);
+        wait_until(deadline, "the agent exits for its restart", || ends(agent) > before);
     }
 
-    /// From its next start on, a node's agent is the program under test.
+    /// Switches a node to the program under test, from its next start on.
     #[track_caller]
     pub fn upgrade(&self, number: usize) {
         link(&self.node(number).program, &self.nodes[number].link);
     }
 
-    /// What the command line prints with `-o json`; null while the agent does not answer.
+    /// Output of a command with `-o json`; null if the agent does not respond.
     #[track_caller]
     pub fn json(&self, number: usize, arguments: &[&str]) -> Value {
         let output = self.starling(number, &[arguments, &["-o", "json"]].concat());
         serde_json::from_str(&output.stdout).unwrap_or_default()
     }
 
-    /// How many instances of a service a node could choose now.
+    /// Number of ready endpoints of a service at a node.
     pub fn instances(&self, seen_by: usize, service: &str) -> usize {
         self.node(seen_by).ready_endpoints(service)
     }
 
-    /// Ends all that runs on a host, its agent and its services, with SIGKILL.
+    /// Kills all processes of a host.
     pub fn kill9(&mut self, number: usize) {
         self.net.host(number).kill9();
         self.nodes[number].agent = None;
     }
 
-    /// Runs the command line against a node's agent, as root of its host.
+    /// Runs `starling` as root of a host, with the admin socket of its agent.
     #[track_caller]
     pub fn starling(&self, number: usize, arguments: &[&str]) -> Output {
         let node = &self.nodes[number];
@@ -240,25 +238,25 @@ impl MeshOfHosts {
         self.net.host(number).run_program(&program)
     }
 
-    /// The members as a node sees them: name and state; none while its agent does not answer.
+    /// Name and state of each member that a node knows; empty if its agent does not respond.
     pub fn members(&self, number: usize) -> Vec<(String, String)> {
         self.node(number).members()
     }
 
-    /// What a node believes of another: `alive`, `suspect`, `down`, `left`; none if it knows nothing.
+    /// State of one node as another sees it: `alive`, `suspect`, `down` or `left`.
     pub fn state(&self, seen_by: usize, of: usize) -> Option<String> {
         self.node(seen_by).state_of(&self.node(of).name)
     }
 
-    /// Waits until every node sees every node alive, and says how long that took.
+    /// Waits until every node lists every node as alive, and returns the elapsed time.
     #[track_caller]
-    pub fn wait_until_whole(&self, deadline: Duration) -> Duration {
+    pub fn wait_until_converged(&self, deadline: Duration) -> Duration {
         let is_complete = |node: &MeshNode| node.node.alive_members() == self.nodes.len();
         wait_until(deadline, "every node lists every node as alive", || self.nodes.iter().all(is_complete))
     }
 }
 
-/// Makes `link` lead to `program`, whatever it led to before.
+/// Creates or atomically replaces a symbolic link.
 #[track_caller]
 fn link(program: &Path, link: &Path) {
     let next = link.with_extension("next");
@@ -266,12 +264,12 @@ fn link(program: &Path, link: &Path) {
     made.unwrap_or_else(|error| panic!("{}: {error}", link.display()));
 }
 
-/// A program, with the wall clock that this file describes (libfaketime). Timers run on.
+/// Runs a program under libfaketime, with the offset in the file `clock`. Monotonic time is not affected.
 fn with_clock(program: &Path, clock: Option<&Path>) -> Program {
     let Some(clock) = clock else { return Program::new(program) };
     let mut faked = Program::new("faketime");
     faked.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1").env("FAKETIME_TIMESTAMP_FILE", clock);
-    // The variable would count instead of the file.
+    // `FAKETIME` would override the file.
     faked.args(["-f", "+0", "env", "-u", "FAKETIME"]).arg(program).clone()
 }
 
@@ -279,13 +277,13 @@ fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// Makes all in a directory the property of the user that unprivileged programs run as.
-fn give_away(directory: &Path) {
-    let failed = |error: std::io::Error| panic!("{} was not given away: {error}", directory.display());
+/// Recursively changes the owner to the user of unprivileged programs.
+fn chown_to_nobody(directory: &Path) {
+    let failed = |error: std::io::Error| panic!("cannot change the owner of {}: {error}", directory.display());
     std::os::unix::fs::lchown(directory, Some(NOBODY), Some(NOBODY)).unwrap_or_else(failed);
     for entry in fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display())).flatten() {
         match entry.file_type() {
-            Ok(kind) if kind.is_dir() => give_away(&entry.path()),
+            Ok(kind) if kind.is_dir() => chown_to_nobody(&entry.path()),
             _ => std::os::unix::fs::lchown(entry.path(), Some(NOBODY), Some(NOBODY)).unwrap_or_else(failed),
         }
     }

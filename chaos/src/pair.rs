@@ -99,24 +99,24 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Starts the thread, awaits there what `begin` makes, and gives that back. What it spawned goes on. Panics if `begin` does.
+    /// Runs `begin` on a new thread and returns its output. Tasks that it has spawned keep running.
     #[track_caller]
     pub(crate) fn start<T, F>(begin: impl FnOnce() -> F + Send + 'static) -> (Self, T)
     where
         T: Send + 'static,
         F: Future<Output = T>,
     {
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async move {
-                tell.send(begin().await).ok();
+                sender.send(begin().await).ok();
                 let _ = stopped.await;
             });
         });
-        let begun = told.recv().expect("the services listen");
-        (Self { stop: Some(stop), thread: Some(thread) }, begun)
+        let output = receiver.recv().expect("the services listen");
+        (Self { stop: Some(stop), thread: Some(thread) }, output)
     }
 }
 
@@ -129,7 +129,7 @@ impl Drop for Services {
     }
 }
 
-/// Accepts connections at a free port of loopback for ever, and serves each in a task of its own. Panics if there is no port.
+/// Listens on a free loopback port, and serves each connection in a task.
 pub(crate) async fn listen<F>(serve: impl Fn(TcpStream) -> F + Send + 'static) -> SocketAddr
 where
     F: Future<Output = ()> + Send + 'static,

@@ -1,7 +1,7 @@
-//! Balancing under load that others cause: the experiment of Prequal (NSDI'24) with real backends.
+//! Compares load balancing algorithms with the experiment of Prequal (NSDI'24).
 //!
-//! Twenty backends, every other one half as fast, at nine tenths of what they can serve. Antagonists take half of a fifth of
-//! them, for a few seconds, then of others. Each balance gets the same requests and the same antagonists.
+//! There are twenty backends at 90 % utilization, and every second one is half as fast. Antagonists halve the speed of four
+//! backends, and move to others every few seconds. Each algorithm gets the same requests and antagonists.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -12,49 +12,46 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use serde::Serialize;
 
-use crate::backend::{Capacity, Mood};
-use crate::goodput::ground::{ENTRY, Ground, Layout};
-use crate::goodput::offer::start_offer;
-use crate::goodput::play::sleep_until;
-use crate::goodput::{Figures, Offered, Peer, Programs, Settings, Step, Stretch, Window};
-use crate::rows;
+use crate::backend::{Behavior, Capacity};
+use crate::goodput::testbed::{PROXY_ADDRESS, Testbed, TestbedConfig};
+use crate::goodput::{Figures, Peer, Programs, Settings, Step, Window, sleep_until};
+use crate::offer::{LoadPhase, OfferReport, start_offer};
+use crate::print_table;
 
 const BACKENDS: usize = 20;
-/// A backend works on so many requests at a time.
+/// Concurrent requests per backend.
 const WORKERS: usize = 2;
-/// How much slower every other one is.
-const UNEVEN: u32 = 2;
-/// Backends that have an antagonist at a time, and how much slower that makes them.
-const DISTURBED: usize = 4;
-const DISTURBANCE: u32 = 2;
-/// How long each antagonist stays.
-const TURN: Duration = Duration::from_secs(3);
-/// The load, of what is left of the capacity.
-const LOAD: f64 = 0.9;
-/// Before what counts.
-const CALM: Duration = Duration::from_secs(10);
-/// No answer is cut short.
+/// Service time of every second backend, relative to the others.
+const SLOW_FACTOR: u32 = 2;
+/// Backends that have an antagonist at the same time.
+const ANTAGONISTS: usize = 4;
+const ANTAGONIST_FACTOR: u32 = 2;
+const ANTAGONIST_DURATION: Duration = Duration::from_secs(3);
+/// Load, as a share of the capacity that the antagonists leave.
+const UTILIZATION: f64 = 0.9;
+const WARM_UP: Duration = Duration::from_secs(10);
+/// Long enough that no request times out.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// By how much the 99th percentile must be lower.
-const LEAST_GAIN: f64 = 0.28;
+/// Required reduction of p99, as a share.
+const MIN_P99_GAIN: f64 = 0.28;
 
-/// What `starling-chaos prequal` plays.
+/// Options of `starling-chaos prequal`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PrequalOptions {
-    /// Requests a second: nine tenths of what the backends can serve beside the antagonists.
+    /// Requests per second, which is 90 % of the capacity that the antagonists leave.
     #[arg(long, default_value_t = 800, value_parser = clap::value_parser!(u32).range(20..=20_000))]
     pub rate: u32,
-    /// How long each round lasts.
+    /// Duration of each round, in seconds.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub seconds: u64,
-    /// How often all take turns, with another seed each time.
+    /// Rounds per algorithm, each with another seed.
     #[arg(long, default_value_t = 3)]
     pub rounds: u64,
-    /// Words for `balance` in the route of the service, the one to be judged first; `default` says nothing.
+    /// Values of `route.balance`; the first must beat the second. `default` leaves the key unset.
     #[arg(long, value_delimiter = ',', default_value = "load,least-request")]
     pub balance: Vec<String>,
-    /// What is said of the service besides.
+    /// Additional configuration of Starling.
     #[command(flatten)]
     pub settings: Settings,
     /// Print JSON.
@@ -62,19 +59,18 @@ pub struct PrequalOptions {
     pub json: bool,
 }
 
-/// One balance in one round.
+/// Results of one algorithm in one round.
 #[derive(Debug, Clone, Serialize)]
 pub struct Round {
-    /// The word for it.
+    /// Value of `route.balance`.
     pub balance: String,
-    /// The seed.
+    /// Seed of the round.
     pub seed: u64,
-    /// What came of it.
+    /// The results.
     pub figures: Figures,
 }
 
-/// The head of a table of rounds, in Markdown.
-const HEAD: &str = "| balance | seed | requests | lost | p50 ms | p99 ms | p99.9 ms |\n| --- | ---: | ---: | ---: | ---: | ---: | ---: |";
+const TABLE_HEADER: &str = "| balance | seed | requests | lost | p50 ms | p99 ms | p99.9 ms |\n| --- | ---: | ---: | ---: | ---: | ---: | ---: |";
 
 impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -84,32 +80,31 @@ impl fmt::Display for Round {
     }
 }
 
-/// Plays all of it, tells each round on standard error as it comes, and prints a table and the medians; an error if the first
-/// balance is not as much better than the second as it must be.
+/// Measures all rounds, and prints a table and the medians. Fails if the first algorithm does not reduce p99 enough.
 pub fn run(options: &PrequalOptions) -> anyhow::Result<()> {
     let (rate, lasts) = (f64::from(options.rate), Duration::from_secs(options.seconds));
     let mut rounds = Vec::new();
     for seed in 1..=options.rounds {
         for balance in &options.balance {
-            let figures = play(balance, &options.settings, rate, lasts, seed);
+            let figures = measure(balance, &options.settings, rate, lasts, seed);
             let round = Round { balance: balance.clone(), seed, figures };
             eprintln!("{round}");
             rounds.push(round);
         }
     }
-    rows::print(HEAD, &rounds, options.json)?;
+    print_table(TABLE_HEADER, &rounds, options.json)?;
     let medians = medians(&rounds);
     for (balance, p99) in medians.iter().filter(|_| !options.json) {
         println!("median p99 of {balance}: {p99:.1} ms");
     }
     if let [(first, p99), (second, other), ..] = &medians[..] {
         let gain = 1.0 - p99 / other;
-        ensure!(gain >= LEAST_GAIN, "{first} is only {:.0} % below {second}", gain * 100.0);
+        ensure!(gain >= MIN_P99_GAIN, "{first} is only {:.0} % below {second}", gain * 100.0);
     }
     Ok(())
 }
 
-/// The medians of the 99th percentiles, in milliseconds, by balance, in the order in which they first came.
+/// Median p99 of each algorithm in ms, in the order of their first round.
 pub fn medians(rounds: &[Round]) -> Vec<(String, f64)> {
     let mut medians = Vec::<(String, f64)>::new();
     for round in rounds {
@@ -124,59 +119,59 @@ pub fn medians(rounds: &[Round]) -> Vec<(String, f64)> {
     medians
 }
 
-/// One round.
 #[track_caller]
-fn play(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed: u64) -> Figures {
+fn measure(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed: u64) -> Figures {
     let capacities = capacities(rate);
-    let capacity = rate / LOAD;
+    let capacity = rate / UTILIZATION;
     let mut settings = settings.clone();
     if balance != "default" {
         settings.route.push(("balance".to_owned(), balance.into()));
     }
-    let layout = Layout { capacities, deadline: DEADLINE, seed, access_log: false, settings };
-    let mut ground = Ground::start(Peer::Starling, &Programs::default(), &layout);
-    let begun = Instant::now();
-    let stretch = Stretch { lasts: CALM + lasts, rate };
-    let load = start_offer(ground.caller(), &ENTRY.to_string(), &[stretch], DEADLINE, seed, None);
-    let mut reached = ground.reached();
-    for (at, step) in antagonists(CALM + lasts, &mut StdRng::seed_from_u64(seed)) {
-        sleep_until(begun + at);
-        if at <= CALM {
-            reached = ground.reached();
+    let config = TestbedConfig { capacities, deadline: DEADLINE, seed, access_log: false, settings };
+    let mut testbed = Testbed::start(Peer::Starling, &Programs::default(), &config);
+    let start = Instant::now();
+    let phase = LoadPhase { lasts: WARM_UP + lasts, rate };
+    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, None);
+    let mut reached = testbed.reached();
+    for (at, step) in antagonists(WARM_UP + lasts, &mut StdRng::seed_from_u64(seed)) {
+        sleep_until(start + at);
+        if at <= WARM_UP {
+            reached = testbed.reached();
         }
-        ground.play(step);
+        testbed.apply(step);
     }
-    let offered: Offered = load.read();
-    let window = Window { from: CALM, lasts, deadline: DEADLINE, capacity };
-    Figures::of(&offered, window, ground.reached() - reached)
+    let offered: OfferReport = load.read();
+    let window = Window { from: WARM_UP, lasts, deadline: DEADLINE, capacity };
+    Figures::of(&offered, window, testbed.reached() - reached)
 }
 
-/// What each can do, so that the rate is [`LOAD`] of all that the antagonists leave.
+/// Capacities of the backends, such that `rate` is [`UTILIZATION`] of what the antagonists leave.
 fn capacities(rate: f64) -> Vec<Capacity> {
-    // In units of a fast one; an antagonist takes its share of whatever it meets.
+    // In units of a fast backend's capacity.
     let units: f64 = (0..BACKENDS).map(|number| 1.0 / f64::from(slowness(number))).sum();
-    let left = 1.0 - DISTURBED as f64 / BACKENDS as f64 * (1.0 - 1.0 / f64::from(DISTURBANCE));
-    let fast = rate / LOAD / (units * left);
+    let left = 1.0 - ANTAGONISTS as f64 / BACKENDS as f64 * (1.0 - 1.0 / f64::from(ANTAGONIST_FACTOR));
+    let fast = rate / UTILIZATION / (units * left);
     let mean = |number| Duration::from_secs_f64(WORKERS as f64 / fast * f64::from(slowness(number)));
     (0..BACKENDS).map(|number| Capacity { workers: WORKERS, mean: mean(number) }).collect()
 }
 
 const fn slowness(number: usize) -> u32 {
-    if number.is_multiple_of(2) { 1 } else { UNEVEN }
+    if number.is_multiple_of(2) { 1 } else { SLOW_FACTOR }
 }
 
-/// Who gets an antagonist, and who is rid of it, in the order of time.
+/// Steps that start and end antagonists, in chronological order.
 fn antagonists(lasts: Duration, rng: &mut impl Rng) -> Vec<(Duration, Step)> {
-    let (mut cues, mut disturbed, mut at) = (Vec::new(), Vec::<usize>::new(), Duration::ZERO);
+    let (mut schedule, mut disturbed, mut at) = (Vec::new(), Vec::<usize>::new(), Duration::ZERO);
     while at < lasts {
-        cues.extend(disturbed.drain(..).map(|number| (at, Step::Tell(number, Mood::Well))));
+        schedule.extend(disturbed.drain(..).map(|number| (at, Step::SetBehavior(number, Behavior::Healthy))));
         let mut all: Vec<usize> = (0..BACKENDS).collect();
         all.shuffle(rng);
-        disturbed = all[..DISTURBED].to_vec();
-        cues.extend(disturbed.iter().map(|number| (at, Step::Tell(*number, Mood::Slow(DISTURBANCE)))));
-        at += TURN;
+        disturbed = all[..ANTAGONISTS].to_vec();
+        schedule
+            .extend(disturbed.iter().map(|number| (at, Step::SetBehavior(*number, Behavior::Slow(ANTAGONIST_FACTOR)))));
+        at += ANTAGONIST_DURATION;
     }
-    cues
+    schedule
 }
 
 #[cfg(test)]
@@ -184,35 +179,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_nine_tenths_of_what_antagonists_leave() {
+    fn rate_is_90_percent_of_the_remaining_capacity() {
         let capacities = capacities(800.0);
         let all: f64 = capacities.iter().map(|capacity| capacity.workers as f64 / capacity.mean.as_secs_f64()).sum();
-        assert!((all * 0.9 * LOAD - 800.0).abs() < 1.0, "{all}");
+        assert!((all * 0.9 * UTILIZATION - 800.0).abs() < 1.0, "{all}");
         assert_eq!(capacities[1].mean.as_micros() / capacities[0].mean.as_micros(), 2);
     }
 
     #[test]
-    fn four_backends_are_disturbed_at_any_time_and_they_change() {
+    fn antagonists_slow_four_changing_backends() {
         let mut slow = std::collections::BTreeSet::new();
         let mut seen = std::collections::BTreeSet::new();
-        let cues = antagonists(Duration::from_mins(1), &mut StdRng::seed_from_u64(1));
-        assert!(cues.is_sorted_by_key(|(at, _)| *at));
-        for at in (0..20).map(|turn| TURN * turn) {
-            for (_, step) in cues.iter().filter(|(when, _)| *when == at) {
+        let schedule = antagonists(Duration::from_mins(1), &mut StdRng::seed_from_u64(1));
+        assert!(schedule.is_sorted_by_key(|(at, _)| *at));
+        for at in (0..20).map(|turn| ANTAGONIST_DURATION * turn) {
+            for (_, step) in schedule.iter().filter(|(when, _)| *when == at) {
                 match step {
-                    Step::Tell(number, Mood::Well) => assert!(slow.remove(number)),
-                    Step::Tell(number, Mood::Slow(2)) => assert!(slow.insert(*number)),
+                    Step::SetBehavior(number, Behavior::Healthy) => assert!(slow.remove(number)),
+                    Step::SetBehavior(number, Behavior::Slow(2)) => assert!(slow.insert(*number)),
                     other => panic!("{other:?}"),
                 }
             }
-            assert_eq!(slow.len(), DISTURBED);
+            assert_eq!(slow.len(), ANTAGONISTS);
             seen.extend(slow.iter().copied());
         }
         assert!(seen.len() > 15, "{seen:?}");
     }
 
     #[test]
-    fn medians_are_told_by_balance() {
+    fn medians_are_grouped_by_algorithm() {
         let round = |balance: &str, p99_ms| Round {
             balance: balance.into(),
             seed: 1,

@@ -1,5 +1,5 @@
-//! A rolling restart under load: every node that serves, every backend, and every node that calls, one after the other. Their service
-//! manager keeps what they listen on meanwhile, as systemd does.
+//! Rolling restart under load: of the servers' agents, the backends, and the clients' agents. A service manager keeps the
+//! listening sockets of each agent, as systemd does.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,32 +10,30 @@ use anyhow::ensure;
 use serde::Serialize;
 
 use crate::backend::{Backend, Capacity};
-use crate::goodput::ground::ENTRY;
-use crate::goodput::offer::start_offer;
-use crate::goodput::{Class, Offered, Stretch};
-use crate::{MeshOfHosts, MeshPlan, RunningLoad, rows, wait_until};
+use crate::goodput::testbed::PROXY_ADDRESS;
+use crate::offer::{LoadPhase, OfferReport, RequestResult, start_offer};
+use crate::{MeshOfHosts, MeshPlan, RunningLoad, print_table, wait_until};
 
-/// Hosts that call; the others serve.
+/// Client hosts; the others are servers.
 const CALLERS: usize = 2;
 const CAPACITY: Capacity = Capacity { workers: 8, mean: Duration::from_millis(20) };
-/// Nothing on these hosts may take longer; a node grants what is under way 30 s.
-const PATIENCE: Duration = Duration::from_secs(45);
-/// Before the first restart, and between one and the next.
+/// Longer than the drain timeout of an agent.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(45);
+/// Pause before and between restarts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A request without an answer by then has failed.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// One in so many of those is also sent by name, as most programs do: the name is resolved and a connection made for each.
-const BY_NAME: f64 = 4.0;
-/// A load may last so long; it is ended when its part is over.
-const LONG: Duration = Duration::from_mins(10);
+/// One in this many requests is also sent by name, with a DNS lookup and a new connection.
+const BY_NAME_DIVISOR: f64 = 4.0;
+/// The load is stopped when the restarts are done.
+const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
 
-/// What `starling-chaos roll` plays.
+/// Options of `starling-chaos roll`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct RollOptions {
-    /// Requests a second of each of two callers.
+    /// Requests per second of each of the two clients.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=5_000))]
     pub rate: u32,
-    /// Hosts that serve.
+    /// Number of server hosts.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=50))]
     pub servers: u8,
     /// Only this part.
@@ -49,63 +47,62 @@ pub struct RollOptions {
     pub json: bool,
 }
 
-/// What is restarted.
+/// The processes to restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
-    /// The nodes before the backends.
+    /// The agents of the backends.
     Servers,
     /// The backends.
     Backends,
-    /// The callers' own nodes.
+    /// The agents of the clients.
     Callers,
 }
 
-/// What the callers met while a part was restarted.
+/// Results of the load during the restarts of one part.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Rolled {
-    /// What was.
+pub struct RollReport {
+    /// The restarted part.
     pub part: Part,
-    /// How many of them.
+    /// Number of restarts.
     pub restarts: usize,
-    /// Requests that were due.
+    /// Requests scheduled.
     pub offered: u64,
-    /// Those without a good answer.
+    /// Requests without a successful response.
     pub failed: u64,
-    /// The longest that any took, in milliseconds.
+    /// Maximum latency, in ms.
     pub longest_ms: f64,
-    /// What was said of those that failed, and how often.
+    /// Failures, by reason.
     pub said: BTreeMap<String, u64>,
 }
 
-/// The head of a table of restarts, in Markdown.
-const HEAD: &str =
+const TABLE_HEADER: &str =
     "| restarted | how many | requests | failed | longest ms | |\n| --- | ---: | ---: | ---: | ---: | --- |";
 
-impl Rolled {
-    fn of(part: Part, restarts: usize, met: &[Offered]) -> Self {
-        let records = || met.iter().flat_map(|met| &met.records);
+impl RollReport {
+    fn of(part: Part, restarts: usize, reports: &[OfferReport]) -> Self {
+        let records = || reports.iter().flat_map(|reports| &reports.records);
         let mut said = BTreeMap::new();
-        for (_, word) in met.iter().flat_map(|met| &met.failures) {
-            *said.entry(word.clone()).or_default() += 1;
+        for (_, reason) in reports.iter().flat_map(|reports| &reports.failures) {
+            *said.entry(reason.clone()).or_default() += 1;
         }
         Self {
             part,
             restarts,
             offered: records().count() as u64,
-            failed: records().filter(|(_, _, class)| *class != Class::Ok).count() as u64,
+            failed: records().filter(|(_, _, result)| *result != RequestResult::Ok).count() as u64,
             longest_ms: records().map(|(_, took, _)| *took).max().unwrap_or(0) as f64 / 1000.0,
             said,
         }
     }
 
-    /// No request failed.
-    pub const fn is_good(&self) -> bool {
+    /// True if no request failed.
+    pub const fn passed(&self) -> bool {
         self.failed == 0
     }
 }
 
-impl fmt::Display for Rolled {
+impl fmt::Display for RollReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.part {
             Part::Servers => "every node that serves",
@@ -114,35 +111,32 @@ impl fmt::Display for Rolled {
         };
         let Self { restarts, offered, failed, longest_ms, said, .. } = self;
         write!(f, "| {what} | {restarts} | {offered} | {failed} | {longest_ms:.0} | ")?;
-        if self.is_good() { f.write_str("ok |") } else { write!(f, "{said:?} |") }
+        if self.passed() { f.write_str("ok |") } else { write!(f, "{said:?} |") }
     }
 }
 
-/// Plays it and prints a table; an error if a request failed.
+/// Runs the restarts and prints a table. Fails if a request failed.
 pub fn run(options: &RollOptions) -> anyhow::Result<()> {
-    let rolled = play(options);
-    rows::print(HEAD, &rolled, options.json)?;
-    ensure!(rolled.iter().all(Rolled::is_good), "requests failed");
+    let report = measure(options);
+    print_table(TABLE_HEADER, &report, options.json)?;
+    ensure!(report.iter().all(RollReport::passed), "requests failed");
     Ok(())
 }
 
-/// Plays it.
-///
-/// # Panics
-/// If the mesh does not come about, or a node does not end or return.
+/// Runs the restarts. Panics if the mesh does not start, or a node does not exit or rejoin.
 #[track_caller]
-pub fn play(options: &RollOptions) -> Vec<Rolled> {
+pub fn measure(options: &RollOptions) -> Vec<RollReport> {
     let servers = usize::from(options.servers);
     let (mut mesh, mut backends) = start(servers, options.from.as_deref());
     let parts = [Part::Servers, Part::Backends, Part::Callers];
     let parts = parts.into_iter().filter(|part| options.only.is_none_or(|only| only == *part));
     let each = parts.map(|part| {
-        let stretch = Stretch { lasts: LONG, rate: options.rate.into() };
-        let by_name = Stretch { rate: stretch.rate / BY_NAME, ..stretch };
+        let phase = LoadPhase { lasts: MAX_LOAD_TIME, rate: options.rate.into() };
+        let by_name = LoadPhase { rate: phase.rate / BY_NAME_DIVISOR, ..phase };
         let start = |caller| {
             let (host, seed) = (mesh.host(caller), caller as u64);
             [
-                start_offer(host, &ENTRY.to_string(), &[stretch], DEADLINE, seed, None),
+                start_offer(host, &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, None),
                 start_offer(host, "orders.mesh:80", &[by_name], DEADLINE, seed, None),
             ]
         };
@@ -154,8 +148,8 @@ pub fn play(options: &RollOptions) -> Vec<Rolled> {
             Part::Backends => restart_backends(&mesh, &mut backends),
         };
         loads.iter_mut().for_each(RunningLoad::end);
-        let met: Vec<Offered> = loads.into_iter().map(RunningLoad::read).collect();
-        Rolled::of(part, restarts, &met)
+        let reports: Vec<OfferReport> = loads.into_iter().map(RunningLoad::read).collect();
+        RollReport::of(part, restarts, &reports)
     });
     each.collect()
 }
@@ -163,11 +157,11 @@ pub fn play(options: &RollOptions) -> Vec<Rolled> {
 fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
     let mut plan = MeshPlan::new("roll", CALLERS + servers).captured().managed();
     if let Some(older) = from {
-        plan = plan.first_program(older);
+        plan = plan.old_program(older);
     }
     let mesh = plan.start(|number, node| {
         if number < CALLERS {
-            node.listener(&ENTRY.to_string(), "orders");
+            node.listener(&PROXY_ADDRESS.to_string(), "orders");
         } else {
             node.service("orders", "127.0.0.1:9000").protocol("http").port(80);
         }
@@ -175,9 +169,9 @@ fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
     let backends: Vec<Backend> = (CALLERS..CALLERS + servers)
         .map(|number| Backend::start_on(mesh.host(number), "127.0.0.1:9000", CAPACITY, number as u64, &[]))
         .collect();
-    mesh.wait_until_whole(PATIENCE);
-    let url = format!("http://{ENTRY}/0");
-    wait_until(PATIENCE, "both callers reach every backend", || {
+    mesh.wait_until_converged(WAIT_TIMEOUT);
+    let url = format!("http://{PROXY_ADDRESS}/0");
+    wait_until(WAIT_TIMEOUT, "both callers reach every backend", || {
         let both =
             (0..CALLERS).all(|caller| mesh.host(caller).run("curl", ["-sf", "--max-time", "2", &url]).status.success());
         both && backends.iter().all(|backend| backend.reached() > 0)
@@ -185,12 +179,12 @@ fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
     (mesh, backends)
 }
 
-/// Each is asked to end, ends, is started again from the program under test, and is alive for all, before it is the next one's turn.
+/// Restarts each agent with the program under test, and waits until all nodes list it as alive.
 fn restart_nodes(mesh: &mut MeshOfHosts, numbers: std::ops::Range<usize>) -> usize {
     for number in numbers.clone() {
         mesh.upgrade(number);
-        mesh.restart_agent(number, PATIENCE);
-        mesh.wait_until_whole(PATIENCE);
+        mesh.restart_agent(number, WAIT_TIMEOUT);
+        mesh.wait_until_converged(WAIT_TIMEOUT);
         std::thread::sleep(PAUSE);
     }
     numbers.len()
@@ -199,10 +193,10 @@ fn restart_nodes(mesh: &mut MeshOfHosts, numbers: std::ops::Range<usize>) -> usi
 fn restart_backends(mesh: &MeshOfHosts, backends: &mut [Backend]) -> usize {
     for backend in &mut *backends {
         backend.terminate();
-        wait_until(PATIENCE, "a backend has ended", || backend.has_ended());
+        wait_until(WAIT_TIMEOUT, "a backend has ended", || backend.has_ended());
         let served = backend.reached();
-        backend.start_again(mesh.host(backend.host()));
-        wait_until(PATIENCE, "it serves again", || backend.reached() > served);
+        backend.restart(mesh.host(backend.host()));
+        wait_until(WAIT_TIMEOUT, "it serves again", || backend.reached() > served);
         std::thread::sleep(PAUSE);
     }
     backends.len()
@@ -213,17 +207,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_failed_is_counted_over_both_callers_and_told() {
-        let one = Offered { records: vec![(0, 20_000, Class::Ok), (1, 30_000, Class::Ok)], failures: Vec::new() };
-        let other = Offered {
-            records: vec![(0, 5_000_000, Class::Late), (1, 10, Class::Broken)],
-            failures: vec![(0, "no answer in time".into()), (1, "refused".into())],
+    fn failures_of_all_clients_are_reported() {
+        let one = OfferReport {
+            records: vec![(0, 20_000, RequestResult::Ok), (1, 30_000, RequestResult::Ok)],
+            failures: Vec::new(),
         };
-        let rolled = Rolled::of(Part::Servers, 5, &[one.clone(), other]);
-        assert_eq!((rolled.offered, rolled.failed, rolled.is_good()), (4, 2, false));
-        let text = rolled.to_string();
-        assert!(text.starts_with("| every node that serves | 5 | 4 | 2 | 5000 | {\"no answer in time\": 1"), "{text}");
-        let good = Rolled::of(Part::Backends, 5, &[one]);
+        let other = OfferReport {
+            records: vec![(0, 5_000_000, RequestResult::Late), (1, 10, RequestResult::Broken)],
+            failures: vec![(0, "timeout".into()), (1, "refused".into())],
+        };
+        let report = RollReport::of(Part::Servers, 5, &[one.clone(), other]);
+        assert_eq!((report.offered, report.failed, report.passed()), (4, 2, false));
+        let text = report.to_string();
+        assert!(text.starts_with("| every node that serves | 5 | 4 | 2 | 5000 | {\"timeout\": 1"), "{text}");
+        let good = RollReport::of(Part::Backends, 5, &[one]);
         assert_eq!(good.to_string(), "| every backend | 5 | 2 | 0 | 30 | ok |");
     }
 }

@@ -1,22 +1,220 @@
 //! Runs scenarios in a simulated mesh of hundreds of nodes, and measures them.
 //!
-//! A [`Scenario`] is read from a file. [`play`] runs it and returns a [`Report`]. The same scenario and seed give the same
+//! A [`Scenario`] is read from a file. [`simulate`] runs it and returns a [`Report`]. The same scenario and seed give the same
 //! trace. [`starling_gossip::sim`] says what is simulated.
 
-mod cost;
-mod faults;
-mod plan;
-mod play;
 mod recorder;
 mod report;
 mod run;
 mod scenario;
-mod span;
-mod traffic;
 
-pub use play::play;
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+pub use starling_gossip::sim::Plane;
+
+use crate::usage::memory;
+use recorder::{Outage, Recorder};
+use report::Samples;
 pub(crate) use report::percentile;
 pub use report::{Report, Verdict};
-pub use scenario::{Bound, Dials, EngineSettings, Fault, FaultKind, Network, Scenario, Way};
-pub use span::Span;
-pub use starling_gossip::sim::Plane;
+use run::{Run, RunEvent, plan};
+pub use scenario::{Bound, Dials, Direction, EngineSettings, Fault, FaultKind, Network, Scenario, Span};
+
+/// Time limit for the initial joins.
+const JOIN_TIMEOUT: Duration = Duration::from_mins(5);
+/// Outages shorter than this need not be detected.
+const MIN_DETECTED_OUTAGE: Duration = Duration::from_secs(15);
+const SECOND: Duration = Duration::from_secs(1);
+
+struct RunResult {
+    samples: Samples,
+    trace: u64,
+    cost: BTreeMap<String, f64>,
+}
+
+/// Runs a scenario with consecutive seeds, and checks its bounds.
+#[must_use]
+pub fn simulate(name: &str, scenario: &Scenario, seed: u64) -> Report {
+    let runs = || (seed..).take(usize::try_from(scenario.runs).unwrap_or(usize::MAX));
+    let (mut samples, mut traces, mut cost) = (Samples::default(), Vec::new(), BTreeMap::new());
+    for seed in runs() {
+        let result = run(scenario, &scenario.engine, seed);
+        traces.push(format!("{:016x}", result.trace));
+        samples.merge(result.samples);
+        if cost.is_empty() {
+            cost = result.cost;
+        }
+    }
+    let mut figures = samples.figures();
+    if let Some(baseline) = &scenario.baseline {
+        let mut other = Samples::default();
+        for seed in runs() {
+            other.merge(run(scenario, baseline, seed).samples);
+        }
+        compare(&mut figures, &other.figures());
+    }
+    let mut report = Report {
+        scenario: name.to_owned(),
+        nodes: scenario.nodes,
+        seed,
+        runs: scenario.runs,
+        traces,
+        figures,
+        cost,
+        bounds: Vec::new(),
+    };
+    report.bounds = scenario.bounds.iter().map(|bound| report.verdict(bound)).collect();
+    report
+}
+
+/// Adds the factor by which false positives are fewer than in the baseline.
+fn compare(figures: &mut BTreeMap<String, Option<f64>>, baseline: &BTreeMap<String, Option<f64>>) {
+    for name in ["wrong.downs", "wrong.downs_at_healthy"] {
+        let (Some(Some(ours)), Some(Some(theirs))) = (figures.get(name).copied(), baseline.get(name).copied()) else {
+            continue;
+        };
+        figures.insert(format!("{name}.times_fewer"), Some(theirs / ours.max(1.0)));
+    }
+    figures.extend(baseline.iter().map(|(name, value)| (format!("baseline.{name}"), *value)));
+}
+
+fn run(scenario: &Scenario, engine: &EngineSettings, seed: u64) -> RunResult {
+    let mut run = Run::new(scenario, engine, seed);
+    let nodes = u32::try_from(scenario.nodes).unwrap_or(u32::MAX);
+    run.schedule(SECOND, RunEvent::Second);
+    for n in 0..nodes {
+        run.schedule(scenario.start_over.0 * n / nodes, RunEvent::Start(n as usize));
+    }
+    let mut samples = Samples::default();
+    let mut zero = Duration::ZERO;
+    if scenario.acquainted {
+        run.run_to(scenario.start_over.0);
+        run.join_all();
+    }
+    if scenario.joined {
+        let joined = run.run_until_converged(JOIN_TIMEOUT);
+        samples.worst("join_s", joined.map(|took| took.as_secs_f64()));
+        zero = ceil(run.now()) + scenario.quiet.0;
+    }
+    let idle = ceil(zero.saturating_sub(scenario.quiet.0 / 2));
+    run.run_to(idle);
+    let before = cpu_time();
+    run.run_to(zero);
+    let cost = since(before, scenario.nodes, zero.saturating_sub(idle));
+    run.recorder.measured_from = Some(zero);
+    let actions = plan(scenario, seed);
+    let last_end = actions.iter().map(|action| action.at).max().unwrap_or_default();
+    for mut action in actions {
+        action.at += zero;
+        run.schedule(action.at, RunEvent::Fault(action));
+    }
+    let end = zero + scenario.length.0;
+    run.run_to(end);
+    if last_end > scenario.length.0 {
+        samples.sum("faults_not_played", 1.0);
+    }
+    run.finish();
+    measure(&run.recorder, &mut samples, [idle, zero, end]);
+    RunResult { samples, trace: run.world.trace.hash(), cost }
+}
+
+/// Rounds up to a full second.
+fn ceil(time: Duration) -> Duration {
+    Duration::from_secs(time.as_secs() + u64::from(time.subsec_nanos() > 0))
+}
+
+/// Collects the figures of a run. Its idle time began at `idle`, its faults at `zero`.
+fn measure(recorder: &Recorder, samples: &mut Samples, [idle, zero, end]: [Duration; 3]) {
+    let converged =
+        recorder.is_converged().then(|| recorder.converged_at.saturating_sub(recorder.last_fault_at).as_secs_f64());
+    samples.worst("settle_s", converged);
+    measure_outages(recorder, samples, end);
+    measure_faulty_nodes(recorder, samples);
+    let wrong = &recorder.false_positives;
+    samples.sum("wrong.downs", wrong.downs as f64);
+    samples.sum("wrong.downs_at_healthy", wrong.downs_at_healthy as f64);
+    samples.sum("wrong.evicted", wrong.evicted.len() as f64);
+    samples.sum("wrong.suspicions", wrong.suspicions as f64);
+    samples.sum("wrong.risen", wrong.resurrected as f64);
+    samples.sum("wrong.asides", wrong.avoided as f64);
+    if let Some(first) = wrong.first {
+        samples.worst("wrong.first_s", Some(first.saturating_sub(zero).as_secs_f64()));
+    }
+    let traffic = &recorder.traffic;
+    let [idle, zero] = [idle, zero].map(|at| usize::try_from(at.as_secs()).unwrap_or(usize::MAX));
+    for (name, of) in [
+        ("bytes.gossip", (|second| second.gossip) as fn(&recorder::Second) -> f64),
+        ("bytes.gossip_of_one", |second| second.gossip_max),
+        ("bytes.control", |second| second.control),
+        ("packets", |second| second.packets),
+    ] {
+        if idle < zero {
+            samples.worst(&format!("idle.{name}"), traffic.mean(idle..zero, of));
+        }
+        samples.worst(&format!("peak.{name}"), traffic.peak(zero, of));
+        samples.worst(&format!("join_peak.{name}"), traffic.peak(0, of));
+        samples.worst(&format!("mean.{name}"), traffic.mean(zero..usize::MAX, of));
+    }
+    samples.sum("datagrams_overrun", traffic.overrun as f64);
+    for (name, count) in &recorder.counts {
+        samples.sum(name, *count as f64);
+    }
+}
+
+fn measure_outages(recorder: &Recorder, samples: &mut Samples, end: Duration) {
+    let (mut undetected, mut outages) = (0, 0);
+    for outage in &recorder.outages {
+        let detected = detected(outage);
+        let until = outage.until.unwrap_or(end);
+        outages += 1;
+        if until.saturating_sub(outage.at) >= MIN_DETECTED_OUTAGE {
+            undetected += detected.iter().filter(|at| at.is_none_or(|at| at > until)).count();
+        }
+        let mut times: Vec<Duration> = detected.into_iter().flatten().collect();
+        times.sort_unstable();
+        let (Some(first), Some(last)) = (times.first().copied(), times.last().copied()) else { continue };
+        let kind = if outage.left { "leave" } else { "crash" };
+        samples.spread(&format!("{kind}.first_s"), [first.saturating_sub(outage.at).as_secs_f64()]);
+        samples.spread(&format!("{kind}.all_s"), [last.saturating_sub(outage.at).as_secs_f64()]);
+        samples.spread(&format!("{kind}.spread_s"), times.iter().map(|at| at.saturating_sub(first).as_secs_f64()));
+    }
+    if outages > 0 {
+        samples.sum("crash.deaths", f64::from(outages));
+        samples.sum("crash.unlisted", undetected as f64);
+    }
+}
+
+/// Time at which each witness listed the node as down or left.
+fn detected(outage: &Outage) -> Vec<Option<Duration>> {
+    outage.witnesses.iter().map(|witness| outage.detected.get(witness).copied()).collect()
+}
+
+fn measure_faulty_nodes(recorder: &Recorder, samples: &mut Samples) {
+    for node in recorder.faulty_nodes.values() {
+        samples.worst("faulty.out_s", node.avoided_at.map(|at| at.saturating_sub(node.since).as_secs_f64()));
+        if node.samples > 0 {
+            samples.spread("faulty.routed_to_after_30s", [node.routed_samples as f64 / node.samples as f64]);
+        }
+    }
+}
+
+/// CPU time of this process; `None` if `/proc` does not have it.
+fn cpu_time() -> Option<Duration> {
+    let text = fs::read_to_string("/proc/self/schedstat").ok()?;
+    text.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
+}
+
+/// CPU use per node since `before`, in percent of a core over `span` of virtual time, and memory per node.
+fn since(before: Option<Duration>, nodes: usize, span: Duration) -> BTreeMap<String, f64> {
+    let resident = memory(std::process::id(), "VmRSS") as f64 / f64::from(1 << 20);
+    let mut cost = BTreeMap::from([("cost.mib_a_node".to_owned(), resident / nodes as f64)]);
+    if let (Some(before), Some(now)) = (before, cpu_time())
+        && !span.is_zero()
+    {
+        let share = now.saturating_sub(before).as_secs_f64() / span.as_secs_f64() / nodes as f64;
+        cost.insert("cost.cpu_percent_of_a_core".to_owned(), share * 100.0);
+    }
+    cost
+}

@@ -1,5 +1,5 @@
 //! Upgrades a mesh of an older version host by host under load. It has enrollers, an editor, an operator, policies and a revoked
-//! host, and administrators use both versions meanwhile. Each request is decided as before.
+//! host, and administrators use both versions meanwhile. Authorization decisions must not change.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -7,21 +7,18 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 
 use crate::backend::{Backend, Capacity};
-use crate::goodput::ground::ENTRY;
-use crate::goodput::offer::start_offer;
-use crate::goodput::{Class, Offered, Stretch};
+use crate::goodput::testbed::PROXY_ADDRESS;
+use crate::offer::{LoadPhase, OfferReport, RequestResult, start_offer};
 use crate::{MeshOfHosts, MeshPlan, Output, Program, RunningLoad, wait_until};
 
-/// Hosts that call; then those that serve, then one that is revoked.
 const CALLERS: [usize; 2] = [0, 1];
 const SERVERS: [usize; 3] = [2, 3, 4];
 const REVOKED: usize = 5;
 const CAPACITY: Capacity = Capacity { workers: 8, mean: Duration::from_millis(5) };
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A request without a response by then has failed.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// One in so many requests is also sent by name, on a new connection each.
-const BY_NAME: f64 = 4.0;
+/// One in this many requests is also sent by name, on a new connection.
+const BY_NAME_DIVISOR: f64 = 4.0;
 /// The load is ended when all hosts are upgraded.
 const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
 /// A listener whose callers are the service `cart`.
@@ -29,9 +26,9 @@ const CART: &str = "127.0.0.1:9002";
 
 /// Only `web` may call `orders`.
 const ORDERS: &str = r#"{"services":["orders"],"rules":[{"from":[{"service":"web"}]}]}"#;
-/// Nobody gets what is below this path.
+/// Denies everything below `/private`.
 const PRIVATE: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/private/*"]}]}]}"#;
-/// The same for a policy that comes and goes during the upgrade.
+/// Denies everything below `/reports`. It is applied and deleted during the upgrade.
 const REPORTS: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/reports/*"]}]}]}"#;
 
 /// Options of `starling-chaos upgrade`.
@@ -40,7 +37,7 @@ pub struct UpgradeOptions {
     /// The older program.
     #[arg(long, value_name = "STARLING")]
     pub from: PathBuf,
-    /// Requests a second of each of two callers.
+    /// Requests per second of each of the two clients.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=5_000))]
     pub rate: u32,
 }
@@ -55,14 +52,12 @@ enum Version {
 struct Upgrade<'o> {
     mesh: MeshOfHosts,
     older: &'o Path,
-    /// Is the policy about reports in effect?
+    /// The policy [`REPORTS`] is in effect.
     has_reports: bool,
 }
 
-/// Upgrades the mesh. An error if a request failed.
-///
-/// # Panics
-/// If a host does not return, a command fails, or a request is decided otherwise than before.
+/// Upgrades the mesh, and fails if a request failed. Panics if a host does not rejoin, a command fails, or an authorization
+/// decision changes.
 #[track_caller]
 pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     let (mut upgrade, _backends) = Upgrade::start(&options.from);
@@ -71,8 +66,8 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     let rate = f64::from(options.rate);
     let start = |caller: usize| {
         let (host, seed) = (upgrade.mesh.host(caller), caller as u64);
-        [(ENTRY.to_string(), rate), ("orders.mesh:80".to_owned(), rate / BY_NAME)]
-            .map(|(to, rate)| start_offer(host, &to, &[Stretch { lasts: MAX_LOAD_TIME, rate }], DEADLINE, seed, None))
+        [(PROXY_ADDRESS.to_string(), rate), ("orders.mesh:80".to_owned(), rate / BY_NAME_DIVISOR)]
+            .map(|(to, rate)| start_offer(host, &to, &[LoadPhase { lasts: MAX_LOAD_TIME, rate }], DEADLINE, seed, None))
     };
     let begin = Instant::now();
     let mut loads: Vec<RunningLoad> = CALLERS.into_iter().flat_map(start).collect();
@@ -89,9 +84,9 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
     }
     loads.iter_mut().for_each(RunningLoad::end);
-    let offered: Vec<Offered> = loads.into_iter().map(RunningLoad::read).collect();
+    let offered: Vec<OfferReport> = loads.into_iter().map(RunningLoad::read).collect();
     let records = || offered.iter().flat_map(|one| &one.records);
-    let failed = records().filter(|(_, _, class)| *class != Class::Ok).count();
+    let failed = records().filter(|(_, _, result)| *result != RequestResult::Ok).count();
     println!("{} requests during the upgrade, {failed} failed", records().count());
     let mut reasons: Vec<String> = offered
         .iter()
@@ -106,29 +101,29 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
 impl<'o> Upgrade<'o> {
     #[track_caller]
     fn start(older: &'o Path) -> (Self, [Backend; 3]) {
-        let plan = MeshPlan::new("upgrade", REVOKED + 1).captured().managed().first_program(older);
+        let plan = MeshPlan::new("upgrade", REVOKED + 1).captured().managed().old_program(older);
         let mesh = plan.start(|number, node| {
             if SERVERS.contains(&number) {
                 node.service("orders", "127.0.0.1:9000").protocol("http").port(80);
             } else {
                 // Programs of a host with one service belong to it.
                 node.service("web", "127.0.0.1:9100");
-                node.listener(&ENTRY.to_string(), "orders").listener_of(CART, "orders", "cart");
+                node.listener(&PROXY_ADDRESS.to_string(), "orders").listener_of(CART, "orders", "cart");
             }
         });
         let backends =
             SERVERS.map(|number| Backend::start_on(mesh.host(number), "127.0.0.1:9000", CAPACITY, number as u64, &[]));
-        mesh.wait_until_whole(CONVERGENCE_TIMEOUT);
+        mesh.wait_until_converged(CONVERGENCE_TIMEOUT);
         wait_until(CONVERGENCE_TIMEOUT, "all callers reach the backends", || {
             [&CALLERS[..], &[REVOKED]]
                 .concat()
                 .into_iter()
-                .all(|number| status(&mesh, number, &ENTRY.to_string(), "/1") == "200")
+                .all(|number| status(&mesh, number, &PROXY_ADDRESS.to_string(), "/1") == "200")
         });
         (Self { mesh, older, has_reports: false }, backends)
     }
 
-    /// Runs a command beside a host's agent.
+    /// Runs a command with the admin socket of a host's agent.
     #[track_caller]
     fn starling(&self, version: Version, number: usize, arguments: &[&str]) -> Output {
         let output = match version {
@@ -157,7 +152,7 @@ impl<'o> Upgrade<'o> {
         self.starling(version, number, &["apply", "-f", &file.display().to_string(), signer[0], signer[1]]);
     }
 
-    /// Everything that an older version can do.
+    /// Uses every administrative feature of the older version.
     #[track_caller]
     fn administer(&self) {
         let (ca, older) = (self.mesh.ca(), Version::Old);
@@ -181,7 +176,7 @@ impl<'o> Upgrade<'o> {
         self.starling(older, 0, &[&["revoke", "node-5"][..], &owner].concat());
     }
 
-    /// An editor changes policies beside an old agent with the new version, and the other way round.
+    /// An editor changes policies with the new command line and an old agent, and vice versa.
     #[track_caller]
     fn change_policies(&mut self) {
         let (ca, alice) = (self.mesh.ca(), self.key("alice"));
@@ -198,8 +193,8 @@ impl<'o> Upgrade<'o> {
         self.starling(Version::Old, SERVERS[0], &["admin", "remove", "carol", "--dir", &ca]);
     }
 
-    /// An operator lets the revoked host in beside an old agent with the new version, and the owner shuts it out the other way
-    /// round.
+    /// An operator readmits the revoked host with the new command line and an old agent. The owner revokes it again with the old
+    /// command line and a new agent.
     #[track_caller]
     fn change_members(&self) {
         let (ca, bob) = (self.mesh.ca(), self.key("bob"));
@@ -218,10 +213,10 @@ impl<'o> Upgrade<'o> {
         });
     }
 
-    /// Is each request decided as its administrators asked?
+    /// Checks that policies and the revocation are enforced.
     #[track_caller]
     fn check(&self, when: &str) {
-        let (web, reports) = (ENTRY.to_string(), if self.has_reports { "403" } else { "200" });
+        let (web, reports) = (PROXY_ADDRESS.to_string(), if self.has_reports { "403" } else { "200" });
         for number in CALLERS {
             let expected =
                 [(&*web, "/1", "200"), (&web, "/private/1", "403"), (&web, "/reports/1", reports), (CART, "/1", "403")];

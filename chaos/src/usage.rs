@@ -1,63 +1,72 @@
-//! What programs take of the machine, as `/proc` counts it (proc(5)).
+//! Resource use of processes according to proc(5), and protection of measurements against other load on the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-/// Clock ticks a second, as `/proc` counts processor time on Linux.
-const TICKS: f64 = 100.0;
-/// The parent of all threads of the kernel.
+/// Unit of CPU time in `/proc`.
+const TICKS_PER_SECOND: f64 = 100.0;
+/// Parent of all kernel threads.
 const KTHREADD: u32 = 2;
+/// Abstract socket that the tools of the peers directory also use as their lock. The kernel frees it when its process exits.
+const LOCK_NAME: &[u8] = b"starling-peers";
+const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A size of `/proc/PID/status`, such as `VmRSS`, in bytes; 0 if there is none.
 pub(crate) fn memory(pid: u32, key: &str) -> u64 {
     starling_launcher::memory(pid, "status", key)
 }
 
-/// What a process has in memory, where each page that several have counts in equal parts, in bytes; 0 if there is none.
+/// Proportional set size (PSS) of a process, in bytes; 0 if it does not exist.
 pub(crate) fn proportional_memory(pid: u32) -> u64 {
     starling_launcher::memory(pid, "smaps_rollup", "Pss")
 }
 
-/// User and system time of a process, in seconds; 0 if there is none.
-pub(crate) fn processor_seconds(pid: u32) -> f64 {
+/// User and system time of a process, in seconds; 0 if it does not exist.
+pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     Process::read(pid).map_or(0.0, |process| process.own)
 }
 
-/// The names and numbers of a section of `/proc/PID/net/netstat` or `snmp`, of the network namespace of a process: such as
-/// `IpExt` with `OutOctets`, bytes sent at the IP layer.
+/// Counters in a section of `/proc/PID/net/netstat` or `snmp`, such as `OutOctets` in `IpExt`.
 pub(crate) fn network_counters(pid: u32, file: &str, section: &str) -> BTreeMap<String, u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
-    // Two lines each: the names, then the numbers.
+    // Each section has a line of names and a line of values.
     let mut lines = text.lines().filter_map(|line| line.strip_prefix(section)?.strip_prefix(':'));
     let (names, numbers) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let numbers = numbers.split_whitespace().map(|number| number.parse().unwrap_or(0));
     names.split_whitespace().map(str::to_owned).zip(numbers).collect()
 }
 
-/// Processes that have this one as an ancestor, or any of these as an ancestor; these included.
-pub(crate) fn family(roots: &[u32]) -> BTreeSet<u32> {
+/// The given processes and all their descendants.
+pub(crate) fn process_tree(roots: &[u32]) -> BTreeSet<u32> {
     descendants(&all_processes(), roots)
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Process {
     parent: u32,
-    /// Processor time of its own, in seconds.
+    /// CPU time, in seconds.
     own: f64,
-    /// Of its children that ended and were waited for.
+    /// CPU time of reaped children, in seconds.
     reaped: f64,
 }
 
 impl Process {
     fn read(pid: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name, in parentheses, may hold anything.
+        // The name in parentheses may contain any character.
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        // utime, stime, cutime and cstime are fields 14 to 17 (proc(5)); two stand before the `)`.
+        // utime, stime, cutime and cstime are fields 14 to 17 (proc(5)); two fields precede the `)`.
         let ticks = |field: usize| fields.get(field).and_then(|field| field.parse::<f64>().ok()).unwrap_or(0.0);
         let parent = fields.get(1)?.parse().ok()?;
-        Some(Self { parent, own: (ticks(11) + ticks(12)) / TICKS, reaped: (ticks(13) + ticks(14)) / TICKS })
+        Some(Self {
+            parent,
+            own: (ticks(11) + ticks(12)) / TICKS_PER_SECOND,
+            reaped: (ticks(13) + ticks(14)) / TICKS_PER_SECOND,
+        })
     }
 }
 
@@ -80,13 +89,13 @@ fn descendants(table: &BTreeMap<u32, Process>, roots: &[u32]) -> BTreeSet<u32> {
     }
 }
 
-/// The machine's counters at one moment. The difference of two tells whether a measurement was disturbed.
+/// A snapshot of the machine's CPU counters. Two snapshots show whether a measurement was disturbed.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine {
     at: Instant,
-    /// Processor time of others: neither this program, nor what it started, nor its ancestors, nor the kernel; by process.
+    /// CPU time of each unrelated process: all except this one, its descendants, its ancestors and kernel threads.
     foreign: BTreeMap<u32, f64>,
-    /// What the hypervisor gave to other guests, in seconds.
+    /// Steal time, in seconds.
     steal: f64,
 }
 
@@ -104,15 +113,14 @@ impl Machine {
         let foreign = foreign.map(|(pid, process)| (*pid, process.own + process.reaped)).collect();
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         let steal = stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<f64>().ok());
-        Self { at: Instant::now(), foreign, steal: steal.unwrap_or(0.0) / TICKS }
+        Self { at: Instant::now(), foreign, steal: steal.unwrap_or(0.0) / TICKS_PER_SECOND }
     }
 
-    /// How long this was before `after`.
     pub(crate) fn until(&self, after: &Self) -> Duration {
         after.at.saturating_duration_since(self.at)
     }
 
-    /// Until then others took over 3 % of the machine, or the hypervisor over 2 %.
+    /// True if unrelated processes used over 3 % of the machine, or steal time was over 2 %.
     pub(crate) fn was_contended_until(&self, after: &Self) -> bool {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as f64;
         let capacity = self.until(after).as_secs_f64() * cores;
@@ -122,32 +130,55 @@ impl Machine {
     }
 }
 
+/// Allows one measurement at a time on the machine. Released on drop.
+#[derive(Debug)]
+pub struct Lock {
+    _socket: UnixListener,
+}
+
+impl Lock {
+    /// Waits for the lock for up to an hour.
+    pub fn take() -> io::Result<Self> {
+        let (address, since) = (SocketAddr::from_abstract_name(LOCK_NAME)?, Instant::now());
+        loop {
+            match UnixListener::bind_addr(&address) {
+                Ok(socket) => return Ok(Self { _socket: socket }),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse && since.elapsed() < LOCK_TIMEOUT => {
+                    eprintln!("another measurement runs on this machine: waiting for it");
+                    std::thread::sleep(LOCK_POLL_INTERVAL);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_memory_and_uses_the_processor() {
+    fn own_memory_and_cpu_time_are_measured() {
         let pid = std::process::id();
         assert!(memory(pid, "VmRSS") > 0);
         assert!(memory(pid, "VmHWM") >= memory(pid, "VmRSS") / 2);
         assert!(proportional_memory(pid) > 0);
         let spin = Instant::now();
-        while processor_seconds(pid) == 0.0 {
-            assert!(spin.elapsed() < Duration::from_secs(10), "a busy loop uses the processor");
+        while cpu_seconds(pid) == 0.0 {
+            assert!(spin.elapsed() < Duration::from_secs(10), "a busy loop uses CPU time");
         }
     }
 
     #[test]
-    fn a_process_that_is_not_there_has_nothing() {
+    fn missing_process_has_zero_usage() {
         let none = u32::MAX;
         assert_eq!((memory(none, "VmRSS"), proportional_memory(none)), (0, 0));
-        assert!(processor_seconds(none).abs() < f64::EPSILON);
+        assert!(cpu_seconds(none).abs() < f64::EPSILON);
         assert!(network_counters(none, "netstat", "IpExt").is_empty());
     }
 
     #[test]
-    fn this_namespace_counts_what_it_sends() {
+    fn sent_bytes_are_counted() {
         let sent = || network_counters(std::process::id(), "netstat", "IpExt").get("OutOctets").copied();
         let before = sent().expect("the kernel counts octets");
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
@@ -156,22 +187,22 @@ mod tests {
     }
 
     #[test]
-    fn a_family_is_all_that_descends_from_its_roots() {
+    fn process_tree_has_all_descendants() {
         let process = |parent| Process { parent, own: 0.0, reaped: 0.0 };
         let table = [(1, process(0)), (5, process(1)), (6, process(5)), (7, process(1)), (8, process(6))].into();
         assert_eq!(descendants(&table, &[5]), [5, 6, 8].into());
         assert_eq!(descendants(&table, &[7, 6, 99]), [6, 7, 8].into());
-        assert!(family(&[std::process::id()]).contains(&std::process::id()));
+        assert!(process_tree(&[std::process::id()]).contains(&std::process::id()));
     }
 
     #[test]
-    fn this_program_does_not_disturb_itself() {
+    fn own_children_are_not_contention() {
         let before = Machine::now();
         let child = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn();
         let mut child = child.expect("a shell");
         let spin = Instant::now();
-        while processor_seconds(child.id()) < 0.1 {
-            assert!(spin.elapsed() < Duration::from_secs(20), "a busy loop uses the processor");
+        while cpu_seconds(child.id()) < 0.1 {
+            assert!(spin.elapsed() < Duration::from_secs(20), "a busy loop uses CPU time");
         }
         let after = Machine::now();
         child.kill().and_then(|()| child.wait()).expect("it ends");

@@ -1,4 +1,4 @@
-//! What it sends to gossip ports. Each says how often it did it.
+//! Attacks on gossip ports. Each returns the number of packets sent.
 
 use std::time::Instant;
 
@@ -10,20 +10,19 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity};
 
 use crate::PAUSE;
+use crate::identities::ForgedIdentity;
 use crate::member::Member;
-use crate::mint::Minted;
 
-/// Packets of one flood: more than a node looks into of one member at once.
-const FLOOD: usize = 1_200;
-/// Packets of accusations at a time.
+/// More than the rate limit of a node for one member.
+const FLOOD_PACKETS: usize = 1_200;
+/// Packets with accusations in one attack.
 const ACCUSATIONS: usize = 80;
-/// Identities that greet between two pauses.
-const SLICE: usize = 20;
+const IDENTITIES_PER_BATCH: usize = 20;
 
-pub(crate) async fn lie(member: &mut Member, to: MemberIdentity) -> u64 {
+pub(crate) async fn false_status(member: &mut Member, to: MemberIdentity) -> u64 {
     let own = *member.engine.identity();
     let choice = member.rng.random_range(0..4);
-    let lies = member.others().into_iter().map(|other| match choice {
+    let updates = member.others().into_iter().map(|other| match choice {
         0 => {
             let moved =
                 MemberIdentity { generation: Generation(u32::MAX), rejoin: u16::MAX, address: own.address, ..other };
@@ -33,13 +32,13 @@ pub(crate) async fn lie(member: &mut Member, to: MemberIdentity) -> u64 {
         2 => (other, 0, SwimState::Down),
         _ => (other, u16::MAX, SwimState::Suspect),
     });
-    let lies = lies.collect::<Vec<_>>();
-    let swim = raw::gossip(own, to, &lies).unwrap_or_default();
+    let updates = updates.collect::<Vec<_>>();
+    let swim = raw::gossip(own, to, &updates).unwrap_or_default();
     let packet = v1::Packet { swim, ..member.packet(to.node_id) };
     member.send(to.address.gossip(), &packet).await
 }
 
-pub(crate) async fn threaten(member: &mut Member, to: MemberIdentity) -> u64 {
+pub(crate) async fn declare_down(member: &mut Member, to: MemberIdentity) -> u64 {
     let own = *member.engine.identity();
     let packet = v1::Packet {
         swim: raw::gossip(own, to, &[(to, u16::MAX, SwimState::Down)]).unwrap_or_default(),
@@ -67,9 +66,9 @@ fn notice(member: &mut Member, kind: v1::NoticeKind, body: &impl Message) -> v1:
     notice
 }
 
-/// More than it may: each of others, again and again.
+/// Accuses other members, above the rate limit.
 pub(crate) async fn accuse(member: &mut Member, to: MemberIdentity) -> u64 {
-    let mut told = 0;
+    let mut sent = 0;
     for _ in 0..ACCUSATIONS {
         let mut packet = member.packet(to.node_id);
         for other in member.others().into_iter().filter(|other| other.node_id != to.node_id).take(3) {
@@ -82,12 +81,12 @@ pub(crate) async fn accuse(member: &mut Member, to: MemberIdentity) -> u64 {
             };
             packet.notices.push(notice(member, v1::NoticeKind::Accusation, &body));
         }
-        told += member.send(to.address.gossip(), &packet).await;
+        sent += member.send(to.address.gossip(), &packet).await;
     }
-    told
+    sent
 }
 
-/// In the name of another, whom it tells its victim of.
+/// Sends notices and packets in the name of another member.
 pub(crate) async fn forge(member: &mut Member, to: MemberIdentity) -> u64 {
     let others = member.others();
     let Some(other) = others.iter().find(|other| other.node_id != to.node_id) else { return 0 };
@@ -107,14 +106,14 @@ pub(crate) async fn forge(member: &mut Member, to: MemberIdentity) -> u64 {
         v1::Packet { swim: raw::gossip(*other, to, &[]).unwrap_or_default(), ..packet() },
         v1::Packet { swim: noise, ..packet() },
     ];
-    let mut told = 0;
+    let mut sent = 0;
     for packet in &packets {
-        told += member.send(to.address.gossip(), packet).await;
+        sent += member.send(to.address.gossip(), packet).await;
     }
-    told
+    sent
 }
 
-/// What others sent to it goes to a third, and back; and what it sent itself once more.
+/// Replays packets of other members, and one of its own.
 pub(crate) async fn replay(member: &mut Member, to: MemberIdentity) -> u64 {
     let at = to.address.gossip();
     let packet = member.packet(to.node_id);
@@ -130,20 +129,19 @@ pub(crate) async fn replay(member: &mut Member, to: MemberIdentity) -> u64 {
     replayed
 }
 
-/// More than is looked into of one.
 pub(crate) async fn flood(member: &mut Member, to: MemberIdentity) -> u64 {
     let mut sent = 0;
-    for _ in 0..FLOOD {
+    for _ in 0..FLOOD_PACKETS {
         let packet = member.packet(to.node_id);
         sent += member.send(to.address.gossip(), &packet).await;
     }
     sent
 }
 
-/// Identities it made up greet a node from its own address, each with a good certificate and a signature of its own.
-pub(crate) async fn greet(member: &mut Member, to: MemberIdentity, minted: &[Minted]) -> u64 {
+/// Sends packets of forged identities from this address, each with a valid certificate and signature.
+pub(crate) async fn forged_senders(member: &mut Member, to: MemberIdentity, forged_ids: &[ForgedIdentity]) -> u64 {
     let mut sent = 0;
-    for slice in minted.chunks(SLICE) {
+    for slice in forged_ids.chunks(IDENTITIES_PER_BATCH) {
         for one in slice {
             let identity = one.identity(member.engine.identity());
             let packet = v1::Packet {
@@ -161,7 +159,7 @@ pub(crate) async fn greet(member: &mut Member, to: MemberIdentity, minted: &[Min
                 sent += member.send_bytes(to.address.gossip(), &bytes).await;
             }
         }
-        // The victim's socket has no room for all at once.
+        // The victim's socket buffer cannot hold all packets.
         member.run_until(Instant::now() + PAUSE).await;
     }
     sent

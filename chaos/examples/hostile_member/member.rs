@@ -1,4 +1,4 @@
-//! The part of it that keeps to the rules, so that it is a member: the real engine, on a socket of its own.
+//! The well-behaved part of the attacker, which keeps it a member: the real gossip engine on its own socket.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -17,13 +17,12 @@ use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 use starling_transport::{Alpn, Connection, Dialer, Identity, Limits, Tls, Trust};
 use tokio::net::UdpSocket;
 
-use crate::{GOSSIP, QUIC};
+use crate::{GOSSIP_PORT, QUIC_PORT};
 
-const PATIENCE: Duration = Duration::from_secs(2);
-/// What an answer may have, in bytes.
-const MAX_ANSWER: usize = 8 << 20;
-/// Datagrams of others that are kept to be sent again.
-const CAPTURED: usize = 500;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+/// Received datagrams that are kept for replays.
+const MAX_CAPTURED: usize = 500;
 
 struct Roots(Trust);
 
@@ -49,11 +48,11 @@ pub(crate) struct Member {
     pub(crate) keyring: Keyring,
     pub(crate) rng: StdRng,
     pub(crate) captured: VecDeque<Bytes>,
-    /// Whose states were exchanged.
+    /// Nodes with which join states were exchanged.
     pub(crate) joined: BTreeSet<SocketAddr>,
     pub(crate) notices: u64,
-    /// Datagrams to others that came here, since somebody said that they are here.
-    pub(crate) misled: u64,
+    /// Datagrams for other members that arrived here, because an attack announced this address for them.
+    pub(crate) misdirected: u64,
     counter: u64,
     socket: UdpSocket,
     dialer: Dialer,
@@ -66,8 +65,8 @@ impl Member {
         let key = || SigningKey::from_seed(**identity.gossip_seed());
         let keyring = || Keyring::try_new(identity.group_keys());
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        let address = NodeAddress { ip, gossip_port: GOSSIP, quic_port: QUIC };
-        // Above that of the agent which ran here before.
+        let address = NodeAddress { ip, gossip_port: GOSSIP_PORT, quic_port: QUIC_PORT };
+        // Higher than the generation of the agent that ran here before.
         let generation = Generation(u32::try_from(now)? + 60);
         let config = Config {
             identity: MemberIdentity { node_id: identity.node_id(), address, generation, rejoin: 0, cell: 0 },
@@ -90,26 +89,25 @@ impl Member {
             captured: VecDeque::new(),
             joined: BTreeSet::new(),
             notices: 1 << 20,
-            misled: 0,
+            misdirected: 0,
             counter: 0,
-            socket: UdpSocket::bind((ip, GOSSIP)).await?,
+            socket: UdpSocket::bind((ip, GOSSIP_PORT)).await?,
             dialer: Dialer::bind(ip, &Tls::try_new(&identity)?, &Limits::default())?,
             connections: BTreeMap::new(),
         })
     }
 
-    /// The node at an address, as the engine knows it.
     pub(crate) fn at(&self, ip: IpAddr) -> Option<MemberIdentity> {
         self.others().into_iter().find(|other| other.address.ip == ip)
     }
 
-    /// All others in the identities they have now: what is said of one they gave up is not even looked at.
+    /// The current identities of all other members. Nodes ignore updates about older identities.
     pub(crate) fn others(&self) -> Vec<MemberIdentity> {
         let members = self.engine.join_state(None).members.into_iter();
         members.filter_map(|member| MemberIdentity::try_from(member.identity.as_ref()?).ok()).collect()
     }
 
-    /// A packet for a node, good but for what the caller puts in.
+    /// A valid, empty packet.
     pub(crate) fn packet(&mut self, to: NodeId) -> v1::Packet {
         self.counter += 1;
         let own = self.engine.identity();
@@ -127,7 +125,7 @@ impl Member {
         raw::seal(packet, &self.key, &self.keyring, self.rng.random())
     }
 
-    /// How many were sent: one, or none.
+    /// Returns the number of packets sent, 0 or 1.
     pub(crate) async fn send(&mut self, to: SocketAddr, packet: &v1::Packet) -> u64 {
         match self.seal(packet) {
             Some(bytes) => self.send_bytes(to, &bytes).await,
@@ -135,12 +133,12 @@ impl Member {
         }
     }
 
-    /// Waits until its own socket has room: nothing is lost there.
+    /// Waits for space in the socket buffer, so that no datagram is dropped locally.
     pub(crate) async fn send_bytes(&self, to: SocketAddr, bytes: &[u8]) -> u64 {
         u64::from(self.socket.send_to(bytes, to).await.is_ok())
     }
 
-    /// Does what a member does, for a while.
+    /// Runs the gossip engine.
     pub(crate) async fn run_until(&mut self, end: Instant) {
         let mut buffer = [0; 2_048];
         loop {
@@ -152,37 +150,37 @@ impl Member {
             let input = match received {
                 Some((len, from)) => {
                     let bytes = Bytes::copy_from_slice(&buffer[..len]);
-                    if self.captured.len() == CAPTURED {
+                    if self.captured.len() == MAX_CAPTURED {
                         self.captured.pop_front();
                     }
                     self.captured.push_back(bytes.clone());
-                    self.misled += u64::from(self.is_of_another(&bytes));
+                    self.misdirected += u64::from(self.is_for_another(&bytes));
                     Input::Datagram { from, bytes }
                 }
                 None => Input::Tick,
             };
-            self.give(input).await;
+            self.handle(input).await;
             if Instant::now() >= end {
                 return;
             }
         }
     }
 
-    fn is_of_another(&self, bytes: &[u8]) -> bool {
+    fn is_for_another(&self, bytes: &[u8]) -> bool {
         let own = self.engine.identity().node_id.to_bytes();
         raw::open(bytes, &self.keyring).is_ok_and(|packet| packet.destination != own)
     }
 
-    async fn give(&mut self, input: Input) {
+    async fn handle(&mut self, input: Input) {
         for output in self.engine.handle(input, Instant::now()) {
             match output {
                 Output::Send { to, bytes } => self.send_on(to, &bytes).await,
                 Output::Dial { at, .. } if !self.joined.contains(&at) => Box::pin(self.join(at)).await,
                 Output::Resolve { at, ids, .. } => {
                     let node_ids = ids.iter().map(NodeId::to_bytes).collect();
-                    let asked = self.ask(at, control_request::Kind::Resolve(v1::Resolve { node_ids })).await;
-                    if let Some((_, control_response::Kind::Resolved(resolved))) = asked {
-                        Box::pin(self.give(Input::Resolved { members: resolved.members })).await;
+                    let response = self.request(at, control_request::Kind::Resolve(v1::Resolve { node_ids })).await;
+                    if let Some((_, control_response::Kind::Resolved(resolved))) = response {
+                        Box::pin(self.handle(Input::Resolved { members: resolved.members })).await;
                     }
                 }
                 _ => {}
@@ -190,7 +188,7 @@ impl Member {
         }
     }
 
-    /// What the engine sends takes its counter from the same row as all the rest.
+    /// Renumbers a packet of the engine, so that it shares one counter with the attacks.
     async fn send_on(&mut self, to: SocketAddr, bytes: &[u8]) {
         if let Ok(mut packet) = raw::open(bytes, &self.keyring) {
             self.counter += 1;
@@ -199,7 +197,6 @@ impl Member {
         }
     }
 
-    /// This node's state, for a join.
     pub(crate) fn state(&self) -> v1::JoinState {
         v1::JoinState { counter_floor: self.counter, ..self.engine.join_state(None) }
     }
@@ -207,10 +204,10 @@ impl Member {
     pub(crate) async fn join(&mut self, at: SocketAddr) {
         let state = self.state();
         if let Some((peer, control_response::Kind::Join(state))) =
-            self.ask(at, control_request::Kind::Join(state)).await
+            self.request(at, control_request::Kind::Join(state)).await
         {
             self.joined.insert(at);
-            self.give(Input::Joined { peer, state }).await;
+            self.handle(Input::Joined { peer, state }).await;
         }
     }
 
@@ -218,12 +215,12 @@ impl Member {
         if let Some(known) = self.connections.get(&at).filter(|known| known.close_reason().is_none()) {
             return Some(known.clone());
         }
-        let made = self.dialer.connect(at, None, Alpn::Control, PATIENCE).await.ok()?;
+        let made = self.dialer.connect(at, None, Alpn::Control, REQUEST_TIMEOUT).await.ok()?;
         self.connections.insert(at, made.clone());
         Some(made)
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &mut self,
         at: SocketAddr,
         kind: control_request::Kind,
@@ -233,15 +230,15 @@ impl Member {
             let (mut send, mut recv) = connection.open().await.ok()?;
             send.send_head(&v1::ControlRequest { kind: Some(kind) }).await.ok()?;
             send.finish().ok()?;
-            recv.recv_head::<v1::ControlResponse>(MAX_ANSWER).await.ok()?.kind
+            recv.recv_head::<v1::ControlResponse>(MAX_RESPONSE_BYTES).await.ok()?.kind
         };
-        let answer = tokio::time::timeout(PATIENCE, exchange).await.ok()??;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.ok()??;
         let peer = connection.peer();
         let peer = ConnectedPeer { spiffe: peer.spiffe.clone(), key: peer.key, fingerprint: peer.fingerprint.0 };
-        Some((peer, answer))
+        Some((peer, response))
     }
 
-    /// Was it sent?
+    /// Returns whether the message was sent.
     pub(crate) async fn push(&mut self, at: SocketAddr, chitchat: Vec<u8>) -> bool {
         let Some(connection) = self.connection(at).await else { return false };
         let pushing = async {
@@ -250,6 +247,6 @@ impl Member {
             send.send_head(&v1::ControlPush { kind: Some(kind) }).await.ok()?;
             send.finish().ok()
         };
-        tokio::time::timeout(PATIENCE, pushing).await.is_ok_and(|sent| sent.is_some())
+        tokio::time::timeout(REQUEST_TIMEOUT, pushing).await.is_ok_and(|sent| sent.is_some())
     }
 }

@@ -1,4 +1,4 @@
-//! What it sends over control streams.
+//! Attacks over control streams.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,25 +10,25 @@ use starling_gossip::raw;
 use starling_proto::mesh::v1::{self, control_request};
 use starling_proto::{MemberIdentity, NodeId};
 
+use crate::identities::ForgedIdentity;
 use crate::member::Member;
-use crate::mint::Minted;
 
 const CHITCHAT: [u8; 3] = [0x53, 0xb0, 0];
 
-async fn is_answered(member: &mut Member, at: SocketAddr, kind: control_request::Kind) -> u64 {
-    u64::from(member.ask(at, kind).await.is_some())
+async fn gets_response(member: &mut Member, at: SocketAddr, kind: control_request::Kind) -> u64 {
+    u64::from(member.request(at, kind).await.is_some())
 }
 
-/// After thousands of nodes, and of keys.
-pub(crate) async fn ask(member: &mut Member, at: SocketAddr) -> u64 {
+/// Requests thousands of nodes and keys.
+pub(crate) async fn large_requests(member: &mut Member, at: SocketAddr) -> u64 {
     let node_ids = (0..2_000_u32).map(|n| NodeId::from_public_key(&n.to_be_bytes()).to_bytes()).collect();
-    let resolved = is_answered(member, at, control_request::Kind::Resolve(v1::Resolve { node_ids })).await;
+    let resolved = gets_response(member, at, control_request::Kind::Resolve(v1::Resolve { node_ids })).await;
     let keys = (0..2_000).map(|n| format!("k{n}")).collect();
     let owner = member.others().first().map_or_else(Bytes::new, |other| other.node_id.to_bytes());
-    resolved + is_answered(member, at, control_request::Kind::Pull(v1::Pull { keys, owner })).await
+    resolved + gets_response(member, at, control_request::Kind::Pull(v1::Pull { keys, owner })).await
 }
 
-/// Each breaks another rule.
+/// Each message violates a different rule.
 pub(crate) async fn chitchat(member: &mut Member, to: MemberIdentity) -> u64 {
     let mut sent = 0;
     for message in messages(member, &to) {
@@ -37,7 +37,7 @@ pub(crate) async fn chitchat(member: &mut Member, to: MemberIdentity) -> u64 {
     sent
 }
 
-/// Others have left, their counters are used up, their records are withdrawn; and more of its own than it may have.
+/// Claims that other members have left, with exhausted counters and withdrawn records. Also exceeds the limit of own records.
 pub(crate) async fn false_state(member: &mut Member, at: SocketAddr) -> u64 {
     let mut state = member.state();
     state.remembered_generation = u32::MAX;
@@ -66,27 +66,27 @@ pub(crate) async fn false_state(member: &mut Member, at: SocketAddr) -> u64 {
         raw::sign_value(&mut value, &member.key);
         value
     }));
-    is_answered(member, at, control_request::Kind::Join(state)).await
+    gets_response(member, at, control_request::Kind::Join(state)).await
 }
 
-/// A service that no certificate of this mesh names.
+/// A service that no certificate of this mesh allows.
 fn service() -> Vec<u8> {
     let service = "ns/default/svc/billing".to_owned();
     v1::ServiceRecord { service, port: 1, protocol: 1, healthy: true, ..Default::default() }.encode_to_vec()
 }
 
-/// Identities it made up, as members that it knows. How many it named.
-pub(crate) async fn name(member: &mut Member, at: SocketAddr, minted: &[Minted]) -> u64 {
+/// Lists forged identities as members. Returns their number.
+pub(crate) async fn forged_members(member: &mut Member, at: SocketAddr, forged_ids: &[ForgedIdentity]) -> u64 {
     let mut state = member.state();
     let own = *member.engine.identity();
-    let known = |one: &Minted| v1::MemberState {
+    let known = |one: &ForgedIdentity| v1::MemberState {
         identity: Some((&one.identity(&own)).into()),
         status: v1::MemberStatus::Alive.into(),
         credential: one.credential.clone(),
         ..Default::default()
     };
-    state.members = minted.iter().map(known).collect();
-    is_answered(member, at, control_request::Kind::Join(state)).await * minted.len() as u64
+    state.members = forged_ids.iter().map(known).collect();
+    gets_response(member, at, control_request::Kind::Join(state)).await * forged_ids.len() as u64
 }
 
 fn put_text(text: &str, to: &mut Vec<u8>) {
@@ -104,7 +104,7 @@ fn put_id(id: &MemberIdentity, to: &mut Vec<u8>) {
     to.extend_from_slice(&id.address.quic_port.to_le_bytes());
 }
 
-/// A delta of a node: where it was collected to, from which version on, and operations.
+/// A chitchat delta of a node: last garbage-collected version, first version, and operations.
 fn delta(of: &MemberIdentity, collected: u64, from: u64, operations: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0];
     put_id(of, &mut bytes);
@@ -134,7 +134,7 @@ fn value(key: &str, text: &str, version: u64, status: u8) -> Vec<u8> {
     bytes
 }
 
-/// The highest heartbeat and version there are, of each of these.
+/// A digest with the maximum heartbeat and version for each member.
 fn digest(of: &[&MemberIdentity]) -> Vec<u8> {
     let count = u16::try_from(of.len()).unwrap_or(u16::MAX);
     let mut digest = [&CHITCHAT[..], &[0], &count.to_le_bytes()].concat();
@@ -148,7 +148,7 @@ fn digest(of: &[&MemberIdentity]) -> Vec<u8> {
     digest
 }
 
-/// Those about others are about one that is not the victim: of itself it believes nothing anyway.
+/// Most messages are about a third member, because a node ignores claims about itself.
 fn messages(member: &mut Member, victim: &MemberIdentity) -> Vec<Vec<u8>> {
     let others = member.others();
     let Some(other) = others.iter().find(|other| other.node_id != victim.node_id) else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! Opaque TCP: a line that says what is wanted, bytes of its nonce up, bytes of its nonce down.
+//! Opaque TCP for the churn test. The client sends a line with its [`RequestSpec`]; then both sides send the repeated nonce.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,104 +8,108 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 
-use super::http1::{Framed, Reader, Unread, reset};
-use super::ledger::{Ledger, Outcome};
-use super::order::Order;
-use super::session::Session;
+use super::counters::{Counters, Outcome, Session};
+use super::http1::{Framing, ReadError, Reader, reset};
+use super::spec::RequestSpec;
 
 const GREETING: &[u8] = b"hello\r\n";
-/// A client that says nothing is let go of after this.
-const IDLE: Duration = Duration::from_secs(5);
+/// The service closes connections without a request after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The service. Some speak first.
-pub(super) async fn serve(stream: TcpStream, ledger: Arc<Ledger>, speaks_first: bool) {
+pub(super) async fn serve(stream: TcpStream, counters: Arc<Counters>, speaks_first: bool) {
     let (mut reader, mut writer) = Reader::split(stream);
     if speaks_first && writer.write_all(GREETING).await.is_err() {
         return;
     }
-    let Ok(Ok(line)) = tokio::time::timeout(IDLE, reader.line()).await else { return };
-    let Some(order) = Order::of_path(&line) else {
-        return ledger.violation(format!("the service of opaque TCP was told {line:?}"));
+    let Ok(Ok(line)) = tokio::time::timeout(IDLE_TIMEOUT, reader.line()).await else { return };
+    let Some(spec) = RequestSpec::parse(&line) else {
+        return counters.violation(format!("the TCP service got the invalid line {line:?}"));
     };
-    ledger.once(order.nonce);
-    let down = order.answer();
-    if order.act.hangs_up() {
-        let _ = writer.write_all(&down[..down.len() / 2]).await;
+    counters.check_unique(spec.nonce);
+    let body = spec.response_body();
+    if spec.action.resets_tcp() {
+        let _ = writer.write_all(&body[..body.len() / 2]).await;
         return reset(writer);
     }
-    // It answers while it reads, as soon as it is asked.
-    let (read, sent) = tokio::join!(reader.body(Framed::ToClose, order.nonce, usize::MAX), async {
-        writer.write_all(&down).await?;
+    // Send and receive concurrently.
+    let (read, sent) = tokio::join!(reader.body(Framing::ToClose, spec.nonce, usize::MAX), async {
+        writer.write_all(&body).await?;
         writer.shutdown().await
     });
     match read {
         // After a write that reported a reset, a read returns the end of the stream.
-        Ok(seen) if sent.is_err() && seen < order.up => ledger.count(Outcome::Unserved),
-        Ok(seen) if seen == order.up => ledger.count(Outcome::Served),
-        Ok(seen) => ledger.violation(format!("{}: {seen} bytes of {} ended like all", order.name(), order.up)),
-        Err(Unread::Wrong(what)) => ledger.violation(format!("{}: the service read {what}", order.name())),
-        Err(_) => ledger.count(Outcome::Unserved),
+        Ok(seen) if sent.is_err() && seen < spec.request_len => counters.count(Outcome::Unserved),
+        Ok(seen) if seen == spec.request_len => counters.count(Outcome::Served),
+        Ok(seen) => counters.violation(format!(
+            "{}: {seen} of {} bytes arrived before a regular close",
+            spec.name(),
+            spec.request_len
+        )),
+        Err(ReadError::Invalid(message)) => counters.violation(format!("{}: the service read {message}", spec.name())),
+        Err(_) => counters.count(Outcome::Unserved),
     }
 }
 
-/// The program that calls.
-pub(super) async fn play(session: &mut Session, stream: TcpStream, speaks_first: bool) {
+pub(super) async fn run_client(session: &mut Session, stream: TcpStream, speaks_first: bool) {
     session.begin();
-    let order = Order::draw(&mut session.rng, true);
+    let spec = RequestSpec::random(&mut session.rng, true);
     if session.percent(10) {
-        // Opened, and never used.
-        session.ledger.count(Outcome::Cut);
+        // Leave the connection unused.
+        session.counters.count(Outcome::Cut);
         return;
     }
     let (mut reader, mut writer) = Reader::split(stream);
     if speaks_first {
         match reader.line().await {
             Ok(line) if line == "hello" => {}
-            Ok(line) => return session.ledger.violation(format!("a greeting of {line:?}")),
-            // The service greets everybody.
-            Err(_) => return session.ledger.failed(None, true),
+            Ok(line) => return session.counters.violation(format!("wrong greeting {line:?}")),
+            // The service always sends its greeting, so this is a collateral failure.
+            Err(_) => return session.counters.failed(None, true),
         }
     }
-    if writer.write_all(format!("{}\n", order.path()).as_bytes()).await.is_err() {
-        return session.ledger.failed(None, !order.act.hangs_up());
+    if writer.write_all(format!("{}\n", spec.path()).as_bytes()).await.is_err() {
+        return session.counters.failed(None, !spec.action.resets_tcp());
     }
-    exchange(session, reader, writer, order, order.down, 15).await;
+    exchange(session, reader, writer, spec, spec.response_len, 15).await;
 }
 
-/// Sends the body of a request while it reads what comes back, of which `expected` bytes are all; or, in so many percent of
-/// all cases, sends a part of it and cuts the connection.
+/// Sends the request body, and concurrently reads `expected` bytes. In `cuts` percent of the calls, sends a part and resets.
 pub(super) async fn exchange(
     session: &mut Session,
     mut reader: Reader,
     mut writer: OwnedWriteHalf,
-    order: Order,
+    spec: RequestSpec,
     expected: usize,
     cuts: u32,
 ) {
-    let up = order.request();
+    let body = spec.request_body();
     if session.percent(cuts) {
-        let part = session.rng.random_range(0..up.len());
-        let _ = writer.write_all(&up[..part]).await;
-        // By a reset: an end would be the end.
+        let part = session.rng.random_range(0..body.len());
+        let _ = writer.write_all(&body[..part]).await;
+        // A FIN would look like the regular end of the data.
         reset(writer);
-        return session.ledger.count(Outcome::Cut);
+        return session.counters.count(Outcome::Cut);
     }
     let (sent, read) = tokio::join!(
         async {
-            writer.write_all(&up).await?;
+            writer.write_all(&body).await?;
             writer.shutdown().await
         },
-        reader.body(Framed::ToClose, order.nonce, usize::MAX)
+        reader.body(Framing::ToClose, spec.nonce, usize::MAX)
     );
     match read {
         // After a write that reported a reset, a read returns the end of the stream.
-        Ok(seen) if sent.is_err() && seen < expected => session.ledger.count(Outcome::Broken),
-        Ok(seen) if seen == expected => session.ledger.count(Outcome::Answered),
+        Ok(seen) if sent.is_err() && seen < expected => session.counters.count(Outcome::Broken),
+        Ok(seen) if seen == expected => session.counters.count(Outcome::Completed),
         Ok(seen) => {
-            let what = format!("{}: {seen} bytes of {expected} ended like all ({:?})", order.name(), order.act);
-            session.ledger.violation(what);
+            let message = format!(
+                "{}: {seen} of {expected} bytes arrived before a regular close ({:?})",
+                spec.name(),
+                spec.action
+            );
+            session.counters.violation(message);
         }
-        Err(Unread::Wrong(what)) => session.ledger.violation(format!("{}: {what}", order.name())),
-        Err(_) => session.ledger.failed(None, !order.act.hangs_up()),
+        Err(ReadError::Invalid(message)) => session.counters.violation(format!("{}: {message}", spec.name())),
+        Err(_) => session.counters.failed(None, !spec.action.resets_tcp()),
     }
 }

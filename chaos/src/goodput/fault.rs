@@ -1,86 +1,93 @@
+//! The faults of the goodput experiment, and their schedules.
+
 use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::arrivals::Stretch;
-use crate::backend::Mood;
+use crate::backend::Behavior;
+use crate::offer::LoadPhase;
 
-/// What goes wrong.
+/// A fault of the goodput experiment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// Three backends are killed, and return at the end.
+    /// Three backends are killed, and restarted at the end.
     Crash,
-    /// Three accept connections and requests, and never answer.
+    /// Three backends accept requests and never respond.
     Hang,
-    /// Three take ten times as long.
+    /// Three backends take ten times as long.
     Slow,
-    /// Three answer with 500 or 503 at once.
+    /// Three backends respond immediately with 500 or 503.
     Errors,
-    /// Three are killed for five seconds in every ten.
+    /// Three backends are down for five of every ten seconds.
     Flap,
-    /// One answers every tenth request with 500, and its health check finds nothing.
+    /// One backend responds to every tenth request with 500, and passes its health checks.
     Grey,
-    /// The link of one backend's host is cut: packets vanish, nobody is told.
+    /// The link of one backend's host drops all packets.
     Node,
-    /// Each backend is asked to end, and started again, one after the other.
+    /// Each backend in turn gets SIGTERM and is restarted.
     Roll,
-    /// Half as much again as all backends can serve.
+    /// The load is 150 % of the capacity.
     Overload,
 }
 
-/// What is done.
+/// An action on the backend with this index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Kills a backend.
+    /// Sends SIGKILL.
     Kill(usize),
-    /// Starts it again.
+    /// Restarts the backend.
     Start(usize),
-    /// Tells it its mood.
-    Tell(usize, Mood),
-    /// Asks it to end.
+    /// Injects or ends a fault.
+    SetBehavior(usize, Behavior),
+    /// Sends SIGTERM.
     Terminate(usize),
-    /// Pulls the cable of its host.
-    Cut(usize),
-    /// Plugs it in.
-    Mend(usize),
+    /// Takes the link of its host down.
+    LinkDown(usize),
+    /// Brings the link up again.
+    LinkUp(usize),
 }
 
-/// When, since the fault began.
-pub type Cue = (Duration, Step);
+/// A step, and its time since the start of the fault.
+pub type TimedStep = (Duration, Step);
 
-/// Where a fault meets three.
+/// Backends that the faults affect.
 const VICTIMS: [usize; 3] = [1, 4, 7];
-/// For how long they flap down, and up.
-const FLAP: Duration = Duration::from_secs(5);
-/// What overload is, of the capacity.
-const OVERLOAD: f64 = 1.5;
+/// Time that a flapping backend is down, and then up.
+const FLAP_INTERVAL: Duration = Duration::from_secs(5);
+const OVERLOAD_FACTOR: f64 = 1.5;
 
 impl Fault {
-    /// What is done to `backends` (ten or more) when, in the order of time, if it lasts so long. At its end all is well.
-    pub fn cues(self, backends: usize, lasts: Duration) -> Vec<Cue> {
-        let moods = |mood: fn(usize) -> Mood| {
-            let begin = VICTIMS.into_iter().map(move |victim| (Duration::ZERO, Step::Tell(victim, mood(victim))));
-            begin.chain(VICTIMS.into_iter().map(|victim| (lasts, Step::Tell(victim, Mood::Well)))).collect()
+    /// The steps of the fault in chronological order, for ten or more backends. The last steps restore all backends.
+    pub fn schedule(self, backends: usize, lasts: Duration) -> Vec<TimedStep> {
+        let behaviors = |behavior: fn(usize) -> Behavior| {
+            let begin =
+                VICTIMS.into_iter().map(move |victim| (Duration::ZERO, Step::SetBehavior(victim, behavior(victim))));
+            begin
+                .chain(VICTIMS.into_iter().map(|victim| (lasts, Step::SetBehavior(victim, Behavior::Healthy))))
+                .collect()
         };
         match self {
             Self::None | Self::Overload => Vec::new(),
             Self::Crash => down(Duration::ZERO, lasts),
-            Self::Hang => moods(|_| Mood::Hang),
-            Self::Slow => moods(|_| Mood::Slow(10)),
-            Self::Errors => moods(|victim| Mood::Fail(if victim % 2 == 0 { 500 } else { 503 })),
+            Self::Hang => behaviors(|_| Behavior::Hang),
+            Self::Slow => behaviors(|_| Behavior::Slow(10)),
+            Self::Errors => behaviors(|victim| Behavior::Fail(if victim % 2 == 0 { 500 } else { 503 })),
             Self::Flap => {
-                let times = u32::try_from(lasts.as_millis().div_ceil((FLAP * 2).as_millis())).unwrap_or(u32::MAX);
-                (0..times).flat_map(|time| down(FLAP * 2 * time, lasts.min(FLAP * (2 * time + 1)))).collect()
+                let times =
+                    u32::try_from(lasts.as_millis().div_ceil((FLAP_INTERVAL * 2).as_millis())).unwrap_or(u32::MAX);
+                (0..times)
+                    .flat_map(|time| down(FLAP_INTERVAL * 2 * time, lasts.min(FLAP_INTERVAL * (2 * time + 1))))
+                    .collect()
             }
             Self::Grey => vec![
-                (Duration::ZERO, Step::Tell(VICTIMS[0], Mood::Grey(10))),
-                (lasts, Step::Tell(VICTIMS[0], Mood::Well)),
+                (Duration::ZERO, Step::SetBehavior(VICTIMS[0], Behavior::Grey(10))),
+                (lasts, Step::SetBehavior(VICTIMS[0], Behavior::Healthy)),
             ],
-            Self::Node => vec![(Duration::ZERO, Step::Cut(VICTIMS[0])), (lasts, Step::Mend(VICTIMS[0]))],
+            Self::Node => vec![(Duration::ZERO, Step::LinkDown(VICTIMS[0])), (lasts, Step::LinkUp(VICTIMS[0]))],
             Self::Roll => {
                 let slot = lasts / u32::try_from(backends).unwrap_or(u32::MAX).max(1);
                 let turn = (0..).zip(0..backends).map(|(turn, backend)| (slot * turn, backend));
@@ -90,19 +97,19 @@ impl Fault {
         }
     }
 
-    /// It takes so long to show.
-    pub const fn least(self) -> Duration {
+    /// Minimum duration for a meaningful result.
+    pub const fn min_duration(self) -> Duration {
         match self {
-            // Away, back, and away again.
-            Self::Flap => FLAP.saturating_mul(3),
+            // Down, up, and down again.
+            Self::Flap => FLAP_INTERVAL.saturating_mul(3),
             _ => Duration::ZERO,
         }
     }
 
-    /// The load before, while and after.
-    pub fn stretches(self, rate: f64, capacity: f64, [before, lasts, after]: [Duration; 3]) -> [Stretch; 3] {
-        let within = if self == Self::Overload { OVERLOAD * capacity } else { rate };
-        [Stretch { lasts: before, rate }, Stretch { lasts, rate: within }, Stretch { lasts: after, rate }]
+    /// The load before, during and after the fault.
+    pub fn phases(self, rate: f64, capacity: f64, [before, lasts, after]: [Duration; 3]) -> [LoadPhase; 3] {
+        let within = if self == Self::Overload { OVERLOAD_FACTOR * capacity } else { rate };
+        [LoadPhase { lasts: before, rate }, LoadPhase { lasts, rate: within }, LoadPhase { lasts: after, rate }]
     }
 }
 
@@ -123,7 +130,7 @@ impl fmt::Display for Fault {
     }
 }
 
-fn down(from: Duration, until: Duration) -> Vec<Cue> {
+fn down(from: Duration, until: Duration) -> Vec<TimedStep> {
     let kill = VICTIMS.map(|victim| (from, Step::Kill(victim)));
     kill.into_iter().chain(VICTIMS.map(|victim| (until, Step::Start(victim)))).collect()
 }
@@ -136,36 +143,38 @@ mod tests {
 
     use super::*;
 
-    /// What stands at the end that should not: backends away or told something, cables pulled.
-    fn left(cues: &[Cue]) -> BTreeMap<usize, String> {
+    /// Backends that are still faulty after all steps.
+    fn left(schedule: &[TimedStep]) -> BTreeMap<usize, String> {
         let mut left = BTreeMap::new();
-        for (_, step) in cues {
+        for (_, step) in schedule {
             match step {
-                Step::Kill(n) | Step::Terminate(n) | Step::Cut(n) => drop(left.insert(*n, format!("{step:?}"))),
-                Step::Tell(n, mood) if *mood != Mood::Well => drop(left.insert(*n, format!("{step:?}"))),
-                Step::Start(n) | Step::Mend(n) | Step::Tell(n, _) => drop(left.remove(n)),
+                Step::Kill(n) | Step::Terminate(n) | Step::LinkDown(n) => drop(left.insert(*n, format!("{step:?}"))),
+                Step::SetBehavior(n, behavior) if *behavior != Behavior::Healthy => {
+                    left.insert(*n, format!("{step:?}"));
+                }
+                Step::Start(n) | Step::LinkUp(n) | Step::SetBehavior(n, _) => drop(left.remove(n)),
             }
         }
         left
     }
 
     #[test]
-    fn every_fault_is_in_order_within_its_time_and_leaves_all_well() {
+    fn schedules_are_sorted_and_restore_all_backends() {
         for seconds in [4, 10, 20, 33] {
             let lasts = Duration::from_secs(seconds);
             for fault in Fault::value_variants() {
-                let cues = fault.cues(10, lasts);
-                assert!(cues.is_sorted_by_key(|(at, _)| *at), "{fault}: {cues:?}");
-                assert!(cues.iter().all(|(at, _)| *at <= lasts), "{fault}: {cues:?}");
-                assert_eq!(left(&cues), BTreeMap::new(), "{fault}");
+                let schedule = fault.schedule(10, lasts);
+                assert!(schedule.is_sorted_by_key(|(at, _)| *at), "{fault}: {schedule:?}");
+                assert!(schedule.iter().all(|(at, _)| *at <= lasts), "{fault}: {schedule:?}");
+                assert_eq!(left(&schedule), BTreeMap::new(), "{fault}");
             }
         }
     }
 
     #[test]
-    fn who_flaps_is_away_for_five_seconds_of_ten() {
-        let cues = Fault::Flap.cues(10, Duration::from_secs(20));
-        let of_one: Vec<(u64, Step)> = cues
+    fn flapping_backend_is_down_for_five_of_ten_seconds() {
+        let schedule = Fault::Flap.schedule(10, Duration::from_secs(20));
+        let of_one: Vec<(u64, Step)> = schedule
             .iter()
             .filter(|(_, step)| matches!(step, Step::Kill(1) | Step::Start(1)))
             .map(|(at, step)| (at.as_secs(), *step))
@@ -174,17 +183,19 @@ mod tests {
     }
 
     #[test]
-    fn a_rolling_restart_meets_each_backend_once() {
-        let cues = Fault::Roll.cues(10, Duration::from_secs(20));
-        let ended: Vec<usize> =
-            cues.iter().filter_map(|(_, step)| if let Step::Terminate(n) = step { Some(*n) } else { None }).collect();
+    fn rolling_restart_terminates_each_backend_once() {
+        let schedule = Fault::Roll.schedule(10, Duration::from_secs(20));
+        let ended: Vec<usize> = schedule
+            .iter()
+            .filter_map(|(_, step)| if let Step::Terminate(n) = step { Some(*n) } else { None })
+            .collect();
         assert_eq!(ended, (0..10).collect::<Vec<_>>());
     }
 
     #[test]
-    fn overload_is_half_as_much_again_as_the_capacity_and_the_rest_is_the_usual_load() {
+    fn overload_is_150_percent_of_capacity_during_the_fault() {
         let times = [10, 20, 5].map(Duration::from_secs);
-        let rates = |fault: Fault| fault.stretches(600.0, 1000.0, times).map(|stretch| stretch.to_string());
+        let rates = |fault: Fault| fault.phases(600.0, 1000.0, times).map(|phase| phase.to_string());
         assert_eq!(rates(Fault::Overload), ["10:600", "20:1500", "5:600"]);
         assert_eq!(rates(Fault::Crash), ["10:600", "20:600", "5:600"]);
     }

@@ -1,4 +1,4 @@
-"""web.py ADDRESS:PORT TEXT: answers each GET with TEXT; {source}, {peer} and {path} in it are those of the request."""
+"""web.py ADDRESS:PORT TEXT: responds to each GET with TEXT; {source}, {peer} and {path} in it are those of the request."""
 
 import http.server
 import socket

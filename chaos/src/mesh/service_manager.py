@@ -1,6 +1,6 @@
-"""Runs a program as a service manager would that keeps its listening sockets (systemd's FileDescriptorStoreMax) while it restarts.
+"""A minimal service manager that keeps a program's listening sockets during restarts, like systemd's FileDescriptorStoreMax.
 
-service_manager.py COMMAND...: SIGHUP restarts it, SIGTERM ends it and this.
+service_manager.py COMMAND...: SIGHUP restarts the program, SIGTERM stops it and exits.
 """
 
 import os
@@ -9,38 +9,38 @@ import socket
 import sys
 import tempfile
 
-SOCKETS_MAX = 64
+MAX_SOCKETS = 64
 FIRST = 3  # sd_listen_fds(3)
 SIGNALS = {signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD}
-LOOK_EVERY = 0.05  # seconds
+POLL_INTERVAL = 0.05  # seconds
 
 
 def take(notices, kept):
-    """Takes all that the program has told of sockets."""
+    """Handles the pending FDSTORE and FDSTOREREMOVE notifications."""
     while True:
         try:
-            text, sockets, _, _ = socket.recv_fds(notices, 4096, SOCKETS_MAX)
+            text, sockets, _, _ = socket.recv_fds(notices, 4096, MAX_SOCKETS)
         except BlockingIOError:
             return
         for number in sockets:
             os.set_inheritable(number, False)
-        said = dict(line.split("=", 1) for line in text.decode().splitlines())
-        name = said.get("FDNAME")
-        if "FDSTORE" in said:
+        fields = dict(line.split("=", 1) for line in text.decode().splitlines())
+        name = fields.get("FDNAME")
+        if "FDSTORE" in fields:
             kept.setdefault(name, []).extend(sockets)
-        elif "FDSTOREREMOVE" in said:
+        elif "FDSTOREREMOVE" in fields:
             for old in kept.pop(name, []):
                 os.close(old)
 
 
 def start(command, kept):
-    """Starts it with what was kept, and gives its process id."""
+    """Starts the program with the stored sockets, and returns its process id."""
     child = os.fork()
     if child:
         return child
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     sockets = [number for of_name in kept.values() for number in of_name]
-    # Out of the way first: the numbers that they get may be those of others.
+    # Move the sockets to high numbers first, because their target numbers may be in use.
     high = [os.dup2(number, 200 + at) for at, number in enumerate(sockets)]
     for at, number in enumerate(high):
         os.dup2(number, FIRST + at, inheritable=True)
@@ -60,14 +60,14 @@ def main(command):
     kept = {}
     while True:
         child = start(command, kept)
-        while not (asked := signal.sigtimedwait(SIGNALS, LOOK_EVERY)):
+        while not (asked := signal.sigtimedwait(SIGNALS, POLL_INTERVAL)):
             take(notices, kept)
         asked = asked.si_signo
         if asked != signal.SIGCHLD:
             os.kill(child, signal.SIGTERM)
         while os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             take(notices, kept)
-            signal.sigtimedwait({signal.SIGCHLD}, LOOK_EVERY)
+            signal.sigtimedwait({signal.SIGCHLD}, POLL_INTERVAL)
         _, status = os.waitpid(child, 0)
         take(notices, kept)
         signal.sigtimedwait({signal.SIGCHLD}, 0)

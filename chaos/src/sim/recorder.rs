@@ -1,10 +1,12 @@
+//! Records false positives, detection times and traffic of a simulation.
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
+use starling_gossip::sim::Sent;
 use starling_gossip::{Engine, Event, State, View};
 use starling_proto::NodeId;
-
-use super::traffic::Traffic;
 
 /// A false state of a member is no false positive for this long after the end of a partition between the two.
 const PARTITION_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -17,7 +19,7 @@ pub(super) struct Recorder {
     states: Vec<Option<State>>,
     /// The observer lists the subject as up, but sends it no requests. Indexed like `states`.
     avoided: Vec<bool>,
-    pub(super) status: Vec<NodeStatus>,
+    status: Vec<NodeStatus>,
     /// No packet passes between the two. Indexed like `states`.
     partitioned: Vec<bool>,
     /// The end of the last partition between two nodes.
@@ -39,7 +41,7 @@ pub(super) struct Recorder {
 
 /// The real state of a node.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct NodeStatus {
+struct NodeStatus {
     /// The process runs since this time.
     pub(super) since: Option<Duration>,
     /// It had a fault that may make it a false accuser and a justified suspect. Never reset.
@@ -373,5 +375,181 @@ impl Recorder {
     }
 }
 
+/// Traffic of each second.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    seconds: Vec<Second>,
+    /// Datagrams that did not fit into the socket buffer of their receiver.
+    pub(super) overrun: u64,
+}
+
+/// Means over all nodes for one second.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Second {
+    /// Bytes of UDP payload.
+    pub(super) gossip: f64,
+    /// Of the node that sent most.
+    pub(super) gossip_max: f64,
+    /// Bytes of requests and responses over QUIC.
+    pub(super) control: f64,
+    pub(super) packets: f64,
+}
+
+impl Traffic {
+    /// Adds a second, with what each node sent.
+    pub(super) fn on_second(&mut self, nodes: impl ExactSizeIterator<Item = Sent>) {
+        let (count, mut most, mut sum) = (nodes.len().max(1) as f64, 0, Sent::default());
+        for sent in nodes {
+            most = most.max(sent.gossip_bytes);
+            sum.gossip_bytes += sent.gossip_bytes;
+            sum.control_bytes += sent.control_bytes;
+            sum.datagrams += sent.datagrams;
+            self.overrun += sent.overrun;
+        }
+        self.seconds.push(Second {
+            gossip: sum.gossip_bytes as f64 / count,
+            gossip_max: most as f64,
+            control: sum.control_bytes as f64 / count,
+            packets: sum.datagrams as f64 / count,
+        });
+    }
+
+    /// The mean of a value over some seconds.
+    pub(super) fn mean(&self, range: Range<usize>, of: impl Fn(&Second) -> f64) -> Option<f64> {
+        let seconds = self.seconds.get(range.start..range.end.min(self.seconds.len()))?;
+        (!seconds.is_empty()).then(|| seconds.iter().map(of).sum::<f64>() / seconds.len() as f64)
+    }
+
+    /// The maximum of a value from a second on.
+    pub(super) fn peak(&self, from: usize, of: impl Fn(&Second) -> f64) -> Option<f64> {
+        self.seconds.get(from..)?.iter().map(of).reduce(f64::max)
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use starling_gossip::State::{Alive, Down, Suspect};
+    use starling_proto::NodeId;
+
+    use super::Recorder;
+    use super::*;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// Four nodes that list each other as alive.
+    fn recorder() -> Recorder {
+        let mut recorder = Recorder::new((0..4).map(|n: u8| NodeId::from_bytes([n; 16])));
+        (0..4).for_each(|n| recorder.on_start(n, at(0)));
+        assert!(recorder.all_run() && !recorder.is_converged());
+        for observer in 0..4 {
+            (0..4).for_each(|subject| recorder.change(observer, subject, Some(Alive), at(1)));
+        }
+        assert!(recorder.is_converged());
+        assert_eq!(recorder.converged_at, at(1));
+        recorder.measured_from = Some(at(2));
+        recorder
+    }
+
+    #[test]
+    fn crash_is_recorded_per_witness_and_is_no_false_positive() {
+        let mut recorder = recorder();
+        recorder.on_end(3, at(10));
+        recorder.change(0, 3, Some(Suspect), at(12));
+        recorder.change(0, 3, Some(Down), at(14));
+        recorder.change(1, 3, Some(Down), at(15));
+        // Node 2 ends before it could detect the outage.
+        recorder.on_end(2, at(16));
+        let outage = &recorder.outages[0];
+        assert_eq!(outage.detected.clone().into_iter().collect::<Vec<_>>(), [(0, at(14)), (1, at(15))]);
+        assert_eq!(outage.witnesses.iter().copied().collect::<Vec<_>>(), [0, 1]);
+        assert_eq!((recorder.false_positives.downs, recorder.false_positives.suspicions), (0, 0));
+        recorder.change(0, 3, Some(Alive), at(17));
+        assert_eq!(recorder.false_positives.resurrected, 1);
+    }
+
+    #[test]
+    fn suspicion_of_healthy_node_is_a_false_positive() {
+        let mut recorder = recorder();
+        recorder.on_fault(3, true, at(5));
+        recorder.change(3, 0, Some(Suspect), at(6));
+        recorder.change(3, 0, Some(Down), at(7));
+        let found = &recorder.false_positives;
+        assert_eq!((found.suspicions, found.downs, found.downs_at_healthy, found.evicted.len()), (1, 1, 0, 0));
+        recorder.change(1, 0, Some(Down), at(8));
+        let found = &recorder.false_positives;
+        assert_eq!((found.downs, found.downs_at_healthy, found.evicted.len(), found.first), (2, 1, 1, Some(at(8))));
+        assert!(!recorder.is_converged());
+        recorder.change(1, 0, Some(Alive), at(9));
+        recorder.change(3, 0, Some(Alive), at(9));
+        assert!(recorder.is_converged());
+        assert_eq!(recorder.converged_at, at(9));
+    }
+
+    #[test]
+    fn faulty_node_is_evicted_once_all_healthy_nodes_list_it_as_down() {
+        let mut recorder = recorder();
+        recorder.on_fault(3, true, at(5));
+        recorder.change(0, 3, Some(Down), at(7));
+        recorder.change(1, 3, Some(Down), at(8));
+        assert_eq!(recorder.faulty_nodes[&3].avoided_at, None);
+        recorder.change(2, 3, Some(Down), at(9));
+        assert_eq!(recorder.faulty_nodes[&3].avoided_at, Some(at(9)));
+        assert_eq!(recorder.false_positives.downs, 0);
+        recorder.on_second(at(34));
+        recorder.change(2, 3, Some(Alive), at(35));
+        recorder.on_second(at(35));
+        assert_eq!((recorder.faulty_nodes[&3].samples, recorder.faulty_nodes[&3].routed_samples), (3, 1));
+    }
+
+    #[test]
+    fn down_across_a_partition_is_no_false_positive_until_grace_period_after_heal() {
+        let mut recorder = recorder();
+        recorder.set_partitions(at(5), |a, b| (a < 2) != (b < 2));
+        recorder.change(0, 3, Some(Down), at(9));
+        assert!(recorder.is_converged(), "partitioned nodes need not list each other");
+        recorder.set_partitions(at(20), |_, _| false);
+        assert!(!recorder.is_converged());
+        recorder.change(0, 3, Some(Alive), at(22));
+        assert_eq!((recorder.is_converged(), recorder.converged_at), (true, at(22)));
+        recorder.change(0, 3, Some(Down), at(49));
+        assert_eq!(recorder.false_positives.downs, 0);
+        recorder.change(0, 3, Some(Alive), at(51));
+        recorder.change(0, 3, Some(Down), at(52));
+        assert_eq!(recorder.false_positives.downs, 1);
+    }
+
+    #[test]
+    fn flapping_node_counts_as_evicted_though_it_is_up() {
+        let mut recorder = recorder();
+        recorder.on_fault(3, true, at(10));
+        for (observer, second) in [(0, 12), (1, 13), (2, 14)] {
+            assert_eq!(recorder.faulty_nodes[&3].avoided_at, None);
+            recorder.set_avoided(observer, 3, true, at(second));
+        }
+        assert_eq!(recorder.faulty_nodes[&3].avoided_at, Some(at(14)));
+        recorder.on_second(at(50));
+        recorder.set_avoided(2, 3, false, at(50));
+        recorder.on_second(at(51));
+        assert_eq!((recorder.faulty_nodes[&3].samples, recorder.faulty_nodes[&3].routed_samples), (6, 1));
+        assert_eq!(recorder.false_positives.avoided, 0);
+        recorder.set_avoided(0, 1, true, at(52));
+        assert_eq!(recorder.false_positives.avoided, 1, "a healthy one");
+    }
+
+    #[test]
+    fn traffic_is_reported_per_second_as_mean_and_maximum() {
+        let mut traffic = Traffic::default();
+        let sent = |datagrams, gossip_bytes, control_bytes| Sent { datagrams, gossip_bytes, control_bytes, overrun: 0 };
+        traffic.on_second([sent(2, 200, 0), sent(1, 100, 0), sent(0, 0, 0), sent(0, 0, 40)].into_iter());
+        traffic.on_second([Sent::default(); 4].into_iter());
+        let first = Second { gossip: 75.0, gossip_max: 200.0, control: 10.0, packets: 0.75 };
+        assert_eq!(traffic.seconds[0], first);
+        assert_eq!(traffic.mean(0..2, |second| second.gossip), Some(37.5));
+        assert_eq!(traffic.peak(1, |second| second.gossip), Some(0.0));
+        assert_eq!(traffic.mean(5..9, |second| second.gossip), None);
+    }
+}

@@ -1,3 +1,5 @@
+//! Aggregates the samples of all runs, and checks the bounds.
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -5,44 +7,44 @@ use serde::Serialize;
 
 use super::scenario::Bound;
 
-/// What a scenario showed.
+/// Results of a scenario.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// Of which scenario.
+    /// Name of the scenario.
     pub scenario: String,
-    /// Of how many nodes.
+    /// Number of nodes.
     pub nodes: usize,
     /// The seed of the first run.
     pub seed: u64,
-    /// How many runs.
+    /// Number of runs.
     pub runs: u64,
-    /// A hash over all packets, views and events, of each run: one hash, one run.
+    /// Hash of all packets, views and events of each run.
     pub traces: Vec<String>,
-    /// Figures by name. `null` is never: it did not come about.
+    /// Figures by name. `null` means that the event never happened.
     pub figures: BTreeMap<String, Option<f64>>,
-    /// What it cost this machine, engines and simulator together. Not a function of the seed.
+    /// CPU time and memory of the engines and the simulator. These are not reproducible.
     pub cost: BTreeMap<String, f64>,
-    /// The bounds, and whether they hold.
+    /// Result of each bound.
     pub bounds: Vec<Verdict>,
 }
 
-/// A bound, and whether it holds.
+/// Result of checking one bound.
 #[derive(Debug, Clone, Serialize)]
 pub struct Verdict {
-    /// The figure.
+    /// Name of the figure.
     pub figure: String,
-    /// Its value.
+    /// Measured value.
     pub value: Option<f64>,
-    /// In words.
+    /// The bound as text.
     pub bound: String,
-    /// Does it hold?
+    /// True if the bound holds.
     pub good: bool,
 }
 
 impl Report {
-    /// Do all bounds hold?
+    /// True if all bounds hold.
     #[must_use]
-    pub fn is_good(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.bounds.iter().all(|verdict| verdict.good)
     }
 
@@ -92,14 +94,14 @@ impl fmt::Display for Figure {
     }
 }
 
-/// What was measured, put together over runs.
+/// Measurements, aggregated over runs.
 #[derive(Debug, Default)]
 pub(super) struct Samples {
-    /// Told by their percentiles.
+    /// Reported as percentiles.
     spreads: BTreeMap<String, Vec<f64>>,
-    /// Added up over the runs.
+    /// Summed over the runs.
     sums: BTreeMap<String, f64>,
-    /// The worst of the runs counts; `None` is worse than any.
+    /// Maximum of the runs; `None` if any run has `None`.
     worst: BTreeMap<String, Option<f64>>,
 }
 
@@ -144,7 +146,7 @@ impl Samples {
     }
 }
 
-/// The smallest value that at least that share of all don't exceed (nearest rank).
+/// Percentile by the nearest-rank method.
 pub(crate) fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
     sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied().filter(|value| value.is_finite())
 }

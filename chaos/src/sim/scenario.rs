@@ -1,66 +1,66 @@
+//! The TOML format of scenarios.
+
 use std::time::Duration;
 
 use anyhow::ensure;
 use serde::Deserialize;
 use starling_gossip::sim::Plane;
 
-use super::span::Span;
-
-/// What happens to a simulated mesh, and what it must reach: a file in TOML.
+/// The faults of a simulation, and the bounds for its results.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// What it is about, in a sentence.
+    /// Description, in one sentence.
     pub about: String,
-    /// How many nodes, the seeds included.
+    /// Number of nodes, including the seeds.
     pub nodes: usize,
-    /// How many of them are seeds.
+    /// Number of seeds.
     #[serde(default = "one")]
     pub seeds: usize,
-    /// Which seeds a node dials.
+    /// Seeds that each node dials.
     #[serde(default)]
     pub dials: Dials,
     /// The nodes start within this time, evenly spread.
     #[serde(default = "Scenario::default_start_over")]
     pub start_over: Span,
-    /// Time zero of the faults: `true` waits until all list all as alive, and `quiet` more; `false` is the first start.
+    /// With `true`, time zero is `quiet` after all nodes list each other as alive. With `false`, it is the first start.
     #[serde(default = "Scenario::default_joined")]
     pub joined: bool,
-    /// All know all from the start, as if each had joined by each: for the SWIM part alone, without a bootstrap.
+    /// All nodes know each other from the start. This measures SWIM without a bootstrap.
     #[serde(default)]
     pub acquainted: bool,
-    /// How long the mesh is left alone before time zero. The idle figures are of its second half.
+    /// Idle time before time zero. The idle figures cover its second half.
     #[serde(default)]
     pub quiet: Span,
-    /// How long it goes on from time zero.
+    /// Duration from time zero on.
     pub length: Span,
-    /// The network.
+    /// Latency and loss of the network.
     #[serde(default)]
     pub network: Network,
-    /// What differs from the engine's defaults.
+    /// Overrides of the engine's defaults.
     #[serde(default)]
     pub engine: EngineSettings,
-    /// A second run with this engine, to be compared with.
+    /// Engine settings of a second run, for comparison.
     pub baseline: Option<EngineSettings>,
-    /// Runs whose samples are put together, each with a seed of its own.
+    /// Number of runs, each with its own seed. Their samples are aggregated.
     #[serde(default = "one")]
     pub runs: u64,
-    /// The faults.
+    /// Faults to inject.
     #[serde(default, rename = "fault")]
     pub faults: Vec<Fault>,
-    /// What must be reached.
+    /// Bounds for the figures.
     #[serde(default, rename = "bound")]
     pub bounds: Vec<Bound>,
 }
 
-/// Which seeds a node dials. Seeds always dial the other seeds, and nobody else.
+/// Seeds that a node dials. Seeds always dial only the other seeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Dials {
-    /// All of them.
+    /// All seeds.
     #[default]
     All,
-    /// One: node n dials seed n modulo the number of seeds.
+    /// Node n dials seed n modulo the number of seeds.
     One,
 }
 
@@ -68,17 +68,17 @@ pub enum Dials {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Network {
-    /// One way, evenly between the two: packets overtake one another.
+    /// Range of the one-way latency. It is uniformly distributed, so packets are reordered.
     pub latency: [Span; 2],
-    /// Share of packets that get lost.
+    /// Share of lost packets.
     pub loss: f64,
-    /// Share of datagrams that arrive twice.
+    /// Share of duplicated datagrams.
     pub duplicate: f64,
-    /// Share of datagrams that come late, by up to a second.
+    /// Share of datagrams that are delayed by up to a second.
     pub late: f64,
-    /// What a node takes to accept one connection and to answer its join; joins wait for one another.
+    /// Time to accept a connection and respond to its join. A node handles one join at a time.
     pub accept: Span,
-    /// Live data connections of each node to others.
+    /// Open data connections per node.
     pub links: usize,
 }
 
@@ -95,126 +95,125 @@ impl Default for Network {
     }
 }
 
-/// What differs from the engine's defaults.
+/// Overrides of the engine's defaults.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EngineSettings {
     /// `false`: plain SWIM.
     pub lifeguard: Option<bool>,
-    /// How long a suspect has, at least and at most.
+    /// Minimum and maximum suspicion timeout.
     pub suspicion: Option<[Span; 2]>,
-    /// The most members.
+    /// Maximum number of members.
     pub member_limit: Option<usize>,
 }
 
-/// Something that happens to some nodes, once or again and again.
+/// A single or repeated fault of some nodes.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
-    /// What it does.
+    /// Kind of fault.
     pub does: FaultKind,
-    /// When, from time zero.
+    /// Start, since time zero.
     #[serde(default)]
     pub at: Span,
-    /// For how long; to the end if it is not said.
+    /// Duration; by default until the end.
     #[serde(rename = "for")]
     pub lasts: Option<Span>,
-    /// Again after this, at other nodes if they are picked.
+    /// Interval of repetitions. With `count` or `share`, each affects other nodes.
     pub every: Option<Span>,
-    /// How many times in all.
+    /// Number of occurrences.
     #[serde(default = "one")]
     pub times: usize,
-    /// How many nodes, picked by the seed among those that no other fault picked; seeds are not picked.
+    /// Number of randomly picked nodes. Seeds and nodes of other faults are never picked.
     pub count: Option<usize>,
-    /// Which share of the nodes, picked in the same way.
+    /// Like `count`, as a share of all nodes.
     pub share: Option<f64>,
-    /// Which nodes; the seeds come first.
+    /// Indexes of the affected nodes; the seeds come first.
     pub nodes: Option<Vec<usize>>,
 }
 
-/// What can happen to a node.
+/// Kind of a fault.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub enum FaultKind {
-    /// Killed; started again after it.
+    /// The process is killed, and restarted at the end of the fault.
     Crash {
-        /// Its disk is gone when it comes back.
+        /// The node restarts with an empty disk.
         #[serde(default)]
         fresh: bool,
     },
-    /// SIGSTOP, and SIGCONT after it.
+    /// SIGSTOP, and SIGCONT at the end of the fault.
     Suspend,
-    /// A process that seldom gets the CPU: blocked, and at work, in turns of random length between the two.
+    /// CPU starvation: the process alternates between blocked and running.
     Starve {
-        /// Blocked for.
+        /// Range of the blocked time.
         blocked: [Span; 2],
-        /// At work for.
+        /// Range of the running time.
         works: [Span; 2],
     },
-    /// A process that runs, and whose packets are stuck, both ways, in turns of random length between the two: what
-    /// Lifeguard's authors did to their nodes.
+    /// The process runs, but its packets are held back intermittently in both directions, as in the Lifeguard paper.
     Stall {
-        /// Stuck for.
+        /// Range of the time for which packets are held back.
         blocked: [Span; 2],
-        /// Moving for.
+        /// Range of the time for which packets pass.
         works: [Span; 2],
     },
-    /// Loses packets of everyone but itself.
+    /// Packet loss between the node and all others.
     Loss {
-        /// Share of those to it.
+        /// Share of lost incoming packets.
         #[serde(default)]
         ingress: f64,
-        /// Share of those from it.
+        /// Share of lost outgoing packets.
         #[serde(default)]
         egress: f64,
     },
-    /// Cut from all nodes that are not in the same fault.
+    /// Partition between the affected nodes and all others.
     Cut {
-        /// Which way packets do not pass.
+        /// Blocked direction.
         #[serde(default)]
-        way: Way,
-        /// Which packets do not pass.
+        way: Direction,
+        /// Blocked kind of packets.
         #[serde(default)]
         plane: Plane,
-        /// On for this long, off for as long, and so on.
+        /// Interval at which the partition toggles.
         flip: Option<Span>,
     },
-    /// The clock on the wall jumps.
+    /// The wall clock jumps.
     Clock {
-        /// By so many seconds.
+        /// Offset, in seconds.
         by: i64,
     },
-    /// Leaves, and its process ends two seconds later.
+    /// The node leaves gracefully, and exits two seconds later.
     Leave,
 }
 
-/// A direction, as seen from the nodes of the fault.
+/// Direction of packets, relative to the affected nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Way {
-    /// Both.
+pub enum Direction {
+    /// Incoming and outgoing.
     #[default]
     Both,
-    /// What is sent to them.
+    /// Incoming.
     In,
-    /// What they send.
+    /// Outgoing.
     Out,
 }
 
-/// What a figure must reach. A figure that could not be measured misses it.
+/// Limits for a figure. A figure that could not be measured violates them.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bound {
-    /// Its name in the report.
+    /// Name of the figure in the report.
     pub figure: String,
-    /// At most this.
+    /// Maximum.
     pub most: Option<f64>,
-    /// At least this.
+    /// Minimum.
     pub least: Option<f64>,
 }
 
 impl Scenario {
-    /// Reads one, with `nodes` in place of what it says if that is given.
+    /// Parses and validates a scenario. `nodes` overrides its number of nodes.
     pub fn try_new(text: &str, nodes: Option<usize>) -> anyhow::Result<Self> {
         let mut scenario: Self = toml::from_str(text)?;
         scenario.nodes = nodes.unwrap_or(scenario.nodes);
@@ -250,4 +249,46 @@ impl Scenario {
 
 fn one<T: From<u8>>() -> T {
     1.into()
+}
+
+/// A duration in a scenario: `200us`, `150ms`, `20s`, `5m`, `1h`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Span(pub Duration);
+
+impl TryFrom<String> for Span {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let wrong = || format!("'{text}' is not a duration; write a number and us, ms, s, m or h");
+        let unit = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?;
+        let (number, unit) = text.split_at(unit);
+        let seconds = match unit {
+            "us" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3_600.0,
+            _ => return Err(wrong()),
+        };
+        let number: f64 = number.parse().map_err(|_| wrong())?;
+        Duration::try_from_secs_f64(number * seconds).map(Self).map_err(|_| wrong())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn span_is_parsed_from_number_and_unit() {
+        let span = |text: &str| Span::try_from(text.to_owned());
+        for (text, micros) in [("200us", 200), ("1.5ms", 1_500), ("20s", 20_000_000), ("2m", 120_000_000)] {
+            assert_eq!(span(text), Ok(Span(Duration::from_micros(micros))), "{text}");
+        }
+        assert_eq!(span("1h"), Ok(Span(Duration::from_hours(1))));
+        for text in ["", "5", "s", "5 s", "-1s", "1d", "1e400s"] {
+            assert!(span(text).is_err(), "{text}");
+        }
+    }
 }

@@ -1,5 +1,4 @@
-//! Administrative commands of a running mesh: what they change, what they leave alone, and signing on a machine without an
-//! agent.
+//! Administrative commands in a running mesh: their effects and side effects, and signing without an agent.
 
 use std::fs;
 use std::time::Duration;
@@ -7,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use starling_chaos::{MeshOfHosts, MeshPlan, Output, Program, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Runs commands with the directory of the authority, or with another key.
 struct Administration {
@@ -17,7 +16,7 @@ struct Administration {
 impl Administration {
     fn start(name: &str, hosts: usize) -> Self {
         let mesh = MeshPlan::new(name, hosts).start(|_, _| {});
-        mesh.wait_until_whole(SOON);
+        mesh.wait_until_converged(WAIT_TIMEOUT);
         Self { mesh }
     }
 
@@ -80,17 +79,17 @@ fn administrative_commands_end_nothing_of_others() {
     };
     let recovery_key = enroller(&["shop/*"], &[]).stderr;
     at.mesh.starling(0, &["identity", "--renew"]).expect_success("the certificate is renewed");
-    // More rights of an enroller leave its certificates valid; fewer need a word.
+    // Extending an enroller's rights keeps its certificates valid; reducing them is refused.
     enroller(&["shop/*", "bank/*"], &[]).expect_success("the enroller may grant more");
     assert_eq!(at.mesh.json(0, &["identity"])["issuer"], "node-2");
-    at.mesh.wait_until_whole(Duration::ZERO);
+    at.mesh.wait_until_converged(Duration::ZERO);
     let refused = enroller(&["pay/*"], &[]);
     assert!(!refused.status.success() && refused.stderr.contains("--service shop/* --service bank/*"), "{refused:?}");
     let elsewhere = at.path("other");
     let refused = at.owner(&["ca", "enroller", "--name", "node-2", "--out", &elsewhere, "--service", "*/*"]);
     assert!(!refused.status.success() && refused.stderr.contains("is an enroller already"), "{refused:?}");
 
-    // An editor keeps what she has.
+    // Changing an editor's namespaces keeps the editor's policies.
     let alice = at.administrator("alice", &["editor", "--namespace", "shop"]);
     let by_alice = |arguments: &[&str]| {
         at.mesh.starling(1, &[arguments, &["--key", &alice]].concat()).expect_success(&arguments.join(" ")).to_owned()
@@ -114,7 +113,7 @@ fn administrative_commands_end_nothing_of_others() {
     at.done(&["admin", "remove", "alice"]);
     assert_eq!(at.names(2, "AuthorizationPolicy"), ["cart"], "the deleted policy is back, or the other one ended");
 
-    // A stolen key: what it has refused stays.
+    // Revocations signed by a stolen key stay in effect.
     let bob = at.administrator("bob", &["operator"]);
     let lost = "0123456789abcdef0123456789abcdef";
     at.mesh.starling(1, &["revoke", lost, "--key", &bob]).expect_success("a key is revoked");
@@ -148,16 +147,16 @@ fn administrative_commands_end_nothing_of_others() {
 fn host_that_is_off_is_revoked_by_name_with_a_file_from_another_machine() {
     let mut at = Administration::start("offline", 3);
     at.mesh.kill9(2);
-    wait_until(SOON, "the host is down", || at.mesh.state(0, 2).as_deref() == Some("down"));
-    // The agent has not seen the host since its start.
+    wait_until(WAIT_TIMEOUT, "the host is down", || at.mesh.state(0, 2).as_deref() == Some("down"));
+    // After a restart, the agent has never seen the host.
     at.mesh.kill9(0);
     at.mesh.start_agent(0);
-    wait_until(SOON, "the agent is back", || at.mesh.state(0, 1).as_deref() == Some("alive"));
+    wait_until(WAIT_TIMEOUT, "the agent is back", || at.mesh.state(0, 1).as_deref() == Some("alive"));
     let known = at.path("mesh.signed");
     let signed = at.mesh.starling(0, &["get", "all", "--signed"]);
     fs::write(&known, signed.expect_success("the documents are written")).unwrap();
 
-    // No agent is at this socket.
+    // No agent listens on this socket.
     let (ca, out, nowhere) = (at.mesh.ca(), at.path("revocation.signed"), at.path("nowhere.sock"));
     let offline = |arguments: &[&str]| at.mesh.starling(1, &[arguments, &["--dir", &ca, "--admin", &nowhere]].concat());
     let refused = offline(&["policy", "default", "deny"]);
@@ -169,6 +168,6 @@ fn host_that_is_off_is_revoked_by_name_with_a_file_from_another_machine() {
     }
     assert_eq!(at.names(0, "Revocation").len(), 1);
     at.mesh.start_agent(2);
-    wait_until(SOON, "the host is refused", || at.mesh.agent(2).log().contains("revoked"));
+    wait_until(WAIT_TIMEOUT, "the host is refused", || at.mesh.agent(2).log().contains("revoked"));
     assert_ne!(at.mesh.state(0, 2).as_deref(), Some("alive"));
 }

@@ -1,6 +1,6 @@
-//! `capture::install` on real hosts: an ordinary user's node behind it, and programs that know nothing.
+//! `capture::install` on real hosts, with an unprivileged node and unmodified programs.
 //!
-//! What must run inside a host is this test binary once more, with [`ROLE`] saying which part it plays.
+//! Code that must run inside a host is this test binary again, with the environment variable [`ROLE`].
 
 use std::collections::BTreeSet;
 use std::env;
@@ -22,22 +22,22 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 const ROLE: &str = "STARLING_TEST_ROLE";
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// This binary as a program that plays a part.
+/// This test binary in a role.
 fn role(net: &Net, role: &str) -> Program {
-    let mut program = Program::new(net.within_reach(&env::current_exe().unwrap()));
-    program.args(["--exact", "capture::plays_its_role", "--ignored", "--nocapture"]).env(ROLE, role);
+    let mut program = Program::new(net.accessible_to_all(&env::current_exe().unwrap()));
+    program.args(["--exact", "capture::runs_its_role", "--ignored", "--nocapture"]).env(ROLE, role);
     program
 }
 
-fn play(net: &Net, part: &str) -> Output {
-    net.host(0).run_program(&role(net, part))
+fn run_role(net: &Net, name: &str) -> Output {
+    net.host(0).run_program(&role(net, name))
 }
 
 #[test]
 #[ignore = "the other tests run this inside their hosts"]
-fn plays_its_role() {
+fn runs_its_role() {
     let role = env::var(ROLE).expect("a role to play");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     // The user that runs the node.
@@ -64,7 +64,7 @@ fn plays_its_role() {
     }
 }
 
-/// Renews the lease all the time: its elements get older nevertheless, and are there at once after an installation.
+/// Renews the lease continuously. Its set elements must still age, and must be present right after an installation.
 fn keep_lease(config: CaptureConfig) {
     let selection = Selection { ports: [80].into(), ..Selection::default() };
     let config = CaptureConfig { selection, resolver: None, ..config };
@@ -79,7 +79,9 @@ fn keep_lease(config: CaptureConfig) {
             String::from_utf8(set.stdout).unwrap()
         };
         assert!(elements().contains("expires 9s"));
-        wait_until(SOON, "two seconds pass without a change of the rules", || elements().contains("expires 7s"));
+        wait_until(WAIT_TIMEOUT, "two seconds pass without a change of the rules", || {
+            elements().contains("expires 7s")
+        });
     }
 }
 
@@ -89,7 +91,7 @@ fn vips() -> VirtualIpTable {
     vips
 }
 
-/// The part of a node that matters here: names, and an answer that tells where a captured connection wanted to go.
+/// A minimal node: it serves DNS, and responds with the original destination of each captured connection.
 async fn node() {
     let vips = Arc::new(vips());
     let zone = Zone::try_new("mesh", Arc::clone(&vips)).unwrap();
@@ -113,15 +115,15 @@ async fn node() {
             continue;
         }
         let body = format!("{:?} {}", vips.service_of(*destination.ip()), destination.port());
-        let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let mut request = [0; 4096];
         if stream.read(&mut request).await.is_ok_and(|length| length > 0) {
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
 }
 
-/// The host's own resolver: it knows `orders.example` and nothing else.
+/// The host's original resolver, which knows only `orders.example`.
 async fn resolver() {
     let others = VirtualIpTable::in_memory(VirtualIpRange::try_new("127.88.0.0/16".parse().unwrap()).unwrap());
     others.observe(&["orders".parse().unwrap()], SystemTime::now());
@@ -137,7 +139,7 @@ fn get(host: &Host, url: &str) -> Option<String> {
 
 fn web_server(host: &Host) -> Process {
     let server = host.spawn(Program::new("python3").args(["-m", "http.server", "80", "--bind", "0.0.0.0"]));
-    wait_until(SOON, "the web server answers", || get(host, "http://127.0.0.1/").is_some());
+    wait_until(WAIT_TIMEOUT, "the web server responds", || get(host, "http://127.0.0.1/").is_some());
     server
 }
 
@@ -145,24 +147,24 @@ const ORIGINAL: &str = "# the host's own\nnameserver 127.0.0.9\noptions timeout:
 
 #[test]
 fn lease_changes_the_rules_only_when_it_is_due() {
-    play(&Net::new("lease", 1), "lease").expect_success("the lease");
+    run_role(&Net::new("lease", 1), "lease").expect_success("the lease");
 }
 
 #[test]
-fn after_the_install_an_unprivileged_node_gets_what_goes_to_a_vip_and_a_program_on_port_80_is_left_alone() {
+fn vip_traffic_reaches_unprivileged_node_and_port_80_stays_usable() {
     let net = Net::new("redirect", 1);
     let host = net.host(0);
     let _bystander = web_server(host);
     fs::write(host.resolv_conf(), ORIGINAL).unwrap();
     let _resolver = host.spawn(&role(&net, "resolver"));
-    play(&net, "install").expect_success("install");
-    play(&net, "install").expect_success("install again");
-    assert!(play(&net, "status").stdout.contains("redirect=true resolver=true"));
-    assert!(play(&net, "probe").stdout.contains("works=false"), "no node is there yet");
-    assert_eq!(get(host, "http://127.77.9.9/"), None, "and without one, nobody else answers for it");
+    run_role(&net, "install").expect_success("install");
+    run_role(&net, "install").expect_success("install again");
+    assert!(run_role(&net, "status").stdout.contains("redirect=true resolver=true"));
+    assert!(run_role(&net, "probe").stdout.contains("works=false"), "no node is there yet");
+    assert_eq!(get(host, "http://127.77.9.9/"), None, "and without one, no other program responds on a VIP");
 
     let _node = host.spawn(role(&net, "node").unprivileged());
-    wait_until(SOON, "the node is found", || play(&net, "probe").stdout.contains("works=true"));
+    wait_until(WAIT_TIMEOUT, "the node is found", || run_role(&net, "probe").stdout.contains("works=true"));
     assert_eq!(get(host, "http://orders.mesh/").as_deref(), Some("Some(ServiceName(orders)) 80"));
     assert_eq!(get(host, "http://ORDERS.default.mesh:9999/").as_deref(), Some("Some(ServiceName(orders)) 9999"));
     assert!(
@@ -176,8 +178,8 @@ fn after_the_install_an_unprivileged_node_gets_what_goes_to_a_vip_and_a_program_
     assert!(resolve("orders.example").starts_with("127.88."), "other names go to the host's own resolver");
     assert_eq!(resolve("nobody.mesh"), "");
 
-    play(&net, "uninstall").expect_success("uninstall");
-    play(&net, "uninstall").expect_success("uninstall again");
+    run_role(&net, "uninstall").expect_success("uninstall");
+    run_role(&net, "uninstall").expect_success("uninstall again");
     assert_eq!(fs::read_to_string(host.resolv_conf()).unwrap(), ORIGINAL);
     assert_eq!(host.run("cat", ["/etc/resolv.conf"]).stdout, ORIGINAL);
     assert_eq!(host.run("nft", ["list", "ruleset"]).stdout, "");
@@ -185,29 +187,29 @@ fn after_the_install_an_unprivileged_node_gets_what_goes_to_a_vip_and_a_program_
 }
 
 #[test]
-fn names_still_resolve_by_the_originals_when_the_node_is_gone() {
+fn names_resolve_without_a_node() {
     let net = Net::new("gone", 1);
     let host = net.host(0);
     fs::write(host.resolv_conf(), ORIGINAL).unwrap();
     let _resolver = host.spawn(&role(&net, "resolver"));
-    play(&net, "install").expect_success("install");
+    run_role(&net, "install").expect_success("install");
     let resolve = || host.run("getent", ["ahostsv4", "orders.example"]);
-    wait_until(SOON, "the host's resolver answers", || resolve().status.success());
+    wait_until(WAIT_TIMEOUT, "the host's resolver answers", || resolve().status.success());
 }
 
 #[test]
-fn without_the_install_a_program_on_port_80_is_named_and_a_low_port_gets_a_hint() {
+fn port_conflict_and_missing_privilege_are_explained_without_capture() {
     let net = Net::new("collision", 1);
     let refused = net.host(0).run_program(role(&net, "listen").unprivileged()).stdout;
     assert!(refused.contains("starling capture install") && refused.contains("CAP_NET_BIND_SERVICE"), "{refused}");
     let bystander = web_server(net.host(0));
-    let named = play(&net, "listen").stdout;
+    let named = run_role(&net, "listen").stdout;
     let pid = format!("process {}", bystander.pid());
     assert!(named.contains(&pid) && named.contains("python") && named.contains("0.0.0.0:80"), "{named}");
 }
 
 #[test]
-fn an_install_without_privilege_changes_nothing_and_says_what_is_missing() {
+fn unprivileged_install_fails_with_a_hint_and_changes_nothing() {
     let net = Net::new("refused", 1);
     fs::write(net.host(0).resolv_conf(), ORIGINAL).unwrap();
     let refused = net.host(0).run_program(role(&net, "install").unprivileged());

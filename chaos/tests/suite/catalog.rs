@@ -1,22 +1,23 @@
-//! Chitchat, apart from the simulator: it keeps a clock and randomness of its own, so it runs on tokio's paused time, and
-//! is asked to converge rather than to replay. `gossip/tests/chitchat.rs` has its messages checked; here there are many nodes.
+//! Convergence and traffic of chitchat with many nodes. `gossip/tests/chitchat.rs` checks its messages.
+//!
+//! Chitchat has its own clock and randomness, so it runs on tokio's paused time instead of in the simulator.
 
-mod gate;
+mod transport;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
-use gate::Gate;
+use transport::CountingTransport;
 
-/// As `node` runs it: a round every 3 s.
+/// The interval that agents use.
 const ROUND: Duration = Duration::from_secs(3);
-/// A signed service record in base64.
-const VALUE: usize = 400;
+/// Size of a signed service record in base64.
+const VALUE_BYTES: usize = 400;
 
 struct Mesh {
     nodes: Vec<ChitchatHandle>,
-    gate: Gate,
+    transport: CountingTransport,
 }
 
 fn address(n: usize) -> SocketAddr {
@@ -25,9 +26,9 @@ fn address(n: usize) -> SocketAddr {
 }
 
 impl Mesh {
-    /// Nodes with two values each, each introduced to the one before it.
+    /// Starts nodes with two values each. Each knows only its predecessor.
     async fn new(size: usize) -> Self {
-        let gate = Gate::new(ROUND);
+        let transport = CountingTransport::new(ROUND);
         let mut nodes = Vec::new();
         for n in 0..size {
             let config = ChitchatConfig {
@@ -36,7 +37,7 @@ impl Mesh {
                 gossip_interval: ROUND,
                 listen_addr: address(n),
                 seed_nodes: Vec::new(),
-                // Nobody is ever dead: that is foca's to say, and `node` tells chitchat so by the heartbeats it lets in.
+                // Failure detection is disabled, because agents use foca for it.
                 failure_detector_config: FailureDetectorConfig {
                     phi_threshold: f64::MAX,
                     sampling_window_size: 64,
@@ -48,17 +49,17 @@ impl Mesh {
                 catchup_callback: None,
                 extra_liveness_predicate: None,
             };
-            let values = ["node", "svc/default/orders/0"].map(|key| (key.to_owned(), "x".repeat(VALUE)));
-            nodes.push(spawn_chitchat(config, values.into(), &gate).await.unwrap());
+            let values = ["node", "svc/default/orders/0"].map(|key| (key.to_owned(), "x".repeat(VALUE_BYTES)));
+            nodes.push(spawn_chitchat(config, values.into(), &transport).await.unwrap());
         }
         for (n, node) in nodes[1..].iter().enumerate() {
             node.gossip(address(n)).unwrap();
         }
-        Self { nodes, gate }
+        Self { nodes, transport }
     }
 
-    /// Nodes that hold this value of the first node, and something of every other.
-    async fn informed(&self, value: &str) -> usize {
+    /// Number of nodes that have this value of the first node, and the state of all others.
+    async fn converged(&self, value: &str) -> usize {
         let mut count = 0;
         for node in &self.nodes {
             let chitchat = node.chitchat();
@@ -71,31 +72,31 @@ impl Mesh {
         count
     }
 
-    /// Rounds until all hold all.
+    /// Number of rounds until all nodes have converged.
     async fn rounds_until(&self, value: &str) -> u32 {
         for round in 0..60 {
-            if self.informed(value).await == self.nodes.len() {
+            if self.converged(value).await == self.nodes.len() {
                 return round;
             }
             tokio::time::sleep(ROUND).await;
         }
-        panic!("{} of {} are informed after 60 rounds", self.informed(value).await, self.nodes.len());
+        panic!("{} of {} have converged after 60 rounds", self.converged(value).await, self.nodes.len());
     }
 
-    /// Bytes that a node sends in a second, over so many rounds.
+    /// Mean bytes per second that a node sends during `rounds` rounds.
     async fn bytes(&self, rounds: u32) -> f64 {
-        let before = self.gate.bytes();
+        let before = self.transport.bytes();
         tokio::time::sleep(ROUND * rounds).await;
-        (self.gate.bytes() - before) as f64 / self.nodes.len() as f64 / (ROUND * rounds).as_secs_f64()
+        (self.transport.bytes() - before) as f64 / self.nodes.len() as f64 / (ROUND * rounds).as_secs_f64()
     }
 
-    async fn play(&self) {
-        let joined = self.rounds_until(&"x".repeat(VALUE)).await;
+    async fn check_convergence(&self) {
+        let joined = self.rounds_until(&"x".repeat(VALUE_BYTES)).await;
         let all = self.bytes(10).await;
-        // The packets of gossip say now that nothing is missing.
-        self.gate.on_behind(false);
+        // Gossip now reports that no node is behind.
+        self.transport.on_behind(false);
         let idle = self.bytes(40).await;
-        self.gate.on_behind(true);
+        self.transport.on_behind(true);
         self.nodes[0].with_chitchat(|chitchat| chitchat.self_node_state().set("node", "changed")).await;
         let changed = self.rounds_until("changed").await;
         let size = self.nodes.len();
@@ -111,11 +112,11 @@ impl Mesh {
 
 #[tokio::test(start_paused = true)]
 async fn forty_nodes_converge_after_start_and_after_change_without_push() {
-    Mesh::new(40).await.play().await;
+    Mesh::new(40).await.check_convergence().await;
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "takes minutes; prints figures for docs/benchmarks.md"]
 async fn two_hundred_and_fifty_nodes_converge() {
-    Mesh::new(250).await.play().await;
+    Mesh::new(250).await.check_convergence().await;
 }

@@ -1,11 +1,11 @@
-//! Requests over random churn. The million is played by `starling-chaos churn`; here it is enough to meet every kind of end.
+//! A short run of `starling-chaos churn`, which covers every way in which a connection can end.
 
-use starling_chaos::churn::{self, ChurnPlan};
+use starling_chaos::churn::{self, ChurnOptions};
 
 #[test]
-fn no_request_gets_anothers_answer_and_nothing_leaks_whatever_is_cut() {
-    let report = churn::play(&ChurnPlan { requests: 20_000, seed: 1, connections: 32 });
-    assert!(report.is_good(), "{report}");
+fn churn_causes_no_mismatched_response_and_no_leak() {
+    let report = churn::run(&ChurnOptions { requests: 20_000, seed: 1, connections: 32 });
+    assert!(report.passed(), "{report}");
     assert!(report.answered > report.asked / 2, "{report}");
     assert!(report.cut > 0 && report.broken > 0 && !report.refused.is_empty(), "{report}");
 }

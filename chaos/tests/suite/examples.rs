@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use starling_chaos::{binary, wait_until};
 use tempfile::TempDir;
 
-/// The last block of `text` in a README: what the example prints.
+/// The expected output: the last `text` block of a README.
 fn expected(readme: &str) -> &str {
     let (_, block) = readme.rsplit_once("```text\n").expect("a README that ends with the expected output");
     block.split("```").next().unwrap_or_default()
@@ -32,34 +32,36 @@ fn two_services_print_what_their_readme_says() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected(&readme));
 }
 
-/// The shop has fixed addresses: one at a time.
+/// The shop has fixed addresses, so its tests cannot run in parallel.
 static SHOP: Mutex<()> = Mutex::new(());
 
-/// The shop, with a directory of its own for all that it writes.
+/// Command of the shop, with its own temporary directory.
 fn shop() -> (Command, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    // PostgreSQL is another user's where the shop is run by root.
+    // If root runs the shop, PostgreSQL runs as another user.
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
-    // Where SIGINT is ignored from the start, as in what a script runs in the background, no shell can heed it.
+    // A shell cannot trap SIGINT if it was ignored at its start, as it is in background jobs.
     let mut command = Command::new("env");
     command.arg("--default-signal=INT").arg(example("shop").join("run.sh"));
     command.env("STARLING", binary::starling()).env("SHOP_ORDERS", binary::shop_orders()).env("TMPDIR", dir.path());
     (command, dir)
 }
 
-/// Processes that know of this directory: by an argument, a variable, or because they run there. (Redis and `PostgreSQL`
-/// write over their arguments and variables.)
+/// Processes with this directory in their arguments, environment or working directory. Redis and `PostgreSQL` overwrite the first
+/// two.
 fn processes_of(dir: &Path) -> Vec<String> {
     let text = dir.to_str().unwrap();
-    let says = |path: PathBuf| std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text));
+    let mentions =
+        |path: PathBuf| std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text));
     let runs = |path: PathBuf| std::fs::read_link(path).is_ok_and(|cwd| cwd.starts_with(dir));
     let processes = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
-    let known = processes
-        .filter(|process| says(process.join("cmdline")) || says(process.join("environ")) || runs(process.join("cwd")));
+    let known = processes.filter(|process| {
+        mentions(process.join("cmdline")) || mentions(process.join("environ")) || runs(process.join("cwd"))
+    });
     known.map(|process| std::fs::read_to_string(process.join("comm")).unwrap_or_default().trim().to_owned()).collect()
 }
 
-fn assert_nothing_stays(dir: &Path) {
+fn assert_cleaned_up(dir: &Path) {
     wait_until(Duration::from_secs(20), "all processes of the shop end", || processes_of(dir).is_empty());
     assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0, "files stay in {}", dir.display());
 }
@@ -73,14 +75,14 @@ fn the_shop_prints_what_its_readme_says() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{}\n{stderr}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected(&readme), "{stderr}");
-    assert_nothing_stays(dir.path());
+    assert_cleaned_up(dir.path());
 }
 
 #[test]
 fn a_shop_that_is_interrupted_leaves_nothing_behind() {
     let _alone = SHOP.lock();
     let (mut command, dir) = shop();
-    // As a terminal does it: the signal goes to all of the group.
+    // Signal the whole process group, as a terminal does.
     let mut child = command.process_group(0).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let opened = lines.any(|line| line.starts_with("== alice"));
@@ -92,5 +94,5 @@ fn a_shop_that_is_interrupted_leaves_nothing_behind() {
         assert!(running.iter().any(|name| name.contains(program)), "{program} is not among {running:?}");
     }
     assert_eq!(status.code(), Some(130));
-    assert_nothing_stays(dir.path());
+    assert_cleaned_up(dir.path());
 }

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use starling_chaos::sim::Scenario;
 
-fn guide() -> String {
+fn benchmarks_page() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/benchmarks.md")).unwrap()
 }
 
-/// Those in the folder, by name.
+/// Names of the scenario files.
 fn scenarios() -> BTreeSet<String> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let files = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
@@ -29,9 +29,9 @@ fn of_row(row: &str) -> impl Iterator<Item = String> {
     commands.filter_map(|command| command.split_whitespace().next().map(str::to_owned))
 }
 
-/// Those that the tables tell of.
-fn told() -> BTreeSet<String> {
-    guide().lines().filter(|line| line.starts_with("| ")).flat_map(of_row).collect()
+/// Scenarios in the tables of the page.
+fn documented() -> BTreeSet<String> {
+    benchmarks_page().lines().filter(|line| line.starts_with("| ")).flat_map(of_row).collect()
 }
 
 #[test]
@@ -43,44 +43,44 @@ fn scenarios_of_a_row_are_read() {
 }
 
 #[test]
-fn each_scenario_stands_in_a_table_of_the_guide_and_each_that_stands_there_is_one() {
-    let (told, scenarios) = (told(), scenarios());
-    assert!(told.len() > 20, "{told:?}");
-    assert_eq!(told, scenarios);
+fn benchmarks_page_lists_exactly_the_scenario_files() {
+    let (documented, scenarios) = (documented(), scenarios());
+    assert!(documented.len() > 20, "{documented:?}");
+    assert_eq!(documented, scenarios);
 }
 
-/// A figure and what it is held to.
-type Held = (&'static str, f64);
+/// Name of a figure, and its limit.
+type Limit = (&'static str, f64);
 
-const DETECTION: [Held; 3] = [("crash.first_s.p50", 3.5), ("crash.first_s.p99", 7.0), ("crash.spread_s.p99", 2.0)];
-const LARGE: [Held; 3] = [("crash.first_s.p50", 3.5), ("crash.first_s.p99", 7.0), ("crash.spread_s.p99", 2.2)];
-const FEWER: [Held; 2] = [("wrong.downs.times_fewer", 100.0), ("baseline.wrong.downs", 1000.0)];
-const HEALTHY: [Held; 1] = [("wrong.evicted", 0.0)];
-const NOBODY: [Held; 1] = [("wrong.downs", 0.0)];
-const OUT: [Held; 1] = [("faulty.out_s", 30.0)];
-const SETTLED: [Held; 1] = [("settle_s", 10.0)];
-const PEAK: [Held; 1] = [("peak.bytes.gossip", 12_000.0)];
-const IDLE: [Held; 1] = [("idle.bytes.gossip", 1_000.0)];
-/// With 1,000 of gossip and 740 of the catalog these are 3,000.
-const CONTROL: [Held; 1] = [("idle.bytes.control", 1_260.0)];
-const CPU: [Held; 1] = [("cost.cpu_percent_of_a_core", 1.0)];
-const MEMORY: [Held; 1] = [("cost.mib_a_node", 12.0)];
-const LISTED: [Held; 1] = [("crash.unlisted", 0.0)];
+const DETECTION: [Limit; 3] = [("crash.first_s.p50", 3.5), ("crash.first_s.p99", 7.0), ("crash.spread_s.p99", 2.0)];
+const LARGE: [Limit; 3] = [("crash.first_s.p50", 3.5), ("crash.first_s.p99", 7.0), ("crash.spread_s.p99", 2.2)];
+const FEWER: [Limit; 2] = [("wrong.downs.times_fewer", 100.0), ("baseline.wrong.downs", 1000.0)];
+const HEALTHY: [Limit; 1] = [("wrong.evicted", 0.0)];
+const NO_FALSE_DOWNS: [Limit; 1] = [("wrong.downs", 0.0)];
+const OUT: [Limit; 1] = [("faulty.out_s", 30.0)];
+const SETTLED: [Limit; 1] = [("settle_s", 10.0)];
+const PEAK: [Limit; 1] = [("peak.bytes.gossip", 12_000.0)];
+const IDLE: [Limit; 1] = [("idle.bytes.gossip", 1_000.0)];
+/// Together with 1,000 for gossip and 740 for the catalog, this is 3,000.
+const CONTROL: [Limit; 1] = [("idle.bytes.control", 1_260.0)];
+const CPU: [Limit; 1] = [("cost.cpu_percent_of_a_core", 1.0)];
+const MEMORY: [Limit; 1] = [("cost.mib_a_node", 12.0)];
+const LISTED: [Limit; 1] = [("crash.unlisted", 0.0)];
 
-/// The bounds that the tables of the guide state.
-const STATED: [(&str, &[&[Held]]); 27] = [
+/// The limits in the tables of the page.
+const DOCUMENTED_LIMITS: [(&str, &[&[Limit]]); 27] = [
     ("detect", &[&DETECTION]),
     ("crash-ten", &[&DETECTION, &PEAK, &HEALTHY, &LISTED]),
     ("idle", &[&IDLE, &CONTROL, &CPU, &MEMORY]),
     ("stalled-4", &[&FEWER]),
     ("stalled-16", &[&FEWER]),
     ("stalled-32", &[&FEWER]),
-    ("starved-1", &[&NOBODY]),
-    ("starved-2", &[&NOBODY]),
-    ("starved-4", &[&NOBODY]),
-    ("starved-8", &[&NOBODY]),
-    ("starved-16", &[&NOBODY]),
-    ("starved-32", &[&NOBODY]),
+    ("starved-1", &[&NO_FALSE_DOWNS]),
+    ("starved-2", &[&NO_FALSE_DOWNS]),
+    ("starved-4", &[&NO_FALSE_DOWNS]),
+    ("starved-8", &[&NO_FALSE_DOWNS]),
+    ("starved-16", &[&NO_FALSE_DOWNS]),
+    ("starved-32", &[&NO_FALSE_DOWNS]),
     ("ingress-loss", &[&HEALTHY, &OUT]),
     ("flip-flop", &[&HEALTHY, &OUT]),
     ("one-way", &[&HEALTHY]),
@@ -90,8 +90,8 @@ const STATED: [(&str, &[&[Held]]); 27] = [
     ("split-5", &[&SETTLED]),
     ("split-60", &[&SETTLED]),
     ("swim-1000", &[&LARGE, &IDLE, &PEAK, &MEMORY]),
-    ("blocked-port", &[&NOBODY]),
-    ("suspended", &[&LISTED, &NOBODY, &SETTLED]),
+    ("blocked-port", &[&NO_FALSE_DOWNS]),
+    ("suspended", &[&LISTED, &NO_FALSE_DOWNS, &SETTLED]),
     ("clocks", &[&SETTLED]),
     ("lost-seeds", &[&SETTLED]),
     ("islands", &[&SETTLED]),
@@ -99,15 +99,15 @@ const STATED: [(&str, &[&[Held]]); 27] = [
 ];
 
 #[test]
-fn the_bounds_that_the_guide_states_are_those_of_the_scenarios() {
-    let stated: BTreeSet<String> = STATED.iter().map(|(name, _)| (*name).to_owned()).collect();
-    assert_eq!(stated, told());
-    for (name, figures) in STATED {
+fn documented_limits_match_the_scenarios() {
+    let stated: BTreeSet<String> = DOCUMENTED_LIMITS.iter().map(|(name, _)| (*name).to_owned()).collect();
+    assert_eq!(stated, documented());
+    for (name, figures) in DOCUMENTED_LIMITS {
         let scenario = scenario(name);
         for (figure, value) in figures.iter().copied().flatten() {
             let mut bounds = scenario.bounds.iter().filter(|bound| bound.figure == *figure);
-            let held = bounds.any(|bound| bound.most.or(bound.least) == Some(*value));
-            assert!(held, "{name}: {figure} is not held to {value}");
+            let is_limited = bounds.any(|bound| bound.most.or(bound.least) == Some(*value));
+            assert!(is_limited, "{name}: {figure} does not have the limit {value}");
         }
     }
 }

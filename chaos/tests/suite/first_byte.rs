@@ -1,14 +1,13 @@
-//! Services that speak first, over a long path. How late they are is measured by `starling-chaos first-byte`; here it is enough that
-//! what it measures is the path.
+//! A short run of `starling-chaos first-byte`. It checks that the measurement is valid, not its latency.
 
 use std::time::Duration;
 
-use starling_chaos::first_byte::{self, FirstBytePlan};
+use starling_chaos::first_byte::{self, FirstByteOptions};
 
 #[test]
-fn every_greeting_passes_the_relay_and_none_is_sooner_than_the_path_allows() {
-    let report = first_byte::measure(&FirstBytePlan { round_trip: Duration::from_millis(20), connections: 5 });
-    assert!(report.is_sound(), "{report}");
+fn all_greetings_pass_through_the_relay() {
+    let report = first_byte::measure(&FirstByteOptions { round_trip: Duration::from_millis(20), connections: 5 });
+    assert!(report.is_valid(), "{report}");
     assert_eq!(report.services.len(), 2, "{report}");
     for service in &report.services {
         assert_eq!((service.greetings, service.connections), (6, 6), "{report}");

@@ -1,4 +1,4 @@
-//! The harness itself, on real namespaces of this machine.
+//! Tests of the harness: hosts, partitions, processes and load.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use starling_chaos::{Host, Net, OpenLoop, Process, Program, binary, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Answers every connection on port 8000 with the host's number.
+/// Responds on port 8000 with the index of the host.
 fn serve(host: &Host) -> Process {
     let script = format!(
         "import socket\ns = socket.create_server(('0.0.0.0', 8000), backlog=512)\nwhile True:\n  c, _ = s.accept()\n  c.recv(4096)\n  \
@@ -18,11 +18,10 @@ fn serve(host: &Host) -> Process {
         host.number()
     );
     let server = host.python(&script, &[]);
-    wait_until(SOON, "the server answers on its own host", || fetch(host, host).is_some());
+    wait_until(WAIT_TIMEOUT, "the server responds on its own host", || fetch(host, host).is_some());
     server
 }
 
-/// How many requests it has answered.
 fn served(server: &Process) -> usize {
     server.log().matches("served").count()
 }
@@ -33,11 +32,11 @@ fn fetch(from: &Host, to: &Host) -> Option<String> {
     output.status.success().then_some(output.stdout)
 }
 
-/// When a process started, in ticks since the boot; `None` if it has ended. Another one may have got its id since.
+/// Start time of a process in ticks since boot, which detects a reused id; `None` if it has exited.
 fn started(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    // A zombie runs no more; it only waits to be counted.
+    // A zombie has exited.
     if fields[0] == "Z" { None } else { fields[19].parse().ok() }
 }
 
@@ -46,19 +45,19 @@ fn is_running(&(pid, since): &(u32, u64)) -> bool {
 }
 
 #[test]
-fn hosts_reach_each_other_until_a_cable_is_pulled() {
+fn hosts_reach_each_other_unless_a_link_is_down() {
     let net = Net::new("cable", 2);
     let _server = serve(net.host(1));
     assert_eq!(fetch(net.host(0), net.host(1)).as_deref(), Some("1"));
     net.host(1).link_down();
     assert_eq!(fetch(net.host(0), net.host(1)), None);
-    assert_eq!(fetch(net.host(1), net.host(1)).as_deref(), Some("1"), "the host itself lives on");
+    assert_eq!(fetch(net.host(1), net.host(1)).as_deref(), Some("1"), "the host still reaches itself");
     net.host(1).link_up();
-    wait_until(SOON, "the host is back", || fetch(net.host(0), net.host(1)).is_some());
+    wait_until(WAIT_TIMEOUT, "the host is back", || fetch(net.host(0), net.host(1)).is_some());
 }
 
 #[test]
-fn a_partition_parts_only_its_sides_and_heals_when_dropped() {
+fn partition_separates_only_its_sides_and_heals_on_drop() {
     let net = Net::new("cut", 3);
     let _servers: Vec<Process> = net.hosts().iter().map(serve).collect();
     let reach = |from: usize, to: usize| fetch(net.host(from), net.host(to)).is_some();
@@ -67,7 +66,7 @@ fn a_partition_parts_only_its_sides_and_heals_when_dropped() {
     assert!(!reach(0, 1) && !reach(1, 0));
     assert!(reach(1, 2) && reach(2, 1));
     drop(other);
-    assert!(reach(2, 0) && !reach(1, 0), "one cut healed, the other stands");
+    assert!(reach(2, 0) && !reach(1, 0), "one cut healed, the other remains");
     drop(cut);
     assert!(reach(0, 1) && reach(1, 0));
 }
@@ -76,25 +75,25 @@ fn a_partition_parts_only_its_sides_and_heals_when_dropped() {
 fn kill9_ends_all_that_runs_on_a_host_and_nothing_else() {
     let net = Net::new("kill", 2);
     let mut other = net.host(0).spawn(Program::new("sleep").arg("1000"));
-    // A child that leaves its parent's process group must go, too.
+    // A child in another process group must be killed, too.
     let mut program = net.host(1).spawn(Program::new("sh").args(["-c", "setsid sleep 1000 & exec sleep 1000"]));
-    wait_until(SOON, "both run", || net.host(1).process_count() == 2);
+    wait_until(WAIT_TIMEOUT, "both run", || net.host(1).process_count() == 2);
     net.host(1).kill9();
-    wait_until(SOON, "the host is empty", || net.host(1).process_count() == 0);
-    assert!(!program.wait(SOON).success());
+    wait_until(WAIT_TIMEOUT, "the host is empty", || net.host(1).process_count() == 0);
+    assert!(!program.wait(WAIT_TIMEOUT).success());
     assert!(other.is_running());
     let _again = serve(net.host(1));
 }
 
 #[test]
-fn a_stopped_process_stands_still_and_goes_on() {
+fn stopped_process_resumes_after_sigcont() {
     let net = Net::new("stop", 1);
     let mut server = serve(net.host(0));
     server.stop();
     assert_eq!(fetch(net.host(0), net.host(0)), None);
     assert!(server.is_running());
     server.cont();
-    wait_until(SOON, "it goes on", || fetch(net.host(0), net.host(0)).is_some());
+    wait_until(WAIT_TIMEOUT, "the server resumes", || fetch(net.host(0), net.host(0)).is_some());
 }
 
 #[test]
@@ -109,7 +108,7 @@ fn each_host_has_a_loopback_and_a_resolv_conf_of_its_own() {
 }
 
 #[test]
-fn an_unprivileged_program_can_not_take_a_low_port_and_root_of_a_host_can() {
+fn only_root_of_a_host_binds_a_low_port() {
     let net = Net::new("user", 1);
     let mut bind = Program::new("/usr/bin/python3");
     bind.args(["-c", "import socket; socket.create_server(('127.0.0.1', 80))"]);
@@ -119,14 +118,14 @@ fn an_unprivileged_program_can_not_take_a_low_port_and_root_of_a_host_can() {
 }
 
 #[test]
-fn the_load_finds_the_requests_that_a_dead_server_fails() {
+fn load_reports_failures_after_the_server_is_killed() {
     let net = Net::new("load", 2);
     let server = serve(net.host(1));
     let url = format!("http://{}:8000/", net.host(1).address());
     let good = OpenLoop::new(&url, 100, Duration::from_secs(1)).start_on(net.host(0)).report();
     assert_eq!((good.sent, good.failed), (100, 0), "{good}");
     let load = OpenLoop::new(&url, 100, Duration::from_secs(4)).start_on(net.host(0));
-    wait_until(SOON, "requests of the second load are answered", || served(&server) > 110);
+    wait_until(WAIT_TIMEOUT, "requests of the second load succeed", || served(&server) > 110);
     drop(server);
     let report = load.report();
     assert_eq!(report.sent, 400);
@@ -136,14 +135,16 @@ fn the_load_finds_the_requests_that_a_dead_server_fails() {
 }
 
 #[test]
-fn latency_counts_from_when_a_request_was_due() {
+fn latency_counts_from_the_scheduled_time() {
     let net = Net::new("stall", 1);
     let mut server = serve(net.host(0));
     let load = OpenLoop::new("http://127.0.0.1:8000/", 50, Duration::from_secs(3)).start_on(net.host(0));
-    wait_until(SOON, "requests are answered", || served(&server) > 10);
+    wait_until(WAIT_TIMEOUT, "requests succeed", || served(&server) > 10);
     server.stop();
     let paused = std::time::Instant::now();
-    wait_until(SOON, "half a second of standstill", || paused.elapsed() > Duration::from_millis(500));
+    wait_until(WAIT_TIMEOUT, "the server is stopped for half a second", || {
+        paused.elapsed() > Duration::from_millis(500)
+    });
     server.cont();
     let report = load.report();
     assert_eq!(report.failed, 0, "{report}");
@@ -165,7 +166,7 @@ fn nothing_stays_behind_even_after_a_panic() {
         panic!("on purpose");
     }));
     assert!(panicked.is_err());
-    wait_until(SOON, "all processes are gone", || !processes.iter().any(is_running));
+    wait_until(WAIT_TIMEOUT, "all processes are gone", || !processes.iter().any(is_running));
     assert!(!directory.exists());
 }
 
@@ -184,11 +185,11 @@ fn the_hosts_of_a_killed_process_end_with_it() {
     owner.kill().unwrap();
     owner.wait().unwrap();
     let is_its_directory = |name: &str| name.starts_with(&format!("starling-hold-{}-", owner.id()));
-    wait_until(SOON, "its files are gone", || {
+    wait_until(WAIT_TIMEOUT, "its files are gone", || {
         let names = fs::read_dir(std::env::temp_dir()).unwrap().flatten();
         !names.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| is_its_directory(&name))
     });
-    wait_until(SOON, "its hosts are gone", || !processes.iter().any(is_running));
+    wait_until(WAIT_TIMEOUT, "its hosts are gone", || !processes.iter().any(is_running));
 }
 
 #[test]
@@ -204,13 +205,13 @@ fn an_ordinary_user_can_have_hosts_too() {
         .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&checked.stdout);
-    assert!(checked.status.success(), "{said}{}", String::from_utf8_lossy(&checked.stderr));
-    assert!(said.contains("in a user namespace"), "{said}");
+    let stdout = String::from_utf8_lossy(&checked.stdout);
+    assert!(checked.status.success(), "{stdout}{}", String::from_utf8_lossy(&checked.stderr));
+    assert!(stdout.contains("in a user namespace"), "{stdout}");
 }
 
 #[test]
-fn many_nets_stand_side_by_side() {
+fn concurrent_networks_use_the_same_addresses() {
     let nets: Vec<Net> = (0..3).map(|number| Net::new(&format!("side-{number}"), 2)).collect();
     let _servers: Vec<Process> = nets.iter().map(|net| serve(net.host(1))).collect();
     assert_eq!(nets[0].host(1).address(), nets[1].host(1).address());

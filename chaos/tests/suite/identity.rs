@@ -1,4 +1,4 @@
-//! Certificates of a running mesh: hosts join with a token, renew by themselves, and are shut out.
+//! Certificates in a running mesh: joining with a token, automatic renewal, and revocation.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::json;
 use starling_chaos::{MeshOfHosts, MeshPlan, OpenLoop, Output, Process, Program, changes, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn identity(mesh: &MeshOfHosts, number: usize) -> String {
     mesh.host(number).directory().join("identity").display().to_string()
@@ -23,7 +23,7 @@ fn make_enroller(mesh: &MeshOfHosts, number: usize) -> Output {
     make_enroller_for(mesh, number, "7d")
 }
 
-/// The same, for certificates that last so long.
+/// Like [`make_enroller`], with a lifetime for the certificates.
 #[track_caller]
 fn make_enroller_for(mesh: &MeshOfHosts, number: usize, lifetime: &str) -> Output {
     let (ca, out, name) = (mesh.ca(), identity(mesh, number), format!("node-{number}"));
@@ -43,7 +43,7 @@ fn token(mesh: &MeshOfHosts, name: &str, more: &[&str]) -> String {
     mesh.starling(0, &arguments).expect_success("a token is made").trim().to_owned()
 }
 
-/// Joins anew: the host has nothing but the program and the token.
+/// Removes the host's identity, and joins with a token.
 fn join(mesh: &MeshOfHosts, number: usize, token: &str) -> Output {
     let directory = identity(mesh, number);
     let _ = fs::remove_dir_all(&directory);
@@ -62,14 +62,14 @@ fn renew(mesh: &MeshOfHosts, number: usize) {
 
 #[test]
 fn host_joins_with_a_token_and_each_other_use_is_refused_with_the_reason() {
-    let mut mesh = MeshPlan::new("join", 3).seeds(1).lay_out(|_, _| {});
+    let mut mesh = MeshPlan::new("join", 3).seeds(1).prepare(|_, _| {});
     mesh.start_agent(0);
-    wait_until(SOON, "the first node is up", || mesh.members(0).len() == 1);
+    wait_until(WAIT_TIMEOUT, "the first node is up", || mesh.members(0).len() == 1);
     make_enroller(&mesh, 0);
     let first = token(&mesh, "node-1", &[]);
     join(&mesh, 1, &first).expect_success("a host joins");
     mesh.start_agent(1);
-    wait_until(SOON, "it is a member", || mesh.state(0, 1).as_deref() == Some("alive"));
+    wait_until(WAIT_TIMEOUT, "it is a member", || mesh.state(0, 1).as_deref() == Some("alive"));
 
     refused(&join(&mesh, 2, &first), "the token was used already, by the node with the id");
     refused(&join(&mesh, 2, &first[..first.len() - 8]), "token");
@@ -78,7 +78,7 @@ fn host_joins_with_a_token_and_each_other_use_is_refused_with_the_reason() {
     mesh.starling(0, &["token", "revoke", &revoked, "--dir", &mesh.ca()]).expect_success("the token is revoked");
     refused(&join(&mesh, 2, &revoked), "the token is revoked");
     let short = token(&mesh, "other", &["--ttl", "1s"]);
-    wait_until(SOON, "the token ends", || {
+    wait_until(WAIT_TIMEOUT, "the token ends", || {
         mesh.starling(2, &["join", &short, "--name", "node-2", "--dir", &identity(&mesh, 2)]).stderr.contains("ended")
     });
     mesh.set_clock(2, "-1h");
@@ -136,12 +136,12 @@ fn start_pod(mesh: &mut MeshOfHosts, number: usize, fingerprint: &str, token: &s
     mesh.start_agent(number);
 }
 
-/// Stands in the configuration until the mesh has a fingerprint.
+/// Placeholder in the configuration until the mesh has a fingerprint.
 const NO_FINGERPRINT: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
 #[test]
 fn pod_joins_with_its_service_account_token_and_serves() {
-    let mut mesh = MeshPlan::new("pods", 3).seeds(1).lay_out(|number, node| {
+    let mut mesh = MeshPlan::new("pods", 3).seeds(1).prepare(|number, node| {
         let file = |name: &str| node.identity().with_file_name(name).display().to_string();
         let (jwks, token) = (file("jwks.json"), file("token"));
         if number == 0 {
@@ -156,29 +156,29 @@ fn pod_joins_with_its_service_account_token_and_serves() {
     let jwks = mesh.host(0).directory().join("jwks.json");
     fs::write(&jwks, old.key_set()).unwrap();
     mesh.start_agent(0);
-    wait_until(SOON, "the first node is up", || mesh.members(0).len() == 1);
+    wait_until(WAIT_TIMEOUT, "the first node is up", || mesh.members(0).len() == 1);
     make_enroller(&mesh, 0);
-    wait_until(SOON, "the mesh has a fingerprint", || mesh.json(0, &["identity"])["fingerprint"].is_string());
+    wait_until(WAIT_TIMEOUT, "the mesh has a fingerprint", || mesh.json(0, &["identity"])["fingerprint"].is_string());
     let fingerprint = mesh.json(0, &["identity"])["fingerprint"].as_str().unwrap().to_owned();
 
     // The pod has the name of a host, and its configuration that of another one.
     start_pod(&mut mesh, 1, &fingerprint, &cluster.token("node-0"));
-    wait_until(SOON, "a token of an unknown key is refused", || mesh.agent(1).log().contains("signature"));
+    wait_until(WAIT_TIMEOUT, "a token of an unknown key is refused", || mesh.agent(1).log().contains("signature"));
     fs::write(&jwks, cluster.key_set()).unwrap();
     start_pod(&mut mesh, 1, &fingerprint, &cluster.token("node-0"));
     let is_up = |mesh: &MeshOfHosts, name: &str| mesh.members(0).contains(&(name.to_owned(), "alive".to_owned()));
-    wait_until(SOON, "the pod is a member", || is_up(&mesh, "node-0.default.pod"));
+    wait_until(WAIT_TIMEOUT, "the pod is a member", || is_up(&mesh, "node-0.default.pod"));
     assert!(is_up(&mesh, "node-0") && mesh.members(0).len() == 2, "{:?}", mesh.members(0));
     let _program = mesh.host(1).web_server("127.0.0.1:8080", "ok");
-    wait_until(SOON, "the pod serves", || {
+    wait_until(WAIT_TIMEOUT, "the pod serves", || {
         mesh.host(0).run("curl", ["-sS", "-m", "2", "http://127.0.0.1:9001/"]).stdout.trim() == "ok"
     });
 
     // A token stolen from the first pod.
     start_pod(&mut mesh, 2, &fingerprint, &cluster.token("node-0"));
-    wait_until(SOON, "its UID is used", || mesh.agent(2).log().contains("this pod has joined already"));
+    wait_until(WAIT_TIMEOUT, "its UID is used", || mesh.agent(2).log().contains("this pod has joined already"));
     start_pod(&mut mesh, 2, &fingerprint, &cluster.token("orders-1"));
-    wait_until(SOON, "another pod is a member", || is_up(&mesh, "orders-1.default.pod"));
+    wait_until(WAIT_TIMEOUT, "another pod is a member", || is_up(&mesh, "orders-1.default.pod"));
 }
 
 /// Holds a thousand connections, each with a request every few seconds, until SIGTERM.
@@ -220,13 +220,13 @@ fn no_request_fails_while_all_certificates_and_the_root_are_replaced() {
             node.service("orders", "127.0.0.1:8080");
         }
     });
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let _programs = [1, 2, 3].map(|number| mesh.host(number).web_server("127.0.0.1:8080", "ok"));
-    wait_until(SOON, "all instances are found", || mesh.instances(0, "orders") == 3);
+    wait_until(WAIT_TIMEOUT, "all instances are found", || mesh.instances(0, "orders") == 3);
     make_enroller(&mesh, 0);
     make_enroller(&mesh, 1);
     let mut holder = mesh.host(0).python(HOLDER, &[]);
-    wait_until(SOON, "a thousand connections are open", || holder.log().contains("open"));
+    wait_until(WAIT_TIMEOUT, "a thousand connections are open", || holder.log().contains("open"));
     let load = OpenLoop::new("http://127.0.0.1:9001/", 100, Duration::from_secs(12)).start_on(mesh.host(0));
     let ca = mesh.ca();
     let run = |arguments: &[&str]| mesh.starling(0, arguments).expect_success("the authorities change").to_owned();
@@ -236,20 +236,20 @@ fn no_request_fails_while_all_certificates_and_the_root_are_replaced() {
     (0..4).for_each(|number| renew(&mesh, number));
     // Its certificates stay valid, and the nodes renew at the other enroller.
     run(&["ca", "remove", "node-1", "--dir", &ca]);
-    wait_until(SOON, "all renew at the enroller that is left", || {
+    wait_until(WAIT_TIMEOUT, "all renew at the enroller that is left", || {
         (0..4).all(|number| mesh.json(number, &["identity"])["issuer"] == "node-0")
     });
     let report = load.report();
     assert!(report.failed == 0 && report.sent > 1_000, "{report}");
     holder.terminate();
-    wait_until(SOON, "the connections are closed", || holder.log().contains("failed"));
+    wait_until(WAIT_TIMEOUT, "the connections are closed", || holder.log().contains("failed"));
     assert!(holder.log().contains("\n0 failed"), "{}", holder.log());
 }
 
 #[test]
 fn renewal_needs_one_enroller_and_nothing_breaks_without() {
     let mut mesh = MeshPlan::new("enrollers", 3).start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     make_enroller(&mesh, 0);
     make_enroller(&mesh, 1);
     mesh.kill9(0);
@@ -264,56 +264,56 @@ fn renewal_needs_one_enroller_and_nothing_breaks_without() {
 #[test]
 fn node_returns_long_after_its_certificate_ended_and_a_revoked_one_does_not() {
     const LATER: &str = "+17d";
-    let mut mesh = MeshPlan::new("expired", 2).seeds(1).lay_out(|_, _| {});
+    let mut mesh = MeshPlan::new("expired", 2).seeds(1).prepare(|_, _| {});
     mesh.start_agent(0);
-    wait_until(SOON, "the first node is up", || mesh.members(0).len() == 1);
+    wait_until(WAIT_TIMEOUT, "the first node is up", || mesh.members(0).len() == 1);
     make_enroller(&mesh, 0);
     join(&mesh, 1, &token(&mesh, "node-1", &[])).expect_success("a host joins");
     mesh.start_agent(1);
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     mesh.kill9(1);
     mesh.kill9(0);
 
-    // Ten days after its certificate ended, and the root was replaced meanwhile.
+    // Ten days after the certificate expired, with a replaced root.
     mesh.set_clock(0, LATER);
     mesh.set_clock(1, LATER);
     mesh.start_agent(0);
-    wait_until(SOON, "the enroller is up", || mesh.members(0).len() == 1);
+    wait_until(WAIT_TIMEOUT, "the enroller is up", || mesh.members(0).len() == 1);
     let ca = mesh.ca();
     mesh.starling(0, &["ca", "rotate", "--dir", &ca]).expect_success("there is a new root");
     mesh.starling(0, &["ca", "remove", "root", "--dir", &ca]).expect_success("the old root is gone");
     mesh.start_agent(1);
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
 
     mesh.starling(0, &["revoke", "node-1", "--dir", &ca]).expect_success("it is revoked");
-    wait_until(SOON, "it is shut out", || mesh.state(0, 1).as_deref() == Some("down"));
+    wait_until(WAIT_TIMEOUT, "it is shut out", || mesh.state(0, 1).as_deref() == Some("down"));
     mesh.kill9(1);
-    // All certificates have ended, that of the only enroller, too.
+    // All certificates expire, including that of the only enroller.
     renew(&mesh, 0);
     mesh.kill9(0);
     mesh.set_clock(0, "+30d");
     mesh.set_clock(1, "+30d");
     mesh.start_agent(0);
-    wait_until(SOON, "the enroller is up", || mesh.members(0).iter().any(|(_, state)| state == "alive"));
+    wait_until(WAIT_TIMEOUT, "the enroller is up", || mesh.members(0).iter().any(|(_, state)| state == "alive"));
     mesh.start_agent(1);
-    wait_until(SOON, "it gets no certificate", || mesh.agent(1).log().contains("revoked"));
+    wait_until(WAIT_TIMEOUT, "it gets no certificate", || mesh.agent(1).log().contains("revoked"));
     assert_ne!(mesh.state(0, 1).as_deref(), Some("alive"));
 }
 
-/// A mesh whose certificates are all of its enroller, node 0, and whose clocks can be set while it runs.
+/// A mesh whose certificates are all from the enroller node-0, and whose clocks can be set while it runs.
 fn mesh_with_clocks(name: &str, hosts: usize, lifetime: &str) -> MeshOfHosts {
-    let mut mesh = MeshPlan::new(name, hosts).lay_out(|_, _| {});
+    let mut mesh = MeshPlan::new(name, hosts).prepare(|_, _| {});
     for number in 0..hosts {
         mesh.set_clock(number, "+0");
         mesh.start_agent(number);
     }
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     make_enroller_for(&mesh, 0, lifetime);
     (0..hosts).for_each(|number| renew(&mesh, number));
     mesh
 }
 
-/// End of the certificate that the enroller has issued; empty if the node uses another one meanwhile.
+/// Expiry of the node's certificate; empty if it is not from the enroller.
 fn end_of_certificate(mesh: &MeshOfHosts, number: usize) -> String {
     let identity = mesh.json(number, &["identity"]);
     let is_renewed = identity["issuer"] == "node-0";
@@ -324,13 +324,13 @@ fn end_of_certificate(mesh: &MeshOfHosts, number: usize) -> String {
 fn running_nodes_return_after_all_certificates_ended_in_a_partition() {
     let mut mesh = mesh_with_clocks("cut-off", 3, "1h");
     let cut = mesh.net().partition(&[0], &[1, 2]);
-    wait_until(SOON, "the enroller is gone", || mesh.state(1, 0).as_deref() == Some("down"));
+    wait_until(WAIT_TIMEOUT, "the enroller is gone", || mesh.state(1, 0).as_deref() == Some("down"));
     (0..3).for_each(|number| mesh.set_clock(number, "+70m"));
-    wait_until(SOON, "the others have no certificate", || {
+    wait_until(WAIT_TIMEOUT, "the others have no certificate", || {
         [1, 2].map(|number| mesh.agent(number).log().contains("not renewed")) == [true; 2]
     });
     drop(cut);
-    mesh.wait_until_whole(Duration::from_mins(2));
+    mesh.wait_until_converged(Duration::from_mins(2));
 }
 
 #[test]
@@ -339,26 +339,26 @@ fn clocks_that_jump_for_a_moment_leave_certificates_that_are_valid() {
     let set_clocks = |mesh: &mut MeshOfHosts, offset: &str| (0..3).for_each(|number| mesh.set_clock(number, offset));
     let ends = |mesh: &MeshOfHosts| [0, 1, 2].map(|number| end_of_certificate(mesh, number));
     let first = ends(&mesh);
-    // All are due to be renewed, and still valid.
+    // All certificates are due for renewal, and still valid.
     set_clocks(&mut mesh, "+2d");
-    wait_until(SOON, "all notice it", || {
+    wait_until(WAIT_TIMEOUT, "all notice it", || {
         (0..3).all(|number| mesh.agent(number).log().contains("the clock of this host has jumped"))
     });
     set_clocks(&mut mesh, "+0");
     assert_eq!(ends(&mesh), first);
-    // All have ended, and are renewed.
+    // All certificates have expired, and are renewed.
     set_clocks(&mut mesh, "+10d");
     wait_until(Duration::from_mins(2), "all have other certificates", || {
         ends(&mesh).iter().zip(&first).all(|(end, first)| end > first)
     });
     let wrong = ends(&mesh);
     set_clocks(&mut mesh, "+0");
-    wait_until(SOON, "all have certificates of today", || {
+    wait_until(WAIT_TIMEOUT, "all have certificates of today", || {
         ends(&mesh).iter().zip(&wrong).all(|(end, wrong)| !end.is_empty() && end < wrong)
     });
     mesh.kill9(2);
     mesh.start_agent(2);
-    mesh.wait_until_whole(Duration::from_mins(2));
+    mesh.wait_until_converged(Duration::from_mins(2));
 }
 
 #[test]
@@ -381,14 +381,14 @@ fn whole_mesh_returns_after_two_months_off() {
 #[test]
 fn renewed_certificate_is_in_use_while_the_disk_refuses_it() {
     let mut mesh = MeshPlan::new("disk", 2).unprivileged().start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     make_enroller(&mesh, 0);
     renew(&mesh, 1);
     let (directory, first) = (identity(&mesh, 1), end_of_certificate(&mesh, 1));
     let allow = |mode| fs::set_permissions(&directory, Permissions::from_mode(mode)).unwrap();
     let problem = |mesh: &MeshOfHosts| mesh.json(1, &["identity"])["problem"].as_str().unwrap_or_default().to_owned();
     allow(0o555);
-    wait_until(SOON, "the certificate is renewed", || {
+    wait_until(WAIT_TIMEOUT, "the certificate is renewed", || {
         renew(&mesh, 1);
         end_of_certificate(&mesh, 1) > first
     });
@@ -402,45 +402,45 @@ fn renewed_certificate_is_in_use_while_the_disk_refuses_it() {
     wait_until(Duration::from_mins(2), "it is on disk", || problem(&mesh).is_empty());
     mesh.kill9(1);
     mesh.start_agent(1);
-    wait_until(SOON, "the node is back", || end_of_certificate(&mesh, 1) == renewed);
+    wait_until(WAIT_TIMEOUT, "the node is back", || end_of_certificate(&mesh, 1) == renewed);
 }
 
 #[test]
 fn damaged_certificate_is_named_and_replaced() {
     let mut mesh = MeshPlan::new("damaged", 2).start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     make_enroller(&mesh, 0);
     renew(&mesh, 1);
     let file = format!("{}/node.key", identity(&mesh, 1));
     let damage = || fs::copy(format!("{}/node.key", identity(&mesh, 0)), &file).unwrap();
     let problem = || mesh.json(1, &["identity"])["problem"].as_str().unwrap_or_default().to_owned();
     damage();
-    wait_until(SOON, "the file is named", || problem().contains(&file));
+    wait_until(WAIT_TIMEOUT, "the file is named", || problem().contains(&file));
     let checked = mesh.starling(1, &["check"]).stdout;
     assert!(checked.contains(&file), "{checked}");
     renew(&mesh, 1);
     assert_eq!(problem(), "");
-    // The same for an agent that starts.
+    // The same at the start of an agent.
     damage();
     mesh.kill9(1);
     mesh.start_agent(1);
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     assert!(mesh.agent(1).log().contains("does not belong to node.crt"));
 }
 
 #[test]
 fn host_joins_although_the_clock_of_one_seed_is_wrong() {
-    let mut mesh = MeshPlan::new("seeds", 3).lay_out(|_, _| {});
+    let mut mesh = MeshPlan::new("seeds", 3).prepare(|_, _| {});
     mesh.start_agent(0);
     mesh.start_agent(1);
-    wait_until(SOON, "two nodes are up", || mesh.members(0).len() == 2);
+    wait_until(WAIT_TIMEOUT, "two nodes are up", || mesh.members(0).len() == 2);
     make_enroller(&mesh, 0);
     make_enroller(&mesh, 1);
     let seeds = [0, 1].map(|number| format!("{}:7947", mesh.host(number).address()));
     mesh.kill9(0);
     mesh.set_clock(0, "+2h");
     mesh.start_agent(0);
-    wait_until(SOON, "both are up", || mesh.state(1, 0).as_deref() == Some("alive"));
+    wait_until(WAIT_TIMEOUT, "both are up", || mesh.state(1, 0).as_deref() == Some("alive"));
     let ca = mesh.ca();
     let made = mesh
         .starling(1, &["token", "create", "--dir", &ca, "--name", "node-2", "--seed", &seeds[0], "--seed", &seeds[1]]);
@@ -456,24 +456,26 @@ fn revocation_ends_live_connections_on_all_nodes() {
             node.listener("127.0.0.1:9001", "orders");
         }
     });
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let _program = mesh.host(4).python(changes::SERVER, &[]);
-    wait_until(SOON, "all find it", || (0..4).all(|number| mesh.instances(number, "orders") == 1));
+    wait_until(WAIT_TIMEOUT, "all find it", || (0..4).all(|number| mesh.instances(number, "orders") == 1));
     let mut clients = [0, 1, 2, 3].map(|number| mesh.host(number).python(changes::CLIENT, &[]));
-    wait_until(SOON, "all are connected", || clients.iter().all(|client| client.log().contains("open")));
+    wait_until(WAIT_TIMEOUT, "all are connected", || clients.iter().all(|client| client.log().contains("open")));
     assert!(clients.iter_mut().all(Process::is_running));
     mesh.starling(0, &["revoke", "node-4", "--dir", &mesh.ca()]).expect_success("it is revoked");
-    wait_until(SOON, "their connections end", || clients.iter_mut().all(|client| !client.is_running()));
-    wait_until(SOON, "nobody lists it as up", || (0..4).all(|number| mesh.state(number, 4).as_deref() == Some("down")));
+    wait_until(WAIT_TIMEOUT, "their connections end", || clients.iter_mut().all(|client| !client.is_running()));
+    wait_until(WAIT_TIMEOUT, "nobody lists it as up", || {
+        (0..4).all(|number| mesh.state(number, 4).as_deref() == Some("down"))
+    });
     mesh.starling(0, &["unrevoke", "node-4", "--dir", &mesh.ca()]).expect_success("it may return");
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     assert!(mesh.agent(4).is_running());
 }
 
 #[test]
-fn recovered_directory_outranks_the_stolen_one_also_where_the_thief_was_alone() {
+fn recovered_directory_outranks_the_stolen_one_after_a_partition() {
     let mesh = MeshPlan::new("recover", 3).start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let (stolen, recovered) = (mesh.ca(), mesh.net().directory().join("ca-2").display().to_string());
     let made = make_enroller(&mesh, 0);
     let recovery_key = made.stderr.lines().find_map(|line| line.strip_prefix("  ")).unwrap().to_owned();
@@ -483,7 +485,7 @@ fn recovered_directory_outranks_the_stolen_one_also_where_the_thief_was_alone() 
 
     let cut = mesh.net().partition(&[0, 1], &[2]);
     for action in ["deny", "audit", "deny"] {
-        set_default(2, action, &stolen).expect_success("the thief signs where nobody knows better");
+        set_default(2, action, &stolen).expect_success("the thief signs on the partitioned node");
     }
     let host = mesh.host(0);
     let recover = r#"echo "$1" | "$2" ca init --recover --dir "$3""#;
@@ -493,10 +495,10 @@ fn recovered_directory_outranks_the_stolen_one_also_where_the_thief_was_alone() 
     host.run_program(&program).expect_success("the directory is recovered");
     set_default(0, "audit", &recovered).expect_success("the new owner signs");
     drop(cut);
-    wait_until(SOON, "all follow the new owner", || (0..3).all(|number| default(number) == "Audit"));
+    wait_until(WAIT_TIMEOUT, "all follow the new owner", || (0..3).all(|number| default(number) == "Audit"));
 
     let refused = set_default(2, "deny", &stolen);
     assert!(!refused.status.success(), "{refused:?}");
     assert_eq!(default(2), "Audit");
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
 }

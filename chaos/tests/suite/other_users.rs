@@ -1,4 +1,4 @@
-//! Other users of a host and its neighbours get none of the traffic of its programs, and no access to services in its name.
+//! Other local users and neighbouring hosts can neither intercept a host's traffic nor call services with its identity.
 
 use std::fs;
 use std::time::Duration;
@@ -7,11 +7,10 @@ use starling_chaos::{Host, MeshOfHosts, MeshPlan, wait_until};
 
 use super::resolvers::DNS_SERVER;
 
-/// Longer than anything here takes on a slow machine.
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Takes the ports of an agent, those that it can get, and responds to all: names have the address 192.0.2.66.
-const THIEF: &str = r"
+/// Binds all ports of the agent that it can get, and responds to everything. All names resolve to 192.0.2.66.
+const PORT_THIEF: &str = r"
 import os, socket, threading
 os.setgroups([]); os.setgid(4001); os.setuid(4001)
 def take(kind, port):
@@ -46,7 +45,7 @@ fn address(host: &Host, name: &str) -> String {
 
 /// Two hosts; the second one offers `orders` and has the DNS server of the first.
 fn captured_mesh(plan: &MeshPlan) -> MeshOfHosts {
-    let mut mesh = plan.clone().seeds(2).lay_out(|number, config| {
+    let mut mesh = plan.clone().seeds(2).prepare(|number, config| {
         if number == 1 {
             config.service("orders", "127.0.0.1:8080").port(80);
         }
@@ -63,22 +62,22 @@ fn gets_nothing_after_a_crash(plan: &MeshPlan, is_privileged: bool) {
     let _names = mesh.host(1).python(DNS_SERVER, &["10.78.0.2"]);
     let _orders = mesh.host(1).web_server("127.0.0.1:8080", "orders\n");
     let get = |host: &Host| host.run("curl", ["-s", "--max-time", "5", "http://orders.mesh/"]).stdout;
-    wait_until(SOON, "services are reached", || get(mesh.host(0)) == "orders\n");
-    wait_until(SOON, "other names are found", || address(mesh.host(0), "outside.example") == "192.0.2.1");
+    wait_until(WAIT_TIMEOUT, "services are reached", || get(mesh.host(0)) == "orders\n");
+    wait_until(WAIT_TIMEOUT, "other names are found", || address(mesh.host(0), "outside.example") == "192.0.2.1");
     let service = address(mesh.host(0), "orders.mesh");
 
     mesh.agent(0).kill9();
     let host = mesh.host(0);
-    let thief = host.python(THIEF, &[]);
-    wait_until(SOON, "another user has the ports", || thief.log().contains("taken"));
+    let thief = host.python(PORT_THIEF, &[]);
+    wait_until(WAIT_TIMEOUT, "another user has the ports", || thief.log().contains("taken"));
     assert_eq!(address(host, "outside.example"), "192.0.2.1", "while the agent is off");
     assert_eq!(host.run("curl", ["-s", "--max-time", "5", &format!("http://{service}/")]).stdout, "");
 
     mesh.start_agent(0);
-    wait_until(SOON, "the agent is back", || mesh.state(0, 1).as_deref() == Some("alive"));
+    wait_until(WAIT_TIMEOUT, "the agent is back", || mesh.state(0, 1).as_deref() == Some("alive"));
     assert_eq!(address(mesh.host(0), "outside.example"), "192.0.2.1", "with the agent");
     if is_privileged {
-        wait_until(SOON, "services are reached again", || get(mesh.host(0)) == "orders\n");
+        wait_until(WAIT_TIMEOUT, "services are reached again", || get(mesh.host(0)) == "orders\n");
     }
 }
 
@@ -103,14 +102,14 @@ fn neighbours_reach_no_loopback_address_of_an_agent() {
     let (host, neighbour) = (mesh.host(0), mesh.host(1));
     let _orders = host.web_server("127.0.0.1:8080", "orders\n");
     let proxied = ["-s", "--max-time", "3", "-x", "http://127.0.0.1:4140", "http://orders.mesh/"];
-    wait_until(SOON, "the service is reached", || host.run("curl", proxied).stdout == "orders\n");
+    wait_until(WAIT_TIMEOUT, "the service is reached", || host.run("curl", proxied).stdout == "orders\n");
     // As kube-proxy and Docker set it.
     let allow = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet";
     host.run("sh", ["-c", allow]).expect_success("the host takes such packets");
     let route = "ip addr flush dev lo && ip route add 127.0.0.0/8 via 10.78.0.1 src 10.78.0.2";
     neighbour.run("sh", ["-c", &format!("{allow} && {route}")]).expect_success("the neighbour sends them");
     let direct = |port: u16| neighbour.run("curl", ["-s", "--max-time", "3", &format!("http://127.0.0.1:{port}/")]);
-    assert_eq!(direct(8080).stdout, "orders\n", "a program that does not care");
+    assert_eq!(direct(8080).stdout, "orders\n", "an ordinary program accepts such packets");
     assert_eq!(neighbour.run("curl", proxied).stdout, "");
     for port in [4141, 4150, 4191, 5391, 9001, 14, 16] {
         assert_eq!(direct(port).status.code(), Some(7), "port {port} refuses it");

@@ -1,4 +1,4 @@
-//! Authorization policies of a running mesh: who may call, who may say so, and who may read.
+//! Authorization policies in a running mesh, and the rights of administrators.
 
 use std::fs;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use starling_chaos::{MeshOfHosts, MeshPlan, Output, Process, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const WEB_TO_ORDERS: &str = "http://127.0.0.1:9001";
 const CART_TO_ORDERS: &str = "http://127.0.0.1:9002";
 
@@ -51,13 +51,15 @@ fn shop(name: &str, hosts: usize) -> (MeshOfHosts, [Process; 2]) {
             node.listener_of("127.0.0.1:9003", "db", "web").may_run("web").may_run("cart");
         }
     });
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let echo = "import socket, threading\ns = socket.create_server(('127.0.0.1', 8081))\ndef echo(c):\n    while d := c.recv(99): c.sendall(d)\nwhile True: threading.Thread(target=echo, args=(s.accept()[0],)).start()";
     let programs = [mesh.host(hosts - 1).web_server("127.0.0.1:8080", "one"), mesh.host(hosts - 1).python(echo, &[])];
-    wait_until(SOON, "all find the services", || {
+    wait_until(WAIT_TIMEOUT, "all find the services", || {
         (0..hosts - 1).all(|number| mesh.instances(number, "orders") + mesh.instances(number, "db") == 2)
     });
-    wait_until(SOON, "the program answers", || get(&mesh, 0, &format!("{WEB_TO_ORDERS}/items/1"), &[]) == "one 200");
+    wait_until(WAIT_TIMEOUT, "the program responds", || {
+        get(&mesh, 0, &format!("{WEB_TO_ORDERS}/items/1"), &[]) == "one 200"
+    });
     (mesh, programs)
 }
 
@@ -66,7 +68,9 @@ fn policy_applies_to_requests_and_open_connections_on_all_nodes_at_once() {
     let (mesh, _programs) = shop("policy", 4);
     let client = "import socket\ns = socket.create_connection(('127.0.0.1', 9003))\ns.sendall(b'hello')\nprint(s.recv(9), flush=True)\ntry:\n    s.recv(1)\nexcept OSError:\n    pass";
     let mut clients = [0, 1, 2].map(|number| mesh.host(number).python(client, &[]));
-    wait_until(SOON, "connections to db are open", || clients.iter().all(|client| client.log().contains("hello")));
+    wait_until(WAIT_TIMEOUT, "connections to db are open", || {
+        clients.iter().all(|client| client.log().contains("hello"))
+    });
 
     apply(&mesh, 0, &[ORDERS, DB].join("---"), ["--dir", &mesh.ca()]).expect_success("policies are applied");
     for number in 0..3 {
@@ -80,7 +84,7 @@ fn policy_applies_to_requests_and_open_connections_on_all_nodes_at_once() {
             assert!(denied.contains(r#""error":"denied""#) && denied.ends_with("403"), "{url}: {denied}");
         }
     }
-    wait_until(SOON, "open connections to db end", || clients.iter_mut().all(|client| !client.is_running()));
+    wait_until(WAIT_TIMEOUT, "open connections to db end", || clients.iter_mut().all(|client| !client.is_running()));
     let metrics = get(&mesh, 3, "http://127.0.0.1:4191/metrics", &[]);
     assert!(metrics.contains(r#"starling_authorization_total{action="allow",result="denied"} 9"#), "{metrics}");
 
@@ -91,7 +95,7 @@ fn policy_applies_to_requests_and_open_connections_on_all_nodes_at_once() {
 }
 
 #[test]
-fn administrators_have_their_rights_only_and_plan_names_what_would_be_denied() {
+fn administrators_have_their_rights_only_and_plan_lists_denied_calls() {
     let (mesh, _programs) = shop("administrators", 3);
     let (ca, directory) = (mesh.ca(), mesh.host(0).directory().display().to_string());
     let run = |arguments: &[&str]| mesh.starling(0, arguments);
@@ -104,7 +108,7 @@ fn administrators_have_their_rights_only_and_plan_names_what_would_be_denied() {
     }
     assert_eq!(get(&mesh, 1, &format!("{CART_TO_ORDERS}/items/1"), &[]), "one 200");
 
-    // Calls that another node made: only its administrators may ask for them.
+    // Only administrators may read the calls that another node has seen.
     let file = mesh.host(0).directory().join("policy.yaml");
     fs::write(&file, ORDERS).unwrap();
     let plan = ["plan", "-o", "json", "-f", file.to_str().unwrap(), "--remote-key"];
@@ -132,7 +136,7 @@ fn administrators_have_their_rights_only_and_plan_names_what_would_be_denied() {
 fn conflicting_changes_on_both_sides_of_a_partition_give_one_result_on_25_nodes() {
     const NODES: usize = 25;
     let mesh = MeshPlan::new("conflict", NODES).start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let (ca, key) = (mesh.ca(), mesh.host(0).directory().join("alice").display().to_string());
     mesh.starling(0, &["admin", "key", &key]).expect_success("a key is made");
     let add = ["admin", "add", "alice", &format!("{key}.pub"), "--role", "editor", "--namespace", "default"];
@@ -141,13 +145,13 @@ fn conflicting_changes_on_both_sides_of_a_partition_give_one_result_on_25_nodes(
     let callers = |policy: &Value| policy["spec"]["rules"][0]["from"][0]["service"].clone();
     let conflicts = |policy: &Value| policy["status"]["conflicts"].as_u64();
     let all_have = |caller: &str, conflicting: u64| {
-        wait_until(SOON, &format!("all have the policy for {caller} with {conflicting} conflicts"), || {
+        wait_until(WAIT_TIMEOUT, &format!("all have the policy for {caller} with {conflicting} conflicts"), || {
             (0..NODES).map(get).all(|policy| callers(&policy) == caller && conflicts(&policy) == Some(conflicting))
         });
     };
     let for_caller = |caller: &str| ORDERS.replace("service: web", &format!("service: {caller}"));
     let last = NODES - 1;
-    wait_until(SOON, "all know the editor", || {
+    wait_until(WAIT_TIMEOUT, "all know the editor", || {
         mesh.starling(last, &["admin", "list", "-o", "json"]).stdout.contains("alice")
     });
 

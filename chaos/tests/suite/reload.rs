@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use starling_chaos::{MeshOfHosts, MeshPlan, OpenLoop, Process, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Starts a program that answers with its port.
+/// Starts a web server that responds with its port.
 fn serve(mesh: &MeshOfHosts, number: usize, port: &str) -> Process {
     mesh.host(number).web_server(&format!("127.0.0.1:{port}"), port)
 }
 
-/// Writes the services of a node beside its configuration, and has the agent apply them.
+/// Writes the services of a node to `conf.d`, and reloads its agent.
 #[track_caller]
 fn offer(mesh: &MeshOfHosts, number: usize, services: &[(&str, u16)]) -> String {
     let text = |(name, port): &(&str, u16)| {
@@ -35,26 +35,26 @@ fn services_are_added_changed_and_removed_without_a_failed_request() {
             node.may_run("orders").may_run("stock");
         }
     });
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let _programs = [serve(&mesh, 1, "8080"), serve(&mesh, 1, "8081"), serve(&mesh, 2, "8080")];
     for number in [1, 2] {
         assert_eq!(offer(&mesh, number, &[("orders", 8080)]), "added service orders\n");
     }
-    wait_until(SOON, "both instances are found", || mesh.instances(0, "orders") == 2);
+    wait_until(WAIT_TIMEOUT, "both instances are found", || mesh.instances(0, "orders") == 2);
     let get = |url: &str| mesh.host(0).run("curl", ["-s", "--max-time", "10", url]).stdout;
-    wait_until(SOON, "a program answers", || get("http://127.0.0.1:9001/") == "8080");
+    wait_until(WAIT_TIMEOUT, "a program responds", || get("http://127.0.0.1:9001/") == "8080");
 
     let load =
         OpenLoop::new("http://127.0.0.1:9001/", 100, Duration::from_secs(12)).keep_alive().start_on(mesh.host(0));
     for _ in 0..3 {
         assert_eq!(offer(&mesh, 1, &[("orders", 8080), ("stock", 8081)]), "added service stock\n");
-        wait_until(SOON, "the new service is found", || mesh.instances(0, "stock") == 1);
+        wait_until(WAIT_TIMEOUT, "the new service is found", || mesh.instances(0, "stock") == 1);
         assert_eq!(offer(&mesh, 1, &[("orders", 8081), ("stock", 8081)]), "changed service orders\n");
-        wait_until(SOON, "the other program serves", || get("http://127.0.0.1:9001/") == "8081");
+        wait_until(WAIT_TIMEOUT, "the other program serves", || get("http://127.0.0.1:9001/") == "8081");
         assert_eq!(offer(&mesh, 1, &[]).lines().count(), 2);
-        wait_until(SOON, "the other node serves alone", || mesh.instances(0, "orders") == 1);
+        wait_until(WAIT_TIMEOUT, "the other node serves alone", || mesh.instances(0, "orders") == 1);
         assert_eq!(offer(&mesh, 1, &[("orders", 8080)]), "added service orders\n");
-        wait_until(SOON, "both nodes serve again", || mesh.instances(0, "orders") == 2);
+        wait_until(WAIT_TIMEOUT, "both nodes serve again", || mesh.instances(0, "orders") == 2);
     }
     let report = load.report();
     assert_eq!(report.failed, 0, "{report}");
@@ -65,7 +65,7 @@ fn configuration_with_an_error_changes_nothing() {
     let mesh = MeshPlan::new("reload-error", 1).start(|_, node| {
         node.may_run("orders");
     });
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     assert_eq!(offer(&mesh, 0, &[("orders", 8080)]), "added service orders\n");
     let file = mesh.node(0).config().with_file_name("conf.d").join("services.toml");
     fs::write(&file, "[[service]]\nname = \"orders\"\nadress = \"127.0.0.1:9\"\n[log]\nlevel = \"debug\"\n").unwrap();
@@ -85,7 +85,7 @@ fn configuration_with_an_error_changes_nothing() {
 #[test]
 fn listener_moves_to_an_overlapping_address_by_reload_and_by_restart() {
     let mut mesh = MeshPlan::new("widened", 1).managed().start(|_, _| {});
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let directory = mesh.node(0).config().with_file_name("conf.d");
     fs::create_dir_all(&directory).unwrap();
     let listen_on = |address: &str| {
@@ -97,7 +97,7 @@ fn listener_moves_to_an_overlapping_address_by_reload_and_by_restart() {
         mesh.starling(0, &["reload"]).expect_success("the listener moves");
     }
     listen_on("0.0.0.0:9001");
-    mesh.restart_agent(0, SOON);
-    mesh.wait_until_whole(SOON);
+    mesh.restart_agent(0, WAIT_TIMEOUT);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     assert!(!mesh.agent(0).log().contains("cannot listen"), "{}", mesh.agent(0).log());
 }

@@ -1,14 +1,13 @@
-//! How programs find services, and that the agent takes no port from them, on real hosts.
+//! Name resolution on real hosts, and coexistence of the agent with programs that use the same ports.
 //!
-//! Host 0 calls. Host 1 offers services, and has the DNS server of host 0 without an agent in between.
+//! Host 0 is the client. Host 1 offers services, and runs the DNS server of host 0 outside the mesh.
 
 use std::fs;
 use std::time::Duration;
 
 use starling_chaos::{Host, MeshOfHosts, MeshPlan, NodeConfig, wait_until};
 
-/// Longer than anything here takes on a slow machine.
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A DNS server on port 53 of `$1` that knows one address for `outside.example`, and no other name.
 pub(super) const DNS_SERVER: &str = r"
@@ -25,7 +24,7 @@ while True:
     server.sendto(head + query[12:end] + record, client)
 ";
 
-/// Greets a client of port 3306 after so many seconds as `$1` says.
+/// Greets each client of port 3306 after `$1` seconds.
 const LATE_GREETER: &str = r"
 import socket, sys, time
 server = socket.create_server(('127.0.0.1', 3306))
@@ -36,7 +35,7 @@ while True:
     client.close()
 ";
 
-/// Sends datagrams back on port 5353.
+/// UDP echo server on port 5353.
 const ECHO: &str = r"
 import socket
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -44,7 +43,7 @@ server.bind(('127.0.0.1', 5353))
 while True: server.sendto(*server.recvfrom(2000))
 ";
 
-/// As [`ECHO`], but each datagram after three seconds.
+/// Like [`ECHO`], with a delay of three seconds.
 const LATE_ECHO: &str = r"
 import socket, time
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -56,7 +55,7 @@ while True:
 ";
 
 /// Sends datagrams to `echo.mesh` from one socket, and prints each response.
-const LASTING_SOCKET: &str = r"
+const UDP_CLIENT: &str = r"
 import socket, time
 client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 client.connect(('echo.mesh', 5353))
@@ -68,8 +67,8 @@ while True:
     except OSError: time.sleep(0.2)
 ";
 
-/// Takes the port `$2` of `$1` on all addresses, and says so.
-const TAKE: &str = r"
+/// Binds port `$2` with protocol `$1` on all addresses, and prints `taken`.
+const BIND_PORT: &str = r"
 import socket, sys, time
 kind = socket.SOCK_STREAM if sys.argv[1] == 'tcp' else socket.SOCK_DGRAM
 taken = socket.socket(socket.AF_INET, kind)
@@ -80,19 +79,19 @@ print('taken', flush=True)
 time.sleep(600)
 ";
 
-/// Agents on both hosts, which know the services.
-fn mesh(name: &str, resolv_conf: &str, mut complete: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
-    let mut mesh = MeshPlan::new(name, 2).seeds(2).lay_out(|number, config| {
+/// Starts both agents, and waits until they know the services.
+fn mesh(name: &str, resolv_conf: &str, mut configure: impl FnMut(usize, &mut NodeConfig)) -> MeshOfHosts {
+    let mut mesh = MeshPlan::new(name, 2).seeds(2).prepare(|number, config| {
         if number == 1 {
             config.service("orders", "127.0.0.1:8000").port(8080);
             config.service("db", "127.0.0.1:3306").protocol("tcp");
             config.service("echo", "127.0.0.1:5353").protocol("udp");
         }
-        complete(number, config);
+        configure(number, config);
     });
     fs::write(mesh.host(0).resolv_conf(), resolv_conf).unwrap();
     (0..2).for_each(|number| mesh.start_agent(number));
-    wait_until(SOON, "node-0 knows the services", || {
+    wait_until(WAIT_TIMEOUT, "node-0 knows the services", || {
         ["orders", "db", "echo"].iter().all(|name| mesh.starling(0, &["endpoints", name]).stdout.contains("node-1"))
     });
     mesh
@@ -100,8 +99,8 @@ fn mesh(name: &str, resolv_conf: &str, mut complete: impl FnMut(usize, &mut Node
 
 fn install(mesh: &MeshOfHosts) {
     let config = mesh.node(0).config().display().to_string();
-    let said = mesh.starling(0, &["capture", "install", "-c", &config]);
-    assert!(!said.expect_success("install").contains("limits"), "{said:?}");
+    let output = mesh.starling(0, &["capture", "install", "-c", &config]);
+    assert!(!output.expect_success("install").contains("limits"), "{output:?}");
 }
 
 fn dig(host: &Host, server: &str, name: &str) -> String {
@@ -114,20 +113,22 @@ fn each_dns_server_of_a_host_finds_services_while_the_agent_runs_and_other_names
     const ORIGINAL: &str = "nameserver 10.78.0.2\nsearch corp.example\n";
     let mut mesh = mesh("resolvers", ORIGINAL, |_, _| {});
     let _server = mesh.host(1).python(DNS_SERVER, &[SERVER]);
-    wait_until(SOON, "the DNS server answers", || dig(mesh.host(0), SERVER, "outside.example") == "192.0.2.1");
+    wait_until(WAIT_TIMEOUT, "the DNS server responds", || dig(mesh.host(0), SERVER, "outside.example") == "192.0.2.1");
     assert_eq!(dig(mesh.host(0), SERVER, "orders.mesh"), "");
     install(&mesh);
-    wait_until(SOON, "services are found there, too", || {
+    wait_until(WAIT_TIMEOUT, "services are found there, too", || {
         dig(mesh.host(0), SERVER, "orders.mesh").starts_with("127.77.")
     });
     assert_eq!(dig(mesh.host(0), SERVER, "outside.example"), "192.0.2.1");
-    // A DHCP client writes it anew.
+    // A DHCP client rewrites the file.
     fs::write(mesh.host(0).resolv_conf(), ORIGINAL).unwrap();
     let finds = |name: &str| mesh.host(0).run("getent", ["ahostsv4", name]).status.success();
     assert!(finds("orders.mesh") && finds("outside.example"));
     mesh.kill9(0);
     let host = mesh.host(0);
-    wait_until(SOON, "other names are found without the agent", || dig(host, SERVER, "outside.example") == "192.0.2.1");
+    wait_until(WAIT_TIMEOUT, "other names are found without the agent", || {
+        dig(host, SERVER, "outside.example") == "192.0.2.1"
+    });
     assert_eq!(dig(host, SERVER, "orders.mesh"), "");
     mesh.starling(0, &["capture", "uninstall"]).expect_success("uninstall");
     assert_eq!(host.run("nft", ["list", "ruleset"]).stdout, "");
@@ -139,12 +140,12 @@ fn datagrams_reach_a_service_whose_port_a_program_of_the_host_has() {
     install(&mesh);
     let _echo = mesh.host(1).python(ECHO, &[]);
     let host = mesh.host(0);
-    wait_until(SOON, "the service has an address", || !dig(host, "127.77.0.53", "echo.mesh").is_empty());
-    let program = host.python(TAKE, &["udp", "5353"]);
-    wait_until(SOON, "the program has its port", || program.log().contains("taken"));
+    wait_until(WAIT_TIMEOUT, "the service has an address", || !dig(host, "127.77.0.53", "echo.mesh").is_empty());
+    let program = host.python(BIND_PORT, &["udp", "5353"]);
+    wait_until(WAIT_TIMEOUT, "the program has its port", || program.log().contains("taken"));
     let client = "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(5); \
                   s.connect(('echo.mesh', 5353)); s.send(b'hello'); print(s.recv(99).decode())";
-    wait_until(SOON, "the echo comes back", || host.run("python3", ["-c", client]).stdout == "hello\n");
+    wait_until(WAIT_TIMEOUT, "the echo comes back", || host.run("python3", ["-c", client]).stdout == "hello\n");
 }
 
 #[test]
@@ -153,16 +154,18 @@ fn socket_gets_late_responses_of_a_udp_service_also_after_a_restart_of_the_agent
     install(&mesh);
     let limits =
         "cd /proc/sys/net/netfilter && echo 1 >nf_conntrack_udp_timeout && echo 1 >nf_conntrack_udp_timeout_stream";
-    mesh.host(0).run("sh", ["-c", limits]).expect_success("the kernel forgets soon");
+    mesh.host(0).run("sh", ["-c", limits]).expect_success("the conntrack timeout is shortened");
     let _echo = mesh.host(1).python(LATE_ECHO, &[]);
-    wait_until(SOON, "the service has an address", || !dig(mesh.host(0), "127.77.0.53", "echo.mesh").is_empty());
-    let client = mesh.host(0).python(LASTING_SOCKET, &[]);
+    wait_until(WAIT_TIMEOUT, "the service has an address", || {
+        !dig(mesh.host(0), "127.77.0.53", "echo.mesh").is_empty()
+    });
+    let client = mesh.host(0).python(UDP_CLIENT, &[]);
     let responses = || client.log().matches("hello").count();
-    wait_until(SOON, "a response arrives", || responses() > 0);
+    wait_until(WAIT_TIMEOUT, "a response arrives", || responses() > 0);
     mesh.agent(0).kill9();
     let before = responses();
     mesh.start_agent(0);
-    wait_until(SOON, "responses arrive by the next agent", || responses() > before);
+    wait_until(WAIT_TIMEOUT, "responses arrive by the next agent", || responses() > before);
 }
 
 #[test]
@@ -177,39 +180,39 @@ fn published_port_of_a_container_does_not_take_that_of_a_service() {
                  fib daddr type local tcp dport 8080 redirect to :9000; fib daddr type local udp dport 53 redirect to :9; }; }";
     host.run("nft", [rules]).expect_success("a container publishes ports");
     let get = |url: &str| host.run("curl", ["-s", "--max-time", "5", url]).stdout;
-    wait_until(SOON, "the service has its port", || get("http://orders.mesh:8080/") == "orders");
+    wait_until(WAIT_TIMEOUT, "the service has its port", || get("http://orders.mesh:8080/") == "orders");
     assert_eq!(get("http://127.0.0.1:8080/"), "container");
 }
 
 #[test]
-fn without_an_installation_a_program_has_its_port_and_no_service_leads_to_it() {
+fn service_name_does_not_resolve_while_a_program_has_its_port_without_capture() {
     let mesh = mesh("ports", "nameserver 127.0.0.1\n", |_, config| {
         config.set("dns.listen", "127.0.0.1:53");
     });
     let host = mesh.host(0);
-    let program = host.python(TAKE, &["tcp", "8080"]);
-    wait_until(SOON, "the program has its port", || program.log().contains("taken"));
+    let program = host.python(BIND_PORT, &["tcp", "8080"]);
+    wait_until(WAIT_TIMEOUT, "the program has its port", || program.log().contains("taken"));
     let finds = || dig(host, "127.0.0.1", "orders.mesh");
     assert_eq!(finds(), "", "its address would lead to the program");
-    let said = mesh.starling(0, &["check"]).stdout;
-    assert!(said.contains("ports") && said.contains("python3"), "{said}");
+    let output = mesh.starling(0, &["check"]).stdout;
+    assert!(output.contains("ports") && output.contains("python3"), "{output}");
     drop(program);
-    wait_until(SOON, "the service has its address again", || finds().starts_with("127.77."));
-    let answers = || host.run("curl", ["-s", "--max-time", "5", "http://orders.mesh:8080/"]).status.success();
-    wait_until(SOON, "which leads to the mesh", answers);
+    wait_until(WAIT_TIMEOUT, "the service has its address again", || finds().starts_with("127.77."));
+    let responds = || host.run("curl", ["-s", "--max-time", "5", "http://orders.mesh:8080/"]).status.success();
+    wait_until(WAIT_TIMEOUT, "which leads to the mesh", responds);
 }
 
 #[test]
-fn captured_connection_that_idles_longer_than_the_kernel_remembers_it_gets_its_message() {
+fn captured_connection_survives_the_conntrack_idle_timeout() {
     let mut mesh = mesh("idle", "nameserver 10.78.0.2\n", |_, _| {});
     let _greeter = mesh.host(1).python(LATE_GREETER, &["9"]);
     install(&mesh);
     let limit = "echo 3 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
-    mesh.host(0).run("sh", ["-c", limit]).expect_success("the kernel forgets soon");
-    // The agent reads the limit when it starts, and now and then.
+    mesh.host(0).run("sh", ["-c", limit]).expect_success("the conntrack timeout is shortened");
+    // The agent reads the limit at its start, and periodically.
     mesh.kill9(0);
     mesh.start_agent(0);
     let host = mesh.host(0);
     let client = "import socket; s = socket.create_connection(('db.mesh', 3306), 30); print(s.recv(99).decode())";
-    wait_until(SOON, "the message arrives", || host.run("python3", ["-c", client]).stdout == "hello\n");
+    wait_until(WAIT_TIMEOUT, "the message arrives", || host.run("python3", ["-c", client]).stdout == "hello\n");
 }

@@ -1,12 +1,12 @@
-//! Agents restart while programs hold connections that say nothing: a database pool, event streams, `WebSocket` connections.
+//! Restarts of agents while programs hold idle connections: a database pool, event streams and `WebSocket` connections.
 
 use std::time::Duration;
 
 use starling_chaos::{MeshPlan, OpenLoop, wait_until};
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// An HTTP service on port 9000 with an event stream and a WebSocket, and a database on port 5432 that sends back what it gets.
+/// An HTTP service on port 9000 with an event stream and a WebSocket, and an echo server on port 5432.
 const SERVER: &str = r#"
 import http.server, socket, threading, time
 class Web(http.server.BaseHTTPRequestHandler):
@@ -61,15 +61,17 @@ fn no_request_is_lost_when_either_agent_restarts_beside_idle_connections() {
         }
     });
     let _server = mesh.host(1).python(SERVER, &[]);
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let url = "http://127.0.0.1:8080/";
-    wait_until(SOON, "the service is reached", || mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success());
+    wait_until(WAIT_TIMEOUT, "the service is reached", || {
+        mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success()
+    });
     let idle = mesh.host(0).python(IDLE, &[]);
-    wait_until(SOON, "all idle connections are open", || idle.log().matches("open").count() >= 15);
+    wait_until(WAIT_TIMEOUT, "all idle connections are open", || idle.log().matches("open").count() >= 15);
     let load = OpenLoop::new(url, 20, Duration::from_secs(20)).start_on(mesh.host(0));
     for number in [1, 0] {
-        mesh.restart_agent(number, SOON);
-        mesh.wait_until_whole(SOON);
+        mesh.restart_agent(number, WAIT_TIMEOUT);
+        mesh.wait_until_converged(WAIT_TIMEOUT);
     }
     let report = load.report();
     assert_eq!(report.failed, 0, "{report}");
@@ -85,11 +87,13 @@ fn no_request_by_name_is_lost_when_the_agent_restarts_without_capture() {
     });
     let _server = mesh.host(1).python(SERVER, &[]);
     std::fs::write(mesh.host(0).resolv_conf(), "nameserver 127.0.0.1\n").expect("a host's resolv.conf can be written");
-    mesh.wait_until_whole(SOON);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
     let url = "http://web.mesh/";
-    wait_until(SOON, "the service is reached", || mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success());
+    wait_until(WAIT_TIMEOUT, "the service is reached", || {
+        mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success()
+    });
     let load = OpenLoop::new(url, 20, Duration::from_secs(8)).start_on(mesh.host(0));
-    mesh.restart_agent(0, SOON);
+    mesh.restart_agent(0, WAIT_TIMEOUT);
     let report = load.report();
     assert_eq!(report.failed, 0, "{report}");
 }

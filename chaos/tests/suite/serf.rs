@@ -1,14 +1,14 @@
-//! The measurement beside serf, in small and without serf: what it counts is there, and what it notices is so.
+//! A short run of `starling-chaos serf` without Serf, which checks that the results are plausible.
 
 use std::time::Duration;
 
 use starling_chaos::serf::{Plan, measure};
 
 #[test]
-fn a_small_mesh_is_measured_from_its_start_to_the_death_of_a_member() {
+fn small_mesh_gives_plausible_results() {
     let plan = Plan { agents: 5, pace: Duration::from_millis(50), idle: Duration::from_secs(3), kills: 1 };
     let figures = measure(&plan);
-    assert!(figures.is_sound(), "{figures:?}");
+    assert!(figures.is_valid(), "{figures:?}");
     let idle = figures.idle;
     assert!(figures.join_bytes > 5_000.0 && figures.join_cpu_s > 0.0, "{figures:?}");
     let gossip = idle.gossip_bytes_per_agent_s.unwrap_or_default();

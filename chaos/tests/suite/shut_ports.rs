@@ -1,14 +1,14 @@
-//! Ports that are shut stay closed on each way to the program, whatever commands follow.
+//! Shut ports stay closed on every path to the program, also after later commands.
 //!
-//! Host 0 has a program on port 9000, and publishes a program of host 2 on port 8080 as it would one of a container.
-//! Host 1 is another host.
+//! Host 0 has a program on port 9000, and publishes port 8080 for a program of host 2, like a container runtime. Host 1 is the
+//! client.
 
 use std::fs;
 use std::time::Duration;
 
 use starling_chaos::{MeshOfHosts, MeshPlan, Process, wait_until};
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Packets are forwarded, and those to port 9000 are excluded from connection tracking.
 const FIREWALL: &str = "
@@ -26,7 +26,7 @@ struct Ports {
 
 impl Ports {
     fn new(name: &str) -> Self {
-        let mesh = MeshPlan::new(name, 3).seeds(1).lay_out(|_, _| {});
+        let mesh = MeshPlan::new(name, 3).seeds(1).prepare(|_, _| {});
         let programs = [(0, "0.0.0.0:9000"), (2, "0.0.0.0:80")];
         let programs = programs.map(|(number, address)| mesh.host(number).web_server(address, "open\n"));
         let forward = "echo 1 >/proc/sys/net/ipv4/ip_forward";
@@ -49,7 +49,7 @@ impl Ports {
         self.mesh.starling(0, &all).expect_success("install");
     }
 
-    /// Which of the two ports other hosts reach.
+    /// The ports that another host can connect to.
     fn open(&self) -> Vec<u16> {
         let is_open = |port: &u16| {
             let url = format!("http://10.78.0.1:{port}/");
@@ -64,9 +64,9 @@ impl Ports {
 #[test]
 fn ports_stay_shut_until_they_are_opened() {
     let ports = Ports::new("shut-ports");
-    wait_until(SOON, "both are open", || ports.open() == [8080, 9000]);
+    wait_until(WAIT_TIMEOUT, "both are open", || ports.open() == [8080, 9000]);
     ports.install(&["--shut", "8080"]);
-    assert_eq!(ports.open(), [9000], "that of a container is shut");
+    assert_eq!(ports.open(), [9000], "the container's port is shut");
     ports.install(&["--shut", "9000"]);
     assert_eq!(ports.open(), [0_u16; 0], "one does not open the other");
     ports.load_firewall();

@@ -1,14 +1,14 @@
-//! The simulator: it replays, it reads its scenarios, and small meshes do in it what large ones must.
+//! The simulator: reproducibility, scenario files, and small versions of the large scenarios.
 
-use starling_chaos::sim::{Report, Scenario, play};
+use starling_chaos::sim::{Report, Scenario, simulate};
 
 fn scenario(text: &str) -> Scenario {
     Scenario::try_new(text, None).unwrap()
 }
 
-/// A small mesh in bad weather, with one fault of each kind.
-const WEATHER: &str = r#"
-about = "all at once"
+/// A small mesh on a lossy network, with one fault of each kind.
+const ALL_FAULTS: &str = r#"
+about = "all faults at once"
 nodes = 12
 quiet = "2s"
 length = "25s"
@@ -31,8 +31,8 @@ fn figure(report: &Report, name: &str) -> f64 {
 
 #[test]
 fn run_is_reproducible_by_its_seed() {
-    let weather = scenario(WEATHER);
-    let [one, again, other] = [7, 7, 8].map(|seed| play("weather", &weather, seed));
+    let all_faults = scenario(ALL_FAULTS);
+    let [one, again, other] = [7, 7, 8].map(|seed| simulate("all-faults", &all_faults, seed));
     assert_eq!(one.traces, again.traces);
     assert_eq!(one.figures, again.figures);
     assert_ne!(one.traces, other.traces);
@@ -48,7 +48,7 @@ fn crash_is_detected_without_false_positives() {
         length = "40s"
         fault = [{ does = { crash = {} }, count = 2, at = "1s", for = "16s" }]
     "#;
-    let report = play("crash", &scenario(text), 3);
+    let report = simulate("crash", &scenario(text), 3);
     assert!(figure(&report, "crash.first_s.max") <= 7.0, "{report}");
     assert!(figure(&report, "crash.all_s.max") <= 8.0, "{report}");
     assert!(figure(&report, "settle_s") <= 3.0, "{report}");
@@ -67,7 +67,7 @@ fn node_with_blocked_gossip_port_stays_up() {
         length = "40s"
         fault = [{ does = { cut = { plane = "gossip" } }, count = 1, for = "30s" }]
     "#;
-    let report = play("blocked", &scenario(text), 1);
+    let report = simulate("blocked", &scenario(text), 1);
     assert!(figure(&report, "wrong.downs") == 0.0, "{report}");
 }
 
@@ -80,21 +80,21 @@ fn split_mesh_merges_within_ten_seconds() {
         length = "60s"
         fault = [{ does = { cut = {} }, nodes = [0, 1, 2, 3], at = "1s", for = "40s" }]
     "#;
-    let report = play("split", &scenario(text), 1);
+    let report = simulate("split", &scenario(text), 1);
     assert!(figure(&report, "settle_s") <= 10.0, "{report}");
     assert!(figure(&report, "events.down") > 0.0, "the cut was noticed: {report}");
 }
 
 #[test]
 fn idle_mesh_sends_little_and_does_not_dial_members() {
-    let report = play("idle", &scenario("about = 'idle'\nnodes = 40\nseeds = 3\nquiet = '130s'\nlength = '1s'"), 1);
+    let report = simulate("idle", &scenario("about = 'idle'\nnodes = 40\nseeds = 3\nquiet = '130s'\nlength = '1s'"), 1);
     assert!(figure(&report, "idle.bytes.gossip") <= 1_000.0, "{report}");
     assert!(figure(&report, "idle.bytes.control") < 1.0, "{report}");
 }
 
 #[test]
 fn acquainted_scenario_starts_with_full_membership() {
-    let report = play("known", &scenario("about = 'known'\nnodes = 30\nacquainted = true\nlength = '5s'"), 1);
+    let report = simulate("known", &scenario("about = 'known'\nnodes = 30\nacquainted = true\nlength = '5s'"), 1);
     assert!(figure(&report, "join_s") <= 1.0, "{report}");
     assert!(figure(&report, "wrong.suspicions") == 0.0, "{report}");
 }
@@ -109,12 +109,12 @@ fn ten_simultaneous_crashes_cause_no_traffic_storm() {
         length = "25s"
         fault = [{ does = { crash = {} }, count = 10, at = "1s" }]
     "#;
-    let report = play("crash-ten", &scenario(text), 1);
+    let report = simulate("crash-ten", &scenario(text), 1);
     assert!(figure(&report, "crash.all_s.max") <= 8.0, "{report}");
     assert!(figure(&report, "crash.spread_s.p99") <= 2.0, "{report}");
     assert!(figure(&report, "peak.bytes.gossip") <= 12_000.0, "{report}");
-    // In one second each may dial all ten in vain (3,600 bytes each) and ask some by stream. States to three seeds, as they
-    // once went out after each loss, would be 180,000 more.
+    // Within one second, a node may dial all ten (3,600 bytes each) and probe some by stream. Sending its state to three seeds
+    // after each loss would add 180,000 bytes.
     assert!(figure(&report, "peak.bytes.control") <= 60_000.0, "{report}");
     assert!(figure(&report, "wrong.evicted") == 0.0, "{report}");
 }
@@ -130,7 +130,7 @@ fn separate_meshes_merge_within_ten_seconds_of_heal() {
         length = "80s"
         fault = [{ does = { cut = {} }, nodes = [0, 2, 4, 6, 8], for = "50s" }]
     "#;
-    let report = play("islands", &scenario(text), 1);
+    let report = simulate("islands", &scenario(text), 1);
     assert!(figure(&report, "settle_s") <= 10.0, "{report}");
 }
 
@@ -147,9 +147,9 @@ fn node_without_seeds_rejoins_by_its_snapshot_with_few_dials() {
             { does = { crash = {} }, count = 6, at = "10s", for = "15s" },
         ]
     "#;
-    let report = play("lost-seeds", &scenario(text), 1);
+    let report = simulate("lost-seeds", &scenario(text), 1);
     assert!(figure(&report, "settle_s") <= 10.0, "{report}");
-    // Six that come back, each admitted by one or two, and by some who dial it at that moment; not by all who knew it.
+    // Each of the six restarted nodes joins through a few members, not through all that it knew.
     let joined = figure(&report, "events.joined");
     assert!(joined <= 160.0, "{report}");
 }
@@ -163,7 +163,7 @@ fn node_with_ingress_loss_is_avoided_and_no_other_is() {
         length = "70s"
         fault = [{ does = { loss = { ingress = 0.8 } }, count = 1, at = "1s" }]
     "#;
-    let report = play("ingress-loss", &scenario(text), 1);
+    let report = simulate("ingress-loss", &scenario(text), 1);
     assert!(figure(&report, "faulty.out_s") <= 30.0, "{report}");
     for name in ["wrong.evicted", "wrong.asides"] {
         assert!(figure(&report, name) == 0.0, "{name}: {report}");
@@ -182,9 +182,9 @@ fn missed_or_unmeasured_bound_fails() {
             { figure = "nothing of the kind", most = 1.0 },
         ]
     "#;
-    let report = play("bounds", &scenario(text), 1);
+    let report = simulate("bounds", &scenario(text), 1);
     assert_eq!(report.bounds.iter().map(|verdict| verdict.good).collect::<Vec<_>>(), [true, false, false]);
-    assert!(!report.is_good());
+    assert!(!report.passed());
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn invalid_scenario_is_refused_with_reason() {
     for (more, reason) in [
         ("speed = 3", "speed"),
         ("seeds = 5", "seeds"),
-        ("quiet = '5'", "is no time"),
+        ("quiet = '5'", "is not a duration"),
         ("[[fault]]\ndoes = 'suspend'", "one of count, share and nodes"),
         ("[[fault]]\ndoes = 'suspend'\nnodes = [4]", "there are 4 nodes"),
         ("[[fault]]\ndoes = 'suspend'\ncount = 1\ntimes = 2", "times needs every"),

@@ -1,12 +1,12 @@
-//! SOCKS5 on real hosts: names and addresses of the mesh, what is beyond it, and the code of each failure.
+//! SOCKS5 on real hosts: names and addresses of the mesh, external destinations, and reply codes.
 
 use std::time::Duration;
 
 use starling_chaos::{Host, MeshOfHosts, MeshPlan, Output, Process, wait_until};
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Speaks first, as a mail server does, then gives back what it gets until the other end stops sending, and says goodbye.
+/// A server-first echo server: it sends `welcome`, echoes until the client's FIN, and sends `goodbye`.
 const GREETER: &str = r"
 import socketserver, sys
 class Handler(socketserver.BaseRequestHandler):
@@ -20,7 +20,7 @@ class Server(socketserver.ThreadingTCPServer):
 Server((sys.argv[1], int(sys.argv[2])), Handler).serve_forever()
 ";
 
-/// A client of its own, since curl speaks no opaque TCP: prints the reply's code, then all that comes.
+/// A SOCKS5 client for opaque TCP. It prints the reply code, then all received data.
 const CLIENT: &str = r"
 import socket, struct, sys
 command, kind, host, port, say = int(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5].encode()
@@ -55,7 +55,7 @@ fn code(host: &Host, arguments: [&str; 5]) -> String {
 }
 
 fn mesh(name: &str, unknown: &'static str) -> (MeshOfHosts, [Process; 2]) {
-    let mut mesh = MeshPlan::new(name, 2).seeds(2).lay_out(|number, config| {
+    let mut mesh = MeshPlan::new(name, 2).seeds(2).prepare(|number, config| {
         config.set("capture.unknown", unknown);
         if number == 1 {
             config.service("orders", "127.0.0.1:8080").port(80);
@@ -68,10 +68,10 @@ fn mesh(name: &str, unknown: &'static str) -> (MeshOfHosts, [Process; 2]) {
     let web = host.web_server("127.0.0.1:8080", "ok");
     (0..2).for_each(|number| mesh.start_agent(number));
     let known = |service: &str| mesh.starling(0, &["endpoints", service]).stdout.contains("node-1");
-    wait_until(SOON, "node-0 knows the services", || ["orders", "db", "down"].into_iter().all(known));
+    wait_until(WAIT_TIMEOUT, "node-0 knows the services", || ["orders", "db", "down"].into_iter().all(known));
     let host = mesh.host(1);
     let listens = |port: &str| host.run("ss", ["-Hltn", &format!("sport = :{port}")]).stdout.contains(port);
-    wait_until(SOON, "the programs listen", || listens("3306"));
+    wait_until(WAIT_TIMEOUT, "the programs listen", || listens("3306"));
     (mesh, [greeter, web])
 }
 
@@ -81,7 +81,7 @@ fn opaque_tcp_and_http_go_through_by_name_by_vip_and_by_address() {
     let host = mesh.host(0);
     let vip = host.run("dig", ["@127.0.0.1", "-p", "5391", "+short", "db.mesh"]).stdout.trim().to_owned();
     let whole = "0\nwelcome\nhello\ngoodbye\n";
-    // What is sent together with the request is the application's; its end is passed on as such.
+    // Data that is sent with the SOCKS request belongs to the application. The FIN is forwarded.
     for (kind, to) in [
         ("name", "db.mesh"),
         ("name", "DB.default.mesh."),
@@ -92,19 +92,19 @@ fn opaque_tcp_and_http_go_through_by_name_by_vip_and_by_address() {
         let output = client(host, [CONNECT, kind, to, "3306", "hello\n"]);
         assert_eq!(output.stdout, whole, "{kind} {to}: {output:?}");
     }
-    // A program speaks HTTP through it as without it, on one connection as often as it likes.
+    // HTTP works through the proxy, with keep-alive.
     for (proxy, to) in [("socks5h", "orders.mesh"), ("socks5", "10.78.0.2")] {
         let twice = format!("-o /dev/null http://{to}/ -o /dev/null http://{to}/");
         let curl = format!("curl -s -x {proxy}://127.0.0.1:4141 -w '%{{http_code}} %{{num_connects}}\\n' {twice}");
         let output = host.run("sh", ["-c", &curl]);
         assert_eq!(output.stdout, "200 1\n200 0\n", "{proxy}: {output:?}");
     }
-    // Beyond the mesh: the other host's own port, and by its own family.
-    let beyond = mesh.host(1).python(GREETER, &["10.78.0.2", "3310"]);
-    wait_until(SOON, "it is passed on", || {
+    // An external destination: a port of the other host that is not a service.
+    let external = mesh.host(1).python(GREETER, &["10.78.0.2", "3310"]);
+    wait_until(WAIT_TIMEOUT, "it is passed on", || {
         client(host, [CONNECT, "ipv4", "10.78.0.2", "3310", "hello\n"]).stdout == whole
     });
-    drop(beyond);
+    drop(external);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn each_failure_has_its_code() {
 }
 
 #[test]
-fn what_is_beyond_the_mesh_is_not_allowed_where_the_configuration_says_so() {
+fn external_destination_is_refused_if_configured() {
     let (mesh, _programs) = mesh("socks-refuse", "refuse");
     let host = mesh.host(0);
     assert_eq!(code(host, [CONNECT, "ipv4", "10.78.0.2", "3310", ""]), "2");

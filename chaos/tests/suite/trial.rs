@@ -1,4 +1,4 @@
-//! Changes that take themselves back, in a running mesh. Requests show what is in effect: documents prove nothing.
+//! Trials, which are changes that revert unless confirmed, in a running mesh. Requests check which version is enforced.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -7,12 +7,12 @@ use serde_json::Value;
 use starling_chaos::{MeshOfHosts, MeshPlan, Output, Process, Program, wait_until};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Time of the trials that end by themselves, in seconds.
+/// Duration of a trial that expires, in seconds.
 const TRIAL: u64 = 10;
 const WEB: &str = "http://127.0.0.1:9001";
 const CART: &str = "http://127.0.0.1:9002";
 
-/// Services with ports of their own on the callers. The last host offers them.
+/// The last host offers `orders`. The others have one listener for each calling service.
 fn mesh(name: &str, hosts: usize) -> (MeshOfHosts, Process) {
     let mesh = MeshPlan::new(name, hosts).start(|number, node| {
         if number + 1 == hosts {
@@ -21,7 +21,7 @@ fn mesh(name: &str, hosts: usize) -> (MeshOfHosts, Process) {
             node.listener_of("127.0.0.1:9001", "orders", "web").listener_of("127.0.0.1:9002", "orders", "cart");
         }
     });
-    mesh.wait_until_whole(CONVERGENCE_TIMEOUT);
+    mesh.wait_until_converged(CONVERGENCE_TIMEOUT);
     let program = mesh.host(hosts - 1).web_server("127.0.0.1:8080", "one");
     wait_until(CONVERGENCE_TIMEOUT, "all reach the service", || {
         (0..hosts - 1).all(|number| status(&mesh, number, WEB) == 200)
@@ -57,7 +57,7 @@ fn refused(output: &Output, reason: &str) {
     assert!(!output.status.success() && output.stderr.contains(reason), "'{reason}' is missing: {output:?}");
 }
 
-/// The ordinary version and what is on trial.
+/// Revision of the permanent version, and the trial.
 fn orders(mesh: &MeshOfHosts, number: usize) -> (u64, Value) {
     let found = mesh.json(number, &["get", "AuthorizationPolicy", "orders"]);
     (found["status"]["revision"].as_u64().unwrap_or(0), found["status"]["trial"].clone())
@@ -99,7 +99,9 @@ fn trial_ends_on_time_although_its_host_restarted_and_its_author_is_cut_off() {
     drop(cut);
 
     // The next run of a pipeline does not bring it back.
-    wait_until(CONVERGENCE_TIMEOUT, "the mesh is whole", || mesh.members(0).iter().all(|(_, state)| state == "alive"));
+    wait_until(CONVERGENCE_TIMEOUT, "all members are alive", || {
+        mesh.members(0).iter().all(|(_, state)| state == "alive")
+    });
     refused(&run(&mesh, 0, &["apply", "-f", &tried]), "tried and not confirmed");
     assert_eq!(status(&mesh, 1, CART), 200);
     run(&mesh, 0, &["apply", "-f", &tried, "--force"]).expect_success("it is applied for good");
@@ -107,18 +109,19 @@ fn trial_ends_on_time_although_its_host_restarted_and_its_author_is_cut_off() {
 }
 
 #[test]
-fn only_a_confirmation_with_requests_and_most_hosts_keeps_a_change_and_undo_brings_the_version_before_back() {
+fn confirmation_needs_requests_and_a_majority_and_undo_reverts_it() {
     let (mesh, _program) = mesh("confirm", 4);
     let (open, tried, other) = (policy(&mesh, &["web", "cart"]), policy(&mesh, &["web"]), policy(&mesh, &["batch"]));
     run(&mesh, 0, &["apply", "-f", &open]).expect_success("the version before is applied");
     let try_it = ["apply", "-f", &tried, "--for", "10m", "-o", "json", "--on"];
     refused(&run(&mesh, 0, &[&try_it[..], &["node-3,node-9"]].concat()), "node-9");
     refused(&run(&mesh, 0, &["confirm"]), "nothing is on trial");
-    run(&mesh, 0, &[&try_it[..], &["node-1"]].concat()).expect_success("it is tried where nobody is called");
+    run(&mesh, 0, &[&try_it[..], &["node-1"]].concat())
+        .expect_success("the trial starts on a host without the service");
     assert_eq!(status(&mesh, 1, CART), 200, "the host of the called service decides");
     run(&mesh, 0, &[&try_it[..], &["node-1,node-3"]].concat()).expect_success("another host tries it");
 
-    // Nothing but a confirmation confirms: neither a pipeline, nor another change, nor saving what `get` prints.
+    // Only `confirm` confirms a trial: neither a repeated `apply`, nor another change, nor applying the output of `get`.
     refused(&run(&mesh, 0, &["confirm"]), "no request met the trial on node-1, node-3");
     assert_eq!(status(&mesh, 1, CART), 403);
     assert!(run(&mesh, 1, &["apply", "-f", &open]).stderr.contains("unchanged"));
@@ -133,7 +136,7 @@ fn only_a_confirmation_with_requests_and_most_hosts_keeps_a_change_and_undo_brin
     assert!(again.status.success() && again.stderr.contains("unchanged"), "{again:?}");
     assert_eq!(status(&mesh, 1, CART), 403);
 
-    // Who cut himself off confirms on another host, or has somebody else do it.
+    // If the author's host is partitioned, an administrator on another host can confirm.
     let key = mesh.net().directory().join("alice").display().to_string();
     mesh.starling(0, &["admin", "key", &key]).expect_success("a key is made");
     let add = ["admin", "add", "alice", &format!("{key}.pub"), "--role", "editor", "--namespace", "default"];
@@ -142,8 +145,8 @@ fn only_a_confirmation_with_requests_and_most_hosts_keeps_a_change_and_undo_brin
     refused(&run(&mesh, 0, &["confirm"]), "only 1 of 4 hosts");
     let confirmed = mesh.starling(1, &["confirm", "AuthorizationPolicy", "orders", "-o", "json", "--key", &key]);
     let confirmed: Value = serde_json::from_str(confirmed.expect_success("it is confirmed")).unwrap();
-    let met = &confirmed["requests"]["AuthorizationPolicy default/orders"];
-    assert_eq!((&met["node-1"], &met["node-3"]), (&0.into(), &2.into()));
+    let requests = &confirmed["requests"]["AuthorizationPolicy default/orders"];
+    assert_eq!((&requests["node-1"], &requests["node-3"]), (&0.into(), &2.into()));
     drop(cut);
     wait_until(CONVERGENCE_TIMEOUT, "the author has the revision", || orders(&mesh, 0) == (2, Value::Null));
     assert_eq!(status(&mesh, 2, CART), 403);
@@ -166,12 +169,12 @@ fn only_a_confirmation_with_requests_and_most_hosts_keeps_a_change_and_undo_brin
 
 #[test]
 fn revision_is_checked_on_most_hosts_and_a_wrong_clock_is_named() {
-    let mut mesh = MeshPlan::new("revision", 5).lay_out(|_, _| {});
+    let mut mesh = MeshPlan::new("revision", 5).prepare(|_, _| {});
     mesh.set_clock(4, "+2d");
     (0..5).for_each(|number| mesh.start_agent(number));
-    mesh.wait_until_whole(CONVERGENCE_TIMEOUT);
+    mesh.wait_until_converged(CONVERGENCE_TIMEOUT);
     let files = [&["web"][..], &["cart"], &["batch"]].map(|callers| policy(&mesh, callers));
-    // The directory of the authority would tell one pipeline what the other has signed.
+    // Use only the key: a shared authority directory would show each pipeline what the other has signed.
     let key = format!("{}/admin.key", mesh.ca());
     let apply = |number: usize, file: &str, revision: &str| {
         mesh.starling(number, &["apply", "-f", file, "--key", &key, "--if-revision", revision])
@@ -185,7 +188,8 @@ fn revision_is_checked_on_most_hosts_and_a_wrong_clock_is_named() {
     let cut = mesh.net().partition(&[0, 1], &[2, 3, 4]);
     refused(&apply(0, &files[1], "1"), "only 2 of 5 hosts");
     apply(2, &files[1], "1").expect_success("most hosts have revision 1");
-    mesh.starling(0, &["apply", "-f", &files[2], "--key", &key]).expect_success("somebody does not ask");
+    mesh.starling(0, &["apply", "-f", &files[2], "--key", &key])
+        .expect_success("a change without --if-revision is applied");
     drop(cut);
     let caller = |number: usize| {
         let found = mesh.json(number, &["get", "AuthorizationPolicy", "orders"]);

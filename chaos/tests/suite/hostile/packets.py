@@ -1,9 +1,9 @@
-# Datagrams that nobody should send to a node.
-# packets.py catch FILE HOST GOSSIP QUIC   writes so many packets of others to HOST as they arrive on this host
-# packets.py garbage HOST COUNT            random bytes, and such that look like something, to both ports
-# packets.py altered FILE HOST             what was caught: again, cut, flipped, longer; from here and in its sender's name
-# packets.py elsewhere FILE HOST           what was caught, in its sender's name, to another node
-# Prints how many went to each port.
+# Sends invalid, altered and replayed datagrams to a node.
+# packets.py catch FILE HOST GOSSIP QUIC   captures that many incoming packets for each port of HOST
+# packets.py garbage HOST COUNT            random bytes, with and without plausible headers, to both ports
+# packets.py altered FILE HOST             captured packets: replayed, truncated, corrupted, extended; also with a spoofed source
+# packets.py elsewhere FILE HOST           captured packets to another node, with a spoofed source
+# Prints the number of datagrams sent to each port.
 import json, random, socket, struct, sys, time
 
 GOSSIP, QUIC = 7946, 7947
@@ -28,7 +28,7 @@ def catch(path, host, *wanted):
                 continue
             port, to, length = struct.unpack("!HHH", frame[header:header + 6])
             payload = frame[header + 8:header + length]
-            # Several in one are how the kernel hands them over, and not how they travel.
+            # Skip packets that the kernel has coalesced (GSO).
             if left.get(to, 0) and len(payload) <= 1_452:
                 left[to] -= 1
                 source = socket.inet_ntoa(frame[12:16])
@@ -47,7 +47,7 @@ def send(host, to, payload, claims=None):
         ip = struct.pack("!BBHHHBBH4s4s", 0x45, 0, 0, 0, 0, 64, 17, 0, address(source), address(host))
         raw.sendto(ip + udp + payload, (host, 0))
     sent[to] += 1
-    # A pace at which a busy machine drops nothing: every one of them is to be looked at.
+    # Send slowly enough that a busy machine drops nothing.
     if sum(sent.values()) % 10 == 0:
         time.sleep(0.002)
 
@@ -58,10 +58,10 @@ def garbage(host, count):
         length = lengths[number % len(lengths)] if number % 2 else random.randrange(1_450)
         noise = random.randbytes(length)
         send(host, GOSSIP, noise)
-        # Of the right version and epoch.
+        # With a valid version and epoch.
         send(host, GOSSIP, struct.pack("!BI", 1, 1) + noise)
         send(host, QUIC, noise)
-        # A first packet of this version, of another, none at all; a packet of a connection.
+        # QUIC Initial packets of version 1 and 2, version negotiation, and a short header.
         send(host, QUIC, struct.pack("!BI", 0xc3, 1) + noise)
         send(host, QUIC, struct.pack("!BI", 0xc3, 0x6b3343cf) + noise)
         send(host, QUIC, struct.pack("!BI", 0x80, 0) + noise)

@@ -1,4 +1,4 @@
-# Asks for a URL again and again until the file STOP is there, then tells how that went.
+# Sends requests until the file STOP exists, then prints the results as JSON.
 # requests.py HOST PORT STOP
 import http.client, json, os, sys, time
 

@@ -1,6 +1,6 @@
-# Programs of a host that treat its node badly: over TCP, and in DNS.
-# streams.py hold HELD RELEASE PORT:COUNT:TEXT...  connections that say TEXT and no more, until the file RELEASE is there
-# streams.py abuse PROXY ADMIN DNS                 what no client should send; prints the answers' first lines by kind
+# Abusive local clients of a node, over TCP and DNS.
+# streams.py hold HELD RELEASE PORT:COUNT:TEXT...  connections that send TEXT and stay open until the file RELEASE exists
+# streams.py abuse PROXY ADMIN DNS                 malformed and oversized requests; prints the status line for each kind
 import json, os, random, resource, socket, struct, sys, time
 
 random.seed(7)
@@ -17,7 +17,7 @@ def hold(held, release, *kinds):
                 connection = socket.create_connection(("127.0.0.1", int(port)), timeout=60)
                 connection.sendall(text.encode().decode("unicode_escape").encode("latin1"))
             except ConnectionResetError:
-                continue  # It leads to nothing, and was reset before connect() had returned.
+                continue  # The node reset it before connect() returned.
             connections.append(connection)
     open(held, "w").close()
     while not os.path.exists(release):
@@ -37,11 +37,11 @@ def ask(port, parts, ends=False):
             if not piece:
                 break
             answer += piece
-            # A kept connection that was answered is not waited for.
+            # Do not wait for the end of a keep-alive connection.
             if answer.startswith(b"HTTP/") and b"\r\n\r\n" in answer:
                 break
     except OSError:
-        # It hung up at once.
+        # The node closed the connection.
         pass
     connection.close()
     return answer.split(b"\r\n")[0].decode("latin1")
@@ -61,7 +61,7 @@ def abuse(proxy, admin, dns):
         }
         for kind, parts in kinds.items():
             answers[f"{name} {kind}"] = ask(port, parts)
-    # A name that points at itself, counts of what is not there, and chance.
+    # A compression loop, counts without records, and random bytes.
     questions = [b"\0" * n for n in range(0, 40)]
     questions += [struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + b"\xc0\x0c\0\1\0\1"]
     questions += [struct.pack("!6H", 1, 0x100, 65_535, 65_535, 65_535, 65_535)]

@@ -1,4 +1,4 @@
-//! A transport within this process that asks the machine of `node` which rounds go out, and counts what does.
+//! An in-process transport for chitchat that applies the agent's `RoundLimiter` and counts bytes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,17 +13,16 @@ use parking_lot::Mutex;
 use starling_gossip::catalog::{RoundLimiter, wire};
 use tokio::time::Instant;
 
-/// A connection that nobody used for so long is closed, as in `node`.
-const IDLE: Duration = Duration::from_secs(30);
-/// What a handshake of mutual TLS costs each side, in bytes, as in the simulator.
-const HANDSHAKE: u64 = 3_000;
-/// Bytes of a message in one packet, and of what it costs to send one: its own head, and its share of acknowledgements.
-const PACKET: u64 = 1_200;
-const OVERHEAD: u64 = 60;
+/// Agents close idle connections after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Cost of a mutual TLS handshake for each side, as in the simulator.
+const HANDSHAKE_BYTES: u64 = 3_000;
+/// Payload per packet. Each also costs a header and a share of the acknowledgements.
+const PACKET_BYTES: u64 = 1_200;
+const PACKET_OVERHEAD_BYTES: u64 = 60;
 
-/// Opens sockets.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub(crate) struct CountingTransport {
     round: Duration,
     channels: ChannelTransport,
     shared: Arc<Shared>,
@@ -36,18 +35,18 @@ struct Shared {
     bytes: AtomicU64,
 }
 
-impl Gate {
-    /// For nodes that begin rounds every `round`. All are behind at first.
+impl CountingTransport {
+    /// Initially all nodes are behind.
     pub(crate) fn new(round: Duration) -> Self {
         Self { round, channels: ChannelTransport::default(), shared: Arc::default() }
     }
 
-    /// Bytes that all nodes sent so far, with what connections cost.
+    /// Bytes that all nodes have sent, including the overhead of connections.
     pub(crate) fn bytes(&self) -> u64 {
         self.shared.bytes.load(Ordering::Relaxed)
     }
 
-    /// All nodes miss something, or none does.
+    /// Marks all nodes as behind, or as up to date.
     pub(crate) fn on_behind(&self, behind: bool) {
         self.shared.rounds.lock().values_mut().for_each(|rounds| rounds.set_behind(behind));
     }
@@ -62,29 +61,29 @@ impl Shared {
     fn count(&self, from: SocketAddr, to: SocketAddr, bytes: u64) {
         let now = Instant::now();
         let used = self.used.lock().insert((from.min(to), from.max(to)), now);
-        let handshake = if used.is_none_or(|used| now - used > IDLE) { 2 * HANDSHAKE } else { 0 };
-        let all = bytes + bytes.div_ceil(PACKET) * OVERHEAD + handshake;
+        let handshake = if used.is_none_or(|used| now - used > IDLE_TIMEOUT) { 2 * HANDSHAKE_BYTES } else { 0 };
+        let all = bytes + bytes.div_ceil(PACKET_BYTES) * PACKET_OVERHEAD_BYTES + handshake;
         self.bytes.fetch_add(all, Ordering::Relaxed);
     }
 }
 
 #[async_trait]
-impl Transport for Gate {
+impl Transport for CountingTransport {
     async fn open(&self, at: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         self.shared.rounds.lock().insert(at, RoundLimiter::new(self.round));
         let socket = self.channels.open(at).await?;
-        Ok(Box::new(Gated { at, socket, shared: Arc::clone(&self.shared) }))
+        Ok(Box::new(CountingSocket { at, socket, shared: Arc::clone(&self.shared) }))
     }
 }
 
-struct Gated {
+struct CountingSocket {
     at: SocketAddr,
     socket: Box<dyn Socket>,
     shared: Arc<Shared>,
 }
 
 #[async_trait]
-impl Socket for Gated {
+impl Socket for CountingSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let bytes = message.serialize_to_vec();
         if wire::is_syn(&bytes) && !self.shared.may_begin(self.at, to) {
