@@ -115,7 +115,7 @@ impl OpenLoop {
             in_flight.spawn(async move {
                 let outcome = match tokio::time::timeout_at(scheduled + load.timeout, load.request(&client)).await {
                     Ok(outcome) => outcome.map_err(|error| format!("{error:#}")),
-                    Err(_) => Err("timeout".to_owned()),
+                    Err(_) => Err("no response in time".to_owned()),
                 };
                 Record { at, latency: scheduled.elapsed(), outcome }
             });

@@ -166,7 +166,7 @@ impl Sender {
             }
             Ok(Ok(response)) => response,
             Ok(Err(error)) => (RequestResult::Broken, format!("{error:#}")),
-            Err(_) => (RequestResult::Late, "timeout".to_owned()),
+            Err(_) => (RequestResult::Late, "no response in time".to_owned()),
         }
     }
 

@@ -214,12 +214,15 @@ mod tests {
         };
         let other = OfferReport {
             records: vec![(0, 5_000_000, RequestResult::Late), (1, 10, RequestResult::Broken)],
-            failures: vec![(0, "timeout".into()), (1, "refused".into())],
+            failures: vec![(0, "no response in time".into()), (1, "refused".into())],
         };
         let report = RollReport::of(Part::Servers, 5, &[one.clone(), other]);
         assert_eq!((report.offered, report.failed, report.passed()), (4, 2, false));
         let text = report.to_string();
-        assert!(text.starts_with("| every node that serves | 5 | 4 | 2 | 5000 | {\"timeout\": 1"), "{text}");
+        assert!(
+            text.starts_with("| every node that serves | 5 | 4 | 2 | 5000 | {\"no response in time\": 1"),
+            "{text}"
+        );
         let good = RollReport::of(Part::Backends, 5, &[one]);
         assert_eq!(good.to_string(), "| every backend | 5 | 2 | 0 | 30 | ok |");
     }

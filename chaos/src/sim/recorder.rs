@@ -44,7 +44,7 @@ pub(super) struct Recorder {
 struct NodeStatus {
     /// The process runs since this time.
     pub(super) since: Option<Duration>,
-    /// It had a fault that may make it a false accuser and a justified suspect. Never reset.
+    /// The node had a fault that may make it a false accuser and a justified suspect. Never reset.
     pub(super) faulty: bool,
     /// Index of the outage that has not ended.
     outage: Option<usize>,
@@ -55,7 +55,7 @@ struct NodeStatus {
 pub(super) struct Outage {
     pub(super) at: Duration,
     pub(super) until: Option<Duration>,
-    /// It left gracefully.
+    /// The node left gracefully.
     pub(super) left: bool,
     /// Observers that listed it as down or left, with the time.
     pub(super) detected: BTreeMap<usize, Duration>,
@@ -388,7 +388,7 @@ pub(super) struct Traffic {
 pub(super) struct Second {
     /// Bytes of UDP payload.
     pub(super) gossip: f64,
-    /// Of the node that sent most.
+    /// Maximum of all nodes.
     pub(super) gossip_max: f64,
     /// Bytes of requests and responses over QUIC.
     pub(super) control: f64,

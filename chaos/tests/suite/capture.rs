@@ -194,7 +194,7 @@ fn names_resolve_without_a_node() {
     let _resolver = host.spawn(&role(&net, "resolver"));
     run_role(&net, "install").expect_success("install");
     let resolve = || host.run("getent", ["ahostsv4", "orders.example"]);
-    wait_until(WAIT_TIMEOUT, "the host's resolver answers", || resolve().status.success());
+    wait_until(WAIT_TIMEOUT, "the host's resolver responds", || resolve().status.success());
 }
 
 #[test]

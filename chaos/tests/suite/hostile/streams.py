@@ -26,7 +26,7 @@ def hold(held, release, *kinds):
 
 def ask(port, parts, ends=False):
     connection = socket.create_connection(("127.0.0.1", port), timeout=60)
-    answer = b""
+    response = b""
     try:
         for part in parts:
             connection.sendall(part)
@@ -36,19 +36,19 @@ def ask(port, parts, ends=False):
             piece = connection.recv(65_536)
             if not piece:
                 break
-            answer += piece
+            response += piece
             # Do not wait for the end of a keep-alive connection.
-            if answer.startswith(b"HTTP/") and b"\r\n\r\n" in answer:
+            if response.startswith(b"HTTP/") and b"\r\n\r\n" in response:
                 break
     except OSError:
         # The node closed the connection.
         pass
     connection.close()
-    return answer.split(b"\r\n")[0].decode("latin1")
+    return response.split(b"\r\n")[0].decode("latin1")
 
 
 def abuse(proxy, admin, dns):
-    answers = {}
+    responses = {}
     for name, port, target in (("proxy", int(proxy), b"http://orders.mesh/"), ("admin", int(admin), b"/live")):
         line = b"GET " + target + b" HTTP/1.1\r\nhost: orders.mesh\r\n"
         kinds = {
@@ -60,7 +60,7 @@ def abuse(proxy, admin, dns):
             "zeros": [b"\0" * 4_000 + b"\r\n\r\n"],
         }
         for kind, parts in kinds.items():
-            answers[f"{name} {kind}"] = ask(port, parts)
+            responses[f"{name} {kind}"] = ask(port, parts)
     # A compression loop, counts without records, and random bytes.
     questions = [b"\0" * n for n in range(0, 40)]
     questions += [struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + b"\xc0\x0c\0\1\0\1"]
@@ -74,7 +74,7 @@ def abuse(proxy, admin, dns):
             time.sleep(0.002)
     for question in questions[:200]:
         ask(int(dns), [struct.pack("!H", random.choice((len(question), 65_535))) + question], ends=True)
-    print(json.dumps(answers), flush=True)
+    print(json.dumps(responses), flush=True)
 
 
 globals()[sys.argv[1]](*sys.argv[2:])
