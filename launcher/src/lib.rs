@@ -73,14 +73,14 @@ impl Mesh {
 
     /// Seed address of the first node that was created with [`Mesh::node`].
     pub fn seed(&self) -> Option<SocketAddr> {
-        fs::read_to_string(self.path("seed")).ok()?.parse().ok()
+        fs::read_to_string(self.path("seed.address")).ok()?.parse().ok()
     }
 
     /// Configuration of a node with a host of its own. Its files are in the subdirectory `name`, and its seed is the first node.
     pub fn node(&self, name: &str, ip: Ipv4Addr) -> anyhow::Result<NodeConfig> {
         let seed = self.seed().unwrap_or(SocketAddr::from((ip, QUIC_PORT)));
         // Stored in a file, because each call of `starling-launcher` is a new process.
-        fs::write(self.path("seed"), seed.to_string())?;
+        fs::write(self.path("seed.address"), seed.to_string())?;
         Ok(NodeConfig::new(name, &self.path(name), ip, &[seed]))
     }
 
