@@ -1,0 +1,155 @@
+//! The decisions made for each request: load balancing, limits and authorization.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy, comparable};
+use starling_proto::mesh::v1;
+use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName};
+use starling_routing::{
+    Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, MAX_TRY_TIMEOUT,
+    Outcome, Timeline,
+};
+
+/// A service, what its caller knows of it, and what the serving node knows of an instance.
+#[derive(Debug)]
+pub struct Resilience {
+    clusters: Clusters,
+    service: ServiceName,
+    limiter: Arc<ConcurrencyLimiter>,
+    meter: LoadMeter,
+    rng: SmallRng,
+    now: Instant,
+}
+
+fn endpoint(service: &ServiceName, number: u32) -> Endpoint {
+    let mut node = [1; 16];
+    node[..4].copy_from_slice(&number.to_be_bytes());
+    let [_, b, c, d] = number.to_be_bytes();
+    Endpoint {
+        key: EndpointKey { node: NodeId::from_bytes(node), service: service.clone(), instance: 0 },
+        spiffe: format!("spiffe://bench.example/node/n{number}").parse().expect("a name"),
+        address: ([10, b, c, d], 7947).into(),
+        ..starling_proto::testing::endpoint("orders", 1)
+    }
+}
+
+impl Resilience {
+    /// One service with so many endpoints, beside so many other services; each endpoint has answered once.
+    ///
+    /// # Panics
+    /// If there is no endpoint.
+    #[must_use]
+    pub fn new(endpoints: u32, services: u32) -> Self {
+        let now = Instant::now();
+        let service: ServiceName = "orders".parse().expect("a name");
+        let mut all: BTreeMap<ServiceName, Arc<[Endpoint]>> = BTreeMap::new();
+        all.insert(service.clone(), (0..endpoints).map(|number| endpoint(&service, number)).collect());
+        for number in 0..services {
+            let name: ServiceName = format!("service-{number}").parse().expect("a name");
+            all.insert(name.clone(), [endpoint(&name, number)].into());
+        }
+        let timeline = Timeline::starting(now);
+        let mut resilience = Self {
+            clusters: Clusters::new(now).rebuild(&all, now),
+            service,
+            limiter: Arc::new(ConcurrencyLimiter::new(ConcurrencyLimit::default(), timeline)),
+            meter: LoadMeter::new(timeline),
+            rng: SmallRng::seed_from_u64(1),
+            now,
+        };
+        (0..endpoints * 2).for_each(|_| resilience.request());
+        resilience
+    }
+
+    /// All that is decided and learnt for one request that succeeds, on both nodes.
+    ///
+    /// # Panics
+    /// If it finds no endpoint.
+    pub fn request(&mut self) {
+        self.now += Duration::from_micros(500);
+        let load = self.call();
+        self.serve();
+        std::hint::black_box(load);
+    }
+
+    /// The part of the caller's node.
+    fn call(&mut self) -> Duration {
+        let now = self.now;
+        let cluster: &Arc<Cluster> = self.clusters.cluster(&self.service).expect("it is there");
+        assert!(cluster.throttle(Priority::Normal).admit(&mut self.rng, now), "nothing is refused");
+        cluster.budget().on_request(now);
+        let deadline = Deadline::default_from(now);
+        assert!(!deadline.cannot_finish(cluster.latency_min(now), now), "there is time");
+        let mut pick = cluster.pick(&[], |_| false, &mut self.rng, now).expect("an endpoint");
+        let until = cluster.attempt_deadline(deadline, MAX_TRY_TIMEOUT, now);
+        let answered = now + Duration::from_micros(400);
+        cluster.on_response(Duration::from_micros(400), answered);
+        let told = v1::Load { in_flight: 2, latency_us: 300, limit: 0, epoch: 1, ..v1::Load::default() };
+        pick.on_load(&told, answered);
+        cluster.budget().on_downstream_report(DownstreamRetryRate::default(), answered);
+        pick.on_outcome(Outcome::Success, answered);
+        until.map_or(Duration::ZERO, |until| until - now)
+    }
+
+    /// That of the serving one.
+    fn serve(&self) {
+        let now = self.now;
+        let place = self.limiter.try_begin(Priority::Normal, Duration::from_secs(15), now).expect("there is room");
+        let found = self.meter.begin();
+        let answered = now + Duration::from_micros(300);
+        place.on_response(answered);
+        self.meter.on_response(found, Duration::from_micros(300), answered);
+        std::hint::black_box((self.meter.in_flight(), self.meter.latency_us(), self.limiter.limit()));
+        self.meter.end();
+    }
+}
+
+/// The policies of a service, and one of its callers.
+#[derive(Debug)]
+pub struct Authorization {
+    policy: Option<ServicePolicy>,
+    caller: ServiceName,
+    path: String,
+}
+
+impl Authorization {
+    /// With this number of rules. The caller has called before.
+    ///
+    /// # Panics
+    /// Never: the names are valid.
+    #[must_use]
+    pub fn new(rules: usize) -> Self {
+        let mut policies = Policies::default();
+        for document in 0..rules.div_ceil(100) {
+            let mut body = r#"{"services": ["orders"], "rules": ["#.to_owned();
+            for rule in 0..100 {
+                let comma = if rule == 0 { "" } else { "," };
+                let path = format!("/area-{document}/items-{rule}/*");
+                _ = write!(
+                    body,
+                    r#"{comma}{{"from": [{{"service": "web"}}], "to": [{{"methods": ["GET"], "paths": ["{path}"]}}]}}"#
+                );
+            }
+            body.push_str("]}");
+            let body = serde_json::from_str(&body).expect("a valid body");
+            policies = policies.with(AuthorizationPolicy::new("default", &format!("p{document}"), "", &body));
+        }
+        let service = "orders".parse().expect("a valid name");
+        let path = format!("/area-{}/items-50/1?a=b", rules.div_ceil(100) / 2);
+        let this = Self { policy: policies.for_service(&service), caller: "web".parse().expect("a valid name"), path };
+        this.decide();
+        this
+    }
+
+    /// Decides on a request that a rule in the middle allows. Returns whether it is allowed.
+    pub fn decide(&self) -> bool {
+        let http = Some(("GET", comparable(self.path.as_bytes())));
+        let request = Request { caller: Caller::Service(&self.caller), http, port: 80 };
+        self.policy.as_ref().is_none_or(|policy| policy.decide(&request).allowed)
+    }
+}
