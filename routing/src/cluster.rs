@@ -1,20 +1,23 @@
+//! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rand::Rng;
 use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy};
 
-use crate::cluster_summary::ClusterSummary;
+use crate::endpoint_stats::stall_timeout;
+use crate::explain::explain;
+use crate::load_balancing::LoadBalancer;
 use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
-use crate::service_baseline::ServiceBaseline;
-use crate::service_stats::ServiceStats;
-use crate::sync::AtomicBool;
+use crate::service_stats::{ServiceBaseline, ServiceStats};
+use crate::sliding_window::Counts;
+use crate::sync::Ordering::Relaxed;
+use crate::sync::{AtomicBool, AtomicU64};
 use crate::timeline::nanos;
-use crate::{
-    CircuitBreakerPolicy, ClientThrottle, Deadline, EndpointStats, RemoteTripOutcome, RetryBudget, RoutePolicy,
-    StatsSnapshot, Timeline, Trip,
-};
+use crate::{CircuitBreakerPolicy, ClientThrottle, Deadline, RemoteTripOutcome, RetryBudget, RoutePolicy, StatsSnapshot, Timeline, Trip, Entry, Explanation, Pick, PickError, PickOptions, Session};
 
 /// Maximum share of a service's endpoints that circuit breakers may eject, in percent. Above it the service itself is
 /// failing, and circuit breakers are ignored (panic mode).
@@ -27,36 +30,25 @@ pub const MIN_HEALTHY_PERCENT: usize = 50;
 /// Time for which endpoints must pass together. New ones count as healthy until their first checks have failed.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
-/// Number of healthy endpoints over time.
-#[derive(Debug, Clone, Copy, Default)]
-struct HealthyCount {
-    current: usize,
-    /// When `current` was last raised, in nanoseconds.
-    since: u64,
-    /// Largest number that has lasted, and at most the number of endpoints.
-    usual: usize,
-}
-
-impl HealthyCount {
-    fn updated(self, endpoints: &[Endpoint], now: u64) -> Self {
-        let current = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.healthy).count();
-        let has_lasted = now.saturating_sub(self.since) >= nanos(MIN_HEALTHY_TIME);
-        let usual = self.usual.max(if has_lasted { self.current } else { 0 });
-        Self {
-            current,
-            since: if current > self.current { now } else { self.since },
-            usual: usual.min(endpoints.len()),
-        }
-    }
-
-    fn is_too_low(self, endpoints: &[Endpoint]) -> bool {
-        let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds()).count();
-        self.current * 100 < self.usual.min(responding) * MIN_HEALTHY_PERCENT
-    }
-}
-
 /// An attempt may time out only after this many times the median latency.
 const MIN_ATTEMPT_LATENCIES: u32 = 3;
+
+const SECOND: u64 = 1_000_000_000;
+/// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
+const REFRESH_INTERVAL: u64 = 50_000_000;
+const REFRESH_INTERVAL_PER_ENDPOINT: u64 = 250_000;
+/// An endpoint is hot if its requests in flight exceed this quantile of all known ones (Prequal, NSDI'24, section 4:
+/// `Q_RIF`, there 0.84; measured in docs/decisions/0022).
+const HOT_QUANTILE: f64 = 0.9;
+/// Endpoints sampled for a quantile.
+const MAX_SAMPLE: usize = 64;
+
+/// An endpoint whose latency is this many times that at low load is busy.
+const BUSY_LATENCY_FACTOR: f64 = 2.0;
+/// A request that has waited this many times the latency of a busy endpoint is sent there, too.
+const MAX_WAIT_RATIO: f64 = 4.0;
+/// Maximum number of endpoints searched for spare capacity.
+const MAX_SCANNED: usize = 64;
 
 /// The endpoints of one service and what this node knows of them. Immutable: a change makes a new one.
 ///
@@ -84,58 +76,8 @@ pub struct Cluster {
     /// Route settings that the service's owners publish.
     owner_route: Route,
     policy: RoutePolicy,
-    pub(crate) split_by: Option<SplitBy>,
+    split_by: Option<SplitBy>,
     healthy: HealthyCount,
-}
-
-/// One endpoint and its statistics.
-#[derive(Debug, Clone)]
-pub struct Entry {
-    stats: Arc<EndpointStats>,
-    endpoint: Arc<Endpoint>,
-    /// 100 / weight: multiplies the cost.
-    cost_factor: f64,
-    /// It is not draining, and it is healthy, or health checks are ignored ([`MIN_HEALTHY_PERCENT`]).
-    is_ready: bool,
-}
-
-impl Entry {
-    fn new(endpoint: &Endpoint, previous: Option<&Self>, timeline: Timeline, peers: &Arc<ServiceBaseline>) -> Self {
-        let scale = 100.0 / f64::from(endpoint.weight.max(1));
-        match previous {
-            Some(same) if *same.endpoint == *endpoint => same.clone(),
-            Some(changed) => {
-                let endpoint = Arc::new(endpoint.clone());
-                Self { stats: changed.stats.clone(), endpoint, cost_factor: scale, is_ready: false }
-            }
-            None => {
-                let stats = Arc::new(EndpointStats::new(timeline, Arc::clone(peers)));
-                Self { stats, endpoint: Arc::new(endpoint.clone()), cost_factor: scale, is_ready: false }
-            }
-        }
-    }
-
-    /// The endpoint.
-    #[must_use]
-    pub const fn endpoint(&self) -> &Arc<Endpoint> {
-        &self.endpoint
-    }
-
-    /// Statistics of the endpoint.
-    #[must_use]
-    pub const fn stats(&self) -> &Arc<EndpointStats> {
-        &self.stats
-    }
-
-    /// Is it not draining, and healthy or responding while too few are healthy?
-    pub(crate) const fn is_ready(&self) -> bool {
-        self.is_ready
-    }
-
-    /// Cost of a request there, relative to an endpoint of the default weight.
-    pub(crate) const fn cost_factor(&self) -> f64 {
-        self.cost_factor
-    }
 }
 
 impl Cluster {
@@ -160,14 +102,13 @@ impl Cluster {
         };
         peers.set_policy(CircuitBreakerPolicy::from_route(policy.breaker));
         let known: BTreeMap<&EndpointKey, &Entry> =
-            previous.iter().flat_map(|cluster| &cluster.entries).map(|entry| (&entry.endpoint.key, entry)).collect();
+            previous.iter().flat_map(|cluster| &cluster.entries).map(|entry| (&entry.endpoint().key, entry)).collect();
         let entry = |endpoint: &Endpoint| Entry::new(endpoint, known.get(&endpoint.key).copied(), timeline, &peers);
         let mut entries: Box<[Entry]> = source.iter().map(entry).collect();
         let healthy = previous.map(|cluster| cluster.healthy).unwrap_or_default().updated(&source, now);
         let ignores_checks = healthy.is_too_low(&source);
         for entry in &mut entries {
-            let Endpoint { healthy, draining, .. } = *entry.endpoint;
-            entry.is_ready = !draining && (healthy || (ignores_checks && entry.endpoint.responds()));
+            entry.update_readiness(ignores_checks);
         }
         let places = PriorityLevels::sort(&mut entries, &zone);
         let ready = entries.partition_point(Entry::is_ready);
@@ -221,6 +162,125 @@ impl Cluster {
         (&self.local_route, &self.owner_route)
     }
 
+    /// The keys by which sessions stay at one endpoint; `None`: each request is balanced on its own.
+    #[must_use]
+    pub const fn split_by(&self) -> Option<&SplitBy> {
+        self.split_by.as_ref()
+    }
+
+    /// Chooses the endpoint for one attempt, by the load-balancing policy of the service ([`Balance`]):
+    ///
+    /// - `Load`: of six random endpoints, the best by their load reports (hot-cold rule of Prequal, NSDI'24): the
+    ///   fastest of those that are not hot, else the one with the fewest requests in flight. With fewer than two
+    ///   reports or only two endpoints, as `LeastRequest`.
+    /// - `LeastRequest`: of two random endpoints, the one with the lower (in flight + 1) x latency (power of two
+    ///   choices over peak EWMA).
+    ///
+    /// `avoid` returns true if the connection to an endpoint's node is silent; such an endpoint is the last resort. It
+    /// is called up to seven times, or once more for each endpoint, so it must be cheap.
+    ///
+    /// Endpoints that are draining, unhealthy or whose circuit breaker is not closed are skipped unless nothing better
+    /// is left. If the circuit breakers of over half are not closed, circuit breakers are ignored (panic mode). A
+    /// half-open endpoint gets one request at a time.
+    ///
+    /// No allocation. The usual case reads up to seven endpoints; all are read only if none of those can be used.
+    ///
+    /// # Errors
+    /// If the service has no endpoint, or all were excluded.
+    pub fn pick<'a>(
+        &self,
+        wanted: impl Into<PickOptions<'a>>,
+        avoid: impl Fn(&Endpoint) -> bool,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Result<Pick, PickError> {
+        LoadBalancer::new(self, wanted.into(), &avoid, now).pick(rng)
+    }
+
+    /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
+    /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
+    pub fn pick_for_session<'a>(
+        &self,
+        session: &Session,
+        wanted: impl Into<PickOptions<'a>>,
+        avoid: impl Fn(&Endpoint) -> bool,
+        now: Instant,
+    ) -> Option<Pick> {
+        LoadBalancer::new(self, wanted.into(), &avoid, now).pick_for_session(session)
+    }
+
+    /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.
+    ///
+    /// Silent connections are not considered: only the caller knows them.
+    #[must_use]
+    pub fn explain(&self, now: Instant) -> Vec<Explanation> {
+        explain(self, self.refresh_summary(now))
+    }
+
+    /// Refreshes the summary if that is due. Returns `now` on the timeline.
+    #[inline]
+    pub(crate) fn refresh_summary(&self, now: Instant) -> u64 {
+        let now = self.timeline.nanos(now);
+        self.summary.refresh_if_due(self, now);
+        now
+    }
+
+    /// Fraction of its full share that an endpoint gets, relative to the oldest endpoint: below 1 during slow start.
+    pub(crate) fn slow_start_factor(&self, entry: &Entry, now: u64) -> f64 {
+        self.summary
+            .max_slow_start_factor()
+            .map_or(1.0, |most| (entry.stats().slow_start_factor(self.policy().slow_start, now) / most).min(1.0))
+    }
+
+    /// After a request was shed: does an endpoint that it has not tried have spare capacity now?
+    ///
+    /// Only the capacity for the next lower priority counts, so that new requests take precedence over waiting ones.
+    /// Under lasting overload there is none, and waiting requests delay nobody.
+    #[must_use]
+    pub fn has_spare_capacity(&self, tried: &[EndpointKey], priority: Priority, now: Instant) -> bool {
+        let priority = match priority {
+            Priority::High => Priority::Normal,
+            Priority::Normal => Priority::Low,
+            Priority::Low | Priority::Background => Priority::Background,
+        };
+        let now = self.timeline.nanos(now);
+        let (before, after) = {
+            let ready = &self.entries[..self.ready];
+            let first = usize::try_from(now).unwrap_or_default().checked_rem(ready.len()).unwrap_or_default();
+            (&ready[..first], &ready[first..])
+        };
+        let untried = |entry: &&Entry| !tried.contains(&entry.endpoint().key);
+        after
+            .iter()
+            .chain(before)
+            .take(MAX_SCANNED)
+            .filter(untried)
+            .any(|entry| entry.has_spare_capacity(priority, now))
+    }
+
+    /// Delay after which a request is hedged: the p95 latency of the service. `None` if hedging is off or too few
+    /// responses were seen.
+    #[must_use]
+    pub fn hedge_delay(&self) -> Option<Duration> {
+        let after = self.service_stats.latency_p95.get()?;
+        self.service_stats.hedge_budget.on_request();
+        Some(after)
+    }
+
+    /// Takes a hedged request out of the hedge budget and the retry budget. False if one of them is exhausted, or if
+    /// the endpoint is busy: the duplicate would only make its queue longer. `waited`: time since the first attempt.
+    #[must_use]
+    pub fn try_hedge(&self, endpoint: &Entry, waited: Duration, now: Instant) -> bool {
+        let (low, latency) = (self.baseline.baseline_latency() as f64, endpoint.load(self.timeline.nanos(now)).latency);
+        let is_busy =
+            low > 0.0 && latency > low * BUSY_LATENCY_FACTOR && latency * MAX_WAIT_RATIO > waited.as_nanos() as f64;
+        // Checked first: an exhausted retry budget must not use up the hedge budget.
+        !is_busy
+            && self.budget().remaining(now) > 0
+            && self.service_stats.hedge_budget.withdraw()
+            && self.budget().withdraw(now)
+    }
+
     /// Records the latency of a response of the application.
     pub fn on_response(&self, took: Duration, now: Instant) {
         self.service_stats.latency_min.on_response(took, now);
@@ -259,7 +319,7 @@ impl Cluster {
     /// Does the endpoint send responses within the usual time? True if no request is waiting there.
     #[must_use]
     pub fn is_responsive(&self, entry: &Entry, now: Instant) -> bool {
-        entry.stats.is_responsive(self.timeline.nanos(now))
+        entry.stats().is_responsive(self.timeline.nanos(now))
     }
 
     /// Client-side throttling for requests of this priority.
@@ -301,7 +361,7 @@ impl Cluster {
     /// Statistics of an endpoint at `now`.
     #[must_use]
     pub fn snapshot(&self, entry: &Entry, now: Instant) -> StatsSnapshot {
-        entry.stats.snapshot(self.timeline.nanos(now))
+        entry.stats().snapshot(self.timeline.nanos(now))
     }
 
     /// Are the circuit breakers of over half the ready endpoints not closed? They are ignored then. Not if the
@@ -309,29 +369,177 @@ impl Cluster {
     #[must_use]
     pub fn is_in_panic_mode(&self) -> bool {
         let ready = &self.entries[..self.ready];
-        let shut = ready.iter().filter(|entry| !entry.stats.breaker().is_closed()).count();
+        let shut = ready.iter().filter(|entry| !entry.stats().breaker().is_closed()).count();
         shut * 100 > ready.len() * MAX_EJECTION_PERCENT && !self.priority_levels.can_serve_all(&self.entries)
     }
 
     /// Number of endpoints that are healthy, not draining, and have a closed circuit breaker.
     #[must_use]
     pub fn usable_endpoints(&self) -> usize {
-        self.entries[..self.ready].iter().filter(|entry| entry.stats.breaker().is_closed()).count()
+        self.entries[..self.ready].iter().filter(|entry| entry.stats().breaker().is_closed()).count()
     }
 
     /// Circuit breakers that opened since the last call.
     pub(crate) fn take_trips(&self) -> impl Iterator<Item = (&EndpointKey, Trip)> {
-        self.entries.iter().filter_map(|entry| Some((&entry.endpoint.key, entry.stats.take_trip()?)))
+        self.entries.iter().filter_map(|entry| Some((&entry.endpoint().key, entry.stats().take_trip()?)))
     }
 
     /// Records that another node's circuit breaker for an endpoint opened: for
     /// [`REMOTE_TRIP_TTL`](crate::REMOTE_TRIP_TTL) fewer failures open the one here. It never opens by that alone: the
     /// other node may be partitioned from the endpoint, or lie.
     pub fn on_remote_trip(&self, key: &EndpointKey, by: NodeId, counts: Trip, now: Instant) -> RemoteTripOutcome {
-        let accused = self.entries.iter().find(|entry| entry.endpoint.key == *key);
+        let accused = self.entries.iter().find(|entry| entry.endpoint().key == *key);
         let now = self.timeline.nanos(now);
-        accused.map_or(RemoteTripOutcome::Unknown, |entry| entry.stats.breaker().on_remote_trip(by, counts, now))
+        accused.map_or(RemoteTripOutcome::Unknown, |entry| entry.stats().breaker().on_remote_trip(by, counts, now))
     }
+}
+
+/// Number of healthy endpoints over time.
+#[derive(Debug, Clone, Copy, Default)]
+struct HealthyCount {
+    current: usize,
+    /// When `current` was last raised, in nanoseconds.
+    since: u64,
+    /// Largest number that has lasted, and at most the number of endpoints.
+    usual: usize,
+}
+
+impl HealthyCount {
+    fn updated(self, endpoints: &[Endpoint], now: u64) -> Self {
+        let current = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.healthy).count();
+        let has_lasted = now.saturating_sub(self.since) >= nanos(MIN_HEALTHY_TIME);
+        let usual = self.usual.max(if has_lasted { self.current } else { 0 });
+        Self {
+            current,
+            since: if current > self.current { now } else { self.since },
+            usual: usual.min(endpoints.len()),
+        }
+    }
+
+    fn is_too_low(self, endpoints: &[Endpoint]) -> bool {
+        let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds()).count();
+        self.current * 100 < self.usual.min(responding) * MIN_HEALTHY_PERCENT
+    }
+}
+
+/// Aggregates over all endpoints of a cluster, used for load balancing. The first request after it is due refreshes it.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterSummary {
+    /// Time of the next refresh on the timeline.
+    due: AtomicU64,
+    /// Circuit breaker version it is based on, plus one.
+    version: AtomicU64,
+    /// Bits of an `f64`: more requests in flight, scaled by weight, are hot.
+    hot_threshold: AtomicU64,
+    is_in_panic_mode: AtomicBool,
+    /// Bits of an `f64`: slow start fraction of the oldest endpoint; 0 if no endpoint is in slow start.
+    max_slow_start_factor: AtomicU64,
+}
+
+impl ClusterSummary {
+    /// Refreshes if due, or if a circuit breaker opened or closed.
+    pub(crate) fn refresh_if_due(&self, cluster: &Cluster, now: u64) {
+        let version = cluster.baseline.breaker_version() + 1;
+        let due = self.due.load(Relaxed);
+        if now < due && self.version.load(Relaxed) == version {
+            return;
+        }
+        let next = now + REFRESH_INTERVAL + REFRESH_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
+        let mine = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
+        if mine || self.version.load(Relaxed) != version {
+            self.refresh(cluster, now);
+            self.version.store(version, Relaxed);
+        }
+    }
+
+    pub(crate) fn hot_threshold(&self) -> f64 {
+        f64::from_bits(self.hot_threshold.load(Relaxed))
+    }
+
+    /// Are the circuit breakers of over half the endpoints not closed?
+    pub(crate) fn is_in_panic_mode(&self) -> bool {
+        self.is_in_panic_mode.load(Relaxed)
+    }
+
+    /// Slow start fraction of the oldest endpoint; `None`: no endpoint is in slow start.
+    pub(crate) fn max_slow_start_factor(&self) -> Option<f64> {
+        let bits = self.max_slow_start_factor.load(Relaxed);
+        (bits != 0).then_some(f64::from_bits(bits))
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn refresh(&self, cluster: &Cluster, now: u64) {
+        let ready = &cluster.entries[..cluster.ready];
+        self.hot_threshold.store(hot_above(ready, now).to_bits(), Relaxed);
+        let panics = cluster.is_in_panic_mode();
+        self.is_in_panic_mode.store(panics, Relaxed);
+        let share = |entry: &Entry| entry.stats().slow_start_factor(cluster.policy().slow_start, now);
+        let (least, most) = ready
+            .iter()
+            .map(share)
+            .fold((1.0, 0.0), |(least, most): (f64, f64), share| (least.min(share), most.max(share)));
+        self.max_slow_start_factor.store(if least < most { most.to_bits() } else { 0 }, Relaxed);
+        let counts = |entry: &Entry| entry.stats().breaker().counts(now);
+        let sum = |sum: Counts, counts: Counts| Counts {
+            total: sum.total + counts.total,
+            marked: sum.marked + counts.marked,
+        };
+        // Failing endpoints are no baseline.
+        let good = cluster.entries.iter().filter(|entry| entry.stats().breaker().is_closed());
+        cluster.baseline.set_counts(good.map(counts).fold(Counts::default(), sum), cluster.len());
+        cluster.baseline.set_median_latency(median_latency(ready, now));
+        let reported = reported_latency(&cluster.entries[cluster.priority_levels.first()], now);
+        // Hedging depends on it, and begins at the same time. Single fast responses before say nothing about low load.
+        let keeps_minimum = !cluster.policy().hedge || cluster.service_stats.latency_p95.get().is_some();
+        cluster.baseline.update_baseline_latency(reported, keeps_minimum);
+        if reported > 0 {
+            let fastest = cluster.service_stats.latency_min.get_at_second(now / SECOND).map_or(0, nanos);
+            cluster.baseline.set_stall_timeout(stall_timeout(reported, fastest));
+        }
+        cluster.priority_levels.refresh(&cluster.entries, panics, now);
+    }
+}
+
+/// By recent load reports; infinite without any.
+fn hot_above(ready: &[Entry], now: u64) -> f64 {
+    let in_flight = |entry: &Entry| Some(entry.load(now)).filter(|load| load.fresh).map(|load| load.in_flight);
+    quantile(ready, HOT_QUANTILE, now, in_flight).unwrap_or(f64::INFINITY)
+}
+
+/// Median latency in nanoseconds; 0: unknown.
+fn median_latency(ready: &[Entry], now: u64) -> u64 {
+    let middle = quantile(ready, 0.5, now, |entry| entry.stats().latency().at(now));
+    // Below 2^63 ns.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    middle.map_or(0, |nanos| nanos as u64)
+}
+
+/// Median of the reported latencies in nanoseconds; 0: no recent reports.
+fn reported_latency(entries: &[Entry], now: u64) -> u64 {
+    let reported = |entry: &Entry| Some(entry.load(now)).filter(|load| load.fresh).map(|load| load.latency);
+    // Below 2^63 ns.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    quantile(entries, 0.5, now, reported).map_or(0, |nanos| nanos as u64)
+}
+
+/// Quantile over up to 64 entries, a different sample each time.
+fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
+    let mut known = [0.0; MAX_SAMPLE];
+    let mut n = 0;
+    let stride = entries.len().div_ceil(MAX_SAMPLE).max(1);
+    // The nanoseconds of the current time are random enough.
+    #[allow(clippy::cast_possible_truncation)]
+    let first = (now % stride as u64) as usize;
+    for value in entries.iter().skip(first).step_by(stride).filter_map(read).take(MAX_SAMPLE) {
+        known[n] = value;
+        n += 1;
+    }
+    let known = &mut known[..n];
+    // Below 64.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    let at = (n.checked_sub(1)? as f64 * share).ceil() as usize;
+    Some(*known.select_nth_unstable_by(at, f64::total_cmp).1)
 }
 
 #[cfg(test)]

@@ -5,22 +5,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shuttle::thread;
-
-use starling_proto::Priority;
+use starling_proto::{NodeId, Priority};
 use starling_proto::mesh::v1;
 
-use crate::hedge_budget::HedgeBudget;
-use crate::sync::{AtomicU32, Ordering::Relaxed};
+use crate::circuit_breaker::{
+    CircuitBreaker, CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, RemoteTripOutcome, Trip,
+};
+use crate::hedging::HedgeBudget;
+use crate::retry_budget::{DownstreamReports, DownstreamRetryRate};
+use crate::service_stats::{LatencyMin, ServiceBaseline};
+use crate::sync::AtomicU32;
+use crate::sync::Ordering::Relaxed;
 use crate::testing::{cluster, epoch, rng};
-use crate::{ClientThrottle, ConcurrencyLimit, ConcurrencyLimiter, Outcome, RetryBudget, Timeline};
-
-mod estimates;
-
-pub(crate) fn in_many_orders(test: impl Fn() + Send + Sync + Copy + 'static) {
-    in_orders(3_000, test);
-}
+use crate::{ClientThrottle, ConcurrencyLimit, ConcurrencyLimiter, LoadMeter, Outcome, RetryBudget, Timeline};
 
 const S: Duration = Duration::from_secs(1);
+
+const MS: Duration = Duration::from_millis(1);
+/// Fewer interleavings, since each run first feeds many samples.
+const ORDERS: usize = 500;
+
+const SECOND_NANOS: u64 = 1_000_000_000;
+
+fn in_many_orders(test: impl Fn() + Send + Sync + Copy + 'static) {
+    in_orders(3_000, test);
+}
 
 /// Runs `n` interleavings with each scheduler.
 fn in_orders(n: usize, test: impl Fn() + Send + Sync + Copy + 'static) {
@@ -29,7 +38,7 @@ fn in_orders(n: usize, test: impl Fn() + Send + Sync + Copy + 'static) {
 }
 
 /// Runs `act` on `n` threads and returns their results in order.
-pub(crate) fn shards<S: Send + Sync + 'static, T: Send + 'static>(
+fn shards<S: Send + Sync + 'static, T: Send + 'static>(
     n: usize,
     shared: &Arc<S>,
     act: impl Fn(usize, &S) -> T + Copy + Send + 'static,
@@ -181,5 +190,155 @@ fn hedge_budget_is_never_exceeded() {
         (0..10).for_each(|_| pace.on_request());
         let hedged = shards(3, &pace, |_, pace| pace.withdraw());
         assert_eq!(hedged.iter().filter(|hedged| **hedged).count(), 1);
+    });
+}
+
+#[test]
+fn concurrent_responses_leave_a_plausible_latency() {
+    in_orders(ORDERS, || {
+        let now = epoch();
+        let meter = Arc::new(LoadMeter::new(Timeline::starting(now)));
+        let told = shards(3, &meter, move |_, meter| {
+            let in_flight = meter.begin();
+            meter.on_response(in_flight, 10 * MS, now);
+            // Another thread may hold the lock and not have stored the result yet.
+            let told = meter.latency_us();
+            meter.end();
+            told
+        });
+        assert!(told.iter().all(|told| (0..=30_000).contains(told)), "{told:?}");
+        assert_eq!(meter.in_flight(), 0);
+        // At least one sample counts.
+        assert!((3_333..=10_000).contains(&meter.latency_us()), "{}", meter.latency_us());
+    });
+}
+
+#[test]
+fn concurrent_downstream_reports_are_all_counted() {
+    in_orders(ORDERS, || {
+        let start = epoch();
+        let reports = Arc::new(DownstreamReports::new(Timeline::starting(start)));
+        let told = shards(3, &reports, move |shard, reports| {
+            // One thread is in the next second.
+            let now = start + Duration::from_millis([999, 999, 1_000][shard]);
+            let permille = [40, 80, 100][shard];
+            reports.on_report(DownstreamRetryRate { permille, tiers: 2 }, now);
+            reports.summary(now)
+        });
+        assert!(told.iter().all(|below| below.permille <= 100 && below.tiers <= 2), "{told:?}");
+        let second = |at| reports.summary(start + Duration::from_secs(at)).permille;
+        assert_eq!([0, 1, 10, 11].map(second), [60, 100, 100, 0]);
+    });
+}
+
+#[test]
+fn minimum_latency_is_never_lost() {
+    in_orders(ORDERS, || {
+        let now = epoch();
+        let fastest = Arc::new(LatencyMin::new(Timeline::starting(now)));
+        (0..44).for_each(|_| fastest.on_response(9 * MS, now));
+        shards(3, &fastest, move |shard, fastest| {
+            (0..2).for_each(|at| fastest.on_response([7, 5, 6][shard] * MS + at * MS, now));
+        });
+        assert_eq!(fastest.get(now), Some(5 * MS), "all fifty count");
+    });
+}
+
+fn breaker() -> Arc<(CircuitBreaker, ServiceBaseline)> {
+    let peers = ServiceBaseline::default();
+    peers.set_policy(Some(CircuitBreakerPolicy::default()));
+    Arc::new((CircuitBreaker::new(Timeline::starting(epoch())), peers))
+}
+
+#[test]
+fn circuit_breaker_opens_once() {
+    in_many_orders(|| {
+        let shared = breaker();
+        let trips = shards(3, &shared, |_, (breaker, peers)| {
+            (0..3).filter_map(|_| breaker.on_failure(SECOND_NANOS, 2 * SECOND_NANOS, peers, 0)).count()
+        });
+        assert_eq!(trips.iter().sum::<usize>(), 1);
+        assert_eq!(shared.0.state(2 * SECOND_NANOS), CircuitBreakerState::Open(Duration::from_secs(1)));
+    });
+}
+
+#[test]
+fn one_probe_at_a_time() {
+    in_many_orders(|| {
+        let shared = breaker();
+        (0..5).for_each(|_| _ = shared.0.on_failure(SECOND_NANOS, SECOND_NANOS, &shared.1, 0));
+        let under_way = AtomicU32::new(0);
+        let both = Arc::new((shared, under_way));
+        let probed = shards(3, &both, |at, (shared, under_way)| {
+            let ((breaker, peers), now) = (&**shared, 3 * SECOND_NANOS);
+            if !breaker.try_probe(now) {
+                return false;
+            }
+            assert_eq!(under_way.fetch_add(1, SeqCst), 0, "two probes at once");
+            under_way.fetch_sub(1, SeqCst);
+            if at == 0 {
+                assert!(breaker.on_failure(now, now, peers, 0).is_some());
+            }
+            breaker.end_probe();
+            true
+        });
+        let shared = &both.0;
+        assert!(probed.contains(&true));
+        assert!(matches!(
+            shared.0.state(3 * SECOND_NANOS),
+            CircuitBreakerState::HalfOpen(false) | CircuitBreakerState::Open(_)
+        ));
+    });
+}
+
+#[test]
+fn concurrent_results_are_counted_exactly() {
+    in_many_orders(|| {
+        let shared = breaker();
+        let counted = shards(3, &shared, |at, (breaker, peers)| {
+            let trip = if at == 0 { breaker.on_failure(SECOND_NANOS, SECOND_NANOS, peers, 0) } else { None };
+            breaker.on_success(SECOND_NANOS, SECOND_NANOS);
+            trip.is_some()
+        });
+        assert_eq!(counted, [false; 3]);
+        assert_eq!(shared.0.counts(SECOND_NANOS), Counts { total: 4, marked: 1 });
+        assert!(shared.0.consecutive_failures() <= 1);
+    });
+}
+
+#[test]
+fn stale_results_do_not_reopen_a_closed_breaker() {
+    in_many_orders(|| {
+        let shared = breaker();
+        (0..5).for_each(|_| _ = shared.0.on_failure(SECOND_NANOS, 2 * SECOND_NANOS, &shared.1, 0));
+        // One thread closes it, the others report requests that began before it opened.
+        let closed = shards(3, &shared, |at, (breaker, peers)| match at {
+            0 => {
+                breaker.try_probe(4 * SECOND_NANOS) && {
+                    let closed = breaker.on_success(4 * SECOND_NANOS, 4 * SECOND_NANOS);
+                    breaker.end_probe();
+                    closed
+                }
+            }
+            1 => breaker.on_failure(SECOND_NANOS, 4 * SECOND_NANOS, peers, 0).is_some(),
+            _ => breaker.on_success(SECOND_NANOS, 4 * SECOND_NANOS),
+        });
+        assert_eq!(closed, [true, false, false]);
+        assert_eq!(shared.0.state(4 * SECOND_NANOS), CircuitBreakerState::Closed);
+        assert_eq!(shared.0.counts(4 * SECOND_NANOS), Counts::default());
+    });
+}
+
+#[test]
+fn remote_trips_use_one_slot_for_each_node() {
+    in_many_orders(|| {
+        let shared = breaker();
+        let node = |n: usize| NodeId::from_bytes([n as u8; 16]);
+        let outcomes = shards(3, &shared, move |at, (breaker, _)| {
+            let trip = Trip { failed: 5, observed: 9 };
+            [at, 9].map(|by| breaker.on_remote_trip(node(by), trip, SECOND_NANOS))
+        });
+        assert_eq!(outcomes, [[RemoteTripOutcome::Counted; 2]; 3]);
+        assert_eq!(shared.0.remote_trips(SECOND_NANOS), 4);
     });
 }

@@ -1,4 +1,5 @@
-use crate::sync::{AtomicU32, AtomicU64, Ordering::Relaxed};
+//! Statistics of one endpoint: requests in flight, load reports, stall detection and slow start.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -6,11 +7,11 @@ use starling_proto::mesh::v1;
 
 use crate::circuit_breaker::{CircuitBreaker, CircuitBreakerState, Trip};
 use crate::peak_ewma::PeakEwma;
-use crate::reported_load::ReportedLoad;
-use crate::service_baseline::ServiceBaseline;
-use crate::stall::StallTimer;
+use crate::service_stats::ServiceBaseline;
+use crate::sync::Ordering::Relaxed;
+use crate::sync::{AtomicU32, AtomicU64};
 use crate::timeline::nanos;
-use crate::{MAX_TRY_TIMEOUT, Outcome, Timeline, slow_start};
+use crate::{MAX_TRY_TIMEOUT, Outcome, Timeline};
 
 /// An attempt without a response counts as a failure of the endpoint if it waited this many times the median latency,
 const HANG_LATENCY_FACTOR: u64 = 10;
@@ -24,6 +25,21 @@ const LOST_HEDGE_STALL_FACTOR: u64 = 2;
 
 /// Later than any time.
 const NOT_SEEN: u64 = u64::MAX;
+
+/// Time for which a load report counts as current.
+pub const LOAD_REPORT_TTL: Duration = Duration::from_millis(500);
+
+/// Ticks are nanoseconds shifted by this: 65 us. They wrap after three days, and can be compared over half of that.
+const TICK_SHIFT: u32 = 16;
+/// An endpoint is stalled after this many times the current latency without a response,
+const STALL_LATENCY_FACTOR: u64 = 2;
+/// and not before this time, to tolerate scheduling delays.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(5);
+/// After this time without waiting requests, earlier ones are ignored.
+const MAX_IDLE: Duration = Duration::from_secs(10);
+
+/// Fraction of its share that a new endpoint gets at once.
+const INITIAL_FRACTION: f64 = 0.1;
 
 /// Statistics of one endpoint, shared by worker threads; atomics only. The fields that load balancing reads fit one
 /// cache line.
@@ -146,7 +162,7 @@ impl EndpointStats {
 
     /// Fraction of its full share during slow start.
     pub(crate) fn slow_start_factor(&self, over: Duration, now: u64) -> f64 {
-        slow_start::fraction(self.first_seen.load(Relaxed), over, now)
+        slow_start_fraction(self.first_seen.load(Relaxed), over, now)
     }
 
     /// Its slow start begins at its discovery.
@@ -297,5 +313,378 @@ impl EndpointStats {
     }
 }
 
+/// Last load report of an endpoint, and the requests that this node has sent there since.
+///
+/// Plain atomics: of two concurrent reports one wins, and for nanoseconds its values may be paired with the time of the
+/// other.
+#[derive(Debug, Default)]
+#[repr(C)]
+pub(crate) struct ReportedLoad {
+    /// Time of the report on the timeline; 0: none.
+    reported_at: AtomicU64,
+    /// `| in flight: 32 bits | latency in microseconds: 32 bits |`
+    packed: AtomicU64,
+    /// Requests that this node has sent since.
+    sent_since: AtomicU32,
+    /// Requests of this node that wait for response headers.
+    waiting: AtomicU32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LoadEstimate {
+    /// Requests in flight when it reported, without the one that carried the report.
+    pub(crate) reported_in_flight: u32,
+    /// Those, and the requests sent since.
+    pub(crate) in_flight: u32,
+    /// Latency of a request there, in microseconds; 0: none was served yet.
+    pub(crate) latency_us: u32,
+    /// Age of the report, in nanoseconds.
+    pub(crate) age: u64,
+}
+
+impl LoadEstimate {
+    /// Latency in nanoseconds; 0: no request was served yet.
+    pub(crate) fn latency_ns(&self) -> u64 {
+        u64::from(self.latency_us) * 1_000
+    }
+}
+
+impl ReportedLoad {
+    /// A request is sent. Returns true if no other is waiting.
+    fn on_begin(&self) -> bool {
+        self.sent_since.fetch_add(1, Relaxed);
+        self.waiting.fetch_add(1, Relaxed) == 0
+    }
+
+    /// A request stops waiting. Returns true if no other is waiting.
+    fn on_wait_end(&self) -> bool {
+        self.waiting.fetch_sub(1, Relaxed) == 1
+    }
+
+    /// Requests that wait for response headers.
+    pub(crate) fn waiting_count(&self) -> u32 {
+        self.waiting.load(Relaxed)
+    }
+
+    pub(crate) fn has_waiting(&self) -> bool {
+        self.waiting_count() > 0
+    }
+
+    /// Records the load report of a response.
+    pub(crate) fn on_load(&self, load: &v1::Load, now: u64) {
+        let told = load.in_flight.saturating_sub(1);
+        self.packed.store(u64::from(told) << 32 | u64::from(load.latency_us), Relaxed);
+        self.sent_since.store(0, Relaxed);
+        self.reported_at.store(now, Relaxed);
+    }
+
+    /// The last report, however old.
+    pub(crate) fn last(&self, now: u64) -> Option<LoadEstimate> {
+        let at = self.reported_at.load(Relaxed);
+        if at == 0 {
+            return None;
+        }
+        let said = self.packed.load(Relaxed);
+        // Both halves fit.
+        #[allow(clippy::cast_possible_truncation)]
+        let (told, latency_us) = ((said >> 32) as u32, said as u32);
+        let in_flight = told.saturating_add(self.sent_since.load(Relaxed));
+        Some(LoadEstimate { reported_in_flight: told, in_flight, latency_us, age: now.saturating_sub(at) })
+    }
+
+    /// The last report, if younger than [`LOAD_REPORT_TTL`].
+    pub(crate) fn fresh(&self, now: u64) -> Option<LoadEstimate> {
+        let at = self.reported_at.load(Relaxed);
+        if at == 0 || now >= at + nanos(LOAD_REPORT_TTL) { None } else { self.last(now) }
+    }
+}
+
+/// Time since which requests to an endpoint are outstanding without any response from it. Cancelled requests count,
+/// too: callers with short timeouts would otherwise hide that an endpoint hangs.
+#[derive(Debug, Default)]
+struct StallTimer(AtomicU32);
+
+impl StallTimer {
+    /// A request is sent. `alone`: no other is waiting.
+    fn on_begin(&self, alone: bool, now: u64) {
+        let lasts = self.elapsed(now);
+        if lasts == 0 || (alone && lasts > nanos(MAX_IDLE)) {
+            self.0.store(ticks(now), Relaxed);
+        }
+    }
+
+    /// The request that began then was not sent, or its result says nothing.
+    fn cancel(&self, began: u64) {
+        let _ = self.0.compare_exchange(ticks(began), 0, Relaxed, Relaxed);
+    }
+
+    fn on_response(&self) {
+        self.0.store(0, Relaxed);
+    }
+
+    /// Time without a response, in nanoseconds; 0: no request is outstanding.
+    fn elapsed(&self, now: u64) -> u64 {
+        match self.0.load(Relaxed) {
+            0 => 0,
+            // Another thread may have started a request after `now`.
+            since => match ticks(now).wrapping_sub(since) {
+                lasts if lasts > u32::MAX / 2 => 0,
+                lasts => u64::from(lasts) << TICK_SHIFT,
+            },
+        }
+    }
+}
+
+/// Time without a response after which an endpoint counts as stalled, from the latency that endpoints report and the
+/// minimum latency that this node measures (which includes the network). All in nanoseconds.
+pub(crate) fn stall_timeout(reported: u64, fastest: u64) -> u64 {
+    (reported.saturating_add(fastest)).saturating_mul(STALL_LATENCY_FACTOR).max(nanos(MIN_STALL_TIMEOUT))
+}
+
+/// Wraps, and is never 0.
+#[allow(clippy::cast_possible_truncation)]
+fn ticks(nanos: u64) -> u32 {
+    ((nanos >> TICK_SHIFT) as u32).max(1)
+}
+
+/// Slow start: fraction of its full share that an endpoint gets, rising linearly from 0.1 to 1 over `over`; 1 at once
+/// if `over` is zero. Only the ratio between endpoints matters.
+fn slow_start_fraction(first_seen: u64, over: Duration, now: u64) -> f64 {
+    let over = nanos(over);
+    if over == 0 {
+        return 1.0;
+    }
+    let age = now.saturating_sub(first_seen).min(over);
+    INITIAL_FRACTION + (1.0 - INITIAL_FRACTION) * (age as f64 / over as f64)
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::mem::offset_of;
+
+    use super::*;
+    use crate::CircuitBreakerPolicy;
+    use crate::testing::epoch;
+
+    fn load(in_flight: u32, latency_us: u32) -> v1::Load {
+        v1::Load { in_flight, latency_us, ..v1::Load::default() }
+    }
+
+    #[test]
+    fn report_expires_and_later_requests_are_added() {
+        let heard = ReportedLoad::default();
+        assert_eq!((heard.last(5), heard.fresh(5)), (None, None));
+        heard.on_begin();
+        heard.on_load(&load(4, 700), 10);
+        (0..2).for_each(|_| _ = heard.on_begin());
+        let report = LoadEstimate { reported_in_flight: 3, in_flight: 5, latency_us: 700, age: 5 };
+        assert_eq!(heard.fresh(15), Some(report));
+        let later = 10 + nanos(LOAD_REPORT_TTL);
+        assert!(heard.fresh(later - 1).is_some());
+        assert_eq!((heard.fresh(later), heard.last(later).unwrap().age), (None, nanos(LOAD_REPORT_TTL)));
+        heard.on_load(&load(0, 1), later);
+        assert_eq!(heard.fresh(later).unwrap().in_flight, 0);
+    }
+
+    #[test]
+    fn reported_values_never_overflow() {
+        let heard = ReportedLoad::default();
+        heard.on_load(&load(u32::MAX, u32::MAX), 1);
+        (0..3).for_each(|_| _ = heard.on_begin());
+        assert_eq!(heard.fresh(1).unwrap().in_flight, u32::MAX);
+    }
+
+    const MS: u64 = 1_000_000;
+
+    #[test]
+    fn stall_lasts_from_the_first_request_to_the_next_response() {
+        let silence = StallTimer::default();
+        // The second start is days later, after the ticks have wrapped.
+        for start in [MS, (1 << (32 + TICK_SHIFT)) - 5 * MS] {
+            assert_eq!(silence.elapsed(start), 0);
+            silence.on_begin(true, start);
+            silence.on_begin(false, start + 30 * MS);
+            let lasts = silence.elapsed(start + 40 * MS);
+            assert!(lasts.abs_diff(40 * MS) < MS, "{lasts}");
+            silence.on_response();
+            assert_eq!(silence.elapsed(start + 50 * MS), 0);
+        }
+    }
+
+    #[test]
+    fn cancelled_and_old_requests_are_ignored() {
+        let silence = StallTimer::default();
+        silence.on_begin(false, MS);
+        silence.cancel(MS);
+        assert_eq!(silence.elapsed(9 * MS), 0);
+        silence.on_begin(false, 10 * MS);
+        silence.on_begin(false, 20 * MS);
+        silence.cancel(20 * MS);
+        assert!(silence.elapsed(30 * MS) > 19 * MS, "another one is owed");
+        let later = 10 * MS + nanos(MAX_IDLE) + MS;
+        silence.on_begin(false, later);
+        assert!(silence.elapsed(later) > nanos(MAX_IDLE), "somebody has waited all the time");
+        silence.on_begin(true, later);
+        assert_eq!(silence.elapsed(later), 0);
+    }
+
+    #[test]
+    fn fraction_rises_from_a_tenth_to_one() {
+        let (over, s) = (Duration::from_secs(30), 1_000_000_000);
+        for (first_seen, now, percent) in [(5, 5, 10.0), (5, 20, 55.0), (5, 35, 100.0), (5, 99, 100.0), (9, 5, 10.0)] {
+            assert!(
+                (slow_start_fraction(first_seen * s, over, now * s) * 100.0 - percent).abs() < 1e-6,
+                "born {first_seen}, at {now}"
+            );
+        }
+        assert!((slow_start_fraction(5 * s, Duration::ZERO, 5 * s) - 1.0).abs() < 1e-9, "off");
+    }
+
+    const S: u64 = 1_000_000_000;
+
+    fn stats() -> EndpointStats {
+        let peers = Arc::new(ServiceBaseline::default());
+        peers.set_policy(Some(CircuitBreakerPolicy::default()));
+        peers.set_median_latency(S / 200);
+        EndpointStats::new(Timeline::starting(epoch()), peers)
+    }
+
+    #[test]
+    fn load_balancing_reads_one_cache_line() {
+        // Only the first field of the circuit breaker is read.
+        let read = offset_of!(EndpointStats, breaker) + size_of::<u64>();
+        assert_eq!((read, align_of::<EndpointStats>()), (64, 64));
+    }
+
+    #[test]
+    fn latency_and_failures_after_each_outcome() {
+        // (outcome, response begun before, ms) -> (latency in ms, consecutive failures), starting from 4 failures and
+        // 20 ms
+        for (outcome, answered, wait, millis, failures) in [
+            (Outcome::Success, false, 100, Some(100), 0),
+            (Outcome::Success, true, 100, Some(20), 0),
+            (Outcome::Failure, false, 100, None, 5),
+            (Outcome::Failure, true, 100, None, 5),
+            (Outcome::TimedOut, false, 100, Some(100), 4),
+            (Outcome::TimedOut, false, 300, None, 5),
+            (Outcome::TimedOut, true, 300, Some(20), 4),
+            (Outcome::LostHedge, false, 100, Some(100), 4),
+            (Outcome::LostHedge, false, 300, None, 5),
+            (Outcome::Neutral, false, 100, Some(20), 4),
+            (Outcome::Neutral, true, 100, Some(20), 4),
+        ] {
+            let stats = stats();
+            let end = S + S / 1_000 * wait;
+            (0..4).for_each(|_| assert_eq!(stats.on_outcome(Outcome::Failure, false, false, S, S, 0), None));
+            stats.latency.forget();
+            stats.latency.on_response(S / 50, end);
+            let trip = stats.on_outcome(outcome, answered, false, S, end, 0);
+            let seen = stats.snapshot(end);
+            let got = seen.latency.map(|latency| latency.as_millis());
+            assert_eq!(
+                (got, seen.consecutive_failures),
+                (millis, failures),
+                "{outcome:?} after {wait} ms, answered: {answered}"
+            );
+            assert_eq!(seen.ejected_for.is_some(), failures == 5);
+            assert_eq!(trip, (failures == 5).then_some(Trip { failed: 5, observed: 5 }));
+        }
+    }
+
+    #[test]
+    fn endpoint_is_stalled_until_an_attempt_times_out() {
+        let stats = stats();
+        stats.baseline.set_stall_timeout(S / 50);
+        let silent = |millis| stats.is_stalled(S + S / 1_000 * millis);
+        stats.begin(S);
+        assert_eq!([19, 21, 2_019, 2_021].map(silent), [false, true, true, false]);
+        // The second request was never sent; the first one is still outstanding.
+        stats.begin(S + S / 100);
+        stats.cancel_wait(S + S / 100);
+        assert!(silent(30));
+        stats.end_wait(S + S / 1_000 * 30);
+        assert!(!silent(30), "nobody waits");
+        stats.begin(S + S / 25);
+        assert!(silent(41), "it had its time, and has answered nobody since");
+    }
+
+    #[test]
+    fn lost_hedge_needs_a_longer_stall() {
+        for (outcome, wait, avoided) in
+            [(Outcome::TimedOut, 25, true), (Outcome::LostHedge, 25, false), (Outcome::LostHedge, 45, true)]
+        {
+            let (stats, end) = (stats(), S + S / 1_000 * wait);
+            stats.baseline.set_stall_timeout(S / 50);
+            stats.latency.on_response(S / 50, S);
+            stats.begin(S);
+            stats.on_outcome(outcome, false, false, S, end, 0);
+            let latency = stats.snapshot(end).latency.unwrap().as_millis();
+            assert_eq!(latency > u128::from(wait), avoided, "{outcome:?} after {wait} ms: {latency}");
+        }
+    }
+
+    #[test]
+    fn long_poll_does_not_stall_a_responsive_endpoint() {
+        let stats = stats();
+        stats.baseline.set_stall_timeout(S / 50);
+        assert!(stats.is_responsive(S), "nobody waits");
+        stats.begin(S);
+        assert!(stats.is_responsive(S + S / 100) && !stats.is_responsive(2 * S));
+        stats.begin(2 * S);
+        stats.on_load(&v1::Load::default(), 2 * S + S / 200);
+        stats.end_wait(2 * S + S / 200);
+        assert!(stats.is_responsive(9 * S), "it has answered since the poll began");
+        stats.begin(9 * S);
+        assert!(!stats.is_responsive(10 * S));
+    }
+
+    #[test]
+    fn cancelled_long_poll_fails_only_a_stalled_endpoint() {
+        for (others_are_answered, failures) in [(true, 0), (false, 1)] {
+            let (stats, end) = (stats(), 31 * S);
+            stats.baseline.set_stall_timeout(S / 50);
+            stats.begin(S);
+            if others_are_answered {
+                stats.begin(2 * S);
+                stats.on_load(&v1::Load::default(), 2 * S + S / 200);
+            }
+            stats.on_outcome(Outcome::Abandoned, false, false, S, end, 0);
+            assert_eq!(stats.snapshot(end).consecutive_failures, failures);
+        }
+    }
+
+    #[test]
+    fn quick_cancellation_does_not_stall_an_endpoint_with_open_streams() {
+        let stats = stats();
+        stats.baseline.set_stall_timeout(S / 50);
+        // An event stream that began long ago continues.
+        stats.begin(S);
+        stats.end_wait(S + 1);
+        stats.begin(2 * S);
+        stats.end_wait(2 * S + S / 500);
+        stats.begin(9 * S);
+        assert!(!stats.is_stalled(9 * S + S / 100) && stats.is_stalled(9 * S + S / 10));
+    }
+
+    #[test]
+    fn report_of_the_node_is_no_response_of_the_endpoint() {
+        let stats = stats();
+        stats.baseline.set_stall_timeout(S / 50);
+        stats.begin(S);
+        stats.apply_load(&v1::Load::default(), S + S / 50);
+        assert!(stats.is_stalled(S + S / 10));
+        stats.on_load(&v1::Load::default(), S + S / 10);
+        assert!(!stats.is_stalled(S + S / 5));
+    }
+
+    #[test]
+    fn restart_begins_a_new_slow_start() {
+        let (stats, over) = (stats(), Duration::from_secs(30));
+        let load = |epoch| v1::Load { epoch, ..v1::Load::default() };
+        stats.on_discovered(S);
+        for (epoch, now, fraction) in [(7, 1, 0.1), (7, 16, 0.55), (0, 31, 1.0), (8, 34, 0.1), (8, 64, 1.0)] {
+            stats.on_load(&load(epoch), now * S);
+            assert!((stats.slow_start_factor(over, now * S) - fraction).abs() < 1e-6, "epoch {epoch} at {now}");
+        }
+    }
+}

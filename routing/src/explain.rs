@@ -1,3 +1,5 @@
+//! Explanations for users: why an endpoint gets requests or not.
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,109 +45,99 @@ pub struct LastLoadReport {
     pub age: Duration,
 }
 
-impl Cluster {
-    /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.
-    ///
-    /// Silent connections are not considered: only the caller knows them.
-    #[must_use]
-    pub fn explain(&self, now: Instant) -> Vec<Explanation> {
-        let now = self.timeline.nanos(now);
-        self.summary.refresh_if_due(self, now);
-        let explain = |(at, entry): (usize, &Entry)| {
-            let stats = entry.stats();
-            let place = self.priority_levels.shares().find(|(place, _)| place.range.contains(&at));
-            let (chosen, why) = self.reason(entry, place, now);
-            let told = stats.reported_load().last(now).map(|report| LastLoadReport {
-                in_flight: report.in_flight,
-                latency: Duration::from_micros(report.latency_us.into()),
-                limit: stats.limit(),
-                age: Duration::from_nanos(report.age),
-            });
-            Explanation {
-                endpoint: Arc::clone(entry.endpoint()),
-                stats: stats.snapshot(now),
-                last_report: told,
-                remote_trips: stats.breaker().remote_trips(now),
-                slow_start: self.slow_start_factor(entry, now),
-                in_local_zone: self.zone.is_empty() || entry.endpoint().zone == self.zone,
-                traffic_share: place.map_or(0.0, |(_, share)| share),
-                chosen,
-                reason: why,
-            }
-        };
-        self.entries.iter().enumerate().map(explain).collect()
-    }
+pub(crate) fn explain(cluster: &Cluster, now: u64) -> Vec<Explanation> {
+    let explain = |(at, entry): (usize, &Entry)| {
+        let stats = entry.stats();
+        let place = cluster.priority_levels.shares().find(|(place, _)| place.range.contains(&at));
+        let (chosen, why) = reason(cluster, entry, place, now);
+        let told = stats.reported_load().last(now).map(|report| LastLoadReport {
+            in_flight: report.in_flight,
+            latency: Duration::from_micros(report.latency_us.into()),
+            limit: stats.limit(),
+            age: Duration::from_nanos(report.age),
+        });
+        Explanation {
+            endpoint: Arc::clone(entry.endpoint()),
+            stats: stats.snapshot(now),
+            last_report: told,
+            remote_trips: stats.breaker().remote_trips(now),
+            slow_start: cluster.slow_start_factor(entry, now),
+            in_local_zone: cluster.zone.is_empty() || entry.endpoint().zone == cluster.zone,
+            traffic_share: place.map_or(0.0, |(_, share)| share),
+            chosen,
+            reason: why,
+        }
+    };
+    cluster.entries.iter().enumerate().map(explain).collect()
+}
 
-    fn reason(&self, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
-        let (endpoint, panic) = (entry.endpoint(), self.is_in_panic_mode());
-        if !endpoint.healthy && !entry.is_ready() {
-            return (false, "its node says that it can't serve".to_owned());
-        }
-        if endpoint.draining {
-            return (false, "its node says that it drains".to_owned());
-        }
-        let failed = of_breaker(entry, now);
-        if let (Some(failed), false) = (&failed, panic) {
-            return (false, failed.clone());
-        }
-        if !endpoint.healthy {
-            return (
-                true,
-                format!(
-                    "its health check fails; used all the same, as under {MIN_HEALTHY_PERCENT} % of the usual number pass"
-                ),
-            );
-        }
-        let Some((place, share)) = place else { return (false, "it can't serve".to_owned()) };
-        if share <= 0.0 {
-            return (false, failed.unwrap_or_else(|| self.of_place(place)));
-        }
-        if let Some(failed) = failed {
-            return (true, format!("{failed}; used all the same, as over {MAX_EJECTION_PERCENT} % are left out"));
-        }
-        let warmth = self.slow_start_factor(entry, now);
-        if warmth < 1.0 {
-            return (true, format!("new: gets {:.0} % of its share, and more each second", warmth * 100.0));
-        }
-        if self.entries.len() == 1 {
-            return (true, "ready".to_owned());
-        }
-        (true, self.of_load(entry, place, now))
+fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
+    let (endpoint, panic) = (entry.endpoint(), cluster.is_in_panic_mode());
+    if !endpoint.healthy && !entry.is_ready() {
+        return (false, "its node says that it can't serve".to_owned());
     }
-
-    fn of_place(&self, place: &PriorityLevel) -> String {
-        let tier = place.tier;
-        match self.priority_levels.shares().find(|(_, share)| *share > 0.0) {
-            Some((used, _)) if used.tier < tier => {
-                format!("of tier {tier}: used when under 71 % of the tiers before it can serve")
-            }
-            _ if !place.is_local => {
-                format!("outside zone {}: used when that is short of endpoints or full", self.zone)
-            }
-            _ => "none of its tier and zone can serve".to_owned(),
-        }
+    if endpoint.draining {
+        return (false, "its node says that it drains".to_owned());
     }
-
-    fn of_load(&self, entry: &Entry, place: &PriorityLevel, now: u64) -> String {
-        let load = entry.load(now);
-        if load.suspect || load.stalled {
-            return "a request failed or hangs: others come first".to_owned();
-        }
-        if self.policy().balance == Balance::LeastRequest || place.range.len() < MIN_ENDPOINTS_FOR_LOAD {
-            return "the better of two drawn by lot, by requests in flight and recent latency".to_owned();
-        }
-        if !load.fresh {
-            return "told nothing of its load of late: chosen by what this node sees of it".to_owned();
-        }
-        let (in_flight, most) = (load.in_flight, self.summary.hot_threshold());
-        let latency = Duration::from_secs_f64(load.latency / 1e9);
-        if in_flight > most {
+    let failed = of_breaker(entry, now);
+    if let (Some(failed), false) = (&failed, panic) {
+        return (false, failed.clone());
+    }
+    if !endpoint.healthy {
+        return (
+            true,
             format!(
-                "hot: {in_flight:.0} in flight, where most have {most:.0} or fewer: those who have fewer come first"
-            )
-        } else {
-            format!("{in_flight:.0} in flight, {latency:.1?} a request: chosen where those drawn beside it are slower")
+                "its health check fails; used all the same, as under {MIN_HEALTHY_PERCENT} % of the usual number pass"
+            ),
+        );
+    }
+    let Some((place, share)) = place else { return (false, "it can't serve".to_owned()) };
+    if share <= 0.0 {
+        return (false, failed.unwrap_or_else(|| of_place(cluster, place)));
+    }
+    if let Some(failed) = failed {
+        return (true, format!("{failed}; used all the same, as over {MAX_EJECTION_PERCENT} % are left out"));
+    }
+    let warmth = cluster.slow_start_factor(entry, now);
+    if warmth < 1.0 {
+        return (true, format!("new: gets {:.0} % of its share, and more each second", warmth * 100.0));
+    }
+    if cluster.entries.len() == 1 {
+        return (true, "ready".to_owned());
+    }
+    (true, of_load(cluster, entry, place, now))
+}
+
+fn of_place(cluster: &Cluster, place: &PriorityLevel) -> String {
+    let tier = place.tier;
+    match cluster.priority_levels.shares().find(|(_, share)| *share > 0.0) {
+        Some((used, _)) if used.tier < tier => {
+            format!("of tier {tier}: used when under 71 % of the tiers before it can serve")
         }
+        _ if !place.is_local => {
+            format!("outside zone {}: used when that is short of endpoints or full", cluster.zone)
+        }
+        _ => "none of its tier and zone can serve".to_owned(),
+    }
+}
+
+fn of_load(cluster: &Cluster, entry: &Entry, place: &PriorityLevel, now: u64) -> String {
+    let load = entry.load(now);
+    if load.suspect || load.stalled {
+        return "a request failed or hangs: others come first".to_owned();
+    }
+    if cluster.policy().balance == Balance::LeastRequest || place.range.len() < MIN_ENDPOINTS_FOR_LOAD {
+        return "the better of two drawn by lot, by requests in flight and recent latency".to_owned();
+    }
+    if !load.fresh {
+        return "told nothing of its load of late: chosen by what this node sees of it".to_owned();
+    }
+    let (in_flight, most) = (load.in_flight, cluster.summary.hot_threshold());
+    let latency = Duration::from_secs_f64(load.latency / 1e9);
+    if in_flight > most {
+        format!("hot: {in_flight:.0} in flight, where most have {most:.0} or fewer: those who have fewer come first")
+    } else {
+        format!("{in_flight:.0} in flight, {latency:.1?} a request: chosen where those drawn beside it are slower")
     }
 }
 

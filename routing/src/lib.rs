@@ -22,77 +22,66 @@
 mod circuit_breaker;
 mod client_throttle;
 mod cluster;
-mod cluster_summary;
 mod clusters;
 #[cfg(all(test, feature = "shuttle"))]
 mod concurrency_tests;
 mod deadline;
-mod downstream_retries;
 mod endpoint_stats;
+mod entry;
 mod explain;
 mod health_check;
-mod hedge_budget;
-mod hedged_request;
+mod hedging;
 pub mod ingress;
-mod latency_min;
-mod latency_p95;
 mod load_balancing;
 mod load_meter;
 mod load_shedding;
 mod locality;
-mod method;
 mod outcome;
 mod peak_ewma;
 mod pick;
-mod priority;
-mod reported_load;
 mod retry_budget;
 mod retry_policy;
 mod retry_state;
 mod route_policy;
-mod service_baseline;
 mod service_stats;
 mod session_affinity;
 #[cfg(test)]
 mod sim;
 mod sliding_window;
-mod slow_start;
-mod spare_capacity;
-mod stall;
 mod sync;
 #[cfg(test)]
 mod testing;
 mod timeline;
-mod timeout_header;
 
 pub use circuit_breaker::{
     CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, MIN_REQUESTS_FOR_OUTLIER,
     MIN_REQUESTS_FOR_SUCCESS_RATE, OUTLIER_MARGIN_PERCENT, REMOTE_TRIP_TTL, RemoteTripOutcome, Trip,
 };
 pub use client_throttle::ClientThrottle;
-pub use cluster::{Cluster, Entry, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT};
+pub use cluster::{Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT};
 pub use clusters::Clusters;
-pub use deadline::{CONNECT_TIMEOUT, DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, MAX_TRY_TIMEOUT};
-pub use downstream_retries::DownstreamRetryRate;
-pub use endpoint_stats::{EndpointStats, StatsSnapshot};
+pub use deadline::{
+    CONNECT_TIMEOUT, DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, MAX_TRY_TIMEOUT, TimeoutError,
+    parse_grpc_timeout, parse_timeout,
+};
+pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
+pub use entry::Entry;
 pub use explain::{Explanation, LastLoadReport};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
-pub(crate) use latency_min::LatencyMin;
-pub(crate) use latency_p95::LatencyP95;
+pub(crate) use hedging::LatencyP95;
 pub use load_balancing::PickOptions;
 pub use load_meter::LoadMeter;
 pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
-pub use method::{is_idempotent, is_safe};
 pub use outcome::Outcome;
 pub use peak_ewma::{LATENCY_DECAY, MAX_PENALTY, MIN_PENALTY, PENALTY_DURATION};
 pub use pick::{Pick, PickError};
-pub use reported_load::LOAD_REPORT_TTL;
-pub use retry_budget::{DEFAULT_RETRY_PERCENT, MIN_RETRIES_PER_SECOND, RetryBudget};
+pub use retry_budget::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, MIN_RETRIES_PER_SECOND, RetryBudget};
 pub use retry_policy::{
     FailureCause, MAX_ATTEMPTS, MAX_BACKOFF, MIN_BACKOFF, NoRetryReason, RetryContext, RetryDecision, RetryPolicy,
+    is_idempotent, is_safe,
 };
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};
+pub(crate) use service_stats::LatencyMin;
 pub use session_affinity::{Session, endpoint_tag};
 pub use timeline::Timeline;
-pub use timeout_header::{TimeoutError, parse_grpc_timeout, parse_timeout};

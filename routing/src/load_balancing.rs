@@ -1,15 +1,32 @@
+//! Load balancing: least loaded by load reports (Prequal), least request (power of two choices), and the fallback over
+//! all endpoints.
+
+
 use std::time::Instant;
 
 use rand::Rng;
 use starling_proto::{Balance, Endpoint, EndpointKey};
 
-pub(crate) use self::endpoint_filter::{Admission, EndpointFilter};
-pub(crate) use self::least_loaded::MIN_ENDPOINTS_FOR_LOAD;
-use crate::{Cluster, Entry, Pick, PickError};
+use crate::{Session, Cluster, Entry, Pick, PickError};
+use crate::entry::EndpointLoad;
+use crate::locality::PriorityLevel;
 
-mod endpoint_filter;
-mod least_loaded;
-mod least_request;
+/// Endpoints compared for each request. More find the best one sooner, but make callers with the same reports choose
+/// the same endpoint. Measured in docs/decisions/0022.
+const SAMPLE_SIZE: usize = 6;
+/// With no other zone to spill over to, all endpoints of a service up to this size are compared.
+const MAX_FULL_SCAN: usize = 20;
+/// Endpoints searched for recent load reports if the sample has fewer than two.
+const MAX_REPORT_SCAN: usize = 24;
+/// One in this many requests may probe an endpoint that has been idle since it was slow. Callers with few requests have
+/// few recent reports and would otherwise send everything to such endpoints.
+const IDLE_PROBE_INTERVAL: usize = 32;
+/// With fewer endpoints all callers have the same reports and choose the same one; least request balances better then.
+pub(crate) const MIN_ENDPOINTS_FOR_LOAD: usize = 4;
+/// A request may leave the local zone if the best sampled endpoint is this many times slower than the baseline latency,
+/// and the remote endpoint is at least [`MIN_SPILLOVER_SPEEDUP`] times faster.
+const SPILLOVER_LATENCY_FACTOR: f64 = 2.5;
+const MIN_SPILLOVER_SPEEDUP: f64 = 2.0;
 
 /// Constraints that one request puts on the choice of an endpoint.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +41,278 @@ impl<'a, Keys: AsRef<[EndpointKey]> + ?Sized> From<&'a Keys> for PickOptions<'a>
     /// A request that can be retried.
     fn from(exclude: &'a Keys) -> Self {
         Self { exclude: exclude.as_ref(), may_probe: true }
+    }
+}
+
+/// Chooses an endpoint of a cluster for one attempt.
+pub(crate) struct LoadBalancer<'a, F> {
+    cluster: &'a Cluster,
+    options: PickOptions<'a>,
+    is_avoided: &'a F,
+    /// Panic mode: circuit breakers are ignored.
+    panic: bool,
+    now: u64,
+}
+
+impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
+    pub(crate) fn new(cluster: &'a Cluster, options: PickOptions<'a>, is_avoided: &'a F, now: Instant) -> Self {
+        let now = cluster.refresh_summary(now);
+        Self { cluster, options, is_avoided, panic: cluster.summary.is_in_panic_mode(), now }
+    }
+
+    /// See [`Cluster::pick`].
+    pub(crate) fn pick(&self, rng: &mut impl Rng) -> Result<Pick, PickError> {
+        let random = rng.next_u64();
+        let usual =
+            self.cluster.priority_levels.pick(split(random)[1]).and_then(|place| match self.cluster.policy().balance {
+                Balance::Load => self.pick_least_loaded(place, rng),
+                Balance::LeastRequest => self.pick_least_request(place, rng),
+            });
+        let (entry, trial) = match usual {
+            Some(chosen) => chosen,
+            None => self.pick_any(rng)?,
+        };
+        // The low bits of a number whose high bits were used: random enough for jitter.
+        #[allow(clippy::cast_possible_truncation)]
+        let jitter = random as u16;
+        Ok(Pick::new(entry.clone(), self.cluster.timeline, self.now, jitter, trial))
+    }
+
+    /// See [`Cluster::pick_for_session`].
+    pub(crate) fn pick_for_session(&self, session: &Session) -> Option<Pick> {
+        let ready = self.cluster.entries[..self.cluster.ready].iter();
+        let chosen = session.choose(ready.filter(|entry| self.passes(entry) && !self.excludes(entry)))?;
+        let is_allowed = self.admission(chosen) == Admission::Allowed;
+        is_allowed.then(|| Pick::new(chosen.clone(), self.cluster.timeline, self.now, 0, false))
+    }
+
+    /// Slow path: ranks all endpoints and samples two of the best (reservoir sampling).
+    #[cold]
+    #[inline(never)]
+    fn pick_any(&self, rng: &mut impl Rng) -> Result<Chosen<'a>, PickError> {
+        let mut best: Option<((Rank, usize), &Entry, Option<&Entry>)> = None;
+        let mut seen = 0;
+        for (at, entry) in self.cluster.entries.iter().enumerate().filter(|(_, entry)| !self.excludes(entry)) {
+            let rank = (self.rank(entry), self.cluster.priority_levels.index_of(at));
+            match &mut best {
+                Some((best_rank, ..)) if rank > *best_rank => {}
+                Some((best_rank, first, second)) if rank == *best_rank => {
+                    seen += 1;
+                    // The n-th endpoint of a rank replaces one of the two samples with probability 2/n.
+                    match (&second, random_below(split(rng.next_u64())[0], seen)) {
+                        (None, _) | (Some(_), 1) => *second = Some(entry),
+                        (Some(_), 0) => *first = entry,
+                        _ => {}
+                    }
+                }
+                _ => (best, seen) = (Some((rank, entry, None)), 1),
+            }
+        }
+        let ((rank, _), entry) = match best {
+            None if self.cluster.is_empty() => return Err(PickError::Empty),
+            None => return Err(PickError::AllTried),
+            Some((rank, only, None)) => (rank, only),
+            // On a tie the first wins, so the order is random.
+            Some((rank, first, Some(second))) if rng.next_u32() & 1 == 0 => (rank, self.lower_cost(first, second)),
+            Some((rank, first, Some(second))) => (rank, self.lower_cost(second, first)),
+        };
+        // No better endpoint is left: it is used even if another request has just started the probe.
+        Ok((entry, rank == Rank::HalfOpen && entry.stats().breaker().try_probe(self.now)))
+    }
+
+    /// The best of a random sample by load reports; `None` if none can be used.
+    fn pick_least_loaded(&self, place: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
+        let entries = &self.cluster.entries[place.range.clone()];
+        let hot_above = self.cluster.summary.hot_threshold();
+        let all = if self.cluster.priority_levels.remote_level(place).is_none() { MAX_FULL_SCAN } else { SAMPLE_SIZE };
+        let no_reports = hot_above.is_infinite() && (SAMPLE_SIZE..=all).contains(&entries.len());
+        if entries.len() < MIN_ENDPOINTS_FOR_LOAD || no_reports {
+            return self.pick_least_request(place, rng);
+        }
+        let mut best: Option<(&Entry, EndpointLoad)> = None;
+        let (mut candidates, mut skipped, mut fresh) = ([None; 2], None, 0);
+        let probes_idle = random_below(rng.next_u32(), IDLE_PROBE_INTERVAL) == 0
+            && self.options.may_probe
+            && self.options.exclude.is_empty();
+        let mut draws = Sampler::new(entries.len(), all);
+        while let Some(at) = draws.next(rng) {
+            let entry = &entries[at];
+            match self.admission(entry) {
+                Admission::Probe => return Some((entry, true)),
+                Admission::Rejected => continue,
+                Admission::Allowed => {}
+            }
+            if self.skip_for_slow_start(entry, rng) {
+                skipped = Some(entry);
+                continue;
+            }
+            if probes_idle && entry.is_long_idle(self.now) {
+                return Some((entry, false));
+            }
+            let mut load = entry.load(self.now);
+            load.in_flight /= self.cluster.slow_start_factor(entry, self.now);
+            fresh += usize::from(load.fresh);
+            candidates = if candidates[0].is_none() {
+                [Some(entry), None]
+            } else {
+                [candidates[0], candidates[1].or(Some(entry))]
+            };
+            if best.as_ref().is_none_or(|(_, best)| load.is_better_than(best, hot_above)) {
+                best = Some((entry, load));
+            }
+        }
+        let Some((entry, load)) = best else { return skipped.map(|entry| (entry, false)) };
+        if fresh < 2 {
+            let cheaper = match candidates {
+                [Some(first), Some(second)] => self.lower_cost(first, second),
+                _ => entry,
+            };
+            return Some((self.best_reported(entries, rng, hot_above).unwrap_or(cheaper), false));
+        }
+        if load.latency > self.cluster.baseline.baseline_latency() as f64 * SPILLOVER_LATENCY_FACTOR
+            && let Some(beyond) = self.faster_remote(place, &load, rng)
+        {
+            return Some(beyond);
+        }
+        Some((entry, false))
+    }
+
+    /// Fallback for a sample with fewer than two recent reports: the best of up to six endpoints that have one.
+    #[cold]
+    fn best_reported<'c>(&self, entries: &'c [Entry], rng: &mut impl Rng, hot_above: f64) -> Option<&'c Entry> {
+        let first = random_below(rng.next_u32(), entries.len());
+        let around = entries[first..].iter().chain(&entries[..first]).take(MAX_REPORT_SCAN);
+        let mut best: Option<(&Entry, EndpointLoad)> = None;
+        let mut known = 0;
+        for entry in around.filter(|entry| entry.stats().reported_load().fresh(self.now).is_some()) {
+            // Half-open endpoints are left to the regular path, which starts the probe.
+            if !entry.stats().breaker().is_closed()
+                || self.admission(entry) != Admission::Allowed
+                || self.skip_for_slow_start(entry, rng)
+            {
+                continue;
+            }
+            let load = entry.load(self.now);
+            if best.as_ref().is_none_or(|(_, best)| load.is_better_than(best, hot_above)) {
+                best = Some((entry, load));
+            }
+            known += 1;
+            if known == SAMPLE_SIZE {
+                break;
+            }
+        }
+        if known < 2 { None } else { best.map(|(entry, _)| entry) }
+    }
+
+    /// An endpoint of another zone that is much faster than the best local one.
+    fn faster_remote(&self, home: &PriorityLevel, best: &EndpointLoad, rng: &mut impl Rng) -> Option<Chosen<'a>> {
+        let entries = &self.cluster.entries[self.cluster.priority_levels.remote_level(home)?.range.clone()];
+        let entry = entries.get(random_below(rng.next_u32(), entries.len()))?;
+        match self.admission(entry) {
+            Admission::Probe => return Some((entry, true)),
+            Admission::Rejected => return None,
+            Admission::Allowed => {}
+        }
+        let load = entry.load(self.now);
+        let is_better = !load.suspect && !load.stalled && load.latency * MIN_SPILLOVER_SPEEDUP < best.latency;
+        is_better.then_some((entry, false))
+    }
+
+    /// The one of two random endpoints with the lower (in flight + 1) x latency; `None` if either cannot be used.
+    fn pick_least_request(&self, place: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
+        let entries = &self.cluster.entries[place.range.clone()];
+        let random = rng.next_u64();
+        let (first, second) = match entries {
+            [] => return None,
+            [only] => {
+                let way = self.admission(only);
+                return (way != Admission::Rejected).then_some((only, way == Admission::Probe));
+            }
+            _ => {
+                let [low, high] = split(random);
+                let first = random_below(low, entries.len());
+                let second = random_below(high, entries.len() - 1);
+                (&entries[first], &entries[if second >= first { second + 1 } else { second }])
+            }
+        };
+        match self.admission(first) {
+            Admission::Probe => return Some((first, true)),
+            Admission::Rejected => return None,
+            Admission::Allowed => {}
+        }
+        match self.admission(second) {
+            Admission::Probe => Some((second, true)),
+            Admission::Rejected => None,
+            Admission::Allowed if self.skip_for_slow_start(second, rng) => Some((first, false)),
+            Admission::Allowed if self.skip_for_slow_start(first, rng) => Some((second, false)),
+            Admission::Allowed => Some((self.lower_cost(first, second), false)),
+        }
+    }
+
+    fn lower_cost<'c>(&self, first: &'c Entry, second: &'c Entry) -> &'c Entry {
+        if self.cost(second) < self.cost(first) { second } else { first }
+    }
+
+    /// (In flight + 1) x latency in nanoseconds, scaled by weight and slow start.
+    fn cost(&self, entry: &Entry) -> f64 {
+        entry.stats().cost(self.now) * entry.cost_factor() / self.cluster.slow_start_factor(entry, self.now)
+    }
+
+    /// Skips a new endpoint at random: an idle one would otherwise win every comparison.
+    fn skip_for_slow_start(&self, entry: &Entry, rng: &mut impl Rng) -> bool {
+        if self.cluster.summary.max_slow_start_factor().is_none() {
+            return false;
+        }
+        let warmth = self.cluster.slow_start_factor(entry, self.now);
+        warmth < 1.0 && f64::from(rng.next_u32()) >= warmth * f64::from(u32::MAX)
+    }
+
+    fn rank(&self, entry: &Entry) -> Rank {
+        let endpoint = entry.endpoint();
+        if self.avoids(entry) {
+            Rank::Avoided
+        } else if !endpoint.healthy && !entry.is_ready() {
+            Rank::Unhealthy
+        } else if endpoint.draining {
+            Rank::Draining
+        } else if self.passes(entry) {
+            Rank::Good
+        } else if entry.stats().breaker().can_probe(self.now) {
+            Rank::HalfOpen
+        } else {
+            Rank::Open
+        }
+    }
+
+    /// Checks an endpoint that is ready. After [`Admission::Probe`] the caller must send the request there.
+    fn admission(&self, entry: &Entry) -> Admission {
+        let breaker = entry.stats().breaker();
+        let passes = self.passes(entry);
+        let may_pass = passes || (self.options.may_probe && breaker.can_probe(self.now));
+        if !may_pass || self.excludes(entry) || self.avoids(entry) {
+            return Admission::Rejected;
+        }
+        if passes {
+            Admission::Allowed
+        } else if breaker.try_probe(self.now) {
+            Admission::Probe
+        } else {
+            Admission::Rejected
+        }
+    }
+
+    /// Is its circuit breaker closed, or ignored?
+    #[inline]
+    fn passes(&self, entry: &Entry) -> bool {
+        entry.stats().breaker().is_closed() || self.panic
+    }
+
+    fn excludes(&self, entry: &Entry) -> bool {
+        self.options.exclude.contains(&entry.endpoint().key)
+    }
+
+    fn avoids(&self, entry: &Entry) -> bool {
+        (self.is_avoided)(entry.endpoint())
     }
 }
 
@@ -48,110 +337,6 @@ enum Rank {
     Avoided,
 }
 
-impl Cluster {
-    /// Chooses the endpoint for one attempt, by the load-balancing policy of the service ([`Balance`]):
-    ///
-    /// - `Load`: of six random endpoints, the best by their load reports (hot-cold rule of Prequal, NSDI'24): the
-    ///   fastest of those that are not hot, else the one with the fewest requests in flight. With fewer than two
-    ///   reports or only two endpoints, as `LeastRequest`.
-    /// - `LeastRequest`: of two random endpoints, the one with the lower (in flight + 1) x latency (power of two
-    ///   choices over peak EWMA).
-    ///
-    /// `avoid` returns true if the connection to an endpoint's node is silent; such an endpoint is the last resort. It
-    /// is called up to seven times, or once more for each endpoint, so it must be cheap.
-    ///
-    /// Endpoints that are draining, unhealthy or whose circuit breaker is not closed are skipped unless nothing better
-    /// is left. If the circuit breakers of over half are not closed, circuit breakers are ignored (panic mode). A
-    /// half-open endpoint gets one request at a time.
-    ///
-    /// No allocation. The usual case reads up to seven endpoints; all are read only if none of those can be used.
-    ///
-    /// # Errors
-    /// If the service has no endpoint, or all were excluded.
-    pub fn pick<'a>(
-        &self,
-        wanted: impl Into<PickOptions<'a>>,
-        avoid: impl Fn(&Endpoint) -> bool,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) -> Result<Pick, PickError> {
-        let now = self.timeline.nanos(now);
-        self.summary.refresh_if_due(self, now);
-        let random = rng.next_u64();
-        let gate =
-            EndpointFilter { options: wanted.into(), is_avoided: &avoid, panic: self.summary.is_in_panic_mode(), now };
-        let usual = self.priority_levels.pick(split(random)[1]).and_then(|place| match self.policy().balance {
-            Balance::Load => self.pick_least_loaded(place, &gate, rng),
-            Balance::LeastRequest => self.pick_least_request(place, &gate, rng),
-        });
-        let (entry, trial) = match usual {
-            Some(chosen) => chosen,
-            None => self.pick_any(&gate, rng)?,
-        };
-        // The low bits of a number whose high bits were used: random enough for jitter.
-        #[allow(clippy::cast_possible_truncation)]
-        let jitter = random as u16;
-        Ok(Pick::new(entry.clone(), self.timeline, now, jitter, trial))
-    }
-
-    /// Slow path: ranks all endpoints and samples two of the best (reservoir sampling).
-    #[cold]
-    #[inline(never)]
-    fn pick_any(
-        &self,
-        gate: &EndpointFilter<'_, impl Fn(&Endpoint) -> bool>,
-        rng: &mut impl Rng,
-    ) -> Result<Chosen<'_>, PickError> {
-        let mut best: Option<((Rank, usize), &Entry, Option<&Entry>)> = None;
-        let mut seen = 0;
-        for (at, entry) in self.entries.iter().enumerate().filter(|(_, entry)| !gate.excludes(entry)) {
-            let rank = (rank(entry, gate), self.priority_levels.index_of(at));
-            match &mut best {
-                Some((best_rank, ..)) if rank > *best_rank => {}
-                Some((best_rank, first, second)) if rank == *best_rank => {
-                    seen += 1;
-                    // The n-th endpoint of a rank replaces one of the two samples with probability 2/n.
-                    match (&second, random_below(split(rng.next_u64())[0], seen)) {
-                        (None, _) | (Some(_), 1) => *second = Some(entry),
-                        (Some(_), 0) => *first = entry,
-                        _ => {}
-                    }
-                }
-                _ => (best, seen) = (Some((rank, entry, None)), 1),
-            }
-        }
-        let ((rank, _), entry) = match best {
-            None if self.is_empty() => return Err(PickError::Empty),
-            None => return Err(PickError::AllTried),
-            Some((rank, only, None)) => (rank, only),
-            // On a tie the first wins, so the order is random.
-            Some((rank, first, Some(second))) if rng.next_u32() & 1 == 0 => {
-                (rank, self.lower_cost(first, second, gate.now))
-            }
-            Some((rank, first, Some(second))) => (rank, self.lower_cost(second, first, gate.now)),
-        };
-        // No better endpoint is left: it is used even if another request has just started the probe.
-        Ok((entry, rank == Rank::HalfOpen && entry.stats().breaker().try_probe(gate.now)))
-    }
-}
-
-fn rank(entry: &Entry, gate: &EndpointFilter<'_, impl Fn(&Endpoint) -> bool>) -> Rank {
-    let endpoint = entry.endpoint();
-    if gate.avoids(entry) {
-        Rank::Avoided
-    } else if !endpoint.healthy && !entry.is_ready() {
-        Rank::Unhealthy
-    } else if endpoint.draining {
-        Rank::Draining
-    } else if gate.passes(entry) {
-        Rank::Good
-    } else if entry.stats().breaker().can_probe(gate.now) {
-        Rank::HalfOpen
-    } else {
-        Rank::Open
-    }
-}
-
 /// The two halves of a random number.
 #[allow(clippy::cast_possible_truncation)]
 const fn split(random: u64) -> [u32; 2] {
@@ -163,7 +348,48 @@ const fn random_below(random: u32, n: usize) -> usize {
     ((random as u64 * n as u64) >> 32) as usize
 }
 
-#[cfg(test)]
-mod least_loaded_tests;
+/// Whether a request may use an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Admission {
+    Allowed,
+    /// The request has started the probe of the half-open circuit breaker and must be sent.
+    Probe,
+    /// Only if there is no alternative.
+    Rejected,
+}
+
+/// Random indexes below `n`; for small `n` all indexes, from a random start.
+struct Sampler {
+    n: usize,
+    sequential: bool,
+    remaining: usize,
+    random: u64,
+    last: Option<usize>,
+}
+
+impl Sampler {
+    fn new(n: usize, all: usize) -> Self {
+        let in_turn = n <= all;
+        Self { n, sequential: in_turn, remaining: if in_turn { n } else { SAMPLE_SIZE }, random: 0, last: None }
+    }
+
+    fn next(&mut self, rng: &mut impl Rng) -> Option<usize> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        let at = match self.last {
+            Some(last) if self.sequential => (last + 1) % self.n,
+            _ => {
+                if self.remaining % 2 == 1 || self.last.is_none() {
+                    self.random = rng.next_u64();
+                }
+                let at = random_below(split(self.random)[self.remaining % 2], self.n);
+                // The first two always differ.
+                if self.last == Some(at) { (at + 1) % self.n } else { at }
+            }
+        };
+        self.last = Some(at);
+        Some(at)
+    }
+}
+
 #[cfg(test)]
 mod tests;

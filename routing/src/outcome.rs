@@ -56,8 +56,20 @@ impl Outcome {
     #[must_use]
     pub const fn from_error(error: ErrorCode) -> Self {
         match error {
-            // Errors of the request, of its caller or of the mesh as a whole.
-            ErrorCode::BadRequest
+            _ if is_same_at_every_endpoint(error) => Self::Neutral,
+            // A busy endpoint is not failing: its load report shows the limit.
+            ErrorCode::Overloaded | ErrorCode::Internal => Self::Neutral,
+            ErrorCode::Deadline | ErrorCode::Cancelled => Self::TimedOut,
+            _ => Self::Failure,
+        }
+    }
+}
+
+/// Is it an error of the request, of its caller or of the mesh as a whole?
+pub(crate) const fn is_same_at_every_endpoint(error: ErrorCode) -> bool {
+    matches!(
+        error,
+        ErrorCode::BadRequest
             | ErrorCode::HeaderTooLarge
             | ErrorCode::NotAMeshName
             | ErrorCode::NoRoute
@@ -66,13 +78,7 @@ impl Outcome {
             | ErrorCode::Refused
             | ErrorCode::Denied
             | ErrorCode::Revoked
-            // A busy endpoint is not failing: its load report shows the limit.
-            | ErrorCode::Overloaded
-            | ErrorCode::Internal => Self::Neutral,
-            ErrorCode::Deadline | ErrorCode::Cancelled => Self::TimedOut,
-            _ => Self::Failure,
-        }
-    }
+    )
 }
 
 #[cfg(test)]

@@ -1,7 +1,21 @@
+//! Statistics of a service as a whole, kept when its endpoints change.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use starling_proto::Priority;
 
-use crate::hedge_budget::HedgeBudget;
-use crate::{ClientThrottle, LatencyMin, LatencyP95, RetryBudget, Timeline};
+use crate::hedging::HedgeBudget;
+use crate::sliding_window::{Counts, SecondValues};
+use crate::sync::Ordering::SeqCst;
+use crate::sync::{AtomicBool, AtomicU32, AtomicU64};
+use crate::timeline::nanos;
+use crate::{CircuitBreakerPolicy, ClientThrottle, LatencyP95, RetryBudget, Timeline};
+
+/// Minimum number of responses: with fewer, the next one may be of a faster kind.
+const MIN_RESPONSES: u64 = 50;
+
+const MAX_RESPONSES: u64 = (1 << 12) - 1;
 
 /// Statistics of one service as a whole, shared by worker threads and kept when endpoints change.
 #[derive(Debug)]
@@ -22,6 +36,209 @@ impl ServiceStats {
             latency_p95: LatencyP95::new(),
             hedge_budget: HedgeBudget::new(),
             throttles: Priority::ALL.map(|_| ClientThrottle::new(timeline)),
+        }
+    }
+}
+
+/// Minimum latency of a service over a sliding window of ten seconds: a lower bound for the next response. Shared by
+/// worker threads.
+#[derive(Debug)]
+pub(crate) struct LatencyMin {
+    timeline: Timeline,
+    /// `| responses: 12 bits | minimum latency: 32 bits, microseconds |`
+    seconds: SecondValues,
+}
+
+/// Responses of one second and their minimum latency, which is the highest possible without any.
+const fn unpack(second: u64) -> (u64, u64) {
+    const MAX_LATENCY: u64 = u32::MAX as u64;
+    (second >> 32, if second == 0 { MAX_LATENCY } else { second & MAX_LATENCY })
+}
+
+impl LatencyMin {
+    #[must_use]
+    pub(crate) fn new(timeline: Timeline) -> Self {
+        Self { timeline, seconds: SecondValues::new() }
+    }
+
+    /// Records the latency of a response of the application. Errors of the mesh are faster and must not count.
+    pub(crate) fn on_response(&self, took: Duration, now: Instant) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.seconds.update(self.timeline.seconds(now), |second| {
+            let (responses, fastest) = unpack(second);
+            let next = (responses + 1).min(MAX_RESPONSES) << 32 | fastest.min(micros);
+            (next != second).then_some(next)
+        });
+    }
+
+    /// Minimum of the last ten seconds; `None` with fewer than [`MIN_RESPONSES`].
+    #[must_use]
+    pub(crate) fn get(&self, now: Instant) -> Option<Duration> {
+        self.get_at_second(self.timeline.seconds(now))
+    }
+
+    /// The same for a second of the timeline.
+    pub(crate) fn get_at_second(&self, number: u64) -> Option<Duration> {
+        let (responses, micros) = self
+            .seconds
+            .recent(number)
+            .map(unpack)
+            .fold((0, u64::MAX), |sum, second| (sum.0 + second.0, sum.1.min(second.1)));
+        (responses >= MIN_RESPONSES).then_some(Duration::from_micros(micros))
+    }
+}
+
+/// Shared state of the endpoints of one service: circuit breaker settings, and averages that single endpoints are
+/// compared with. Kept when endpoints change.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceBaseline {
+    /// Consecutive failures; 0: circuit breakers are off.
+    failures: AtomicU32,
+    success_percent: AtomicU32,
+    open_min: AtomicU64,
+    open_max: AtomicU64,
+    /// There is more than one endpoint.
+    has_multiple: AtomicBool,
+    /// Requests of the last ten seconds and failures among them, of all endpoints with closed circuit breakers.
+    all: AtomicU64,
+    failed: AtomicU64,
+    /// Nanoseconds; 0: unknown.
+    median_latency: AtomicU64,
+    /// Time without a response after which an endpoint counts as stalled, in nanoseconds; 0: unknown.
+    stall_timeout: AtomicU64,
+    /// Latency of the first priority level at low load, in nanoseconds; 0: unknown.
+    baseline_latency: AtomicU64,
+    /// Changes when a circuit breaker opens or closes.
+    breaker_version: AtomicU64,
+    /// Shared by all services: a circuit breaker opened that other nodes do not know of.
+    tripped: Arc<AtomicBool>,
+}
+
+impl ServiceBaseline {
+    /// `tripped` is set whenever a circuit breaker opens.
+    pub(crate) fn new(tripped: Arc<AtomicBool>) -> Self {
+        Self { tripped, ..Self::default() }
+    }
+
+    pub(crate) fn on_trip(&self) {
+        self.on_breaker_change();
+        // A swap instead of a store: the reader of the flag then sees the trips of all threads that set it.
+        self.tripped.swap(true, SeqCst);
+    }
+
+    pub(crate) fn set_policy(&self, policy: Option<CircuitBreakerPolicy>) {
+        let Some(policy) = policy else { return self.failures.store(0, SeqCst) };
+        self.success_percent.store(policy.success_percent, SeqCst);
+        self.open_min.store(nanos(policy.open_min), SeqCst);
+        self.open_max.store(nanos(policy.open_max), SeqCst);
+        self.failures.store(policy.failures, SeqCst);
+    }
+
+    /// `None`: circuit breakers are off.
+    pub(crate) fn policy(&self) -> Option<CircuitBreakerPolicy> {
+        let failures = self.failures.load(SeqCst);
+        let time = |nanos: &AtomicU64| Duration::from_nanos(nanos.load(SeqCst));
+        (failures > 0).then(|| CircuitBreakerPolicy {
+            failures,
+            success_percent: self.success_percent.load(SeqCst),
+            open_min: time(&self.open_min),
+            open_max: time(&self.open_max),
+        })
+    }
+
+    pub(crate) fn set_counts(&self, counts: Counts, endpoints: usize) {
+        self.has_multiple.store(endpoints > 1, SeqCst);
+        self.all.store(counts.total, SeqCst);
+        self.failed.store(counts.marked, SeqCst);
+    }
+
+    /// Recent request counts of all other endpoints; `None`: there are none.
+    pub(crate) fn counts_without(&self, own: Counts) -> Option<Counts> {
+        self.has_multiple.load(SeqCst).then(|| Counts {
+            total: self.all.load(SeqCst).saturating_sub(own.total),
+            marked: self.failed.load(SeqCst).saturating_sub(own.marked),
+        })
+    }
+
+    /// Median latency of the endpoints in nanoseconds; 0: unknown.
+    pub(crate) fn median_latency(&self) -> u64 {
+        self.median_latency.load(SeqCst)
+    }
+
+    pub(crate) fn set_median_latency(&self, nanos: u64) {
+        self.median_latency.store(nanos, SeqCst);
+    }
+
+    /// Latency of the first priority level at low load, in nanoseconds; 0: unknown.
+    pub(crate) fn baseline_latency(&self) -> u64 {
+        self.baseline_latency.load(SeqCst)
+    }
+
+    /// Time without a response after which an endpoint counts as stalled, in nanoseconds; 0: unknown.
+    pub(crate) fn stall_timeout(&self) -> u64 {
+        self.stall_timeout.load(SeqCst)
+    }
+
+    pub(crate) fn set_stall_timeout(&self, nanos: u64) {
+        self.stall_timeout.store(nanos, SeqCst);
+    }
+
+    /// Updates the baseline: a minimum that rises slowly and doubles within some minutes. Without `keeps_minimum`, the
+    /// latest value replaces it.
+    pub(crate) fn update_baseline_latency(&self, nanos: u64, keeps_minimum: bool) {
+        let calm = self.baseline_latency();
+        let forgotten = calm + calm / 4_096;
+        if nanos > 0 {
+            self.baseline_latency.store(if calm == 0 || !keeps_minimum { nanos } else { nanos.min(forgotten) }, SeqCst);
+        }
+    }
+
+    /// A circuit breaker opened or closed.
+    pub(crate) fn on_breaker_change(&self) {
+        self.breaker_version.fetch_add(1, SeqCst);
+    }
+
+    pub(crate) fn breaker_version(&self) -> u64 {
+        self.breaker_version.load(SeqCst)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::sliding_window::SECONDS;
+    use crate::testing::epoch;
+
+    #[test]
+    fn minimum_needs_fifty_responses_and_expires_after_ten_seconds() {
+        let start = epoch();
+        let fastest = LatencyMin::new(Timeline::starting(start));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        (0..49).for_each(|ms| fastest.on_response(Duration::from_millis(30 + ms), at(3)));
+        assert_eq!(fastest.get(at(3)), None);
+        fastest.on_response(Duration::from_millis(90), at(4));
+        assert_eq!(fastest.get(at(12)), Some(Duration::from_millis(30)));
+        assert_eq!(fastest.get(at(13)), None);
+    }
+
+    proptest! {
+        /// Compared with a list of all events.
+        #[test]
+        fn minimum_matches_the_model(steps in prop::collection::vec((0u64..3_000, 0u64..1 << 33, 0usize..60), 1..40)) {
+            let start = epoch();
+            let fastest = LatencyMin::new(Timeline::starting(start));
+            let (mut millis, mut all) = (0, Vec::new());
+            for (pause, micros, times) in steps {
+                millis += pause;
+                let now = start + Duration::from_millis(millis);
+                (0..times).for_each(|_| fastest.on_response(Duration::from_micros(micros), now));
+                all.extend(std::iter::repeat_n((millis / 1_000, micros.min(u32::MAX.into())), times));
+                let recent: Vec<_> = all.iter().filter(|one| one.0 + SECONDS > millis / 1_000).map(|one| one.1).collect();
+                let expected = recent.iter().min().filter(|_| recent.len() as u64 >= MIN_RESPONSES).copied();
+                prop_assert_eq!(fastest.get(now), expected.map(Duration::from_micros));
+            }
         }
     }
 }

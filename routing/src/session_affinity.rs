@@ -1,9 +1,8 @@
-use std::time::Instant;
+//! Session affinity: requests of one session go to the same endpoint.
 
-use starling_proto::{Endpoint, SplitBy};
+use starling_proto::Endpoint;
 
-use crate::load_balancing::{Admission, EndpointFilter, PickOptions};
-use crate::{Cluster, Entry, Pick};
+use crate::Entry;
 
 /// What binds a request to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,47 +13,27 @@ pub enum Session {
     Key(Vec<u8>),
 }
 
-/// Identifies an endpoint by its host and instance, also after restarts. Clients can't tell the name of the host from it.
-#[must_use]
-pub fn endpoint_tag(endpoint: &Endpoint) -> u64 {
-    hash(&[], endpoint)
-}
-
-impl Cluster {
-    /// The keys by which sessions stay at one endpoint; `None`: each request is balanced on its own.
-    #[must_use]
-    pub const fn split_by(&self) -> Option<&SplitBy> {
-        self.split_by.as_ref()
-    }
-
-    /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
-    /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
-    pub fn pick_for_session<'a>(
-        &self,
-        session: &Session,
-        wanted: impl Into<PickOptions<'a>>,
-        avoid: impl Fn(&Endpoint) -> bool,
-        now: Instant,
-    ) -> Option<Pick> {
-        let now = self.timeline.nanos(now);
-        self.summary.refresh_if_due(self, now);
-        let panic = self.summary.is_in_panic_mode();
-        let gate = EndpointFilter { options: wanted.into(), is_avoided: &avoid, panic, now };
-        let usable = self.entries[..self.ready].iter().filter(|entry| gate.passes(entry) && !gate.excludes(entry));
-        let chosen = match session {
-            Session::Endpoint(tag) => usable.clone().find(|entry| endpoint_tag(entry.endpoint()) == *tag)?,
-            Session::Key(key) => {
-                let distance = |entry: &&Entry| {
+impl Session {
+    /// The endpoint of the session among these; `None` if it is not among them.
+    pub(crate) fn choose<'c>(&self, mut usable: impl Iterator<Item = &'c Entry>) -> Option<&'c Entry> {
+        match self {
+            Self::Endpoint(tag) => usable.find(|entry| endpoint_tag(entry.endpoint()) == *tag),
+            Self::Key(key) => {
+                let distance = |entry: &Entry| {
                     // The upper 53 bits as a number above 0 and below 1.
                     let share = ((hash(key, entry.endpoint()) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
                     -libm::log(share) * entry.cost_factor()
                 };
-                usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))?
+                usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))
             }
-        };
-        let is_allowed = gate.admission(chosen) == Admission::Allowed;
-        is_allowed.then(|| Pick::new(chosen.clone(), self.timeline, now, 0, false))
+        }
     }
+}
+
+/// Identifies an endpoint by its host and instance, also after restarts. Clients can't tell the name of the host from it.
+#[must_use]
+pub fn endpoint_tag(endpoint: &Endpoint) -> u64 {
+    hash(&[], endpoint)
 }
 
 /// FNV-1a of the key, a zero byte and the name of the endpoint, mixed as in `MurmurHash3`.

@@ -1,7 +1,530 @@
 //! Simulation of backends and callers on virtual time, from a seed: compares load-balancing policies.
 
-mod backend;
-mod hedge;
-mod run;
-mod scenario;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rand::rngs::SmallRng;
+use rand::{Rng, RngExt, SeedableRng};
+use starling_proto::mesh::v1;
+use starling_proto::{Balance, Endpoint, Route};
+
+use crate::testing::{cluster_in, endpoint, epoch, node, service};
+use crate::{Cluster, Clusters, LoadMeter, Outcome, Pick, Timeline};
+
 mod tests;
+
+/// Load-balancing policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Chooser {
+    Load,
+    LeastRequest,
+    Random,
+    RoundRobin,
+    /// Knows all at all times.
+    Oracle,
+}
+
+/// Distribution of the work of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Spread {
+    Exponential,
+    /// All alike.
+    None,
+    /// One of twenty is ten times as long.
+    Mixed,
+    /// Log-normal, with a standard deviation of 0.6 of the logarithm: the 99th percentile is 3.4 times the mean.
+    LogNormal,
+}
+
+impl Spread {
+    /// The work of one request, where 1 is the mean.
+    fn draw(self, rng: &mut impl Rng) -> f64 {
+        let lot = rng.random::<f64>();
+        match self {
+            Self::Exponential => -(1.0 - lot).ln(),
+            Self::None => 1.0,
+            Self::Mixed => (if lot < 0.05 { 10.0 } else { 1.0 }) / 1.45,
+            Self::LogNormal => {
+                let normal = (-2.0 * (1.0 - lot).ln()).sqrt() * (std::f64::consts::TAU * rng.random::<f64>()).cos();
+                (0.6 * normal - 0.18).exp()
+            }
+        }
+    }
+}
+
+/// Parameters of a simulation; times in seconds.
+#[derive(Debug, Clone)]
+struct Scenario {
+    cores: Vec<usize>,
+    discipline: Discipline,
+    callers: usize,
+    /// Of the capacity that antagonists leave.
+    load: f64,
+    /// Mean work of a request,
+    work: f64,
+    /// and how it varies.
+    spread: Spread,
+    /// Backends that are slowed at any time,
+    slowed: usize,
+    /// to this,
+    slowed_to: f64,
+    /// each for this long.
+    slowed_for: f64,
+    /// From a caller to a backend, and back.
+    delay: f64,
+    /// Backends, the first ones, in the zone of the callers; 0: zones make no difference.
+    home: usize,
+    /// Do backends tell a limit, of four requests a core?
+    limits: bool,
+    /// Is a second backend asked where the first is slow?
+    hedge: bool,
+    /// Do backends tell of their load at all?
+    tells: bool,
+    warm_up: f64,
+    seconds: f64,
+    seed: u64,
+}
+
+impl Default for Scenario {
+    /// The experiment of Prequal (NSDI'24, section 5) in small: 20 backends of 2 to 10 cores at 0.9 of their capacity, a quarter of
+    /// them slowed to a third by others on their hosts, each for five seconds.
+    fn default() -> Self {
+        Self {
+            cores: (0..20).map(|n| [2, 4, 4, 6, 10][n % 5]).collect(),
+            discipline: Discipline::Sharing,
+            callers: 20,
+            load: 0.9,
+            work: 0.01,
+            spread: Spread::Exponential,
+            slowed: 5,
+            slowed_to: 0.35,
+            slowed_for: 5.0,
+            delay: 0.000_2,
+            home: 0,
+            limits: false,
+            hedge: false,
+            tells: true,
+            warm_up: 5.0,
+            seconds: 25.0,
+            seed: 1,
+        }
+    }
+}
+
+impl Scenario {
+    /// Requests a second that make its load.
+    fn rate(&self) -> f64 {
+        let cores: usize = self.cores.iter().sum();
+        let slowed_share = self.slowed as f64 / self.cores.len() as f64;
+        self.load * cores as f64 * (1.0 - slowed_share * (1.0 - self.slowed_to)) / self.work
+    }
+}
+
+/// How a backend schedules requests on its cores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Discipline {
+    /// All are worked on at once, each with its share.
+    Sharing,
+    /// Each core works on one; the others wait in the order in which they came.
+    Queue,
+}
+
+/// A simulated backend. Time and work are in seconds; an undisturbed core does one second of work per second.
+#[derive(Debug)]
+struct Backend {
+    cores: usize,
+    discipline: Discipline,
+    /// What antagonists leave of each core.
+    speed: f64,
+    /// Work done for each request that is being worked on since the beginning.
+    done: f64,
+    at: f64,
+    /// When each ends (in `done`) and which it is.
+    working: BinaryHeap<Reverse<(Ordered, usize)>>,
+    waiting: VecDeque<(f64, usize)>,
+    /// Changes with what would make an earlier answer to `next` wrong.
+    version: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Ordered(f64);
+
+impl Eq for Ordered {}
+
+impl PartialOrd for Ordered {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Ordered {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.0.total_cmp(&other.0)
+    }
+}
+
+impl Backend {
+    fn new(cores: usize, discipline: Discipline) -> Self {
+        let (working, waiting) = (BinaryHeap::new(), VecDeque::new());
+        Self { cores, discipline, speed: 1.0, done: 0.0, at: 0.0, working, waiting, version: 0 }
+    }
+
+    fn in_flight(&self) -> usize {
+        self.working.len() + self.waiting.len()
+    }
+
+    fn begin(&mut self, id: usize, work: f64, now: f64) {
+        self.advance(now);
+        if self.discipline == Discipline::Queue && self.working.len() >= self.cores {
+            self.waiting.push_back((work, id));
+        } else {
+            self.working.push(Reverse((Ordered(self.done + work), id)));
+        }
+        self.version += 1;
+    }
+
+    /// When the next request ends, if nothing changes before.
+    fn next(&self) -> Option<f64> {
+        let Reverse((ends, _)) = self.working.peek()?;
+        Some(self.at + (ends.0 - self.done).max(0.0) / self.rate())
+    }
+
+    /// The request that ends now.
+    fn end(&mut self, now: f64) -> usize {
+        self.advance(now);
+        let Reverse((_, id)) = self.working.pop().unwrap();
+        if let Some((work, id)) = self.waiting.pop_front() {
+            self.working.push(Reverse((Ordered(self.done + work), id)));
+        }
+        self.version += 1;
+        id
+    }
+
+    const fn speed(&self) -> f64 {
+        self.speed
+    }
+
+    fn set_speed(&mut self, speed: f64, now: f64) {
+        self.advance(now);
+        self.speed = speed;
+        self.version += 1;
+    }
+
+    fn rate(&self) -> f64 {
+        match self.discipline {
+            Discipline::Queue => self.speed,
+            Discipline::Sharing => self.speed * (self.cores as f64 / self.working.len() as f64).min(1.0),
+        }
+    }
+
+    fn advance(&mut self, now: f64) {
+        if !self.working.is_empty() {
+            self.done += (now - self.at) * self.rate();
+        }
+        self.at = now;
+    }
+}
+
+/// Results, in milliseconds.
+#[derive(Debug, Clone, Default)]
+struct Figures {
+    p50: f64,
+    p99: f64,
+    /// Share of those that were answered outside the callers' zone.
+    beyond: f64,
+    /// Share of all requests that two backends were asked for.
+    hedged: f64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Event {
+    Asked {
+        caller: usize,
+    },
+    Arrived {
+        id: usize,
+    },
+    Ended {
+        backend: usize,
+        version: u64,
+    },
+    Answered {
+        id: usize,
+        load: (u32, u32),
+    },
+    /// A request that was asked then may still wait.
+    Late {
+        id: usize,
+        asked: Ordered,
+    },
+    Shifted {
+        place: usize,
+    },
+}
+
+/// A request, or its hedged duplicate.
+struct Request {
+    caller: usize,
+    backend: usize,
+    asked: f64,
+    sent: f64,
+    arrived: f64,
+    work: f64,
+    /// In flight when it came, with it; 0: it is not there, or nobody waits for it any more.
+    found: u32,
+    pick: Option<Pick>,
+    /// Where it was asked as well.
+    twin: Option<usize>,
+    is_given_up: bool,
+}
+
+struct Run {
+    scenario: Scenario,
+    chooser: Chooser,
+    clusters: Vec<Arc<Cluster>>,
+    backends: Vec<Backend>,
+    meters: Vec<LoadMeter>,
+    slowed: Vec<usize>,
+    requests: Vec<Request>,
+    free: Vec<usize>,
+    events: BinaryHeap<Reverse<(Ordered, u64, Event)>>,
+    events_made: u64,
+    turns: Vec<usize>,
+    start: Instant,
+    rng: SmallRng,
+    /// The same for all who choose.
+    weather: SmallRng,
+    latencies: Vec<f64>,
+    /// Of those, how many were answered outside the callers' zone.
+    beyond: usize,
+    /// Requests that a second backend was asked for.
+    hedged: usize,
+}
+
+impl Run {
+    fn new(scenario: &Scenario, chooser: Chooser) -> Self {
+        let start = epoch();
+        let balance = if chooser == Chooser::LeastRequest { Balance::LeastRequest } else { Balance::Load };
+        let route = Route { balance: Some(balance), hedge: Some(scenario.hedge), ..Route::default() };
+        let wishes = BTreeMap::from([(service("orders"), route)]);
+        let n = u8::try_from(scenario.cores.len()).unwrap();
+        let zone = |n| if usize::from(n) < scenario.home { "here" } else { "there" };
+        let of_zone = |n| Endpoint { zone: zone(n).into(), ..endpoint("orders", n) };
+        let endpoints: Vec<_> = (0..n).map(of_zone).collect();
+        let here = if scenario.home > 0 { "here" } else { "" };
+        let cluster =
+            |_| cluster_in(&Clusters::new(start).in_zone(here).with_routes(wishes.clone()), endpoints.clone(), start);
+        Self {
+            clusters: (0..scenario.callers).map(cluster).collect(),
+            backends: scenario.cores.iter().map(|cores| Backend::new(*cores, scenario.discipline)).collect(),
+            meters: scenario.cores.iter().map(|_| LoadMeter::new(Timeline::starting(start))).collect(),
+            slowed: Vec::new(),
+            requests: Vec::new(),
+            free: Vec::new(),
+            events: BinaryHeap::new(),
+            events_made: 0,
+            turns: vec![0; scenario.callers],
+            start,
+            rng: SmallRng::seed_from_u64(scenario.seed),
+            weather: SmallRng::seed_from_u64(scenario.seed + 1_000),
+            latencies: Vec::new(),
+            beyond: 0,
+            hedged: 0,
+            scenario: scenario.clone(),
+            chooser,
+        }
+    }
+
+    fn play(mut self) -> Figures {
+        let (callers, slowed) = (self.scenario.callers, self.scenario.slowed);
+        for caller in 0..callers {
+            let first = self.pause();
+            self.push(first, Event::Asked { caller });
+        }
+        for place in 0..slowed {
+            let backend = self.unslowed(place);
+            self.slowed.push(backend);
+            self.backends[backend].set_speed(self.scenario.slowed_to, 0.0);
+            let first = self.scenario.slowed_for * (place + 1) as f64 / slowed as f64;
+            self.push(first, Event::Shifted { place });
+        }
+        while let Some(Reverse((Ordered(at), _, event))) = self.events.pop() {
+            if at > self.scenario.seconds {
+                break;
+            }
+            self.handle(event, at);
+        }
+        self.figures()
+    }
+
+    fn handle(&mut self, event: Event, at: f64) {
+        let now = self.instant(at);
+        match event {
+            Event::Asked { caller } => {
+                self.ask(caller, at);
+                let next = at + self.pause();
+                self.push(next, Event::Asked { caller });
+            }
+            Event::Arrived { id } => {
+                let request = &mut self.requests[id];
+                request.arrived = at;
+                if !request.is_given_up {
+                    request.found = self.meters[request.backend].begin();
+                }
+                let backend = request.backend;
+                self.backends[backend].begin(id, request.work, at);
+                self.plan(backend);
+            }
+            Event::Ended { backend, version } => {
+                if self.backends[backend].version != version {
+                    return;
+                }
+                let id = self.backends[backend].end(at);
+                let (request, meter) = (&mut self.requests[id], &self.meters[backend]);
+                let found = std::mem::take(&mut request.found);
+                if found > 0 {
+                    meter.on_response(found, Duration::from_secs_f64(at - request.arrived), now);
+                }
+                // As a node does: the head of an answer goes out before its request has ended.
+                let load = (meter.in_flight(), meter.latency_us());
+                if found > 0 {
+                    meter.end();
+                }
+                self.push(at + self.scenario.delay, Event::Answered { id, load });
+                self.plan(backend);
+            }
+            Event::Answered { id, load: (in_flight, latency_us) } => {
+                if self.requests[id].is_given_up {
+                    self.free.push(id);
+                    return;
+                }
+                self.on_first_answer(id, at);
+                let request = &mut self.requests[id];
+                if let Some(pick) = request.pick.take() {
+                    let cores = u32::try_from(self.scenario.cores[request.backend]).unwrap();
+                    let limit = if self.scenario.limits { cores * 4 } else { 0 };
+                    if self.scenario.tells {
+                        pick.on_load(&v1::Load { in_flight, latency_us, limit, ..v1::Load::default() }, now);
+                    }
+                    pick.finish(Outcome::Success, now);
+                }
+                if request.asked > self.scenario.warm_up {
+                    self.latencies.push(at - request.asked);
+                    self.beyond += usize::from(request.backend >= self.scenario.home);
+                }
+                self.free.push(id);
+            }
+            Event::Late { id, asked } => self.ask_elsewhere(id, asked, at),
+            Event::Shifted { place } => {
+                let next = self.unslowed(place);
+                let last = std::mem::replace(&mut self.slowed[place], next);
+                self.backends[last].set_speed(1.0, at);
+                self.backends[next].set_speed(self.scenario.slowed_to, at);
+                self.plan(last);
+                self.plan(next);
+                self.push(at + self.scenario.slowed_for, Event::Shifted { place });
+            }
+        }
+    }
+
+    fn ask(&mut self, caller: usize, at: f64) {
+        let now = self.instant(at);
+        let n = self.backends.len();
+        let (backend, pick) = match self.chooser {
+            Chooser::Random => (self.rng.random_range(0..n), None),
+            Chooser::Oracle => {
+                let cost =
+                    |b: &Backend| (b.in_flight() as f64 + 1.0).max(b.cores as f64) / (b.cores as f64 * b.speed());
+                let best = (0..n).min_by(|a, b| cost(&self.backends[*a]).total_cmp(&cost(&self.backends[*b]))).unwrap();
+                (best, None)
+            }
+            Chooser::RoundRobin => {
+                self.turns[caller] += 1;
+                ((self.turns[caller] + caller * 7) % n, None)
+            }
+            Chooser::Load | Chooser::LeastRequest => {
+                let pick = self.clusters[caller].pick(&[], |_| false, &mut self.rng, now).unwrap();
+                (node(pick.endpoint()), Some(pick))
+            }
+        };
+        let id = self.send(caller, backend, pick, at);
+        self.hedge_later(id, at);
+    }
+
+    /// Sends a request now.
+    fn send(&mut self, caller: usize, backend: usize, pick: Option<Pick>, at: f64) -> usize {
+        let work = self.scenario.work * self.scenario.spread.draw(&mut self.rng);
+        let request = Request {
+            caller,
+            backend,
+            asked: at,
+            sent: at,
+            arrived: at,
+            work,
+            found: 0,
+            pick,
+            twin: None,
+            is_given_up: false,
+        };
+        let id = if let Some(id) = self.free.pop() {
+            self.requests[id] = request;
+            id
+        } else {
+            self.requests.push(request);
+            self.requests.len() - 1
+        };
+        self.push(at + self.scenario.delay, Event::Arrived { id });
+        id
+    }
+
+    fn plan(&mut self, backend: usize) {
+        if let Some(at) = self.backends[backend].next() {
+            let version = self.backends[backend].version;
+            self.push(at, Event::Ended { backend, version });
+        }
+    }
+
+    fn push(&mut self, at: f64, event: Event) {
+        self.events_made += 1;
+        self.events.push(Reverse((Ordered(at), self.events_made, event)));
+    }
+
+    /// To the next request of one caller: Poisson.
+    fn pause(&mut self) -> f64 {
+        let mean = self.scenario.callers as f64 / self.scenario.rate();
+        -mean * (1.0 - self.rng.random::<f64>()).ln()
+    }
+
+    /// Another of its kind, so that the capacity stays what it is.
+    fn unslowed(&mut self, place: usize) -> usize {
+        let (n, kinds) = (self.backends.len(), self.scenario.slowed);
+        loop {
+            let backend = self.weather.random_range(0..n.div_ceil(kinds)) * kinds + place;
+            if backend < n && !self.slowed.contains(&backend) {
+                return backend;
+            }
+        }
+    }
+
+    fn instant(&self, at: f64) -> Instant {
+        self.start + Duration::from_secs_f64(at)
+    }
+
+    fn figures(mut self) -> Figures {
+        self.latencies.sort_by(f64::total_cmp);
+        let n = self.latencies.len();
+        let at = |share: f64| {
+            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+            let at = ((n as f64 * share) as usize).min(n - 1);
+            self.latencies[at] * 1e3
+        };
+        Figures {
+            p50: at(0.5),
+            p99: at(0.99),
+            beyond: self.beyond as f64 / n as f64,
+            hedged: self.hedged as f64 / n as f64,
+        }
+    }
+}

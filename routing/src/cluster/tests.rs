@@ -311,3 +311,46 @@ fn check_that_selects_a_leader_is_followed() {
     assert_eq!(used_after(&[(1, 0), (60, 4)], true), 1, "all count as healthy until they are checked");
     assert_eq!(used_after(&[(60, 4), (10, 3), (60, 4)], true), 1, "two pass while the leader changes");
 }
+
+#[test]
+fn capacity_is_spare_below_three_quarters_of_the_limit() {
+    let now = epoch();
+    let cluster = cluster(3, now);
+    let tell = |at: usize, in_flight: u32, limit: u32| {
+        // Reports include the request that carries them.
+        let load = v1::Load { in_flight: in_flight + 1, latency_us: 9_000, limit, ..v1::Load::default() };
+        cluster.entries()[at].stats().on_load(&load, cluster.timeline.nanos(now));
+    };
+    (0..3).for_each(|at| tell(at, 10, 10));
+    assert!(!cluster.has_spare_capacity(&[], Priority::Normal, now));
+    tell(0, 8, 10);
+    assert!(!cluster.has_spare_capacity(&[], Priority::Normal, now), "that is for those who come now");
+    assert!(cluster.has_spare_capacity(&[], Priority::High, now));
+    tell(0, 7, 10);
+    assert!(cluster.has_spare_capacity(&[], Priority::Normal, now));
+    let tried = [cluster.entries()[0].endpoint().key.clone()];
+    assert!(!cluster.has_spare_capacity(&tried, Priority::Normal, now), "it was tried");
+    tell(1, 99, 0);
+    assert!(cluster.has_spare_capacity(&tried, Priority::Normal, now), "it has no limit any more");
+    tell(1, 10, 10);
+    assert!(!cluster.has_spare_capacity(&tried, Priority::Normal, now));
+    assert!(cluster.has_spare_capacity(&tried, Priority::Normal, now + Duration::from_secs(1)), "what was told is old");
+}
+
+#[test]
+fn stale_report_leaves_only_own_requests_to_count() {
+    let now = epoch();
+    let cluster = cluster(2, now);
+    let load = v1::Load { in_flight: 11, latency_us: 9_000, limit: 10, ..v1::Load::default() };
+    cluster.entries().iter().for_each(|entry| entry.stats().on_load(&load, cluster.timeline.nanos(now)));
+    let later = now + Duration::from_secs(1);
+    let [first, second] = [0, 1].map(|at| [cluster.entries()[at].endpoint().key.clone()]);
+    let to_first = || cluster.pick(&second, |_| false, &mut rng(1), later).unwrap();
+    let waiting: Vec<_> = (0..10).map(|_| to_first()).collect();
+    assert!(!cluster.has_spare_capacity(&second, Priority::Normal, later));
+    drop(waiting);
+    assert!(cluster.has_spare_capacity(&second, Priority::Normal, later));
+    to_first().finish(Outcome::Failure, later);
+    assert!(!cluster.has_spare_capacity(&second, Priority::Normal, later));
+    assert!(cluster.has_spare_capacity(&first, Priority::Normal, later), "the other one has some");
+}

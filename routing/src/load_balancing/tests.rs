@@ -1,11 +1,16 @@
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use starling_proto::Route;
+use starling_proto::mesh::v1;
 
 use super::*;
-use crate::testing::{cluster, cluster_of, endpoint, entry, epoch, node, pick, rng, tell};
-use crate::{Outcome, PENALTY_DURATION};
+use crate::testing::{cluster, cluster_in, cluster_of, endpoint, entry, epoch, node, pick, rng, service, tell};
+use crate::{Clusters, Outcome, PENALTY_DURATION};
+
+const MS: Duration = Duration::from_millis(1);
 
 /// Number of picks of each endpoint, out of `n` that end at once.
 fn chosen(
@@ -33,8 +38,6 @@ fn eject(cluster: &Cluster, n: usize, now: Instant) {
 fn answer(cluster: &Cluster, n: usize, latency: Duration, now: Instant) {
     pick(cluster, n, now).finish(Outcome::Success, now + latency);
 }
-
-const MS: Duration = Duration::from_millis(1);
 
 #[test]
 fn equal_endpoints_share_the_load_evenly() {
@@ -239,4 +242,220 @@ proptest! {
         }
         prop_assert_eq!(in_flight(), 0);
     }
+}
+
+fn report(cluster: &Cluster, n: usize, in_flight: u32, latency_ms: u32, now: Instant) {
+    // Reports include the request that carries them.
+    let load = v1::Load { in_flight: in_flight + 1, latency_us: latency_ms * 1_000, ..v1::Load::default() };
+    entry(cluster, n).stats().on_load(&load, cluster.timeline.nanos(now));
+}
+
+#[test]
+fn fastest_endpoint_that_is_not_hot_is_chosen() {
+    let now = epoch();
+    // With four endpoints all are compared. (in flight, latency in ms) of each -> chosen endpoint
+    for (loads, best) in [
+        ([(3, 9), (3, 4), (3, 8), (3, 7)], 2),
+        ([(3, 9), (3, 8), (3, 7), (90, 1)], 4),
+        ([(3, 9), (2, 9), (3, 9), (4, 9)], 2),
+        ([(0, 90), (9, 9), (9, 10), (9, 11)], 2),
+    ] {
+        let cluster = cluster(4, now);
+        (1..).zip(loads).for_each(|(n, (in_flight, latency))| report(&cluster, n, in_flight, latency, now));
+        let counts = chosen(&cluster, 1, now);
+        assert_eq!(counts[best - 1], 1, "{loads:?}: {counts:?}");
+    }
+    // An endpoint above the hot quantile gets nothing, however fast it is.
+    let cluster = cluster(8, now);
+    (1..=8).for_each(|n| report(&cluster, n, if n == 1 { 90 } else { 3 }, if n == 1 { 1 } else { 9 }, now));
+    cluster.summary.refresh_if_due(&cluster, cluster.timeline.nanos(now));
+    let hot = cluster.summary.hot_threshold();
+    assert!((3.0..=90.0).contains(&hot));
+}
+
+#[test]
+fn requests_sent_since_the_report_are_added() {
+    let now = epoch();
+    let cluster = cluster(4, now);
+    (1..=4).for_each(|n| report(&cluster, n, 4, if n == 1 { 8 } else { 10 }, now));
+    let mut rng = rng(1);
+    let picks: Vec<_> = (0..40).map(|_| cluster.pick(&[], |_| false, &mut rng, now).unwrap()).collect();
+    assert_eq!(node(picks[0].endpoint()), 1);
+    let mut counts = [0usize; 4];
+    for pick in &picks {
+        counts[node(pick.endpoint()) - 1] += 1;
+    }
+    assert!(counts.iter().all(|count| (6..=16).contains(count)), "they spread as they are sent: {counts:?}");
+}
+
+#[test]
+fn endpoint_that_fails_fast_attracts_no_load() {
+    let start = epoch();
+    let (cluster, mut rng, mut now, mut sent) = (cluster(5, start), rng(4), start, 0);
+    for n in 0..4_000 {
+        now += 2 * MS;
+        let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
+        let bad = node(pick.endpoint()) == 1;
+        sent += usize::from(bad);
+        let (in_flight, latency_us) = if bad { (1, 100) } else { (6, 20_000) };
+        pick.on_load(&v1::Load { in_flight, latency_us, ..v1::Load::default() }, now);
+        pick.finish(if bad && n % 3 > 0 { Outcome::Failure } else { Outcome::Success }, now + MS);
+    }
+    assert!(sent < 60, "{sent} of 4000 in 8 s");
+}
+
+#[test]
+fn stalled_endpoint_is_skipped() {
+    let start = epoch();
+    for balance in [Balance::Load, Balance::LeastRequest] {
+        let wishes = BTreeMap::from([(service("orders"), Route { balance: Some(balance), ..Route::default() })]);
+        let endpoints = (1..=5).map(|n| endpoint("orders", n)).collect();
+        let cluster = &cluster_in(&Clusters::new(start).with_routes(wishes), endpoints, start);
+        // Endpoint 1 is the fastest, then stops responding.
+        let answer = |n: usize, began: Instant, took: Duration| {
+            let pick = pick(cluster, n, began);
+            report(cluster, n, 3, u32::try_from(took.as_millis()).unwrap(), began + took);
+            pick.finish(Outcome::Success, began + took);
+        };
+        (1..=5).for_each(|n| answer(n, start, if n == 1 { MS } else { 30 * MS }));
+        let mut rng = rng(1);
+        let picks = std::iter::repeat_with(|| cluster.pick(&[], |_| false, &mut rng, start + 40 * MS).unwrap());
+        let _owed = picks.take(99).find(|pick| node(pick.endpoint()) == 1).unwrap();
+        (2..=5).for_each(|n| answer(n, start + 100 * MS, 30 * MS));
+        // Few enough to leave the other endpoints below the hot threshold.
+        let counts = chosen(cluster, 4, start + 140 * MS);
+        assert_eq!(counts[0], 0, "{balance:?}: {counts:?}");
+        report(cluster, 1, 3, 1, start + 150 * MS);
+        assert!(chosen(cluster, 4, start + 150 * MS)[0] > 0, "{balance:?}: it answers again");
+    }
+}
+
+#[test]
+fn backlog_after_a_pause_of_this_host_is_spread() {
+    let start = epoch();
+    let (cluster, mut rng) = (cluster(5, start), rng(1));
+    (1..=5).for_each(|n| report(&cluster, n, 1, 10, start));
+    let picks: Vec<_> = (0..20).map(|_| cluster.pick(&[], |_| false, &mut rng, start + 60 * MS).unwrap()).collect();
+    let now = start + 160 * MS;
+    assert!(picks.iter().all(|pick| pick.entry().stats().is_stalled(cluster.timeline.nanos(now))));
+    report(&cluster, 1, 3, 10, now);
+    let counts = chosen(&cluster, 50, now);
+    assert!(counts[0] < 25, "{counts:?}");
+}
+
+#[test]
+fn overloaded_zone_spills_over_to_a_responsive_remote_endpoint() {
+    let start = epoch();
+    let at = |n: u8| Endpoint { zone: if n < 5 { "here" } else { "there" }.into(), ..endpoint("orders", n) };
+    let cluster = &cluster_in(&Clusters::new(start).in_zone("here"), (1..=5).map(at).collect(), start);
+    let at_home = |latency, now| (1..=4).for_each(|n| report(cluster, n, 3, latency, now));
+    at_home(10, start);
+    chosen(cluster, 1, start);
+    let now = start + 300 * MS;
+    for owes in [false, true] {
+        report(cluster, 5, 3, 10, start);
+        let _owed = owes.then(|| pick(cluster, 5, start));
+        at_home(100, now);
+        let count = chosen(cluster, 20, now)[4];
+        assert_eq!(count == 0, owes, "{count}");
+    }
+}
+
+#[test]
+fn new_endpoint_ramps_up_over_thirty_seconds() {
+    let start = epoch();
+    let old: Vec<_> = (1..=9).map(|n| endpoint("orders", n)).collect();
+    let with_new: Vec<_> = old.iter().cloned().chain([endpoint("orders", 10)]).collect();
+    let services = |endpoints: Vec<_>| BTreeMap::from([(service("orders"), endpoints.into())]);
+    let first = Clusters::new(start).rebuild(&services(old), start);
+    chosen(first.cluster(&service("orders")).unwrap(), 1, start);
+    let began = start + 60_000 * MS;
+    let cluster = first.rebuild(&services(with_new), began).cluster(&service("orders")).unwrap().clone();
+    for (after, least, most) in [(0, 10, 180), (15_000, 150, 700), (30_000, 800, 1_200)] {
+        let now = began + MS * after;
+        (1..=10).for_each(|n| report(&cluster, n, 3, 9, now));
+        let count = chosen(&cluster, 10_000, now)[9];
+        assert!((least..=most).contains(&count), "{count} of 10000 after {after} ms");
+    }
+}
+
+/// The age of an endpoint counts from its discovery, not from the first request to it.
+#[test]
+fn slow_start_begins_at_discovery() {
+    let start = epoch();
+    let services = |n| BTreeMap::from([(service("orders"), (1..=n).map(|n| endpoint("orders", n)).collect())]);
+    let later = start + 60_000 * MS;
+    let clusters = Clusters::new(start).rebuild(&services(9), start).rebuild(&services(10), later);
+    let now = later + 30_000 * MS;
+    let cluster = clusters.cluster(&service("orders")).unwrap();
+    (1..=10).for_each(|n| report(cluster, n, 3, 9, now));
+    let count = chosen(cluster, 10_000, now)[9];
+    assert!((800..1_200).contains(&count), "{count} of 10000");
+}
+
+#[test]
+fn slow_start_is_ignored_when_all_endpoints_are_new() {
+    let start = epoch();
+    for after in [0, 10_000, 40_000] {
+        let cluster = cluster(5, start);
+        chosen(&cluster, 1, start);
+        let now = start + MS * after;
+        (1..=5).for_each(|n| report(&cluster, n, 3, 9, now));
+        let counts = chosen(&cluster, 5_000, now);
+        assert!(counts.iter().all(|count| count.abs_diff(1_000) < 150), "{counts:?}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    /// A slow endpoint is probed again eventually, at any request rate.
+    #[test]
+    fn no_ready_endpoint_starves(n in 2u8..24, per_second in 2u32..200, slow in 1usize..24, seed: u64) {
+        let start = epoch();
+        let cluster = cluster(n, start);
+        let (mut rng, mut now) = (rng(seed), start);
+        let mut counts = vec![0; n.into()];
+        let seconds = 60 + u32::from(n) * 20 / per_second;
+        for _ in 0..per_second * seconds {
+            now += Duration::from_secs(1) / per_second;
+            let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
+            let at = node(pick.endpoint());
+            if now > start + Duration::from_secs(5) {
+                counts[at - 1] += 1;
+            }
+            let latency_ms = if at == slow { 300 } else { 10 };
+            pick.on_load(&v1::Load { in_flight: 2, latency_us: latency_ms * 1_000, ..v1::Load::default() }, now);
+            pick.finish(Outcome::Success, now + MS * latency_ms);
+        }
+        prop_assert!(counts.iter().all(|count| *count > 0), "{:?}", counts);
+    }
+
+    #[test]
+    fn any_load_report_leaves_a_choice(
+        loads in prop::collection::vec((any::<u32>(), any::<u32>(), any::<u32>(), any::<u32>()), 1..10), seed: u64, pause in 0u32..20_000,
+    ) {
+        let start = epoch();
+        let cluster = cluster(u8::try_from(loads.len()).unwrap(), start);
+        for (entry, (in_flight, latency_us, limit, epoch)) in cluster.entries().iter().zip(&loads) {
+            let load = v1::Load { in_flight: *in_flight, latency_us: *latency_us, limit: *limit, epoch: *epoch, ..v1::Load::default() };
+            entry.stats().on_load(&load, cluster.timeline.nanos(start));
+        }
+        let now = start + MS * pause;
+        prop_assert!(cluster.pick(&[], |_| false, &mut rng(seed), now).is_ok());
+        prop_assert_eq!(cluster.explain(now).len(), loads.len());
+    }
+}
+
+#[test]
+fn remote_trip_alone_does_not_affect_the_choice() {
+    let now = epoch();
+    let cluster = cluster(4, now);
+    (1..=4).for_each(|n| _ = tell(&cluster, n, Outcome::Success, now));
+    let key = cluster.entries()[0].endpoint().key.clone();
+    for by in 1..=4 {
+        let by = starling_proto::NodeId::from_bytes([by; 16]);
+        cluster.on_remote_trip(&key, by, crate::Trip { failed: 9, observed: 9 }, now);
+    }
+    assert!(chosen(&cluster, 400, now).iter().all(|count| *count > 50));
 }

@@ -1,0 +1,185 @@
+//! An endpoint of a cluster, and its load as load balancing sees it.
+
+use std::sync::Arc;
+use std::cmp::Ordering;
+
+use starling_proto::{Endpoint, Priority};
+
+use crate::endpoint_stats::LOAD_REPORT_TTL;
+use crate::load_shedding::limit_for_priority;
+use crate::peak_ewma::REPROBE_FACTOR;
+use crate::service_stats::ServiceBaseline;
+use crate::timeline::nanos;
+use crate::{EndpointStats, Timeline};
+
+/// An endpoint without recent reports is avoided if its last latency was this many times the median.
+const SLOW_LATENCY_FACTOR: f64 = 4.0;
+
+/// One endpoint and its statistics.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    stats: Arc<EndpointStats>,
+    endpoint: Arc<Endpoint>,
+    /// 100 / weight: multiplies the cost.
+    cost_factor: f64,
+    /// It is not draining, and it is healthy, or health checks are ignored ([`crate::MIN_HEALTHY_PERCENT`]).
+    is_ready: bool,
+}
+
+impl Entry {
+    pub(crate) fn new(
+        endpoint: &Endpoint,
+        previous: Option<&Self>,
+        timeline: Timeline,
+        peers: &Arc<ServiceBaseline>,
+    ) -> Self {
+        let scale = 100.0 / f64::from(endpoint.weight.max(1));
+        match previous {
+            Some(same) if *same.endpoint == *endpoint => same.clone(),
+            Some(changed) => {
+                let endpoint = Arc::new(endpoint.clone());
+                Self { stats: changed.stats.clone(), endpoint, cost_factor: scale, is_ready: false }
+            }
+            None => {
+                let stats = Arc::new(EndpointStats::new(timeline, Arc::clone(peers)));
+                Self { stats, endpoint: Arc::new(endpoint.clone()), cost_factor: scale, is_ready: false }
+            }
+        }
+    }
+
+    /// The endpoint.
+    #[must_use]
+    pub const fn endpoint(&self) -> &Arc<Endpoint> {
+        &self.endpoint
+    }
+
+    /// Statistics of the endpoint.
+    #[must_use]
+    pub const fn stats(&self) -> &Arc<EndpointStats> {
+        &self.stats
+    }
+
+    /// Is it not draining, and healthy or responding while too few are healthy?
+    pub(crate) const fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    /// `ignores_checks`: too few endpoints pass their health checks.
+    pub(crate) fn update_readiness(&mut self, ignores_checks: bool) {
+        let Endpoint { healthy, draining, .. } = *self.endpoint;
+        self.is_ready = !draining && (healthy || (ignores_checks && self.endpoint.responds()));
+    }
+
+    /// Cost of a request there, relative to an endpoint of the default weight.
+    pub(crate) const fn cost_factor(&self) -> f64 {
+        self.cost_factor
+    }
+
+    /// Load from the last report if it is recent, else from this node's own measurements.
+    pub(crate) fn load(&self, now: u64) -> EndpointLoad {
+        let stats = self.stats();
+        let own = stats.in_flight();
+        let (failing, silent) = (stats.latency().is_penalty(now), stats.is_stalled(now));
+        if let Some(report) = stats.reported_load().fresh(now).filter(|report| report.latency_us > 0) {
+            let in_flight = f64::from(report.in_flight.max(own));
+            // Latency grows in proportion to the requests in flight.
+            let grown = (in_flight + 1.0) / (f64::from(report.reported_in_flight) + 1.0);
+            let latency = f64::from(report.latency_us) * 1e3 * grown;
+            return EndpointLoad {
+                in_flight: in_flight * self.cost_factor(),
+                latency,
+                fresh: true,
+                stalled: silent,
+                suspect: failing,
+            };
+        }
+        let latency = stats.latency().at(now);
+        let unproven = latency.is_none() && own > 0;
+        let latency = latency.unwrap_or(0.0);
+        // It has nothing in flight because no request chose it.
+        let was_slow = latency > stats.median_latency() as f64 * SLOW_LATENCY_FACTOR;
+        let in_flight = f64::from(own) * self.cost_factor();
+        EndpointLoad { in_flight, latency, fresh: false, stalled: silent, suspect: failing || unproven || was_slow }
+    }
+
+    /// Has it been idle for [`REPROBE_FACTOR`] times its last latency, without a failure? Longer for lower weights.
+    pub(crate) fn is_long_idle(&self, now: u64) -> bool {
+        let stats = self.stats();
+        stats.in_flight() == 0
+            && !stats.latency().is_penalty(now)
+            && stats.reported_load().last(now).is_some_and(|last| {
+                let again_after = nanos(LOAD_REPORT_TTL).max(last.latency_ns() * REPROBE_FACTOR);
+                last.age as f64 > again_after as f64 * self.cost_factor()
+            })
+    }
+
+    /// Without a recent report, this node's own requests are counted. A report above the limit includes responses whose
+    /// bodies are still in transfer, and is ignored.
+    pub(crate) fn has_spare_capacity(&self, priority: Priority, now: u64) -> bool {
+        let stats = self.stats();
+        let (limit, part) = (stats.limit(), limit_for_priority(priority, stats.limit()));
+        let fails = stats.breaker().consecutive_failures() > 0 && stats.latency().is_penalty(now);
+        let works = stats.breaker().is_closed() && !stats.is_stalled(now);
+        works
+            && !fails
+            && match stats.reported_load().fresh(now) {
+                _ if limit == 0 => true,
+                Some(report) => report.reported_in_flight > limit || report.in_flight < part,
+                None => stats.reported_load().waiting_count() < part,
+            }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EndpointLoad {
+    /// Requests in flight, scaled by weight.
+    pub(crate) in_flight: f64,
+    /// Expected latency of one more request, in nanoseconds; 0 if unknown.
+    pub(crate) latency: f64,
+    /// Based on a recent load report.
+    pub(crate) fresh: bool,
+    /// Requests have been outstanding for longer than responses take, without any response.
+    pub(crate) stalled: bool,
+    /// A request has just failed, the first request is still unanswered, or the last known latency was far above the
+    /// median.
+    pub(crate) suspect: bool,
+}
+
+impl EndpointLoad {
+    fn rank(&self, hot_above: f64) -> LoadRank {
+        if self.suspect {
+            LoadRank::Suspect
+        } else if self.stalled || self.in_flight > hot_above {
+            LoadRank::Hot
+        } else if self.fresh || self.latency <= 0.0 {
+            LoadRank::Cold
+        } else {
+            LoadRank::Stale
+        }
+    }
+
+    /// Is this endpoint the better choice for one more request?
+    pub(crate) fn is_better_than(&self, other: &Self, hot_above: f64) -> bool {
+        let (this, that) = (self.rank(hot_above), other.rank(hot_above));
+        // Latencies are noisy: of two equally fast endpoints the less busy one wins.
+        let cost = |load: &Self| load.latency * (load.in_flight + 1.0).sqrt();
+        match this.cmp(&that) {
+            Ordering::Equal if this < LoadRank::Hot => cost(self) < cost(other),
+            Ordering::Equal => self.in_flight < other.in_flight,
+            different => different == Ordering::Less,
+        }
+    }
+}
+
+/// Order of preference. [`LoadRank::Hot`] endpoints are compared by requests in flight, all others by latency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LoadRank {
+    /// A recent report shows that it is not hot, or nothing is known of it.
+    Cold,
+    /// The last report is too old: few requests in flight from this node do not show that it is idle.
+    Stale,
+    /// More requests in flight than most endpoints, or stalled. After a pause of this host all endpoints look stalled;
+    /// comparing by requests in flight keeps the first one that responds from getting the whole backlog.
+    Hot,
+    Suspect,
+}
