@@ -1,21 +1,117 @@
-use std::fmt::Write;
+//! Metrics in the Prometheus text format: help texts, the series of routes, and those of the process.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Write};
+use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use metrics::{counter, gauge};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
+use nix::sys::time::TimeValLike;
 
-use super::latency_histogram::{BOUNDS, upper_edge};
-use super::route::Route;
-use super::{help, process};
+use super::latency_histogram::{BOUNDS, Histogram, upper_edge};
+use super::route::{RequestCount, Route};
 
 /// Time after which a time series without updates is omitted.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
+/// Help texts by metric name.
+const HELP: &[(&str, &str)] = &[
+    ("starling_access_log_dropped_total", "Access log lines lost, by reason."),
+    ("starling_access_log_lines_total", "Access log lines written."),
+    ("starling_audited_total", "Requests and connections whose result audited policies would change."),
+    ("starling_authorization_total", "Decisions of authorization policies, by what decided and the result."),
+    (
+        "starling_bad_requests_total",
+        "Requests of local clients that were refused before any service got them, by reason.",
+    ),
+    ("starling_build_info", "1, with the version as a label."),
+    ("starling_clock_offset_seconds", "How far the clock of this node is ahead of those of other members."),
+    ("starling_conflicts", "Signed documents about which administrators contradict each other."),
+    ("starling_dns_queries_total", "DNS queries, by result."),
+    ("starling_documents", "Signed documents in effect, by kind."),
+    ("starling_endpoints", "Endpoints of a service."),
+    ("starling_errors_total", "Requests and connections that failed in the mesh, by the word of starling-error."),
+    ("starling_gossip_bytes_received_total", "Bytes received on the gossip port."),
+    ("starling_gossip_bytes_sent_total", "Bytes sent from the gossip port."),
+    ("starling_gossip_certificates_issued_total", "Certificates that this enroller issued."),
+    ("starling_gossip_chitchat_dropped_total", "Anti-entropy messages that were lost."),
+    ("starling_gossip_chitchat_received_total", "Anti-entropy messages received."),
+    ("starling_gossip_chitchat_rounds_saved_total", "Anti-entropy rounds skipped, since both catalogs agreed."),
+    ("starling_gossip_chitchat_sent_total", "Anti-entropy messages sent."),
+    ("starling_gossip_chitchat_skipped_total", "Parts of anti-entropy messages that were left out."),
+    ("starling_gossip_control_failed_total", "Control streams of peers that failed or timed out."),
+    ("starling_gossip_control_requests_total", "Control streams of peers that got a response."),
+    ("starling_gossip_datagrams_received_total", "Datagrams received on the gossip port."),
+    (
+        "starling_gossip_datagrams_refused_total",
+        "Datagrams that a firewall of this host or a missing route kept from being sent.",
+    ),
+    ("starling_gossip_datagrams_sent_total", "Datagrams sent from the gossip port."),
+    ("starling_gossip_datagrams_unsent_total", "Datagrams that the system did not accept."),
+    ("starling_gossip_dials_dropped_total", "Control connections not dialed, since too many were under way."),
+    ("starling_gossip_dials_failed_total", "Control connections that could not be made."),
+    ("starling_gossip_dials_total", "Control connections dialed."),
+    ("starling_gossip_downs_total", "Members that this node was the first to declare down."),
+    ("starling_gossip_downs_unfounded_total", "Declarations of others that a member is down, which turned out wrong."),
+    ("starling_gossip_downs_withheld_total", "Declarations of others that a member is down, not believed at once."),
+    ("starling_gossip_found_flaky_total", "Times that a member was found to be flapping."),
+    ("starling_gossip_go_aways_total", "Peers that announced that they drain."),
+    ("starling_gossip_holds_total", "Times that this node suspected that it was partitioned."),
+    ("starling_gossip_indirect_probes_total", "Probes that another member made for this node."),
+    ("starling_gossip_inputs_dropped_total", "Commands and reports lost, since the queue of the gossip loop was full."),
+    ("starling_gossip_joins_total", "States exchanged with a peer, by either side."),
+    ("starling_gossip_key_exchanges_total", "Exchanges of group keys that this node requested."),
+    ("starling_gossip_late_timers_total", "Times that this node ran late, and gave others that much more time."),
+    ("starling_gossip_members_flaky", "Members that are up and flapping."),
+    ("starling_gossip_notices_dropped_total", "Signed notices that gave way to others too early."),
+    ("starling_gossip_packets_unsent_total", "Packets not made: without a known recipient, or too large."),
+    ("starling_gossip_probes_failed_total", "Probes without any response."),
+    ("starling_gossip_probes_total", "Probes of members."),
+    ("starling_gossip_pulls_dropped_total", "Catalog values not pulled, since too many pulls were under way."),
+    ("starling_gossip_pulls_total", "Catalog values pulled from a peer."),
+    ("starling_gossip_records_rejected_total", "Catalog values that were refused."),
+    ("starling_gossip_records_unknown_total", "Catalog values of owners that are not members."),
+    ("starling_gossip_refutations_total", "Suspicions of this node that it refuted."),
+    ("starling_gossip_revivals_total", "Members that came back from down without a new identity."),
+    ("starling_gossip_stream_pings_total", "Pings over QUIC, the last resort of a probe."),
+    ("starling_gossip_suspicions_total", "Suspicions that began with a probe of this node."),
+    ("starling_gossip_swim_errors_total", "Errors that no peer can cause: each is a bug."),
+    ("starling_gossip_unwritten_total", "Writes to node.data_dir that failed."),
+    ("starling_gossip_values_total", "New values of the catalog."),
+    ("starling_hedges_total", "Requests that a second endpoint answered before the first."),
+    ("starling_hedges_turned_away_total", "Hedged requests that the second endpoint refused as overloaded."),
+    ("starling_hop_connections", "Connections with other nodes, by carrier."),
+    ("starling_hop_peers_by_tcp", "Nodes that are reached over TCP only."),
+    ("starling_in_flight", "Requests and connections of other nodes that local services are serving."),
+    ("starling_local_connections", "Open connections of local programs, by shard."),
+    ("starling_members", "Members of the mesh by state."),
+    ("starling_passed_connections_total", "Captured connections to hosts outside the mesh, by result."),
+    ("starling_quic_refused_total", "Handshakes of other nodes that were refused, by reason."),
+    ("starling_ready", "1 while the node is ready, as /ready says."),
+    ("starling_refused_total", "Streams that were refused or malformed, by reason."),
+    ("starling_request_duration_seconds", "Time from a request to the end of its answer."),
+    ("starling_requests_total", "Requests that were answered."),
+    ("starling_retries_total", "Tries beyond the first."),
+    ("starling_retry_budget_remaining", "Retries that the budget of a service allows now."),
+    ("starling_shard_tasks", "Tasks that a shard runs."),
+    ("starling_spans_dropped_total", "Spans lost, by reason."),
+    ("starling_spans_exported_total", "Spans that a collector took."),
+    ("starling_tcp_connections_total", "TCP connections that were opened."),
+    ("starling_tcp_handovers_total", "TCP connections that carried much and got a hop of their own."),
+    ("starling_tcp_open_connections", "TCP connections open now."),
+    ("starling_tcp_read_bytes_total", "Bytes read from applications over TCP."),
+    ("starling_tcp_write_bytes_total", "Bytes written to applications over TCP."),
+    ("starling_udp_dropped_total", "Datagrams of local programs that were dropped, by reason."),
+    ("starling_udp_flows", "Open flows of datagrams."),
+    ("starling_udp_sent_total", "Datagrams sent to other nodes, by carrier."),
+];
+
 /// Metrics of one node in the Prometheus text format. Each node of a process has its own recorder; none is global.
 ///
 /// Handles of the exporter stop counting after [`IDLE_TIMEOUT`] without use, so none is kept. Request handling counts
-/// in the atomics of [`Route`], and [`Exposition::render`] publishes them with fresh handles.
+/// in the atomics of [`Route`], which [`Exposition::render`] writes to the text directly.
 #[derive(Debug)]
 pub(crate) struct Exposition {
     recorder: PrometheusRecorder,
@@ -29,7 +125,11 @@ impl Exposition {
             .set_buckets(&BOUNDS.map(seconds))?
             .idle_timeout(metrics_util::MetricKindMask::ALL, Some(IDLE_TIMEOUT))
             .build_recorder();
-        metrics::with_local_recorder(&recorder, help::describe);
+        metrics::with_local_recorder(&recorder, || {
+            for (name, help) in HELP {
+                metrics::describe_gauge!(*name, *help);
+            }
+        });
         Ok(Self { handle: recorder.handle(), recorder, started: SystemTime::now() })
     }
 
@@ -43,17 +143,12 @@ impl Exposition {
         self.handle.run_upkeep();
     }
 
-    /// Renders all metrics with the current counters of the routes. `others` publishes further ones.
-    pub(crate) fn render(&self, routes: &[Arc<Route>], others: impl FnOnce()) -> String {
-        self.with(|| {
-            for route in routes {
-                publish(route);
-            }
-            others();
-        });
+    /// Renders all metrics. `publish` runs first, with this node's recorder.
+    pub(crate) fn render(&self, routes: &[Arc<Route>], publish: impl FnOnce()) -> String {
+        self.with(publish);
         let mut text = self.handle.render();
-        durations(&mut text, routes);
-        process::write(&mut text, self.started);
+        write_routes(&mut text, routes);
+        write_process(&mut text, self.started);
         text
     }
 }
@@ -62,73 +157,113 @@ fn seconds(micros: u32) -> f64 {
     f64::from(micros) / 1e6
 }
 
-fn publish(route: &Route) {
-    let key = &route.key;
-    let (direction, src, dst) = (key.direction.as_str(), key.src_label(), key.dst_label());
-    for request in route.requests() {
-        counter!("starling_requests_total", "direction" => direction, "src" => src.clone(), "dst" => dst.clone(),
-            "route" => "default", "method" => request.method, "status_class" => request.status_class,
-            "tls" => if request.tls { "true" } else { "false" })
-        .absolute(request.count);
-    }
-    for (error, count) in route.errors.met() {
-        counter!("starling_errors_total", "direction" => direction, "src" => src.clone(), "dst" => dst.clone(),
-            "error" => error.as_str())
-        .absolute(count);
-    }
-    for (result, count) in route.audited() {
-        counter!("starling_audited_total", "src" => src.clone(), "dst" => dst.clone(), "result" => result.as_str())
-            .absolute(count);
-    }
-    let labels = [("direction", direction.to_owned()), ("src", src), ("dst", dst)];
-    if route.latency.sum_nanos() > 0 {
-        counter!("starling_retries_total", &labels).absolute(route.retries());
-    }
-    let tcp = route.tcp();
-    if tcp.connections > 0 {
-        counter!("starling_tcp_connections_total", &labels).absolute(tcp.connections);
-        #[allow(clippy::cast_precision_loss)]
-        gauge!("starling_tcp_open_connections", &labels).set(tcp.open as f64);
-        counter!("starling_tcp_read_bytes_total", &labels).absolute(tcp.read_bytes);
-        counter!("starling_tcp_write_bytes_total", &labels).absolute(tcp.write_bytes);
-    }
-}
+/// Samples by metric name and type: the text format requires those of one metric to stand together.
+#[derive(Default)]
+struct Families(BTreeMap<(&'static str, &'static str), String>);
 
-/// Renders `starling_request_duration_seconds` directly, since the exporter would store every sample.
-fn durations(text: &mut String, routes: &[Arc<Route>]) {
-    const NAME: &str = "starling_request_duration_seconds";
-    let mut described = false;
-    for route in routes.iter().filter(|route| route.latency.sum_nanos() > 0) {
-        if !described {
-            _ = writeln!(text, "# HELP {NAME} Time from a request to the end of its answer.\n# TYPE {NAME} histogram");
-            described = true;
-        }
-        let key = &route.key;
+impl Families {
+    fn counter(&mut self, name: &'static str, labels: impl Display, value: u64) {
+        self.sample(name, "counter", format_args!("{{{labels}}} {value}"));
+    }
+
+    /// `rest` is the line after the name of the metric.
+    fn sample(&mut self, name: &'static str, kind: &'static str, rest: fmt::Arguments<'_>) {
+        // Writing to a string does not fail.
+        _ = writeln!(self.0.entry((name, kind)).or_default(), "{name}{rest}");
+    }
+
+    fn add_route(&mut self, route: &Route) {
         // Service names are DNS labels and need no escapes.
-        let labels =
-            format!("direction=\"{}\",src=\"{}\",dst=\"{}\"", key.direction.as_str(), key.src_label(), key.dst_label());
-        let counts = route.latency.counts();
-        #[allow(clippy::cast_precision_loss)]
-        let sum = route.latency.sum_nanos() as f64 / 1e9;
+        let services = format!(r#"src="{}",dst="{}""#, route.key.src_label(), route.key.dst_label());
+        let labels = format!(r#"direction="{}",{services}"#, route.key.direction.as_str());
+        for RequestCount { method, status_class, tls, count } in route.requests() {
+            let request = format_args!(r#"method="{method}",status_class="{status_class}",tls="{tls}""#);
+            self.counter("starling_requests_total", format_args!(r#"{labels},route="default",{request}"#), count);
+        }
+        for (error, count) in route.errors.met() {
+            self.counter("starling_errors_total", format_args!(r#"{labels},error="{}""#, error.as_str()), count);
+        }
+        for (result, count) in route.audited() {
+            self.counter("starling_audited_total", format_args!(r#"{services},result="{result}""#), count);
+        }
+        if route.latency.sum_nanos() > 0 {
+            self.counter("starling_retries_total", &labels, route.retries());
+            self.add_durations(&labels, &route.latency);
+        }
+        let tcp = route.tcp();
+        if tcp.connections > 0 {
+            self.counter("starling_tcp_connections_total", &labels, tcp.connections);
+            self.sample("starling_tcp_open_connections", "gauge", format_args!("{{{labels}}} {}", tcp.open));
+            self.counter("starling_tcp_read_bytes_total", &labels, tcp.read_bytes);
+            self.counter("starling_tcp_write_bytes_total", &labels, tcp.write_bytes);
+        }
+    }
+
+    fn add_durations(&mut self, labels: &str, latency: &Histogram) {
+        let mut sample = |rest: fmt::Arguments<'_>| self.sample("starling_request_duration_seconds", "histogram", rest);
+        let counts = latency.counts();
         let mut buckets = counts.iter().enumerate().peekable();
         let mut seen = 0;
         for bound in BOUNDS {
-            let edge = u64::from(bound) * 1_000;
-            while let Some((_, count)) = buckets.next_if(|(at, _)| upper_edge(*at) <= edge) {
+            while let Some((_, count)) = buckets.next_if(|(at, _)| upper_edge(*at) <= u64::from(bound) * 1_000) {
                 seen += count;
             }
-            let bound = seconds(bound);
-            _ = writeln!(text, "{NAME}_bucket{{{labels},le=\"{bound}\"}} {seen}");
+            sample(format_args!(r#"_bucket{{{labels},le="{}"}} {seen}"#, seconds(bound)));
         }
         let total: u64 = counts.iter().sum();
-        _ = writeln!(text, "{NAME}_bucket{{{labels},le=\"+Inf\"}} {total}");
-        _ = writeln!(text, "{NAME}_sum{{{labels}}} {sum}\n{NAME}_count{{{labels}}} {total}");
+        sample(format_args!(r#"_bucket{{{labels},le="+Inf"}} {total}"#));
+        sample(format_args!("_sum{{{labels}}} {}", latency.sum_nanos() as f64 / 1e9));
+        sample(format_args!("_count{{{labels}}} {total}"));
     }
+}
+
+fn write_routes(text: &mut String, routes: &[Arc<Route>]) {
+    let mut families = Families::default();
+    for route in routes {
+        families.add_route(route);
+    }
+    for ((name, kind), samples) in families.0 {
+        let help = HELP.iter().find(|(known, _)| *known == name).map_or("", |(_, help)| help);
+        _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{samples}");
+    }
+}
+
+/// Appends `process_*`, named as in the Prometheus client libraries. The exporter supports only integer counters, and
+/// CPU time is none.
+fn write_process(text: &mut String, started: SystemTime) {
+    let mut metric = |name: &str, kind: &str, help: &str, value: Option<f64>| {
+        if let Some(value) = value {
+            // Writing to a string does not fail.
+            _ = writeln!(text, "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}");
+        }
+    };
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let cpu = getrusage(UsageWho::RUSAGE_SELF).ok().map(|usage| {
+        let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
+        micros as f64 / 1e6
+    });
+    metric("cpu_seconds_total", "counter", "User and system CPU time in seconds.", cpu);
+    let open = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
+    metric("open_fds", "gauge", "Open file descriptors.", open);
+    let most = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64);
+    metric("max_fds", "gauge", "Maximum number of open file descriptors.", most);
+    metric("resident_memory_bytes", "gauge", "Resident memory size in bytes.", bytes(&status, "VmRSS:"));
+    metric("virtual_memory_bytes", "gauge", "Virtual memory size in bytes.", bytes(&status, "VmSize:"));
+    let started = started.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs_f64());
+    metric("start_time_seconds", "gauge", "Start time of the process since the Unix epoch in seconds.", started);
+}
+
+/// A value in kB from `/proc/self/status` (proc(5)), in bytes.
+fn bytes(status: &str, name: &str) -> Option<f64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+    let kilobytes: f64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
+    Some(kilobytes * 1024.0)
 }
 
 #[cfg(test)]
 mod tests {
     use http::Method;
+    use metrics::{counter, gauge};
 
     use super::*;
     use crate::{Direction, RouteKey};
@@ -175,6 +310,23 @@ mod tests {
     }
 
     #[test]
+    fn samples_of_all_routes_follow_one_help_and_type_line() {
+        let routes = [route("web", "db"), route("web", "orders")];
+        for route in &routes {
+            route.on_error(starling_proto::ErrorCode::Denied);
+            route.on_audited(false);
+        }
+        let text = Exposition::try_new().unwrap().render(&routes, || {});
+        let expected = r#"# HELP starling_audited_total Requests and connections whose result audited policies would change.
+# TYPE starling_audited_total counter
+starling_audited_total{src="web",dst="db",result="would-deny"} 1
+starling_audited_total{src="web",dst="orders",result="would-deny"} 1
+"#;
+        assert!(text.contains(expected), "{text}");
+        assert_eq!(text.matches("# TYPE starling_errors_total counter\n").count(), 1, "{text}");
+    }
+
+    #[test]
     fn nodes_of_one_process_have_separate_metrics() {
         let [a, b] = [(); 2].map(|()| Exposition::try_new().unwrap());
         a.with(|| counter!("starling_test_total").increment(1));
@@ -196,5 +348,25 @@ mod tests {
             let line = format!("starling_tcp_{name}{{direction=\"outbound\",src=\"web\",dst=\"db\"}} {value}");
             assert!(text.lines().any(|found| found == line), "{line}\nis not in\n{text}");
         }
+    }
+
+    #[test]
+    fn every_process_metric_has_a_value() {
+        let mut text = String::new();
+        write(&mut text, UNIX_EPOCH + std::time::Duration::from_millis(1_500));
+        let value = |name: &str| {
+            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            line.unwrap_or_else(|| panic!("no {name}: {text}")).parse::<f64>().unwrap()
+        };
+        assert!((value("process_start_time_seconds") - 1.5).abs() < 1e-9);
+        assert!(value("process_open_fds") < value("process_max_fds"));
+        assert!(value("process_resident_memory_bytes") < value("process_virtual_memory_bytes"));
+        assert!(value("process_cpu_seconds_total") >= 0.0);
+    }
+
+    #[test]
+    fn sizes_are_parsed_in_kilobytes() {
+        assert_eq!(bytes("VmPeak:\t 9 kB\nVmRSS:\t    12 kB\n", "VmRSS:"), Some(12_288.0));
+        assert_eq!(bytes("VmRSS:\t12\n", "VmRSS:"), None);
     }
 }

@@ -183,33 +183,6 @@ fn open(telemetry: &Arc<Telemetry>, record: &RequestRecord) -> Option<Open> {
     }
 }
 
-impl RequestRecord {
-    /// A record without results.
-    #[must_use]
-    pub fn new(direction: Direction, protocol: Protocol, src: Option<ServiceName>, dst: ServiceName) -> Self {
-        Self {
-            direction,
-            protocol,
-            at: SystemTime::now(),
-            duration: Duration::ZERO,
-            src,
-            dst,
-            endpoint: None,
-            peer: Peer::Unknown,
-            method: None,
-            target: Bytes::new(),
-            status: 0,
-            grpc_status: None,
-            error: None,
-            policy: None,
-            bytes_in: 0,
-            bytes_out: 0,
-            attempts: 0,
-            trace: None,
-        }
-    }
-}
-
 impl Drop for Running {
     fn drop(&mut self) {
         let record = &mut self.record;

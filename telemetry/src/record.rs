@@ -50,6 +50,33 @@ pub struct RequestRecord {
     pub trace: Option<Hop>,
 }
 
+impl RequestRecord {
+    /// A record without results.
+    #[must_use]
+    pub fn new(direction: Direction, protocol: Protocol, src: Option<ServiceName>, dst: ServiceName) -> Self {
+        Self {
+            direction,
+            protocol,
+            at: SystemTime::now(),
+            duration: Duration::ZERO,
+            src,
+            dst,
+            endpoint: None,
+            peer: Peer::Unknown,
+            method: None,
+            target: Bytes::new(),
+            status: 0,
+            grpc_status: None,
+            error: None,
+            policy: None,
+            bytes_in: 0,
+            bytes_out: 0,
+            attempts: 0,
+            trace: None,
+        }
+    }
+}
+
 /// Peer that sent a request to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
@@ -59,4 +86,26 @@ pub enum Peer {
     Node(SpiffeId),
     /// Unknown.
     Unknown,
+}
+
+#[cfg(test)]
+pub(crate) mod testing {
+    use super::*;
+
+    /// A GET of `web` to `orders.shop` with status 200.
+    pub fn record() -> RequestRecord {
+        let (src, dst) = ("web".parse().ok(), "orders.shop".parse().unwrap());
+        RequestRecord {
+            at: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
+            duration: Duration::from_nanos(1_234_400),
+            endpoint: "spiffe://demo.example/node/node-2".parse().ok(),
+            peer: Peer::Local(([127, 0, 0, 1], 40_000).into()),
+            method: Some(Method::GET),
+            target: "/cart".into(),
+            status: 200,
+            bytes_out: 42,
+            attempts: 1,
+            ..RequestRecord::new(Direction::Outbound, Protocol::Http, src, dst)
+        }
+    }
 }

@@ -181,7 +181,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::record;
+    use crate::record::testing::record;
     use crate::{Hop, TraceContext};
 
     fn line(record: &RequestRecord) -> String {
