@@ -1,22 +1,21 @@
 //! Message syntax of HTTP/1.1 (RFC 9112), for both sides of a node: the server for local clients and the client of
 //! local applications.
 
+use std::fmt::Write;
 use std::ops::Range;
 
-use bytes::{BufMut, BytesMut};
-
-mod chunked;
-mod payload;
-mod request_encoder;
-mod request_head;
-mod response_head;
-pub mod target;
-pub mod token;
+use bytes::{BufMut, Bytes, BytesMut};
+use http::uri::{InvalidUri, PathAndQuery};
 
 pub use payload::{Payload, Piece};
 pub use request_encoder::{InvalidRequest, RequestEncoder};
 pub use request_head::{Head, HeadScan};
 pub use response_head::{InvalidResponse, ResponseHead};
+
+mod payload;
+mod request_encoder;
+mod request_head;
+mod response_head;
 
 /// The framing of a body is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -48,5 +47,133 @@ pub fn range_in(part: &[u8], whole: &[u8]) -> Range<usize> {
 pub fn put_header(head: &mut BytesMut, name: &[u8], value: &[u8]) {
     for part in [name, b": ", value, b"\r\n"] {
         head.put_slice(part);
+    }
+}
+
+/// Whether this is a valid header name or method.
+pub fn is_token(bytes: &[u8]) -> bool {
+    !bytes.is_empty() && bytes.iter().all(|byte| TOKEN[usize::from(*byte)])
+}
+
+/// Whether this is a valid header value.
+pub fn is_value(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| matches!(byte, b'\t' | 0x20..=0x7e | 0x80..))
+}
+
+/// Whether this is a valid request target in origin form, or `*`.
+pub fn is_target(bytes: &[u8]) -> bool {
+    let has_valid_start = bytes.first() == Some(&b'/') || bytes == b"*";
+    has_valid_start && bytes.iter().all(|byte| matches!(byte, 0x21..=0x7e | 0x80..) && *byte != b'#')
+}
+
+/// Whether every line of this head, which may be incomplete, ends with CR LF, and there is no NUL. Other parsers may
+/// take a lone CR or LF for the end of a line, or for a part of one (RFC 9112, section 2.2).
+pub fn has_only_crlf_line_endings(head: &[u8]) -> bool {
+    let mut previous = 0;
+    for byte in head {
+        let is_invalid = match byte {
+            b'\n' => previous != b'\r',
+            0 => true,
+            _ => previous == b'\r',
+        };
+        if is_invalid {
+            return false;
+        }
+        previous = *byte;
+    }
+    true
+}
+
+/// Characters of a token (RFC 9110, section 5.6.2).
+const TOKEN: [bool; 256] = {
+    let mut table = [false; 256];
+    let mut byte = 0;
+    while byte < 256 {
+        #[allow(clippy::cast_possible_truncation, reason = "below 256")]
+        let character = byte as u8;
+        table[byte] = character.is_ascii_alphanumeric();
+        byte += 1;
+    }
+    let symbols = b"!#$%&'*+-.^_`|~";
+    let mut index = 0;
+    while index < symbols.len() {
+        table[symbols[index] as usize] = true;
+        index += 1;
+    }
+    table
+};
+
+/// Path and query as the client sent them, if [`Uri`](http::Uri) could hold them only with some characters encoded.
+/// Clients send URLs as they were typed (`?query=up{job="api"}`), and servers accept them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RawTarget(pub Bytes);
+
+/// Percent-encodes the characters that [`Uri`](http::Uri) rejects (RFC 3986, section 2.1).
+pub fn encode_target(target: &[u8]) -> Bytes {
+    let text = target.iter().fold(String::with_capacity(target.len() + 16), |mut text, byte| {
+        match byte {
+            b'"' | b'<' | b'>' | b'`' | 0x80.. => {
+                // Writing to a string cannot fail.
+                let _ = write!(text, "%{byte:02X}");
+            }
+            _ => text.push(char::from(*byte)),
+        }
+        text
+    });
+    text.into()
+}
+
+/// Parses a path and query, which may contain characters that should be percent-encoded.
+///
+/// # Errors
+/// If it contains other invalid characters.
+pub fn path_and_query(target: &Bytes) -> Result<PathAndQuery, InvalidUri> {
+    PathAndQuery::from_maybe_shared(target.clone()).or_else(|_| PathAndQuery::from_maybe_shared(encode_target(target)))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderName, HeaderValue};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn target_is_a_path_or_an_asterisk() {
+        for good in ["/", "/a?b=c%20d", "*", "//x", "/\u{e9}"] {
+            assert!(is_target(good.as_bytes()), "{good}");
+        }
+        for bad in ["", "a", "http://x/", "/a b", "/a\r\nb", "/#x", "**", "/\u{7f}"] {
+            assert!(!is_target(bad.as_bytes()), "{bad}");
+        }
+    }
+
+    #[test]
+    fn lone_cr_or_lf_is_rejected() {
+        for good in ["", "a: b\r\n\r\n", "a: b\r", "\r\n"] {
+            assert!(has_only_crlf_line_endings(good.as_bytes()), "{good:?}");
+        }
+        for bad in ["a\n", "\n", "a\rb", "\r\r\n", "a\0", "a: b\r\n\nc"] {
+            assert!(!has_only_crlf_line_endings(bad.as_bytes()), "{bad:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn tokens_and_values_agree_with_the_http_crate(bytes in prop::collection::vec(any::<u8>(), 0..6)) {
+            prop_assert_eq!(is_token(&bytes), HeaderName::from_bytes(&bytes).is_ok());
+            prop_assert_eq!(is_value(&bytes), HeaderValue::from_bytes(&bytes).is_ok());
+        }
+    }
+
+    #[test]
+    fn only_characters_that_uri_rejects_are_encoded() {
+        for (target, encoded) in
+            [("/a?b=c%20d&e={f}|^\\[]", "/a?b=c%20d&e={f}|^\\[]"), ("/<a>`b`?c=\"d\"", "/%3Ca%3E%60b%60?c=%22d%22")]
+        {
+            assert_eq!(path_and_query(&Bytes::from(target)).unwrap(), encoded);
+        }
+        assert_eq!(path_and_query(&Bytes::from_static(b"/caf\xe9")).unwrap(), "/caf%E9");
+        assert!(path_and_query(&Bytes::from_static(b"/a b")).is_err());
     }
 }

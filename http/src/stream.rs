@@ -1,20 +1,31 @@
-//! A TCP connection, with or without TLS.
+//! Connection I/O with few copies: a TCP connection with or without TLS, the read buffer that all local connections of
+//! a shard share, and a queue for vectored writes.
 
-use std::io::{self, IoSlice};
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io;
+use std::io::IoSlice;
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use starling_transport::edge::EdgeStream;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncWrite, Interest};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
-use crate::read_buffer;
+/// Maximum size of one read, in bytes: about 64 KiB. A multiple of the record size of a hop over TCP, so that no small
+/// record is needed for the rest.
+pub const MAX_READ_SIZE: usize = 4 * starling_transport::TLS_RECORD_PAYLOAD;
+/// With less free capacity than this, a new buffer is allocated, in bytes.
+const MIN_CAPACITY: usize = 4 * 1024;
+
+/// Maximum number of buffers in one vectored write.
+const MAX_SLICES: usize = 16;
 
 /// A connection that is read and written through a shared reference. At most one task may use each direction.
 #[derive(Debug)]
@@ -47,7 +58,7 @@ impl Stream {
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(stream) => loop {
-                match read_buffer::try_read(stream, buffer) {
+                match try_read(stream, buffer) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready!(stream.poll_read_ready(cx))?,
                     read => return Poll::Ready(read),
                 }
@@ -62,7 +73,7 @@ impl Stream {
             // Releases the shared buffer, which would otherwise stay allocated while the connection is idle.
             *read = BytesMut::new();
         }
-        let (result, bytes) = read_buffer::read(|buffer| self.poll_read(cx, buffer));
+        let (result, bytes) = with_read_buffer(|buffer| self.poll_read(cx, buffer));
         let result = ready!(result);
         read.unsplit(bytes);
         Poll::Ready(result)
@@ -132,6 +143,114 @@ impl Stream {
         match self {
             Self::Plain(stream) => drop(stream.set_quickack(true)),
             Self::Tls(stream) => drop(stream.lock().tcp().set_quickack(true)),
+        }
+    }
+}
+
+thread_local! {
+    /// Connections read into consecutive parts of one buffer, so that an idle connection needs no memory.
+    static READ_BUFFER: RefCell<BytesMut> = RefCell::new(BytesMut::new());
+}
+
+/// Calls `read` with a buffer that has free capacity. Returns its result, and the bytes that it appended.
+pub fn with_read_buffer<R>(read: impl FnOnce(&mut BytesMut) -> R) -> (R, BytesMut) {
+    READ_BUFFER.with_borrow_mut(|buffer| {
+        if buffer.capacity() < MIN_CAPACITY && !buffer.try_reclaim(MAX_READ_SIZE) {
+            *buffer = BytesMut::with_capacity(MAX_READ_SIZE);
+        }
+        (read(buffer), buffer.split())
+    })
+}
+
+/// Reads what is available into the free capacity of `buffer`; returns 0 at the end of the stream. A read that leaves
+/// capacity free has drained the socket: readiness is cleared at once, which saves the read that would return
+/// `WouldBlock`.
+///
+/// # Errors
+/// [`WouldBlock`](io::ErrorKind::WouldBlock) if nothing is available, and errors of the stream.
+pub fn try_read(stream: &TcpStream, buffer: &mut BytesMut) -> io::Result<usize> {
+    let mut drained = None;
+    let read = stream.try_io(Interest::READABLE, || {
+        let capacity = buffer.capacity() - buffer.len();
+        let read = stream.try_read_buf(buffer)?;
+        if read > 0 && read < capacity {
+            drained = Some(read);
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(read)
+    });
+    drained.map_or(read, Ok)
+}
+
+/// Waits for data and reads what is available; empty at the end of the stream.
+pub async fn read_available(stream: &TcpStream) -> io::Result<Bytes> {
+    loop {
+        stream.readable().await?;
+        let (result, bytes) = with_read_buffer(|buffer| try_read(stream, buffer));
+        match result {
+            Ok(_) => return Ok(bytes.freeze()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Buffers to be written to a connection, in order.
+#[derive(Debug)]
+pub struct WriteQueue {
+    buffers: VecDeque<Bytes>,
+    len: usize,
+}
+
+impl Default for WriteQueue {
+    /// Has capacity for a typical message: a head, a body and its chunk framing.
+    fn default() -> Self {
+        Self { buffers: VecDeque::with_capacity(4), len: 0 }
+    }
+}
+
+impl WriteQueue {
+    /// Appends a buffer, which must not be empty.
+    pub fn push(&mut self, buffer: Bytes) {
+        self.len += buffer.len();
+        self.buffers.push_back(buffer);
+    }
+
+    /// Whether everything was written.
+    pub fn is_empty(&self) -> bool {
+        self.buffers.is_empty()
+    }
+
+    /// Number of bytes still to be written.
+    pub const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Writes as much as one system call takes. Returns the number of bytes.
+    pub fn poll_write(&mut self, cx: &mut Context<'_>, stream: &Stream) -> Poll<io::Result<usize>> {
+        let mut slices = [IoSlice::new(&[]); MAX_SLICES];
+        for (slice, buffer) in slices.iter_mut().zip(&self.buffers) {
+            *slice = IoSlice::new(buffer);
+        }
+        match ready!(stream.poll_write(cx, &slices[..self.buffers.len().min(MAX_SLICES)]))? {
+            0 => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            written => {
+                self.on_written(written);
+                Poll::Ready(Ok(written))
+            }
+        }
+    }
+
+    fn on_written(&mut self, mut written: usize) {
+        self.len -= written;
+        while let Some(first) = self.buffers.front_mut() {
+            let taken = written.min(first.len());
+            first.advance(taken);
+            written -= taken;
+            if !first.is_empty() {
+                return;
+            }
+            self.buffers.pop_front();
         }
     }
 }

@@ -17,7 +17,10 @@ use crate::sliding_window::Counts;
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::timeline::nanos;
-use crate::{CircuitBreakerPolicy, ClientThrottle, Deadline, RemoteTripOutcome, RetryBudget, RoutePolicy, StatsSnapshot, Timeline, Trip, Entry, Explanation, Pick, PickError, PickOptions, Session};
+use crate::{
+    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, Pick, PickError, PickOptions,
+    RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
+};
 
 /// Maximum share of a service's endpoints that circuit breakers may eject, in percent. Above it the service itself is
 /// failing, and circuit breakers are ignored (panic mode).

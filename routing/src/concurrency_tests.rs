@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shuttle::thread;
-use starling_proto::{NodeId, Priority};
 use starling_proto::mesh::v1;
+use starling_proto::{NodeId, Priority};
 
 use crate::circuit_breaker::{
     CircuitBreaker, CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, RemoteTripOutcome, Trip,

@@ -1,7 +1,7 @@
 //! An endpoint of a cluster, and its load as load balancing sees it.
 
-use std::sync::Arc;
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use starling_proto::{Endpoint, Priority};
 

@@ -1,15 +1,14 @@
 //! Load balancing: least loaded by load reports (Prequal), least request (power of two choices), and the fallback over
 //! all endpoints.
 
-
 use std::time::Instant;
 
 use rand::Rng;
 use starling_proto::{Balance, Endpoint, EndpointKey};
 
-use crate::{Session, Cluster, Entry, Pick, PickError};
 use crate::entry::EndpointLoad;
 use crate::locality::PriorityLevel;
+use crate::{Cluster, Entry, Pick, PickError, Session};
 
 /// Endpoints compared for each request. More find the best one sooner, but make callers with the same reports choose
 /// the same endpoint. Measured in docs/decisions/0022.

@@ -2,9 +2,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
 
-use crate::headers::{self, InvalidHeader, TimeLeft};
-use crate::http1::put_header;
-use crate::http1::token::{is_target, is_token, is_value};
+use crate::headers;
+use crate::headers::{InvalidHeader, TimeLeft};
+use crate::http1::{is_target, is_token, is_value, put_header};
 
 /// Encodes the head of a request for an application that speaks HTTP/1.1: the head that the client's node sent, and the
 /// headers that the mesh adds.

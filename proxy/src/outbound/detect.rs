@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use http::Uri;
 use starling_http::http1::HTTP2_PREFACE;
-use starling_http::read_buffer;
+use starling_http::stream::read_available;
 use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
@@ -46,7 +46,7 @@ pub(super) async fn serve(context: Arc<Context>, stream: TcpStream, to: Destinat
         let waiting = tunnel.is_none() && failed.is_none();
         tokio::select! {
             biased;
-            more = read_buffer::read_available(&stream) => match more {
+            more = read_available(&stream) => match more {
                 Ok(bytes) if bytes.is_empty() => break Detected::Opaque,
                 Ok(bytes) => {
                     buffered.extend_from_slice(&bytes);

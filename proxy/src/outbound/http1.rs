@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::Head;
-use starling_http::http1::token::is_token;
+use starling_http::http1::is_token;
 use starling_http::{Failure, Stream, headers};
 use starling_telemetry::rejected::Rejected;
 use starling_transport::drain::{DrainHold, DrainWatch};

@@ -9,7 +9,7 @@ use http::uri::PathAndQuery;
 use http::{Method, StatusCode, Version};
 use starling_http::headers;
 use starling_http::headers::ForwardedHeaders;
-use starling_http::http1::target::RawTarget;
+use starling_http::http1::RawTarget;
 use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;

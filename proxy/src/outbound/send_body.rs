@@ -5,8 +5,8 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use starling_http::coalesce::{COALESCE_THRESHOLD, coalesce};
 use starling_http::headers;
+use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 use starling_transport::{SendHalf, StreamError};

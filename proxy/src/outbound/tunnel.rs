@@ -3,7 +3,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_http::{Stream, read_buffer};
+use starling_http::Stream;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_routing::{Outcome, Pick};
 use starling_telemetry::{ByteCounts, RequestObserver};
 use starling_transport::drain::DrainHold;
@@ -30,7 +31,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 impl Tunnel {
     /// Waits for the first bytes of the application; false if it closed the connection instead.
     pub(super) async fn wait_for_data(&mut self) -> bool {
-        match self.recv.read_raw(read_buffer::MAX_READ_SIZE).await {
+        match self.recv.read_raw(MAX_READ_SIZE).await {
             Ok(Some(bytes)) => {
                 self.first_data = bytes;
                 true

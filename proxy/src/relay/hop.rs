@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use bytes::Bytes;
-use starling_http::read_buffer;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_proto::mesh::v1;
 use starling_transport::{Connection, MalformedStream, RecvHalf, SendHalf, StreamError};
 use tokio::sync::oneshot;
@@ -50,7 +50,7 @@ impl HopSource {
             }
             tokio::select! {
                 biased;
-                bytes = self.recv.read_raw(read_buffer::MAX_READ_SIZE) => {
+                bytes = self.recv.read_raw(MAX_READ_SIZE) => {
                     let bytes = bytes?;
                     if bytes.is_none() && self.successor.is_some() {
                         return Err(MalformedStream::Truncated("a stream that another one continues").into());

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use socket2::SockRef;
-use starling_http::read_buffer;
+use starling_http::stream::read_available;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -44,7 +44,7 @@ impl Drop for TcpSink {
 
 impl Source for TcpSource {
     async fn next(&mut self) -> io::Result<Bytes> {
-        read_buffer::read_available(self.0.as_ref()).await
+        read_available(self.0.as_ref()).await
     }
 }
 

@@ -1,7 +1,7 @@
 use std::io;
 
 use bytes::Bytes;
-use starling_http::read_buffer;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_transport::edge::EdgeStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
@@ -19,7 +19,7 @@ struct EdgeSink(WriteHalf<EdgeStream>);
 
 impl Source for EdgeSource {
     async fn next(&mut self) -> io::Result<Bytes> {
-        let mut buffer = bytes::BytesMut::with_capacity(read_buffer::MAX_READ_SIZE / 4);
+        let mut buffer = bytes::BytesMut::with_capacity(MAX_READ_SIZE / 4);
         match self.0.read_buf(&mut buffer).await {
             Ok(_) => Ok(buffer.freeze()),
             // Many clients close a connection without a TLS close message.

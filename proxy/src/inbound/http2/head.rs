@@ -3,8 +3,8 @@
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, StatusCode, Uri, Version};
 use starling_http::headers::TimeLeft;
-use starling_http::http1::target::path_and_query;
-use starling_http::http1::token::{is_target, is_token, is_value};
+use starling_http::http1::path_and_query;
+use starling_http::http1::{is_target, is_token, is_value};
 use starling_http::{Failure, headers, websocket};
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
