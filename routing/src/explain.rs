@@ -1,7 +1,7 @@
 //! Explanations for users: why an endpoint gets requests or not.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use starling_proto::{Balance, Endpoint};
 

@@ -68,7 +68,6 @@ pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
 pub use entry::Entry;
 pub use explain::{Explanation, LastLoadReport};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
-pub(crate) use hedging::LatencyP95;
 pub use load_balancing::PickOptions;
 pub use load_meter::LoadMeter;
 pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
@@ -82,6 +81,5 @@ pub use retry_policy::{
 };
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};
-pub(crate) use service_stats::LatencyMin;
 pub use session_affinity::{Session, endpoint_tag};
 pub use timeline::Timeline;

@@ -394,8 +394,6 @@ mod tests {
         assert!(after(10_000, 0) && waits.0.load(Relaxed) <= SCALE);
     }
 
-    // Counts of tests.
-
     const SECOND: Duration = Duration::from_secs(1);
 
     fn limiter(policy: ConcurrencyLimit, start: Instant) -> Arc<ConcurrencyLimiter> {
@@ -571,30 +569,6 @@ mod tests {
                 // Each for itself, at the same number in flight.
                 let lets = Priority::ALL.map(|priority| limiter.try_begin(priority, SECOND, now).is_ok());
                 prop_assert!(lets.is_sorted(), "{:?}", lets);
-            }
-        }
-
-        /// Whatever is seen: the limit is a number, and never less than what keeps the instance busy.
-        #[test]
-        fn no_window_breaks_the_estimate(
-            windows in prop::collection::vec(
-                (0.001f64..100.0, 0u32..2_000, 0.0f64..=1.0, 0.0f64..=1.0, 0.0f64..100.0, 1.0f64..3_000.0, 0.001f64..60.0, 0u32..9),
-                1..60,
-            ),
-            patience in 1_000_000u64..60_000_000_000,
-        ) {
-            let (mut estimate, mut at) = (estimate::Estimate::default(), 0.0);
-            for (length, ended, slow, answered, latency, position, waited_for, shed) in windows {
-                at += length;
-                let answers = (f64::from(ended) * answered) as u32;
-                let [latency, position, waited_for] = [latency, position, waited_for].map(|one| if answers == 0 { 0.0 } else { one });
-                let slow = (f64::from(ended) * slow) as u32;
-                let correlation = estimate::Correlation { count: f64::from(answers), position, position_variance: position, latency_variance: latency, covariance: latency - 1.0 };
-                let seen = estimate::WindowSample { at, length, finished: ended, slow, responses: answers, latency, position, correlation, timeout: waited_for, shed };
-                estimate.on_window(&seen);
-                prop_assert!(estimate.into_words().iter().all(|word| word.is_finite()), "{:?}", estimate);
-                prop_assert!(estimate.limit(patience) >= estimate::MIN_LIMIT);
-                prop_assert!(estimate.slow_after(patience) > 0);
             }
         }
     }

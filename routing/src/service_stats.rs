@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use starling_proto::Priority;
 
-use crate::hedging::HedgeBudget;
+use crate::hedging::{HedgeBudget, LatencyP95};
 use crate::sliding_window::{Counts, SecondValues};
 use crate::sync::Ordering::SeqCst;
 use crate::sync::{AtomicBool, AtomicU32, AtomicU64};
 use crate::timeline::nanos;
-use crate::{CircuitBreakerPolicy, ClientThrottle, LatencyP95, RetryBudget, Timeline};
+use crate::{CircuitBreakerPolicy, ClientThrottle, RetryBudget, Timeline};
 
 /// Minimum number of responses: with fewer, the next one may be of a faster kind.
 const MIN_RESPONSES: u64 = 50;

@@ -55,6 +55,7 @@ mod tests {
     use starling_proto::EndpointKey;
 
     use super::*;
+    use crate::Cluster;
     use crate::testing::{cluster, epoch};
 
     fn keys() -> impl Iterator<Item = Session> {

@@ -503,10 +503,10 @@ mod tests {
     #[test]
     fn partial_line_on_a_full_disk_is_terminated() {
         let mut disk = Full(Vec::new(), 7);
-        let (written, result) = writer::write(&mut disk, b"one\ntwo\nthree\n", false);
+        let (written, result) = write(&mut disk, b"one\ntwo\nthree\n", false);
         assert_eq!((written, result.unwrap_err().kind()), (7, io::ErrorKind::StorageFull));
         disk.1 = 100;
-        assert_eq!(writer::write(&mut disk, b"four\n", true).0, 5);
+        assert_eq!(write(&mut disk, b"four\n", true).0, 5);
         assert_eq!(disk.0, b"one\ntwo\nfour\n");
     }
 }

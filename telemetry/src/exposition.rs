@@ -353,7 +353,7 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
     #[test]
     fn every_process_metric_has_a_value() {
         let mut text = String::new();
-        write(&mut text, UNIX_EPOCH + std::time::Duration::from_millis(1_500));
+        write_process(&mut text, UNIX_EPOCH + std::time::Duration::from_millis(1_500));
         let value = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.unwrap_or_else(|| panic!("no {name}: {text}")).parse::<f64>().unwrap()

@@ -3,14 +3,13 @@
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Instant;
 
-use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
-use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, Protocol};
 
-use crate::{Direction, Hop, OpenConnection, OpenFlow, Peer, RequestRecord, Telemetry, TraceContext};
+use crate::{Direction, Hop, OpenConnection, OpenFlow, RequestRecord, Telemetry, TraceContext};
 
 /// Bytes carried between a local connection and the mesh, readable while they are carried.
 #[derive(Debug, Default)]

@@ -661,7 +661,7 @@ mod tests {
         {
             let record = RequestRecord { direction, grpc_status: Some(status), ..sampled() };
             let request =
-                ExportTraceServiceRequest::decode(encode::encode_request(&Resource::new("a", "1"), &[record])).unwrap();
+                ExportTraceServiceRequest::decode(encode_request(&Resource::new("a", "1"), &[record])).unwrap();
             let span = &request.resource_spans[0].scope_spans[0].spans[0];
             assert_eq!(span.status.is_some(), is_error, "{direction:?} {status}");
             assert_eq!(find(&span.attributes, "rpc.grpc.status_code"), &Value::IntValue(status.into()));

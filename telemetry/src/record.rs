@@ -93,7 +93,7 @@ pub(crate) mod testing {
     use super::*;
 
     /// A GET of `web` to `orders.shop` with status 200.
-    pub fn record() -> RequestRecord {
+    pub(crate) fn record() -> RequestRecord {
         let (src, dst) = ("web".parse().ok(), "orders.shop".parse().unwrap());
         RequestRecord {
             at: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),

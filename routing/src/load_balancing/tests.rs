@@ -7,13 +7,13 @@ use starling_proto::Route;
 use starling_proto::mesh::v1;
 
 use super::*;
-use crate::testing::{cluster, cluster_in, cluster_of, endpoint, entry, epoch, node, pick, rng, service, tell};
+use crate::testing::{chosen, cluster, cluster_in, cluster_of, endpoint, entry, epoch, node, pick, rng, service, tell};
 use crate::{Clusters, Outcome, PENALTY_DURATION};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Number of picks of each endpoint, out of `n` that end at once.
-fn chosen(
+/// As [`chosen`], with endpoints to exclude and to avoid.
+fn chosen_with(
     cluster: &Cluster,
     exclude: &[EndpointKey],
     avoid: impl Fn(&Endpoint) -> bool,
@@ -43,7 +43,7 @@ fn answer(cluster: &Cluster, n: usize, latency: Duration, now: Instant) {
 fn equal_endpoints_share_the_load_evenly() {
     let now = epoch();
     for n in [2, 3, 7] {
-        let counts = chosen(&cluster(n, now), &[], |_| false, 7_000, now);
+        let counts = chosen_with(&cluster(n, now), &[], |_| false, 7_000, now);
         let fair = 7_000 / usize::from(n);
         assert!(counts.iter().all(|count| count.abs_diff(fair) < fair / 5), "{counts:?}");
     }
@@ -56,9 +56,9 @@ fn faster_and_less_busy_of_two_is_chosen() {
     answer(&cluster, 1, MS, now);
     answer(&cluster, 2, 3 * MS, now);
     let now = now + 3 * MS;
-    assert_eq!(chosen(&cluster, &[], |_| false, 100, now), [100, 0]);
+    assert_eq!(chosen_with(&cluster, &[], |_| false, 100, now), [100, 0]);
     let _busy: Vec<_> = (0..4).map(|_| pick(&cluster, 1, now)).collect();
-    assert_eq!(chosen(&cluster, &[], |_| false, 100, now), [0, 100]);
+    assert_eq!(chosen_with(&cluster, &[], |_| false, 100, now), [0, 100]);
 }
 
 #[test]
@@ -70,8 +70,8 @@ fn endpoint_that_failed_once_is_probed_after_a_second() {
     }
     let failed = now + 10 * MS;
     tell(&cluster, 4, Outcome::Failure, failed);
-    assert_eq!(chosen(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION.mul_f64(0.9))[3], 0);
-    let after = chosen(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION);
+    assert_eq!(chosen_with(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION.mul_f64(0.9))[3], 0);
+    let after = chosen_with(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION);
     assert!(after[3] > 30, "each time that it is drawn: {after:?}");
 }
 
@@ -82,7 +82,7 @@ fn double_weight_gets_double_load() {
     let cluster = cluster_of(vec![heavy, endpoint("orders", 2)], now);
     answer(&cluster, 1, 3 * MS, now);
     answer(&cluster, 2, MS, now);
-    assert_eq!(chosen(&cluster, &[], |_| false, 100, now + 3 * MS), [100, 0]);
+    assert_eq!(chosen_with(&cluster, &[], |_| false, 100, now + 3 * MS), [100, 0]);
 }
 
 /// Compares each rank with every other: the best one available is chosen.
@@ -99,7 +99,7 @@ fn worse_rank_is_chosen_only_without_a_better_one() {
     let ranks: [&[usize]; 5] = [&[1], &[2], &[3], &[4, 5], &[6]];
     let mut tried = Vec::new();
     for rank in ranks {
-        let counts = chosen(&cluster, &tried, silent, 100, now);
+        let counts = chosen_with(&cluster, &tried, silent, 100, now);
         for (n, count) in (1..).zip(counts) {
             assert_eq!(count > 0, rank.contains(&n), "node {n} was chosen {count} times of rank {rank:?}");
         }
@@ -122,7 +122,7 @@ fn only_endpoint_is_used_in_any_state() {
     let cluster = cluster(1, now);
     eject(&cluster, 1, now);
     assert!(cluster.is_in_panic_mode());
-    assert_eq!(chosen(&cluster, &[], |_| true, 10, now), [10]);
+    assert_eq!(chosen_with(&cluster, &[], |_| true, 10, now), [10]);
 }
 
 #[test]
@@ -132,11 +132,11 @@ fn breakers_are_ignored_when_over_half_are_open() {
     eject(&cluster, 1, now);
     eject(&cluster, 2, now);
     assert!(!cluster.is_in_panic_mode());
-    let counts = chosen(&cluster, &[], |_| false, 1_000, now);
+    let counts = chosen_with(&cluster, &[], |_| false, 1_000, now);
     assert_eq!((counts[0], counts[1]), (0, 0));
     eject(&cluster, 3, now);
     assert!(cluster.is_in_panic_mode());
-    let counts = chosen(&cluster, &[], |_| false, 1_000, now);
+    let counts = chosen_with(&cluster, &[], |_| false, 1_000, now);
     assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
 }
 

@@ -24,7 +24,7 @@ const WAIT_SCALE: u32 = 1 << 16;
 const MIN_WAIT_SHARE: u32 = WAIT_SCALE / 8;
 
 /// Minimum limit: keeps a single worker busy and shows when it recovers.
-pub(super) const MIN_LIMIT: u32 = 3;
+const MIN_LIMIT: u32 = 3;
 
 /// Minimum requests in a window to detect a queue.
 pub(super) const MIN_REQUESTS: u32 = 5;
@@ -640,4 +640,39 @@ fn has_queue(sample: &WindowSample, limits: bool) -> bool {
 
 fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Whatever is seen: the limit is a number, and never less than what keeps the instance busy.
+        #[test]
+        fn no_window_breaks_the_estimate(
+            windows in prop::collection::vec(
+                (0.001f64..100.0, 0u32..2_000, 0.0f64..=1.0, 0.0f64..=1.0, 0.0f64..100.0, 1.0f64..3_000.0, 0.001f64..60.0, 0u32..9),
+                1..60,
+            ),
+            patience in 1_000_000u64..60_000_000_000,
+        ) {
+            let (mut estimate, mut at) = (Estimate::default(), 0.0);
+            for (length, ended, slow, answered, latency, position, waited_for, shed) in windows {
+                at += length;
+                let answers = (f64::from(ended) * answered) as u32;
+                let [latency, position, waited_for] = [latency, position, waited_for].map(|one| if answers == 0 { 0.0 } else { one });
+                let slow = (f64::from(ended) * slow) as u32;
+                let correlation = Correlation { count: f64::from(answers), position, position_variance: position, latency_variance: latency, covariance: latency - 1.0 };
+                let seen = WindowSample { at, length, finished: ended, slow, responses: answers, latency, position, correlation, timeout: waited_for, shed };
+                estimate.on_window(&seen);
+                prop_assert!(estimate.into_words().iter().all(|word| word.is_finite()), "{:?}", estimate);
+                prop_assert!(estimate.limit(patience) >= MIN_LIMIT);
+                prop_assert!(estimate.slow_after(patience) > 0);
+            }
+        }
+    }
 }
