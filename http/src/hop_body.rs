@@ -23,8 +23,8 @@ pub trait BodyObserver {
     fn on_data(&mut self, bytes: usize);
     /// Trailers were received. The observer may change their values.
     fn on_trailers(&mut self, _: &mut [v1::Header]) {}
-    /// The body is complete. `load` is the load that the peer reported, if any.
-    fn on_end(&mut self, load: Option<v1::Load>);
+    /// The body is complete.
+    fn on_end(&mut self);
     /// The body ended early.
     fn on_failure(&mut self, error: &HopBodyError);
 }
@@ -99,7 +99,7 @@ impl<O: BodyObserver> HopBody<O> {
 
     /// A body without content.
     pub fn empty(mut observer: O) -> Self {
-        observer.on_end(None);
+        observer.on_end();
         Self { recv: None, remaining: RemainingLength(Some(0)), read_ahead: None, observer }
     }
 
@@ -117,15 +117,15 @@ impl<O: BodyObserver> HopBody<O> {
         error
     }
 
-    fn end(&mut self, load: Option<v1::Load>) {
+    fn end(&mut self) {
         self.recv = None;
-        self.observer.on_end(load);
+        self.observer.on_end();
     }
 
     /// Ends the body. Returns a trailers frame if there are any trailers.
     fn end_with_trailers(&mut self, mut trailers: v1::Trailers) -> Option<Result<BodyFrame<Bytes>, HopBodyError>> {
         self.observer.on_trailers(&mut trailers.headers);
-        self.end(trailers.load);
+        self.end();
         if trailers.headers.is_empty() {
             return None;
         }
@@ -145,7 +145,7 @@ impl<O: BodyObserver> HopBody<O> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> Result<(), HopBodyError> {
         let Some(recv) = &mut self.recv else { return Ok(()) };
         match recv.poll_frame(cx) {
-            Poll::Ready(Ok(Frame::End)) => self.end(None),
+            Poll::Ready(Ok(Frame::End)) => self.end(),
             Poll::Ready(Ok(Frame::Trailers(trailers))) => self.read_ahead = self.end_with_trailers(trailers),
             Poll::Ready(Ok(Frame::Data(more))) if !more.is_empty() => return Err(self.abort(HopBodyError::TooLong)),
             Poll::Ready(Err(error)) => self.read_ahead = Some(Err(self.fail(error))),
@@ -181,7 +181,7 @@ impl<O: BodyObserver + Unpin> Body for HopBody<O> {
                 if let Err(error) = this.remaining.on_end() {
                     return Poll::Ready(Some(Err(this.abort(error))));
                 }
-                this.end(None);
+                this.end();
                 Poll::Ready(None)
             }
             Poll::Ready(Ok(Frame::Trailers(trailers))) => {
@@ -211,7 +211,7 @@ impl<O: BodyObserver> Drop for HopBody<O> {
     fn drop(&mut self) {
         let Some(mut recv) = self.recv.take() else { return };
         if self.remaining.is_zero() {
-            self.observer.on_end(None);
+            self.observer.on_end();
         } else {
             recv.stop(ErrorCode::Cancelled);
         }

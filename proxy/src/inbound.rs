@@ -3,41 +3,35 @@
 mod application;
 mod authorization;
 mod context;
-mod error;
 pub mod health_check;
 mod http1;
 mod http1_client;
 mod http2;
 mod http2_client;
-mod local_instance;
 mod local_services;
-mod name_cache;
 mod request;
 mod request_body;
-mod response;
-mod stream_tasks;
-mod tcp;
 pub(crate) mod udp;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_http::Failure;
+use bytes::Bytes;
+use starling_http::{Failure, Stream};
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol, frame};
+use starling_relay::{Handover, http2_ends, record_end, relay, relay_switched, stream_ends};
+use starling_routing::ConcurrencyPermit;
+use starling_telemetry::ByteCounts;
 use starling_transport::drain::DrainHold;
 use starling_transport::{Connection, PeerIdentity, RecvHalf, SendHalf};
 
-use self::authorization::Stream;
-use self::request::InboundRequest;
-use self::response::send_error;
-use self::stream_tasks::{IncomingStream, Slot};
-
+use self::context::{IncomingStream, Slot};
+use self::request::{ExchangeFailure, ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use local_instance::{EndpointSettings, LocalInstance, LocalInstances, PolicyTrial};
-pub use local_services::LocalServices;
+pub use local_services::{EndpointSettings, LocalInstance, LocalServices, PolicyTrial};
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,10 +119,9 @@ async fn serve_stream(
                 inbound.detect_http2().await;
             }
             match inbound.upstream_protocol() {
-                Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
+                Protocol::Tcp => Box::pin(serve_tcp(&inbound, send, recv)).await,
                 Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
-                Protocol::Http2 | Protocol::Grpc => Box::pin(http2::serve(&inbound, send, recv)).await,
-                _ => http1::serve(&inbound, send, recv).await,
+                protocol => serve_http(&inbound, protocol, send, recv).await,
             }
         }
         Err(failure) => {
@@ -187,13 +180,95 @@ fn admit(
     let state = &context.state;
     let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
-    let instance = state
-        .local_services
-        .find(&destination, head.instance)
-        .ok_or_else(|| Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")))?;
-    let stream = Stream::new(peer, &permit, &instance, head);
+    let instance =
+        state.local_services.find(&destination).filter(|_| head.instance == LocalInstance::NUMBER).ok_or_else(
+            || Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")),
+        )?;
+    let stream = authorization::Stream::new(peer, &permit, &instance, head);
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
     let audited = stream.authorize(&state.telemetry)?;
     Ok(AdmittedRequest { instance, permit, audited })
+}
+
+/// Passes a request to an application that speaks `protocol`, within its concurrency limit.
+async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, recv: RecvHalf) {
+    let mut observer = inbound.observe();
+    let limit_permit = match inbound.admit() {
+        Ok(limit_permit) => limit_permit,
+        Err(failure) => return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await,
+    };
+    let in_flight = inbound.instance.begin_request();
+    let result = if matches!(protocol, Protocol::Http2 | Protocol::Grpc) {
+        Box::pin(http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)).await
+    } else {
+        http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
+    };
+    match result {
+        Ok(ExchangeResult::Complete) => {
+            drop(in_flight);
+            wait_until_received(inbound, observer, &send).await;
+        }
+        Ok(ExchangeResult::SwitchedHttp1(exchange, recv)) => {
+            let (stream, early) = exchange.into_switched();
+            Box::pin(relay_switched(stream_ends(stream), early, (send, recv), observer, &inbound.drain_hold)).await;
+        }
+        Ok(ExchangeResult::SwitchedHttp2(tunnel)) => {
+            let (incoming, outgoing, recv, _lease) = *tunnel;
+            let ends = http2_ends(incoming, outgoing, h2::Reason::CANCEL);
+            Box::pin(relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold)).await;
+        }
+        Err(failure) => report_failure(inbound, failure, observer, send).await,
+    }
+}
+
+/// Relays a TCP connection to an application.
+async fn serve_tcp(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    if inbound.head.takes_over {
+        return assign_to_relay(inbound, send, recv).await;
+    }
+    let mut observer = inbound.observe();
+    let _in_flight = inbound.instance.begin_request();
+    let (local, _limit_permit) = match connect_tcp(inbound).await {
+        Ok(connected) => connected,
+        Err(failure) => {
+            observer.fail(failure.code, &failure);
+            recv.stop(failure.code);
+            return send_error(&mut send, failure, Some(inbound.load())).await;
+        }
+    };
+    let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
+    if let Err(error) = send.send_head_and(&accepted, Bytes::new(), false).await {
+        let failure = Failure::from(error);
+        return observer.fail(failure.code, &failure);
+    }
+    let counts = Arc::new(ByteCounts::default());
+    observer.count_by(&counts);
+    let handover = (inbound.head.relay != 0).then(|| Handover::Server {
+        handovers: Arc::clone(&inbound.context.state.handovers),
+        caller: inbound.peer.spiffe.clone(),
+        relay: inbound.head.relay,
+    });
+    record_end(
+        &mut observer,
+        relay(stream_ends(local), Bytes::new(), (send, recv), handover, &counts, &inbound.drain_hold).await,
+    );
+}
+
+/// Connects to the application, within its connection limit.
+async fn connect_tcp(inbound: &InboundRequest) -> Result<(Stream, Option<ConcurrencyPermit>), Failure> {
+    let limit_permit = inbound.admit_connection()?;
+    let connected = inbound.instance.application.connect(&inbound.context.resolver).await;
+    inbound.instance.on_connect_result(connected.is_ok());
+    Ok((connected?, limit_permit))
+}
+
+/// Assigns a stream to the relay that moves to it.
+async fn assign_to_relay(inbound: &InboundRequest, send: SendHalf, recv: RecvHalf) {
+    let unassigned = inbound.context.state.handovers.assign(&inbound.peer.spiffe, inbound.head.relay, (send, recv));
+    if let Some((mut send, mut recv)) = unassigned {
+        let failure = Failure::new(ErrorCode::NotServedHere, "the relay that this stream belongs to has ended");
+        recv.stop(failure.code);
+        send_error(&mut send, failure, None).await;
+    }
 }

@@ -5,24 +5,24 @@
 //! - [`shard`]: the threads that run both; a request never leaves its thread
 //! - [`ProxyState`]: what all shards share
 
-mod datagrams;
 mod downstream_retries;
-mod in_place;
 pub mod inbound;
 pub mod ingress;
-mod non_http_clients;
 pub mod outbound;
-mod relay;
 pub mod shard;
-mod slow_readers;
-mod start_gate;
 mod state;
 
+use std::future::Future;
+use std::pin::Pin;
+
 pub use downstream_retries::DownstreamRetries;
-pub use non_http_clients::NonHttpClients;
-pub use relay::Handovers;
-pub use start_gate::StartGate;
-pub use state::ProxyState;
+pub use state::{NonHttpClients, ProxyState, StartGate};
 
 /// Maximum size of the part of a request body that is kept for a retry, in bytes.
 pub(crate) const MAX_REPLAY_BYTES: usize = 64 * 1024;
+
+/// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
+/// parts: a future of 4 KB may begin with 300 used bytes.
+pub(crate) fn pin_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::new_uninit(), make()))
+}

@@ -1,47 +1,75 @@
 //! Connections of local programs and of clients outside the mesh, and the requests that they send to services.
 
-mod attempt;
-mod attempt_result;
 mod attempts;
 mod attest;
 mod call;
 mod caller;
-mod context;
 mod destination;
 mod detect;
-mod dispatch;
-mod forward_proxy;
 mod http1;
 mod http2;
-mod ingress;
-mod interim;
 pub(crate) mod listener;
 mod listener_config;
-mod observe;
 mod passthrough;
-mod passthrough_counts;
-mod peer_socket;
-mod proxy_target;
-mod reconnect_wait;
-mod replay_body;
 mod request_body;
 mod request_head;
 mod response;
-mod response_body;
 mod select;
-mod send_body;
-mod serve_route;
 mod session;
 mod socks5;
-mod target;
 mod tcp;
-mod tunnel;
 pub(crate) mod udp;
 
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use starling_relay::{SendTimeout, SlowReaders};
+use starling_transport::{Admission, ConnectionPool};
+
+pub use crate::state::PassthroughCounts;
+use crate::state::ProxyState;
 pub use attest::Attestor;
 pub(crate) use caller::Caller;
-pub(crate) use context::Context;
 pub use destination::Destination;
-pub use listener::bind_shared;
+pub use listener::{bind_shared, next_connection};
 pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
-pub use passthrough_counts::PassthroughCounts;
+
+/// State of one shard that its outbound connections share.
+pub(crate) struct Context {
+    pub(crate) state: Arc<ProxyState>,
+    /// Connections to other nodes.
+    pub(crate) pool: ConnectionPool,
+    /// Places for connections of local programs.
+    pub(crate) local_clients: Admission<IpAddr>,
+    /// Places for connections of clients outside the mesh, which cannot take those of local programs.
+    pub(crate) external_clients: Admission<IpAddr>,
+    slow_readers: SlowReaders,
+    rng: Mutex<SmallRng>,
+}
+
+impl Context {
+    /// `max_connections`: maximum number of open connections of local programs.
+    pub(crate) fn new(state: Arc<ProxyState>, pool: ConnectionPool, max_connections: usize) -> Self {
+        Self {
+            state,
+            pool,
+            local_clients: Admission::new(max_connections),
+            external_clients: Admission::new((max_connections / 2).max(1)),
+            slow_readers: SlowReaders::default(),
+            rng: Mutex::new(SmallRng::from_rng(&mut rand::rng())),
+        }
+    }
+
+    /// Fast random number generator. Not for secrets.
+    pub(crate) fn rng(&self) -> MutexGuard<'_, SmallRng> {
+        self.rng.lock()
+    }
+
+    /// Maximum time that a client may read nothing of its response (`limits.send_timeout`).
+    fn send_timeout(&self) -> SendTimeout<'_> {
+        self.slow_readers.timeout(self.state.limits.load().send_timeout)
+    }
+}

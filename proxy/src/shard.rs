@@ -1,23 +1,22 @@
 //! A shard is one thread with a single-threaded runtime, its sockets and its connections. A request never leaves its
 //! shard.
 
-mod gauges;
-mod links;
-mod prewarm;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use starling_proto::{ErrorCode, NodeId, ServiceDirectory, ServiceName};
-use starling_transport::{ConnectionPool, Dialer, Incoming, Limits, Listener, ShardSocket, Tls};
+use metrics::gauge;
+use starling_proto::{ErrorCode, Generation, Liveness, NodeId, NodeStatus, ServiceDirectory, ServiceName, SpiffeId};
+use starling_transport::{ConnectionPool, Dialer, Incoming, Limits, Listener, PoolTarget, ShardSocket, Tls};
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::outbound::udp::{self, UdpListener};
-use crate::outbound::{Destination, LiveListener};
+use crate::outbound::udp::UdpListener;
+use crate::outbound::{Destination, LiveListener, udp};
 use crate::state::ProxyState;
 use crate::{inbound, outbound};
 
@@ -25,6 +24,14 @@ use crate::{inbound, outbound};
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to tell peers that this node ends, before its connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Interval at which the services in use are determined.
+const PREWARM_INTERVAL: Duration = Duration::from_secs(1);
+/// A service counts as in use for this long after its last request.
+const IN_USE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Maximum number of nodes that are kept connected. Other nodes of a very large service are dialed when a request
+/// selects them.
+const MAX_WARM_PEERS: usize = 128;
 
 /// A connection to a virtual IP, accepted by another thread.
 pub type VipConnection = (std::net::TcpStream, SocketAddrV4);
@@ -137,7 +144,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     let pool = ConnectionPool::start(Arc::clone(&dialer), state.defaults.load().connect_timeout);
     let outbound = Arc::new(outbound::Context::new(Arc::clone(&state), pool.clone(), max_connections));
     let inbound = Arc::new(inbound::Context::new(state));
-    gauges::publish(&outbound, index);
+    publish_gauges(&outbound, index);
     for listener in config.listeners {
         listen(&outbound, listener);
     }
@@ -149,8 +156,8 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     tokio::spawn(add_new_udp(Arc::clone(&outbound), config.new_udp));
     tokio::spawn(expire_idle(Arc::clone(&inbound)));
     tokio::spawn(inbound::recheck_permits(Arc::clone(&inbound)));
-    tokio::spawn(prewarm::keep_connected(outbound, config.directory.clone()));
-    tokio::spawn(links::report(pool.connected_peers(), config.directory, events.on_link));
+    tokio::spawn(keep_connected(outbound, config.directory.clone()));
+    tokio::spawn(report_links(pool.connected_peers(), config.directory, events.on_link));
     let _ = ready.send(Ok(pool));
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &events.on_connection) => {}
@@ -242,5 +249,169 @@ async fn expire_idle(context: Arc<inbound::Context>) {
     loop {
         ticks.tick().await;
         context.expire_idle();
+    }
+}
+
+/// Registers the gauges of the resources that a shard uses, which are updated for each metrics request. All return to
+/// their idle values when the load ends. Call it on the thread of the shard.
+#[allow(clippy::cast_precision_loss, reason = "far below 2^52")]
+fn publish_gauges(context: &Arc<outbound::Context>, index: usize) {
+    let (runtime, weak) = (Handle::current(), Arc::downgrade(context));
+    context.state.telemetry.on_render(move || {
+        let Some(context) = weak.upgrade() else { return };
+        let label = index.to_string();
+        gauge!("starling_shard_tasks", "shard" => label.clone()).set(runtime.metrics().num_alive_tasks() as f64);
+        let taken = context.local_clients.taken() + context.external_clients.taken();
+        gauge!("starling_local_connections", "shard" => label).set(taken as f64);
+        gauge!("starling_in_flight").set(f64::from(context.state.local_services.in_flight()));
+    });
+}
+
+/// Reports each node that gets its first connection (true) or loses its last (false), until the node ends.
+async fn report_links(
+    mut linked: watch::Receiver<Arc<BTreeSet<SpiffeId>>>,
+    mut directory: watch::Receiver<Arc<ServiceDirectory>>,
+    on_link: Box<dyn Fn(NodeId, bool) + Send + Sync>,
+) {
+    let mut links = Links::default();
+    loop {
+        // A name can move to another node while a connection with this name exists.
+        tokio::select! {
+            changed = linked.changed() => if changed.is_err() { return },
+            changed = directory.changed() => if changed.is_err() { return },
+        }
+        let names = Arc::clone(&linked.borrow_and_update());
+        let nodes = Arc::clone(&directory.borrow_and_update());
+        for (node, is_up) in links.update(&names, &nodes) {
+            on_link(node, is_up);
+        }
+    }
+}
+
+/// Nodes that were reported as linked, by name.
+#[derive(Debug, Default)]
+struct Links {
+    up: BTreeMap<SpiffeId, NodeId>,
+}
+
+impl Links {
+    /// Updates the names of connected nodes. Returns the changes.
+    fn update(&mut self, names: &BTreeSet<SpiffeId>, directory: &ServiceDirectory) -> Vec<(NodeId, bool)> {
+        if names.is_empty() && self.up.is_empty() {
+            return Vec::new();
+        }
+        let nodes = directory.by_name();
+        let now = names.iter().filter_map(|name| Some((name.clone(), *nodes.get(name)?))).collect();
+        let before = std::mem::replace(&mut self.up, now);
+        let gone = before.iter().filter(|(name, node)| self.up.get(*name) != Some(*node));
+        let new = self.up.iter().filter(|(name, node)| before.get(*name) != Some(*node));
+        gone.map(|(_, node)| (*node, false)).chain(new.map(|(_, node)| (*node, true))).collect()
+    }
+}
+
+/// Keeps connections open to the nodes of the services in use, so that requests do not wait for a handshake. Runs until
+/// the node ends.
+async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch::Receiver<Arc<ServiceDirectory>>) {
+    let mut used: BTreeMap<ServiceName, Instant> = BTreeMap::new();
+    let mut connected: BTreeSet<PoolTarget> = BTreeSet::new();
+    let mut generations = BTreeMap::new();
+    let mut ticks = tokio::time::interval(PREWARM_INTERVAL);
+    loop {
+        let ticked = tokio::select! {
+            _ = ticks.tick() => true,
+            changed = directories.changed() => if changed.is_err() { return } else { false },
+        };
+        let directory = Arc::clone(&directories.borrow_and_update());
+        let now = Instant::now();
+        if ticked {
+            let clusters = context.state.clusters.load();
+            let called = clusters.iter().filter(|cluster| cluster.budget().is_used(now));
+            used.extend(called.map(|cluster| (cluster.service().clone(), now)));
+        }
+        // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.
+        for node in directory.nodes.values().filter(|node| node.liveness == Liveness::Suspect) {
+            context.pool.probe(&node.spiffe);
+        }
+        context.pool.set_down_peers(down(&directory));
+        dial_restarted(&context, &directory, &mut generations);
+        used.retain(|_, last| now.duration_since(*last) < IN_USE_TIMEOUT);
+        let expected = context.state.expected.load_full();
+        let targets = targets(&directory, expected.iter().chain(used.keys()));
+        if targets != connected {
+            context.pool.set_warm_peers(&targets.iter().cloned().collect::<Vec<_>>());
+            connected = targets;
+        }
+    }
+}
+
+/// Names of nodes that are down, where no other node has taken over the name.
+fn down(directory: &ServiceDirectory) -> BTreeSet<SpiffeId> {
+    let names = |up: bool| {
+        let nodes = directory.nodes.values().filter(move |node| node.liveness.is_up() == up);
+        nodes.map(|node: &NodeStatus| &node.spiffe)
+    };
+    let up: BTreeSet<_> = names(true).collect();
+    names(false).filter(|name| !up.contains(name)).cloned().collect()
+}
+
+/// Dials restarted nodes at once: they may have another certificate, or be reachable again.
+fn dial_restarted(
+    context: &outbound::Context,
+    directory: &ServiceDirectory,
+    generations: &mut BTreeMap<NodeId, Generation>,
+) {
+    generations.retain(|node, _| directory.nodes.contains_key(node));
+    for (id, node) in directory.nodes.iter().filter(|(_, node)| node.liveness.is_up()) {
+        if generations.insert(*id, node.generation).is_some_and(|before| before != node.generation) {
+            context.pool.reset_backoff(&node.spiffe);
+        }
+    }
+}
+
+/// The nodes that offer these services.
+fn targets<'a>(directory: &ServiceDirectory, services: impl Iterator<Item = &'a ServiceName>) -> BTreeSet<PoolTarget> {
+    services
+        .filter_map(|service| directory.services.get(service))
+        .flat_map(|endpoints| endpoints.iter())
+        .map(|endpoint| PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address })
+        .take(MAX_WARM_PEERS)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::{Generation, Liveness, NodeStatus};
+
+    use super::*;
+
+    fn name() -> SpiffeId {
+        "spiffe://demo.example/node/b".parse().unwrap()
+    }
+
+    /// Nodes of one name: each with an id, a generation and its liveness.
+    fn directory(nodes: &[(u8, u32, Liveness)]) -> ServiceDirectory {
+        let node = |&(id, generation, liveness): &(u8, u32, Liveness)| {
+            let status = NodeStatus { spiffe: name(), generation: Generation(generation), liveness };
+            (NodeId::from_bytes([id; 16]), status)
+        };
+        ServiceDirectory { nodes: nodes.iter().map(node).collect(), services: Arc::default() }
+    }
+
+    #[test]
+    fn link_belongs_to_the_live_node_of_its_name_in_any_order_of_ids() {
+        let (names, none) = (BTreeSet::from([name()]), BTreeSet::new());
+        for [dead, live] in [[1, 2], [2, 1]] {
+            let [dead_id, live_id] = [dead, live].map(|id| NodeId::from_bytes([id; 16]));
+            let mut links = Links::default();
+            assert_eq!(links.update(&names, &directory(&[(dead, 5, Liveness::Up)])), [(dead_id, true)]);
+            // The node is down, but its connection has not been detected as lost.
+            assert_eq!(links.update(&names, &directory(&[(dead, 5, Liveness::Down)])), []);
+            let both = directory(&[(dead, 5, Liveness::Down), (live, 6, Liveness::Up)]);
+            assert_eq!(links.update(&names, &both), [(dead_id, false), (live_id, true)]);
+            // If both are down, the name belongs to the one that started last.
+            let neither = directory(&[(dead, 5, Liveness::Down), (live, 6, Liveness::Down)]);
+            assert_eq!(links.update(&names, &neither), []);
+            assert_eq!(links.update(&none, &neither), [(live_id, false)]);
+        }
     }
 }

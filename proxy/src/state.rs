@@ -1,25 +1,36 @@
+//! State that all shards share.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use starling_config as config;
 use starling_host::dns::VirtualIpTable;
 use starling_http::bulk_prediction::BulkPredictor;
 use starling_proto::{ServiceName, Services};
+use starling_relay::Handovers;
+use starling_relay::datagrams::FlowSettings;
 use starling_routing::{Cluster, Clusters};
 use starling_telemetry::{ContextPropagation, Telemetry};
 use starling_transport::IdentityStore;
 use starling_transport::drain::DrainWatch;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::downstream_retries::DownstreamRetries;
 use crate::inbound::LocalServices;
-use crate::non_http_clients::NonHttpClients;
-use crate::outbound::{Attestor, PassthroughCounts};
-use crate::relay::Handovers;
-use crate::start_gate::StartGate;
+use crate::outbound::Attestor;
+
+/// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
+/// service: it may be back.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which a service is remembered after a client that does not speak HTTP. It is logged once in this time.
+const NON_HTTP_TTL: Duration = Duration::from_hours(1);
+/// Maximum number of remembered services.
+const MAX_NON_HTTP_SERVICES: usize = 256;
 
 /// State shared by all shards. Each part is immutable, atomic, or replaced as a whole, so that requests take no lock.
 pub struct ProxyState {
@@ -71,10 +82,6 @@ pub struct ProxyState {
     pub epoch: u32,
 }
 
-/// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
-/// service: it may be back.
-const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
 impl ProxyState {
     /// The cluster of a service; `None` if no node offers the service.
     pub(crate) async fn cluster(&self, service: &ServiceName) -> Option<Arc<Cluster>> {
@@ -95,9 +102,123 @@ impl ProxyState {
         gone.extend(before.keys().filter(|service| !now.contains_key(*service)).map(|service| (service.clone(), at)));
     }
 
+    /// Settings for a UDP flow that begins now.
+    pub(crate) fn flow_settings(&self) -> FlowSettings<'_> {
+        let idle_timeout = self.limits.load().flow_timeout;
+        FlowSettings { telemetry: &self.telemetry, idle_timeout, is_draining: self.drain.is_started() }
+    }
+
     async fn wait_until_known<T>(&self, known: impl Fn() -> Option<T>, until: Instant) -> Option<T> {
         let mut services = self.services.subscribe();
         let _ = tokio::time::timeout_at(until.into(), services.wait_for(|_| known().is_some())).await;
         known()
+    }
+}
+
+/// Holds requests back after the start, until this node has the current authorization policies.
+#[derive(Debug, Default)]
+pub struct StartGate {
+    is_open: AtomicBool,
+    is_open_for_own: AtomicBool,
+    opened: Notify,
+}
+
+impl StartGate {
+    /// Lets all requests pass from now on.
+    pub fn open(&self) {
+        self.is_open.store(true, Ordering::Release);
+        self.opened.notify_waiters();
+    }
+
+    /// Lets requests of programs of this host pass.
+    pub fn open_for_own(&self) {
+        self.is_open_for_own.store(true, Ordering::Release);
+        self.opened.notify_waiters();
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Acquire)
+    }
+
+    /// Waits until requests may pass. `is_own`: they are of programs of this host.
+    pub(crate) async fn opened(&self, is_own: bool) {
+        loop {
+            let opened = self.opened.notified();
+            if self.is_open() || (is_own && self.is_open_for_own.load(Ordering::Acquire)) {
+                return;
+            }
+            opened.await;
+        }
+    }
+}
+
+/// What a client did in place of sending a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NonHttpBehavior {
+    /// It sent data of another protocol.
+    SentOtherProtocol,
+    /// It waited for the server to send first.
+    WaitedForServer,
+}
+
+/// Services whose clients do not speak HTTP, although the service is declared to. Usually `protocol` is missing in the
+/// configuration of a database, SSH or SMTP service.
+#[derive(Debug, Default)]
+pub struct NonHttpClients(Mutex<BTreeMap<ServiceName, Instant>>);
+
+impl NonHttpClients {
+    /// Remembers the service. Logs its name at most once an hour.
+    pub fn on_client(&self, service: &ServiceName, behavior: NonHttpBehavior) {
+        let mut services = self.services();
+        if services.len() >= MAX_NON_HTTP_SERVICES && !services.contains_key(service) {
+            return;
+        }
+        if services.insert(service.clone(), Instant::now()).is_none() {
+            let what = match behavior {
+                NonHttpBehavior::SentOtherProtocol => "sent something else than HTTP",
+                NonHttpBehavior::WaitedForServer => "waited for the service to speak first",
+            };
+            tracing::warn!(
+                %service,
+                "a client {what}: if the service does not speak HTTP, write protocol = \"tcp\" in its [[service]]"
+            );
+        }
+    }
+
+    /// Names of the remembered services.
+    pub fn names(&self) -> Vec<String> {
+        self.services().keys().map(ToString::to_string).collect()
+    }
+
+    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Instant>> {
+        let mut services = self.0.lock();
+        services.retain(|_, seen| seen.elapsed() < NON_HTTP_TTL);
+        services
+    }
+}
+
+/// Connections to hosts outside the mesh by result: `starling_passed_connections_total{result}`.
+#[derive(Debug, Default)]
+pub struct PassthroughCounts {
+    pub(crate) passed: AtomicU64,
+    pub(crate) refused: AtomicU64,
+    pub(crate) failed: AtomicU64,
+    pub(crate) looped: AtomicU64,
+}
+
+impl PassthroughCounts {
+    /// Number of the node's own connections that traffic capture redirected back to it.
+    pub fn looped(&self) -> u64 {
+        self.looped.load(Ordering::Relaxed)
+    }
+
+    /// Publishes the counts by the macros of `metrics`.
+    pub fn publish(&self) {
+        for (result, count) in
+            [("passed", &self.passed), ("refused", &self.refused), ("failed", &self.failed), ("looped", &self.looped)]
+        {
+            let count = count.load(Ordering::Relaxed);
+            metrics::counter!("starling_passed_connections_total", "result" => result).absolute(count);
+        }
     }
 }

@@ -135,7 +135,7 @@ impl Watched {
             let why = if self.why.is_empty() { "it accepts no connections" } else { &self.why };
             tracing::warn!(%service, %address, why, "the program behind a service does not serve");
         }
-        membership.set_health(service, self.instance.number, well).await?;
+        membership.set_health(service, LocalInstance::NUMBER, well).await?;
         self.publish_response(membership, well, is_draining).await
     }
 

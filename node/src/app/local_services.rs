@@ -10,7 +10,7 @@ use starling_proxy::inbound::{EndpointSettings, LocalInstance};
 /// The instance behind a `[[service]]`.
 pub(super) fn of_service(service: &Service) -> LocalInstance {
     let application = Application::local(service.address);
-    let mut instance = LocalInstance::new(service.name.clone(), 0, application, service.protocol, service.port);
+    let mut instance = LocalInstance::new(service.name.clone(), application, service.protocol, service.port);
     instance.labels.clone_from(&service.labels);
     if let Some(split_by) = &service.split_by {
         instance.labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
@@ -24,7 +24,7 @@ pub(super) fn of_service(service: &Service) -> LocalInstance {
 /// The host behind an `[[egress]]`.
 pub(super) fn of_egress(egress: &Egress, tls: Option<EdgeClient>) -> LocalInstance {
     let application = Application::external(&egress.address.host, egress.address.port, tls, &egress.authority());
-    let mut instance = LocalInstance::new(egress.name.clone(), 0, application, egress.protocol, egress.port);
+    let mut instance = LocalInstance::new(egress.name.clone(), application, egress.protocol, egress.port);
     instance = instance.with_limit(egress.limit);
     instance.settings = EndpointSettings { weight: egress.weight, tier: egress.tier, route: egress.route.clone() };
     instance

@@ -179,7 +179,7 @@ impl State {
         for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
             // Callers learn of it first: they go elsewhere before requests are refused here.
             self.membership.withdraw(name, 0).await.map_err(stopped)?;
-            self.forget_later(self.proxy.local_services.remove(name, 0));
+            self.forget_later(self.proxy.local_services.remove(name));
             changes.push(change("removed", format!("{kind} {name}")));
         }
         let how = |name: &ServiceName| if before.iter().any(|(other, _)| *other == name) { "changed" } else { "added" };
@@ -191,7 +191,7 @@ impl State {
             if !current.egresses.contains(&egress) {
                 self.instance(local_services::of_egress(&egress, tls)).await?;
                 changes.push(change(how(&egress.name), format!("egress {}", egress.name)));
-            } else if let Some(instance) = self.proxy.local_services.find(&egress.name, 0)
+            } else if let Some(instance) = self.proxy.local_services.find(&egress.name)
                 && let (Some(current), Some(read)) = (instance.application.tls(), tls)
                 && current.adopt(&read)
             {

@@ -1,20 +1,34 @@
 //! The application that serves requests for a service: a process on or near this host, or, for an egress, a host
 //! outside the mesh.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use starling_host::dial;
 use starling_host::dns::HostResolver;
-use starling_http::Stream;
+use starling_http::hop_body::HopBodyError;
+use starling_http::http1::{InvalidFraming, InvalidResponse};
+use starling_http::{Failure, Stream};
+use starling_proto::ErrorCode;
 use starling_transport::edge::EdgeClient;
 use tokio::net::TcpStream;
 
-use crate::inbound::error::LocalError;
+/// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
+/// is full drops the SYN (Python's `http.server` has a queue of 5), and the kernel would retry only after 1 s.
+const LOCAL_CONNECT_TIMEOUTS: [Duration; 4] =
+    [Duration::from_millis(50), Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(650)];
+/// Maximum age at which a connection to an external host takes a new request. The name may resolve to other addresses
+/// by then.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(20);
+/// Timeout for connecting to an external host, with its TLS handshake, in which the host may be far away.
+const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time for which an empty or negative result is cached. Names may permit minutes (RFC 2308), but most programs
+/// cache nothing and go on at once.
+const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
 
 /// An application. Connection pools use [`Application::id`] as their key.
 #[derive(Debug)]
@@ -31,16 +45,6 @@ enum Location {
     Address(SocketAddr),
     Host { name: String, port: u16 },
 }
-
-/// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
-/// is full drops the SYN (Python's `http.server` has a queue of 5), and the kernel would retry only after 1 s.
-const LOCAL_CONNECT_TIMEOUTS: [Duration; 4] =
-    [Duration::from_millis(50), Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(650)];
-/// Maximum age at which a connection to an external host takes a new request. The name may resolve to other addresses
-/// by then.
-const MAX_CONNECTION_AGE: Duration = Duration::from_secs(20);
-/// Timeout for connecting to an external host, with its TLS handshake, in which the host may be far away.
-const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Application {
     /// A process that listens on this address.
@@ -148,10 +152,6 @@ impl fmt::Display for Application {
     }
 }
 
-/// Maximum time for which an empty or negative result is cached. Names may permit minutes (RFC 2308), but most programs
-/// cache nothing and go on at once.
-const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
-
 /// Resolves names outside the mesh, and caches the results for their TTL. One resolver per shard.
 pub struct Resolver(HostResolver);
 
@@ -166,6 +166,85 @@ impl Resolver {
         let resolver = self.0.current().ok_or(io::ErrorKind::Unsupported)?;
         let addresses = resolver.lookup_ip(name).await.map_err(io::Error::other)?;
         Ok(addresses.iter().map(|ip| SocketAddr::new(ip, port)).collect())
+    }
+}
+
+/// Why a local application sent no complete response.
+#[derive(Debug, thiserror::Error)]
+pub enum LocalError {
+    /// The application accepted no connection: the request was not processed.
+    #[error("{application} accepted no connection: {source}")]
+    Connect {
+        /// Address of the application.
+        application: String,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The exchange failed. The request may have been processed.
+    #[error("{application}: {source}")]
+    Exchange {
+        /// Address of the application.
+        application: String,
+        /// Cause.
+        source: ExchangeError,
+    },
+}
+
+impl LocalError {
+    /// Whether the application accepted a connection, but does not support HTTP/2.
+    pub fn is_http2_unsupported(&self) -> bool {
+        matches!(self, Self::Connect { source, .. } if source.kind() == io::ErrorKind::Unsupported)
+    }
+}
+
+impl From<LocalError> for Failure {
+    fn from(error: LocalError) -> Self {
+        let code = match &error {
+            LocalError::Connect { .. } => ErrorCode::UpstreamConnect,
+            LocalError::Exchange { source, .. } => source.code(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+/// Why an exchange with an application failed. The request may have been processed.
+#[derive(Debug, thiserror::Error)]
+pub enum ExchangeError {
+    /// The response is not valid.
+    #[error(transparent)]
+    Response(#[from] InvalidResponse),
+    /// The application closed the connection without a response.
+    #[error("it closed the connection before it sent a response")]
+    Closed,
+    /// Reading the response failed.
+    #[error("its connection failed: {0}")]
+    Read(#[source] io::Error),
+    /// Writing the request failed.
+    #[error("it stopped reading the request: {0}")]
+    Write(#[source] io::Error),
+    /// Receiving the request body from the peer node failed.
+    #[error("the request's body: {0}")]
+    Body(#[from] HopBodyError),
+    /// The request body is shorter than its declared length. The value is the number of missing bytes.
+    #[error("the request's body is {0} bytes shorter than declared")]
+    TooShort(u64),
+    /// The request body exceeds its declared length.
+    #[error("the request's body is longer than declared")]
+    TooLong,
+}
+
+impl ExchangeError {
+    /// Error code for the client.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Response(InvalidResponse::Truncated | InvalidResponse::Body(InvalidFraming::Truncated))
+            | Self::Closed
+            | Self::Read(_)
+            | Self::Write(_) => ErrorCode::UpstreamReset,
+            Self::Response(_) => ErrorCode::UpstreamProtocol,
+            Self::Body(error) => error.code(),
+            Self::TooShort(_) | Self::TooLong => ErrorCode::HopProtocol,
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::{AuthorizationResult, DecidedBy, Direction, Peer, RequestRecord, Telemetry};
 use starling_transport::PeerIdentity;
 
-use super::local_instance::LocalInstance;
+use super::local_services::LocalInstance;
 
 /// What a policy needs to know of an admitted stream, to check it again after a change.
 #[derive(Debug, Clone)]

@@ -13,47 +13,16 @@ use starling_telemetry::RequestObserver;
 use starling_transport::{Frame, RecvHalf, SendHalf, StreamError};
 
 use crate::MAX_REPLAY_BYTES;
-use crate::inbound::error::{ExchangeError, LocalError};
+use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
-use crate::inbound::local_instance::InFlight;
-use crate::inbound::request::InboundRequest;
-use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
-use crate::inbound::response::{
-    ExchangeFailure, MAX_INTERIM_RESPONSES, before_response, report_failure, too_many_interim_responses,
-    wait_until_received,
+use crate::inbound::local_services::InFlight;
+use crate::inbound::request::{
+    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, too_many_interim_responses,
 };
-use crate::relay::{relay_switched, stream_ends};
+use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
 
-/// Result of an exchange that did not fail.
-enum ExchangeResult {
-    /// The response was sent.
-    Complete,
-    /// The application switched to another protocol. The connection carries opaque bytes from now on.
-    Switched(Box<Exchange>, RecvHalf),
-}
-
-pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: RecvHalf) {
-    let mut observer = inbound.observe();
-    let limit_permit = match inbound.admit() {
-        Ok(limit_permit) => limit_permit,
-        Err(failure) => return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await,
-    };
-    let in_flight = inbound.instance.begin_request();
-    match exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await {
-        Ok(ExchangeResult::Complete) => {
-            drop(in_flight);
-            wait_until_received(inbound, observer, &send).await;
-        }
-        Ok(ExchangeResult::Switched(exchange, recv)) => {
-            let (stream, early) = exchange.into_switched();
-            let relaying = relay_switched(stream_ends(stream), early, (send, recv), observer, &inbound.drain_hold);
-            Box::pin(relaying).await;
-        }
-        Err(failure) => report_failure(inbound, failure, observer, send).await,
-    }
-}
-
-async fn exchange(
+/// Sends the request to the application, and forwards its response.
+pub(super) async fn exchange(
     inbound: &InboundRequest,
     (limit_permit, in_flight): (ConcurrencyPermit, &InFlight),
     send: &mut SendHalf,
@@ -99,7 +68,7 @@ async fn exchange(
         let head = hop_head(inbound, &head, false);
         let sent = send.send_head(head).await;
         sent.map_err(|error| ExchangeFailure::DuringResponse(Failure::new(ErrorCode::Cancelled, error.to_string())))?;
-        return Ok(ExchangeResult::Switched(Box::new(exchange), recv));
+        return Ok(ExchangeResult::SwitchedHttp1(Box::new(exchange), recv));
     }
     forward_response(inbound, &head, &mut exchange, send, observer).await.map_err(ExchangeFailure::DuringResponse)?;
     // Nodes of version 0.2.0 do not name the client's connection.

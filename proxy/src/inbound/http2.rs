@@ -1,91 +1,50 @@
 //! Requests to local applications that speak HTTP/2, including gRPC.
 
-mod head;
-mod send_body;
-
-use std::future::poll_fn;
+use std::future::{Future, poll_fn};
+use std::iter;
 use std::pin::{Pin, pin};
+use std::sync::Weak;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use h2::client::ResponseFuture;
 use h2::{Reason, RecvStream, SendStream};
-use http::header::{self, HeaderMap};
-use http::{Response, StatusCode};
+use http::header::{HeaderMap, HeaderValue};
+use http::{Method, Request, Response, StatusCode, Uri, Version, header};
+use http_body::{Body, Frame};
 use starling_http::error_response::ErrorFormat;
-use starling_http::headers::ForwardedHeaders;
-use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
-use starling_http::{Failure, error_response, headers};
+use starling_http::headers::{ForwardedHeaders, TimeLeft};
+use starling_http::hop_body::{COALESCE_THRESHOLD, HopBodyError, coalesce};
+use starling_http::http1::{is_target, is_token, is_value, path_and_query};
+use starling_http::{Failure, error_response, headers, websocket};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
+use starling_relay::send_data;
 use starling_routing::{ConcurrencyPermit, Outcome};
 use starling_telemetry::RequestObserver;
 use starling_transport::{RecvHalf, SendHalf, StreamError};
 
-use self::head::{request, switched_head};
-use self::send_body::BodyWriter;
-use crate::inbound::error::LocalError;
-use crate::inbound::http2_client::Lease;
-use crate::inbound::local_instance::InFlight;
-use crate::inbound::request::InboundRequest;
-use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, receive_body};
-use crate::inbound::response::{
-    ExchangeFailure, MAX_INTERIM_RESPONSES, before_response, report_failure, too_many_interim_responses,
-    wait_until_received,
+use crate::inbound::application::LocalError;
+use crate::inbound::local_services::InFlight;
+use crate::inbound::request::{
+    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, too_many_interim_responses,
 };
-use crate::relay::{http2_ends, relay_switched};
+use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, LocalBody, receive_body};
 
 /// Time after which the client is told to send the body of a request with `Expect: 100-continue`, if the application
 /// has sent nothing. Few HTTP/2 applications support `Expect`, and no client may wait indefinitely (RFC 9110, section
 /// 10.1.1). curl uses the same time.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Result of an exchange that did not fail.
-enum ExchangeResult {
-    /// The response was sent.
-    Complete,
-    /// The application switched to another protocol. The stream carries opaque bytes from now on.
-    Switched(Box<(RecvStream, SendStream<Bytes>, RecvHalf, Lease)>),
-}
+/// Time without flow-control capacity after which a body counts as stalled: the application may not read it at all.
+const STALL_TIMEOUT: Duration = Duration::from_millis(10);
 
-pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: RecvHalf) {
-    let mut observer = inbound.observe();
-    let limit_permit = match inbound.admit() {
-        Ok(limit_permit) => limit_permit,
-        Err(failure) => return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await,
-    };
-    let in_flight = inbound.instance.begin_request();
-    match exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await {
-        Ok(ExchangeResult::Complete) => {
-            drop(in_flight);
-            wait_until_received(inbound, observer, &send).await;
-        }
-        Ok(ExchangeResult::Switched(tunnel)) => {
-            let (incoming, outgoing, recv, _lease) = *tunnel;
-            let ends = http2_ends(incoming, outgoing, Reason::CANCEL);
-            relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold).await;
-        }
-        Err(ExchangeFailure::DuringResponse(failure)) if failure.grpc_status.is_some() => {
-            fail_with_trailers(failure, observer, send).await;
-        }
-        Err(failure) => report_failure(inbound, failure, observer, send).await,
-    }
-}
-
-/// Ends a response with trailers that report the failure to a gRPC client. A reset of the hop stream could not carry
-/// the gRPC status.
-async fn fail_with_trailers(failure: Failure, mut observer: RequestObserver, mut send: SendHalf) {
-    let mut headers = HeaderMap::new();
-    error_response::insert_grpc_headers(&failure, &mut headers);
-    observer.fail(failure.code, &failure);
-    // An error means that the client has disconnected.
-    let _ = send.send_trailers(&v1::Trailers { headers: headers::to_wire(&headers), load: None }).await;
-}
-
-async fn exchange(
+/// Sends the request to the application, and forwards its response.
+pub(super) async fn exchange(
     inbound: &InboundRequest,
     (limit_permit, in_flight): (ConcurrencyPermit, &InFlight),
     send: &mut SendHalf,
@@ -133,7 +92,7 @@ async fn exchange(
         let head = switched_head(inbound, &mut parts.headers);
         let sent = send.send_head(&head).await;
         sent.map_err(|error| ExchangeFailure::DuringResponse(Failure::new(ErrorCode::Cancelled, error.to_string())))?;
-        return Ok(ExchangeResult::Switched(Box::new((incoming, outgoing, recv, lease))));
+        return Ok(ExchangeResult::SwitchedHttp2(Box::new((incoming, outgoing, recv, lease))));
     }
     forward_response(inbound, &parts, incoming, send, observer, &mut send_body)
         .await
@@ -348,4 +307,176 @@ fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     let is_reset_call = error.is_reset() && ErrorFormat::from_head(&inbound.head) == ErrorFormat::Grpc;
     let grpc_status = error.reason().filter(|_| is_reset_call).map(error_response::grpc_status_of_reset);
     Failure { grpc_status, ..Failure::new(code, format!("{}: {error}", inbound.instance.application)) }
+}
+
+/// Converts the head of a request from the hop to HTTP/2.
+fn request(
+    inbound: &InboundRequest,
+    allows_switch: bool,
+    observer: &mut RequestObserver,
+) -> Result<Request<()>, Failure> {
+    let head = &inbound.head;
+    let invalid = |what: &str| Failure::new(ErrorCode::BadRequest, what);
+    if !is_token(&head.method) || !is_target(&head.target) || !is_value(&head.authority) {
+        return Err(invalid("the method, target or authority is malformed"));
+    }
+    if head.no_body && head.has_content_length && head.content_length != 0 {
+        return Err(invalid("it declares the length of a body, but has none"));
+    }
+    let mut headers = headers::from_wire(head.headers.clone(), 6).map_err(|error| invalid(&error.to_string()))?;
+    let host = headers.remove(header::HOST);
+    headers.remove(headers::STARLING_SOURCE);
+    headers.remove(headers::STARLING_SOURCE_CGI);
+    if let Some(timeout) = TimeLeft::new(head.deadline_ms) {
+        timeout.update_headers(&mut headers);
+    }
+    let authority =
+        if head.authority.is_empty() { host } else { HeaderValue::from_maybe_shared(head.authority.clone()).ok() };
+    let application = &inbound.instance.application;
+    if application.is_local() {
+        if let Some(authority) = &authority {
+            headers.entry(headers::FORWARDED_HOST).or_insert_with(|| authority.clone());
+        }
+        headers.entry(headers::FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+        if let Some(source) = inbound.permit.source() {
+            let source = HeaderValue::try_from(source.path()).map_err(|_| invalid("the source"))?;
+            headers.insert(headers::STARLING_SOURCE, source);
+        }
+    } else {
+        // External hosts receive neither names of the mesh nor its control headers.
+        for name in [headers::STARLING_TIMEOUT, headers::STARLING_RETRIES, headers::STARLING_PRIORITY] {
+            headers.remove(name);
+        }
+    }
+    let traceparent = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context.text();
+    let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
+    // The value is unique: it must not replace reusable entries in the compression table of HPACK.
+    traceparent.set_sensitive(true);
+    headers.insert("traceparent", traceparent);
+    if head.has_content_length {
+        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(head.content_length));
+    }
+    let external_authority = application
+        .authority()
+        .and_then(|external_authority| HeaderValue::from_maybe_shared(external_authority.clone()).ok());
+    let authority = external_authority.or(authority);
+    let target = path_and_query(&head.target).map_err(|error| invalid(&format!("the target: {error}")))?;
+    let mut uri = Uri::builder().scheme(application.scheme()).path_and_query(target);
+    uri = uri.authority(authority.as_ref().map_or(&b"localhost"[..], HeaderValue::as_bytes));
+    let mut request = Request::new(());
+    *request.uri_mut() = uri.build().map_err(|error| invalid(&format!("the target: {error}")))?;
+    *request.method_mut() = Method::from_bytes(&head.method).map_err(|_| invalid("the method is not a token"))?;
+    *request.version_mut() = Version::HTTP_2;
+    if allows_switch {
+        let protocol =
+            std::str::from_utf8(&head.upgrade).map_err(|_| invalid("the protocol to switch to is not a token"))?;
+        *request.method_mut() = Method::CONNECT;
+        request.extensions_mut().insert(h2::ext::Protocol::from(protocol));
+        headers.remove(header::SEC_WEBSOCKET_KEY);
+    }
+    *request.headers_mut() = headers;
+    Ok(request)
+}
+
+/// Builds the head that tells the client's node that the protocol was accepted, in the form of HTTP/1.1.
+fn switched_head(inbound: &InboundRequest, headers: &mut HeaderMap) -> v1::ResponseHead {
+    let key = inbound.head.headers.iter().find(|field| field.name.eq_ignore_ascii_case(b"sec-websocket-key"));
+    if let Some(key) = key {
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, websocket::accept_value(&key.value));
+    }
+    let load = Some(inbound.load());
+    let status = StatusCode::SWITCHING_PROTOCOLS.as_u16().into();
+    v1::ResponseHead { status, headers: headers::to_wire(headers), load, ..Default::default() }
+}
+
+/// Sends a body while the response is awaited and forwarded: the application may respond before it has read the whole
+/// body, and go on reading meanwhile. The future is polled only when it was woken. `None` when the whole body was sent.
+#[derive(Default)]
+struct BodyWriter(Option<FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>>);
+
+impl BodyWriter {
+    /// Sends the available part of the body, which is usually all of it. `stalled` is upgraded while the body waits for
+    /// flow-control capacity.
+    fn begin(body: LocalBody, stream: SendStream<Bytes>, stalled: Weak<()>) -> Self {
+        let mut sending: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(send_all(body, stream, stalled));
+        let is_done = (&mut sending).now_or_never().is_some();
+        Self((!is_done).then(|| iter::once(sending).collect()))
+    }
+
+    /// Awaits `future`, and sends the body meanwhile.
+    async fn while_sending<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        poll_fn(|cx| {
+            if let Some(sending) = &mut self.0
+                && sending.poll_next_unpin(cx).is_ready()
+            {
+                self.0 = None;
+            }
+            future.as_mut().poll(cx)
+        })
+        .await
+    }
+
+    /// Sends the rest of the body after the response: the application may still read it. `sent_bytes` must increase at
+    /// least every `timeout`.
+    async fn finish(&mut self, timeout: Duration, sent_bytes: impl Fn() -> u64) {
+        while let Some(sending) = &mut self.0 {
+            let before = sent_bytes();
+            if tokio::time::timeout(timeout, sending.next()).await.is_ok() || sent_bytes() == before {
+                self.0 = None;
+            }
+        }
+    }
+}
+
+/// Sends a body as fast as the application reads it. If the body is incomplete, the stream is reset, so that the
+/// application does not take it for a complete one.
+async fn send_all(mut body: LocalBody, mut stream: SendStream<Bytes>, stalled: Weak<()>) {
+    let (mut next_frame, mut is_first) = (None, true);
+    loop {
+        let frame = if let Some(frame) = next_frame.take() {
+            frame
+        } else {
+            tokio::select! {
+                biased;
+                frame = next_request_frame(&mut body) => frame,
+                // The application does not need the rest.
+                _ = poll_fn(|cx| stream.poll_reset(cx)) => return,
+            }
+        };
+        let sent = match frame.transpose().map(|frame| frame.map(Frame::into_data)) {
+            Ok(Some(Ok(data))) => {
+                // The last piece carries the end of the stream.
+                next_frame = next_request_frame(&mut body).now_or_never();
+                let ends = matches!(next_frame, Some(None));
+                let sent = if std::mem::take(&mut is_first) {
+                    // The library buffers the first piece while it opens the stream. Reserving capacity would wait for
+                    // that.
+                    stream.send_data(data, ends)
+                } else {
+                    let mut sending = pin!(send_data(&mut stream, data, ends));
+                    if let Ok(sent) = tokio::time::timeout(STALL_TIMEOUT, sending.as_mut()).await {
+                        sent
+                    } else {
+                        let _stalled = stalled.upgrade();
+                        sending.await
+                    }
+                };
+                if ends {
+                    return;
+                }
+                sent
+            }
+            Ok(Some(Err(frame))) => return drop(stream.send_trailers(frame.into_trailers().unwrap_or_default())),
+            Ok(None) => return drop(stream.send_data(Bytes::new(), true)),
+            Err(_) => return stream.send_reset(Reason::CANCEL),
+        };
+        if sent.is_err() {
+            return;
+        }
+    }
+}
+
+async fn next_request_frame(body: &mut LocalBody) -> Option<Result<Frame<Bytes>, HopBodyError>> {
+    poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
 }

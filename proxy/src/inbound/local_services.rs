@@ -1,19 +1,27 @@
-//! The services that this node offers. They can change while it runs.
+//! The service instances that this node offers, with their policies and their load. They can change while it runs.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
-use starling_policy::Policies;
-use starling_proto::ServiceName;
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use parking_lot::RwLock;
+use starling_config::Health;
+use starling_policy::{Decision, Policies, Reason, ServicePolicy};
+use starling_proto::mesh::v1;
+use starling_proto::{Protocol, Route, ServiceName};
+use starling_routing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use tokio::sync::watch;
 
-use crate::inbound::local_instance::{LocalInstance, LocalInstances, PolicyTrial};
+use crate::inbound::application::Application;
 
 /// The current table of local instances. Lookups take no lock. A change replaces the whole table: a request sees the
 /// old or the new one, and keeps the instance that it found.
 #[derive(Debug)]
 pub struct LocalServices {
-    current: ArcSwap<LocalInstances>,
+    current: ArcSwap<Instances>,
     /// The authorization policies in effect, and those of them that are on trial.
     policies: ArcSwap<(Policies, Vec<PolicyTrial>)>,
     policy_changes: watch::Sender<()>,
@@ -24,57 +32,63 @@ impl LocalServices {
     /// Creates the initial table.
     #[must_use]
     pub fn new(instances: impl IntoIterator<Item = LocalInstance>) -> Self {
+        let offered = instances.into_iter().map(|instance| (instance.service.clone(), Arc::new(instance))).collect();
         Self {
-            current: ArcSwap::from_pointee(LocalInstances::new(instances)),
+            current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
             policy_changes: watch::Sender::default(),
             changes: watch::Sender::default(),
         }
     }
 
-    /// Finds the instance that a client selected.
+    /// Finds the instance of a service, including a former one.
     #[must_use]
-    pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
-        self.current.load().find(service, number)
+    pub fn find(&self, service: &ServiceName) -> Option<Arc<LocalInstance>> {
+        let instances = self.current.load();
+        let former = || instances.former.iter().rfind(|instance| instance.service == *service);
+        instances.offered.get(service).or_else(former).map(Arc::clone)
     }
 
     /// The instances that are currently offered.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<LocalInstance>> {
-        self.current.load().iter().map(Arc::clone).collect()
+        self.current.load().offered.values().map(Arc::clone).collect()
     }
 
-    /// Number of requests in flight.
+    /// Number of requests in flight, including those of former instances.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
-        self.current.load().in_flight()
+        self.current.load().iter().map(|instance| instance.meter.in_flight()).sum()
     }
 
-    /// Adds an instance. Returns the one that it replaces, with the same service and number. Requests of that one
+    /// Adds an instance. Returns the one that it replaces, of the same service. Requests of that one
     /// continue; call [`forget`](Self::forget) for it later.
     pub fn add(&self, instance: LocalInstance) -> Option<Arc<LocalInstance>> {
         let instance = Arc::new(instance);
         let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| instance.set_policy(policies, trials);
         set_policy(&self.policies.load());
-        let before = self.current.rcu(|instances| instances.with(&instance));
+        let replaced = self.replace(&instance.service, Some(&instance));
         // The policies may have changed meanwhile.
         set_policy(&self.policies.load());
         self.changes.send_replace(());
-        before.current(&instance.service, instance.number).map(Arc::clone)
+        replaced
     }
 
     /// Stops offering an instance. It still serves clients that do not know of the change, until
     /// [`forget`](Self::forget).
-    pub fn remove(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
-        let removed = self.current.load().current(service, number).map(Arc::clone)?;
-        self.current.rcu(|instances| instances.without(&removed));
+    pub fn remove(&self, service: &ServiceName) -> Option<Arc<LocalInstance>> {
+        let removed = self.replace(service, None)?;
         self.changes.send_replace(());
         Some(removed)
     }
 
     /// Refuses new requests for a removed instance.
     pub fn forget(&self, removed: &Arc<LocalInstance>) {
-        self.current.rcu(|instances| instances.without_former(removed));
+        self.current.rcu(|instances| {
+            let mut instances = Instances::clone(instances);
+            instances.former.retain(|instance| !Arc::ptr_eq(instance, removed));
+            instances
+        });
     }
 
     /// Applies authorization policies to all instances, also to removed ones that still serve. `trials`: those of their
@@ -82,7 +96,7 @@ impl LocalServices {
     pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>) {
         self.policies.store(Arc::new((policies, trials)));
         let all = self.policies.load();
-        self.current.load().iter_all().for_each(|instance| instance.set_policy(&all.0, &all.1));
+        self.current.load().iter().for_each(|instance| instance.set_policy(&all.0, &all.1));
         self.policy_changes.send_replace(());
     }
 
@@ -101,6 +115,244 @@ impl LocalServices {
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
+
+    /// Offers `next` for a service. The instance that was offered becomes a former one, and is returned.
+    fn replace(&self, service: &ServiceName, next: Option<&Arc<LocalInstance>>) -> Option<Arc<LocalInstance>> {
+        let before = self.current.rcu(|instances| {
+            let mut instances = Instances::clone(instances);
+            instances.former.extend(instances.offered.remove(service));
+            instances.offered.extend(next.map(|next| (service.clone(), Arc::clone(next))));
+            instances
+        });
+        before.offered.get(service).map(Arc::clone)
+    }
+}
+
+/// A local instance of a service.
+#[derive(Debug)]
+pub struct LocalInstance {
+    /// Name of the service.
+    pub service: ServiceName,
+    /// The application that serves the requests.
+    pub application: Application,
+    /// Protocol of the application.
+    pub protocol: Protocol,
+    /// Port that clients use.
+    pub port: u16,
+    /// Labels for endpoint selection.
+    pub labels: BTreeMap<String, String>,
+    /// Load balancing settings for clients.
+    pub settings: EndpointSettings,
+    /// Active health check; `None`: the health follows from the requests.
+    pub health: Option<Health>,
+    /// Limits concurrent requests.
+    pub limiter: Arc<ConcurrencyLimiter>,
+    /// Who may call it; `None`: every service.
+    policy: ArcSwapOption<ServicePolicy>,
+    /// Changes of its policies that are on trial.
+    trials: RwLock<Vec<PolicyTrial>>,
+    is_on_trial: AtomicBool,
+    meter: LoadMeter,
+    /// Number of consecutive connections that the application refused.
+    refused_connections: AtomicU32,
+    /// For an application with protocol `detect`: it accepted a connection, but does not support HTTP/2.
+    is_http1: AtomicBool,
+}
+
+/// Selects services.
+pub(super) type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
+
+/// A change of the policies that is on trial at this node.
+#[derive(Clone)]
+pub struct PolicyTrial {
+    /// Does the policy concern a service? `None`: the default of the mesh is on trial.
+    pub concerns: Option<Selector>,
+    /// Requests that met it.
+    pub requests: Arc<AtomicU64>,
+}
+
+impl fmt::Debug for PolicyTrial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PolicyTrial").field("requests", &self.requests).finish_non_exhaustive()
+    }
+}
+
+/// Load balancing settings that an instance announces to clients.
+#[derive(Debug, Clone, Default)]
+pub struct EndpointSettings {
+    /// Capacity relative to other instances; 0: the default.
+    pub weight: u32,
+    /// Failover tier: clients use the lowest tier that is available.
+    pub tier: u8,
+    /// Timeouts, retries and other settings for requests to the service.
+    pub route: Route,
+}
+
+/// Counts a request as in flight until it is dropped.
+#[derive(Debug)]
+pub struct InFlight {
+    instance: Arc<LocalInstance>,
+    /// Number of requests in flight when this one began, including itself.
+    concurrent: u32,
+}
+
+fn limiter(policy: ConcurrencyLimit) -> Arc<ConcurrencyLimiter> {
+    Arc::new(ConcurrencyLimiter::new(policy, timeline()))
+}
+
+fn timeline() -> Timeline {
+    Timeline::starting(Instant::now())
+}
+
+impl LocalInstance {
+    /// Number of every instance in records and between nodes: a node offers one instance of a service.
+    pub const NUMBER: u32 = 0;
+
+    /// Creates an instance without load.
+    #[must_use]
+    pub fn new(service: ServiceName, application: Application, protocol: Protocol, port: u16) -> Self {
+        let (labels, settings, meter) = (BTreeMap::new(), EndpointSettings::default(), LoadMeter::new(timeline()));
+        let limiter = limiter(ConcurrencyLimit::Off);
+        let (health, refused_connections, is_http1) = (None, AtomicU32::new(0), AtomicBool::new(false));
+        Self {
+            service,
+            application,
+            protocol,
+            port,
+            labels,
+            settings,
+            health,
+            limiter,
+            policy: ArcSwapOption::empty(),
+            trials: RwLock::default(),
+            is_on_trial: AtomicBool::new(false),
+            meter,
+            refused_connections,
+            is_http1,
+        }
+    }
+
+    /// Sets the concurrency limit.
+    #[must_use]
+    pub fn with_limit(self, policy: ConcurrencyLimit) -> Self {
+        Self { limiter: limiter(policy), ..self }
+    }
+
+    /// Builds the record that announces the instance to the mesh.
+    #[must_use]
+    pub fn record(&self, zone: &str, draining: bool) -> v1::ServiceRecord {
+        v1::ServiceRecord {
+            service: self.service.path().to_owned(),
+            instance: Self::NUMBER,
+            port: self.port.into(),
+            protocol: v1::Protocol::from(self.protocol).into(),
+            labels: self.labels.clone(),
+            zone: zone.to_owned(),
+            healthy: true,
+            draining,
+            weight: self.settings.weight,
+            tier: self.settings.tier.into(),
+            route: (!self.settings.route.is_empty()).then(|| (&self.settings.route).into()),
+        }
+    }
+
+    /// Who may call it; `None`: every service. Do not hold the guard across an `.await`.
+    pub fn policy(&self) -> Guard<Option<Arc<ServicePolicy>>> {
+        self.policy.load()
+    }
+
+    fn set_policy(&self, policies: &Policies, trials: &[PolicyTrial]) {
+        self.policy.store(policies.for_service(&self.service).map(Arc::new));
+        let trials =
+            trials.iter().filter(|trial| trial.concerns.as_ref().is_none_or(|concerns| concerns(&self.service)));
+        let trials: Vec<_> = trials.cloned().collect();
+        self.is_on_trial.store(!trials.is_empty(), Ordering::Relaxed);
+        *self.trials.write() = trials;
+    }
+
+    /// Counts a request that met a change on trial. `decision`: `None` if no policy concerns the service.
+    pub(crate) fn on_decision(&self, decision: Option<&Decision>) {
+        if self.is_on_trial.load(Ordering::Relaxed) {
+            let is_by_default = decision.is_none_or(|decision| decision.reason == Reason::Default);
+            for trial in self.trials.read().iter().filter(|trial| trial.concerns.is_some() || is_by_default) {
+                trial.requests.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Counts a request as in flight.
+    #[must_use]
+    pub fn begin_request(self: &Arc<Self>) -> InFlight {
+        InFlight { concurrent: self.meter.begin(), instance: Arc::clone(self) }
+    }
+
+    /// Reports whether the application accepted a connection or a request.
+    pub fn on_connect_result(&self, accepted: bool) {
+        if !accepted {
+            self.refused_connections.fetch_add(1, Ordering::Relaxed);
+        } else if self.refused_connections.load(Ordering::Relaxed) > 0 {
+            self.refused_connections.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether an application with protocol `detect` is known not to support HTTP/2.
+    pub fn is_http1_only(&self) -> bool {
+        self.is_http1.load(Ordering::Relaxed)
+    }
+
+    /// Stores the detected protocol. It is reset after a failure, because another program may have replaced the
+    /// application.
+    pub fn set_http1_only(&self, is_http1: bool) {
+        self.is_http1.store(is_http1, Ordering::Relaxed);
+    }
+
+    /// Number of consecutive connections that the application refused.
+    #[must_use]
+    pub fn refused_connections(&self) -> u32 {
+        self.refused_connections.load(Ordering::Relaxed)
+    }
+
+    /// Load report for clients, which is part of each response.
+    #[must_use]
+    pub fn load(&self, epoch: u32, downstream_retries: DownstreamRetryRate) -> v1::Load {
+        v1::Load {
+            in_flight: self.meter.in_flight(),
+            latency_us: self.meter.latency_us(),
+            limit: self.limiter.limit(),
+            epoch,
+            retry_permille: downstream_retries.permille,
+            retry_tiers: downstream_retries.tiers,
+        }
+    }
+}
+
+impl InFlight {
+    /// Records the latency of a response. Do not call it for failures: failing fast is not low latency.
+    pub fn on_response(&self, latency: Duration) {
+        self.instance.meter.on_response(self.concurrent, latency, Instant::now());
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.instance.meter.end();
+    }
+}
+
+/// An immutable table of the local instances.
+#[derive(Debug, Clone, Default)]
+struct Instances {
+    offered: BTreeMap<ServiceName, Arc<LocalInstance>>,
+    /// Instances that were replaced or removed within the last seconds. They still have requests, or clients that do
+    /// not know of the change.
+    former: Vec<Arc<LocalInstance>>,
+}
+
+impl Instances {
+    /// The offered instances, and former ones that still serve.
+    fn iter(&self) -> impl Iterator<Item = &Arc<LocalInstance>> {
+        self.offered.values().chain(&self.former)
+    }
 }
 
 #[cfg(test)]
@@ -112,18 +364,18 @@ mod tests {
 
     fn instance(name: &str, port: u16) -> LocalInstance {
         let application = Application::local(std::net::SocketAddr::from(([127, 0, 0, 1], port)));
-        LocalInstance::new(name.parse().unwrap(), 0, application, Protocol::Http, 80)
+        LocalInstance::new(name.parse().unwrap(), application, Protocol::Http, 80)
     }
 
     #[test]
     fn replaced_instance_is_found_and_earlier_requests_continue() {
         let (services, orders) =
             (LocalServices::new([instance("orders", 1), instance("web", 1)]), "orders".parse().unwrap());
-        let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
+        let (before, web) = (services.find(&orders).unwrap(), services.find(&"web".parse().unwrap()).unwrap());
         let in_flight = before.begin_request();
         assert!(Arc::ptr_eq(&services.add(instance("orders", 2)).unwrap(), &before));
-        assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
-        assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap(), 0).unwrap(), &web), "others are not touched");
+        assert!(!Arc::ptr_eq(&services.find(&orders).unwrap(), &before) && services.all().len() == 2);
+        assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap()).unwrap(), &web), "others are not touched");
         assert_eq!(services.in_flight(), 1, "the request of the one before is still served");
         drop(in_flight);
         assert_eq!(services.in_flight(), 0);
@@ -132,13 +384,34 @@ mod tests {
     #[test]
     fn removed_instance_serves_until_it_is_forgotten() {
         let (services, orders) = (LocalServices::new([instance("orders", 1)]), "orders".parse().unwrap());
-        let removed = services.remove(&orders, 0).unwrap();
-        assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
-        assert!(services.remove(&orders, 0).is_none(), "it was removed already");
+        let removed = services.remove(&orders).unwrap();
+        assert!(services.all().is_empty() && services.find(&orders).is_some());
+        assert!(services.remove(&orders).is_none(), "it was removed already");
         assert!(services.add(instance("orders", 2)).is_none());
         services.forget(&removed);
-        assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &removed), "what was offered again stays");
-        services.forget(&services.remove(&orders, 0).unwrap());
-        assert!(services.find(&orders, 0).is_none());
+        assert!(!Arc::ptr_eq(&services.find(&orders).unwrap(), &removed), "what was offered again stays");
+        services.forget(&services.remove(&orders).unwrap());
+        assert!(services.find(&orders).is_none());
+    }
+
+    #[test]
+    fn instance_is_found_by_service() {
+        let services = LocalServices::new([instance("orders", 1), instance("stock", 2)]);
+        let orders = "orders".parse().unwrap();
+        assert_eq!(services.find(&orders).unwrap().service, orders);
+        assert!(services.find(&"web".parse().unwrap()).is_none());
+        assert_eq!(services.all().len(), 2);
+    }
+
+    #[test]
+    fn request_is_in_flight_until_dropped() {
+        let instances = LocalServices::new([instance("orders", 1)]);
+        let orders = instances.find(&"orders".parse().unwrap()).unwrap();
+        let in_flight = orders.begin_request();
+        assert_eq!((instances.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));
+        in_flight.on_response(Duration::from_micros(800));
+        drop(in_flight);
+        let load = orders.load(7, DownstreamRetryRate::default());
+        assert_eq!((load.in_flight, load.latency_us, load.epoch), (0, 800, 7));
     }
 }

@@ -62,7 +62,7 @@ impl BodyObserver for BodyCounter {
         }
     }
 
-    fn on_end(&mut self, _: Option<v1::Load>) {}
+    fn on_end(&mut self) {}
 
     fn on_failure(&mut self, _: &HopBodyError) {}
 }

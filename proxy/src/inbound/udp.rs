@@ -10,16 +10,14 @@ use bytes::Bytes;
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
+use starling_relay::{datagrams, record_end};
 use starling_routing::ConcurrencyPermit;
 use starling_telemetry::ByteCounts;
 use starling_transport::{RecvHalf, SendHalf};
 use tokio::net::UdpSocket;
 
-use crate::datagrams;
 use crate::inbound::application::Application;
-use crate::inbound::request::InboundRequest;
-use crate::inbound::response::send_error;
-use crate::relay::record_end;
+use crate::inbound::request::{InboundRequest, send_error};
 
 pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: RecvHalf) {
     let mut observer = inbound.observe();
@@ -41,7 +39,7 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: Re
     record_end(
         &mut observer,
         datagrams::relay(
-            &inbound.context.state,
+            inbound.context.state.flow_settings(),
             &counts,
             (application, application),
             (send, recv),

@@ -6,22 +6,32 @@
 
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::pin::{Pin, pin};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use starling_http::Failure;
-use starling_proto::{EndpointKey, ErrorCode};
-use starling_routing::{Cluster, Entry, FailedAttempt, FailureCause, Pick, RetryDecision, RetryState, Session};
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use starling_http::bulk_prediction::BulkPrediction;
+use starling_http::{Failure, headers};
+use starling_proto::hop_header::EncodeHeader;
+use starling_proto::mesh::v1;
+use starling_proto::{EndpointKey, ErrorCode, frame};
+use starling_routing::{
+    Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy, RetryState,
+    Session,
+};
+use starling_telemetry::RequestObserver;
+use starling_transport::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 
-use crate::in_place;
-use crate::outbound::attempt::{Attempt, OutboundRequest};
-use crate::outbound::attempt_result::{AttemptError, AttemptResponse};
-use crate::outbound::reconnect_wait::ReconnectWait;
-use crate::outbound::replay_body::ReplayBody;
-use crate::outbound::select;
+use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
+use crate::outbound::request_head::RequestHeadBuilder;
+use crate::outbound::response::InterimResponses;
+use crate::outbound::select::ReconnectWait;
+use crate::outbound::{Context, select};
 
 /// Maximum interval between checks whether another attempt may start beside the running ones.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -156,7 +166,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return None;
         }
         let request = self.request;
-        self.slow_at = select::attempt_deadline(request.context, &self.cluster, request.time_limits.deadline());
+        let try_timeout = request.context.state.defaults.load().try_timeout;
+        self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, Instant::now());
         let is_hedged = self.cluster.policy().hedge && self.retry_state.attempt_number() == 0;
         let hedge_at = is_hedged.then(|| self.cluster.hedge_delay()).flatten().map(|delay| Instant::now() + delay);
         hedge_at.into_iter().chain(self.slow_at).min()
@@ -318,7 +329,7 @@ struct Running<F>(Vec<Pin<Box<F>>>);
 
 impl<F: Future<Output = AttemptResult>> Running<F> {
     fn start(&mut self, attempt: impl FnOnce() -> F) {
-        self.0.push(in_place::pin(attempt));
+        self.0.push(crate::pin_in_place(attempt));
     }
 
     async fn next(&mut self, is_silent: &AtomicBool) -> Event {
@@ -336,5 +347,342 @@ impl<F: Future<Output = AttemptResult>> Running<F> {
             Poll::Pending
         })
         .await
+    }
+}
+
+/// A request that can be sent to several endpoints.
+pub(super) struct OutboundRequest<'c> {
+    pub(super) context: &'c Context,
+    pub(super) head: RequestHeadBuilder<'c>,
+    /// `None`: the request has no body.
+    pub(super) body: Option<ReplayBody<RequestBody>>,
+    pub(super) time_limits: TimeLimits,
+    pub(super) interim_responses: &'c InterimResponses,
+    pub(super) observer: Mutex<RequestObserver>,
+    pub(super) size: BulkPrediction,
+    /// An attempt has received a response, so the others are cancelled.
+    pub(super) has_response: AtomicBool,
+    /// The connection of a running attempt fell silent.
+    pub(super) is_silent: AtomicBool,
+}
+
+/// Time limits of a request.
+pub(super) struct TimeLimits {
+    /// Time limit, unless the client declares one.
+    timeout: Duration,
+    deadline: Deadline,
+    /// Deadline of the parent request, for which this one is made.
+    inherited: Option<Deadline>,
+    /// When the body was sent in full. An undeclared timeout starts then.
+    sent_at: OnceLock<Instant>,
+}
+
+impl TimeLimits {
+    pub(super) const fn new(timeout: Duration, deadline: Deadline, inherited: Option<Deadline>) -> Self {
+        Self { timeout, deadline, inherited, sent_at: OnceLock::new() }
+    }
+
+    pub(super) fn deadline(&self) -> Deadline {
+        let Some(sent_at) = self.sent_at.get() else { return self.deadline };
+        let deadline = self.deadline.for_response(self.timeout, *sent_at);
+        self.inherited.map_or(deadline, |inherited| deadline.earliest(inherited))
+    }
+}
+
+/// One attempt, before it starts.
+struct Attempt {
+    cluster: Arc<Cluster>,
+    pick: Pick,
+    /// 0 is the first.
+    number: u32,
+    /// It runs beside another attempt.
+    is_hedge: bool,
+    /// Another endpoint can be tried if this one cannot be reached.
+    has_alternative: bool,
+}
+
+/// The head of a response, with both directions of its stream.
+struct ResponseStart {
+    head: v1::ResponseHead,
+    recv: RecvHalf,
+    send: Option<SendHalf>,
+    remaining_body: Option<BodyTransfer>,
+}
+
+impl OutboundRequest<'_> {
+    /// Whether the client has sent the whole body, and it was forwarded.
+    fn is_fully_sent(&self) -> bool {
+        self.body.is_none() || self.time_limits.sent_at.get().is_some()
+    }
+
+    /// Sends the request to an endpoint, and waits for the response head.
+    async fn attempt(&self, attempt: Attempt) -> Result<AttemptResponse, AttemptError> {
+        let Attempt { cluster, pick, number, is_hedge, has_alternative } = attempt;
+        let (context, endpoint) = (self.context, Arc::clone(pick.endpoint()));
+        let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
+        let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
+        let error = |failure| AttemptError { endpoint: endpoint.key.clone(), failure };
+        let primary = match select::connect(context, connect_timeout, &endpoint).await {
+            Ok(primary) => primary,
+            Err(failure) => {
+                pending.fail(&failure);
+                return Err(error(failure));
+            }
+        };
+        let bulk = if self.size.prefers_tcp() { select::bulk_connection(context, &primary, &endpoint) } else { None };
+        let mut connection = bulk.unwrap_or_else(|| primary.clone());
+        self.observer.lock().on_attempt(&endpoint);
+        let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
+        let outstanding = connection.begin_request();
+        let result = match opened {
+            Ok(stream) => self.exchange(&connection, stream, number, endpoint.key.instance).await,
+            Err(failure) => Err(failure),
+        };
+        let failure = match result {
+            Ok(ResponseStart { head, recv, send, remaining_body }) if head.error.is_empty() => {
+                let pick = pending.responded();
+                select::record_load(context, self.head.source(), &cluster, &pick, &head);
+                return Ok(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding });
+            }
+            Ok(ResponseStart { head, .. }) => {
+                select::record_load(context, self.head.source(), &cluster, pending.pick(), &head);
+                // Reported for the primary connection, so that the pool learns that the peer drains.
+                select::remote_failure(&primary, head)
+            }
+            Err(failure) => failure,
+        };
+        if is_hedge && failure.code == ErrorCode::Overloaded {
+            context.state.telemetry.on_hedge_rejected();
+        }
+        pending.fail(&failure);
+        Err(error(failure))
+    }
+
+    async fn exchange(
+        &self,
+        connection: &Connection,
+        (mut send, mut recv): (SendHalf, RecvHalf),
+        number: u32,
+        instance: u32,
+    ) -> Result<ResponseStart, Failure> {
+        let (remaining_ms, time_runs) = self.remaining_time();
+        let head = self.head.head(number, instance, remaining_ms, time_runs);
+        let (send, body_transfer) = if self.head.is_upgrade() {
+            let body = self.head.upgrade_body();
+            let sending = async {
+                send.send_head(head).await?;
+                if body.is_empty() { Ok(()) } else { send.send_data(body).await }
+            };
+            tokio::select! {
+                biased;
+                sent = sending => sent?,
+                () = select::sleep_until(self.time_limits.deadline().at()) => {
+                    let why = "the request could not be sent before the deadline";
+                    return Err(Failure::new(ErrorCode::Deadline, why));
+                }
+            }
+            (Some(send), None)
+        } else {
+            (None, self.send_head(head, send)?)
+        };
+        match self.wait_for_head(connection, &mut recv, body_transfer).await {
+            Ok((head, remaining_body)) => Ok(ResponseStart { head, recv, send, remaining_body }),
+            Err(error) => {
+                recv.stop(ErrorCode::Cancelled);
+                Err(error)
+            }
+        }
+    }
+
+    /// Remaining time in milliseconds for the remote node, and whether it elapses while the body is still being sent.
+    /// An undeclared timeout starts at the end of the body; the deadline of a parent request is running already.
+    fn remaining_time(&self) -> (u32, bool) {
+        let deadline = self.time_limits.deadline();
+        let is_inherited = self.time_limits.inherited.is_some_and(|inherited| inherited.at() <= deadline.at());
+        (deadline.to_hop_millis(Instant::now()), self.is_fully_sent() || deadline.is_declared() || is_inherited)
+    }
+
+    /// Sends the head with the available part of the body. Returns the transfer of the rest, if there is any.
+    fn send_head(&self, head: impl EncodeHeader, mut send: SendHalf) -> Result<Option<BodyTransfer>, StreamError> {
+        let mut body = OutgoingBody::new(self.body.clone());
+        let (data, is_all) = body.take_ready();
+        let sent = send.send_head_and(head, data, is_all).now_or_never().transpose()?;
+        if is_all {
+            self.on_sent();
+        }
+        Ok(if is_all && sent.is_some() { None } else { Some(Box::pin(send_body(body, send))) })
+    }
+
+    /// The request was sent. An undeclared timeout starts once the client has sent the whole body.
+    fn on_sent(&self) {
+        if self.body.as_ref().is_some_and(ReplayBody::has_ended) {
+            let _ = self.time_limits.sent_at.set(Instant::now());
+        }
+    }
+
+    /// Waits for the response head while the body is sent. If the head arrives first, the unfinished transfer is
+    /// returned with it.
+    async fn wait_for_head(
+        &self,
+        connection: &Connection,
+        recv: &mut RecvHalf,
+        mut body_transfer: Option<BodyTransfer>,
+    ) -> Result<(v1::ResponseHead, Option<BodyTransfer>), Failure> {
+        let request_body = if body_transfer.is_some() { self.body.as_ref() } else { None };
+        let mut reading = pin!(async {
+            loop {
+                let head = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await?;
+                if !is_interim(&head) {
+                    return Ok::<_, StreamError>(head);
+                }
+                match request_body {
+                    Some(request_body) if head.taken => request_body.on_accepted(),
+                    _ => self.interim_responses.send(head),
+                }
+            }
+        });
+        let mut silent = pin!(connection.silent());
+        let mut watch_silence = true;
+        loop {
+            let deadline = self.time_limits.deadline();
+            // Without a declared deadline, an upload may take any time.
+            let is_uploading = body_transfer.is_some() && !deadline.is_declared() && !self.is_fully_sent();
+            tokio::select! {
+                biased;
+                head = &mut reading => return Ok((head?, body_transfer)),
+                end = async { body_transfer.as_mut().expect("guarded").await }, if body_transfer.is_some() => {
+                    body_transfer = None;
+                    if let Err(SendBodyError::Caller(error)) = end {
+                        return Err(Failure::new(error.code, error.to_string()));
+                    }
+                    // If the stream failed, reading the response returns the reason.
+                    self.on_sent();
+                }
+                () = &mut silent, if watch_silence => {
+                    self.is_silent.store(true, Relaxed);
+                    watch_silence = false;
+                }
+                () = select::sleep_until(deadline.at()), if !is_uploading => {
+                    return Err(Failure::new(ErrorCode::Deadline, "no response before the deadline"));
+                }
+            }
+        }
+    }
+}
+
+/// An attempt that ended without a response from the application.
+struct AttemptError {
+    endpoint: EndpointKey,
+    failure: Failure,
+}
+
+/// The response head of an attempt, and the streams for the rest.
+pub(super) struct AttemptResponse {
+    /// The attempt ran beside another one.
+    pub(super) is_hedge: bool,
+    pub(super) head: v1::ResponseHead,
+    pub(super) recv: RecvHalf,
+    /// Sending direction, for a response that switches protocols.
+    pub(super) send: Option<SendHalf>,
+    /// Transfer of the request body, if it is still running.
+    pub(super) remaining_body: Option<BodyTransfer>,
+    pub(super) pick: Pick,
+    pub(super) outstanding: OutstandingRequest,
+}
+
+impl AttemptResponse {
+    /// Whether `policy` treats the response as a failure of the application.
+    fn is_failure(&self, policy: &RetryPolicy) -> bool {
+        let status = u16::try_from(self.head.status).unwrap_or_default();
+        policy.is_failure(status, headers::grpc_status(&self.head.headers))
+    }
+
+    /// Cancels the response, since another endpoint is to replace it.
+    fn discard(self) {
+        let Self { mut recv, pick, .. } = self;
+        recv.stop(ErrorCode::Cancelled);
+        pick.finish(Outcome::Failure, Instant::now());
+    }
+}
+
+/// Whether this is the head of an interim response (1xx, except 101).
+fn is_interim(head: &v1::ResponseHead) -> bool {
+    head.error.is_empty() && (100..200).contains(&head.status) && head.status != 101
+}
+
+pub(super) type BodyTransfer = Pin<Box<dyn Future<Output = Result<(), SendBodyError>> + Send>>;
+
+/// A running attempt. If it is dropped, its endpoint is recorded as not having responded so far.
+struct PendingAttempt<'r> {
+    pick: Option<Pick>,
+    cluster: Arc<Cluster>,
+    started: Instant,
+    has_deadline: bool,
+    /// Whether any attempt of the request has received a response.
+    has_response: &'r AtomicBool,
+}
+
+impl<'r> PendingAttempt<'r> {
+    fn new(pick: Pick, cluster: &Arc<Cluster>, deadline: Deadline, has_response: &'r AtomicBool) -> Self {
+        let has_deadline = deadline.at().is_some();
+        Self { pick: Some(pick), cluster: Arc::clone(cluster), started: Instant::now(), has_deadline, has_response }
+    }
+
+    const fn pick(&self) -> &Pick {
+        self.pick.as_ref().expect("it is taken at the end")
+    }
+
+    fn responded(mut self) -> Pick {
+        self.cluster.on_response(self.started.elapsed(), Instant::now());
+        self.has_response.store(true, Relaxed);
+        self.pick.take().expect("it is taken once")
+    }
+
+    /// Outcome to record if the attempt is abandoned now.
+    fn abandoned_outcome(&self) -> Outcome {
+        match self.has_deadline {
+            _ if self.has_response.load(Relaxed) => Outcome::LostHedge,
+            true => Outcome::TimedOut,
+            false => Outcome::Abandoned,
+        }
+    }
+
+    fn fail(mut self, failure: &Failure) {
+        let pick = self.pick.take().expect("it is taken once");
+        pick.finish(Outcome::from_error(failure.code), Instant::now());
+    }
+}
+
+impl Drop for PendingAttempt<'_> {
+    fn drop(&mut self) {
+        let Some(pick) = self.pick.take() else { return };
+        self.cluster.on_attempt_timeout(self.started.elapsed());
+        pick.finish(self.abandoned_outcome(), Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::testing::endpoint;
+    use starling_proto::{ServiceName, Services};
+    use starling_routing::Clusters;
+
+    use super::*;
+
+    #[test]
+    fn slower_of_parallel_attempts_is_not_reported_as_timed_out() {
+        let now = Instant::now();
+        let orders: ServiceName = "orders".parse().unwrap();
+        let services = Services::from([(orders.clone(), [1, 2].map(|n| endpoint("orders", n)).into())]);
+        let clusters = Clusters::new(now).rebuild(&Arc::new(services), now);
+        let cluster = clusters.cluster(&orders).unwrap();
+        let (has_response, other_request) = (AtomicBool::new(false), AtomicBool::new(false));
+        let deadline = Deadline::default_from(now);
+        let pick = || cluster.pick(&[], |_| false, &mut rand::rng(), now).unwrap();
+        let attempt = |has_response| PendingAttempt::new(pick(), cluster, deadline, has_response);
+        let [first, second, other] = [&has_response, &has_response, &other_request].map(attempt);
+        assert_eq!(first.abandoned_outcome(), Outcome::TimedOut);
+        drop(second.responded());
+        assert_eq!([first.abandoned_outcome(), other.abandoned_outcome()], [Outcome::LostHedge, Outcome::TimedOut]);
     }
 }

@@ -1,35 +1,121 @@
-//! One HTTP request of a local program, with its retries.
+//! One HTTP request of a local program or an ingress client: its destination, its options, and its response.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION, VIA};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
+use starling_proto::Protocol;
 use starling_proto::{ErrorCode, Priority, ServiceName};
 use starling_routing::{Cluster, Deadline, Outcome, RetryPolicy, RetryState, parse_grpc_timeout, parse_timeout};
 use starling_telemetry::InheritedContext;
+use starling_telemetry::rejected::Rejected;
 
-use crate::outbound::attempt::{OutboundRequest, TimeLimits};
-use crate::outbound::attempt_result::AttemptResponse;
-use crate::outbound::attempts::Attempts;
-use crate::outbound::context::Context;
-use crate::outbound::interim::InterimResponses;
-use crate::outbound::replay_body::ReplayBody;
-use crate::outbound::request_body::RequestBody;
+use crate::ingress::ExternalRequest;
+use crate::outbound::attempts::{AttemptResponse, Attempts, OutboundRequest, TimeLimits};
+use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
-use crate::outbound::response::ProxyResponse;
-use crate::outbound::response_body::{ResponseBody, ResponseGuard};
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, observe, request_head, response, select, session};
+use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
+use crate::outbound::tcp::Tunnel;
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, request_head, response, select, session, tcp};
+
+/// Sends a request to the destination that the route of its listener selects, and returns the response.
+pub(super) async fn dispatch(
+    context: &Arc<Context>,
+    caller: &Caller,
+    route: &ListenerRoute,
+    mut request: Request<RequestBody>,
+    interim_responses: &InterimResponses,
+) -> ProxyResponse {
+    let is_connect = request.method() == Method::CONNECT && request.extensions().get::<h2::ext::Protocol>().is_none();
+    match route {
+        ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) if is_connect => {
+            reject(context, &request, Rejected::Connect, None)
+        }
+        ListenerRoute::Service { destination, .. } => {
+            send(context, caller, destination, request, interim_responses).await
+        }
+        ListenerRoute::Ingress(connection) => match connection.route(&request) {
+            Ok(destination) => {
+                let host = request.uri().authority().map(|named| HeaderValue::try_from(named.as_str()).ok());
+                let host = host.unwrap_or_else(|| request.headers().get(HOST).cloned());
+                connection.set_forwarded_headers(request.headers_mut(), host);
+                request.extensions_mut().insert(ExternalRequest);
+                send(context, caller, &destination, request, interim_responses).await.without_details()
+            }
+            Err(why) => reject(context, &request, why, None),
+        },
+        ListenerRoute::Proxy => match Destination::from_target(request.uri(), &context.state.suffix) {
+            Ok(destination) if is_connect => Box::pin(connect(context, caller, &destination)).await,
+            Ok(destination) => {
+                let (mut parts, body) = request.into_parts();
+                if let Some(response) = prepare_proxy_request(&mut parts) {
+                    return ProxyResponse::Complete(response);
+                }
+                send(context, caller, &destination, Request::from_parts(parts, body), interim_responses).await
+            }
+            Err(error) => reject(context, &request, Rejected::NotAMeshName, Some(error.to_string())),
+        },
+    }
+}
+
+/// Returns an error response. The request has no service, so it is counted instead of written to the access log.
+fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, detail: Option<String>) -> ProxyResponse {
+    context.state.telemetry.on_rejected(why);
+    let failure = Failure::new(why.code(), detail.unwrap_or_else(|| why.detail().to_owned()));
+    ProxyResponse::Complete(response::error_response(&failure, "", ErrorFormat::from_headers(request.headers())))
+}
+
+/// Serves a CONNECT request: sends 200 once the application has accepted, and then relays bytes.
+async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
+    match tcp::open(context, caller, to, Protocol::Tcp).await {
+        Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
+        Err((observer, failure)) => {
+            ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
+        }
+    }
+}
+
+/// Changes the headers of a request that the proxy forwards (RFC 9110, section 7.6). Returns the response instead if the
+/// request is for the proxy itself.
+///
+/// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent:
+/// nginx, for example, does not compress responses to requests with `Via`.
+pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<ResponseBody>> {
+    let is_counted = [Method::OPTIONS, Method::TRACE].contains(&parts.method);
+    let forwards = parts.headers.get(MAX_FORWARDS).filter(|_| is_counted);
+    match forwards.and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) {
+        Some(0) => {
+            let mut response = Response::new(ResponseBody::Generated(None));
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("OPTIONS"));
+            // A reflected request could show credentials to a script.
+            if parts.method == Method::TRACE {
+                *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+            }
+            return Some(response);
+        }
+        Some(forwards) => drop(parts.headers.insert(MAX_FORWARDS, (forwards - 1).into())),
+        None => {}
+    }
+    // The credentials were for this proxy.
+    parts.headers.remove(PROXY_AUTHORIZATION);
+    let via = match parts.version {
+        Version::HTTP_10 => "1.0 starling",
+        Version::HTTP_2 => "2 starling",
+        _ => "1.1 starling",
+    };
+    parts.headers.append(VIA, HeaderValue::from_static(via));
+    None
+}
 
 fn throttled(service: &ServiceName) -> Failure {
     let why = format!("{service} rejects most requests of this node, so this one was not sent");
@@ -37,7 +123,7 @@ fn throttled(service: &ServiceName) -> Failure {
 }
 
 /// Sends a request to the service `to` and returns the response.
-pub(super) async fn send(
+async fn send(
     context: &Context,
     caller: &Caller,
     to: &Destination,
@@ -47,7 +133,7 @@ pub(super) async fn send(
     let started = Instant::now();
     let (parts, body) = request.into_parts();
     let error_format = ErrorFormat::from_headers(&parts.headers);
-    let mut observer = observe::request(&context.state.telemetry, &to.service, &parts, caller, started);
+    let mut observer = caller.observe_request(&context.state.telemetry, &to.service, &parts, started);
     let service = &to.service;
     let error = |observer, failure: &Failure| {
         ProxyResponse::Complete(response::recorded_error(observer, to, failure, error_format))

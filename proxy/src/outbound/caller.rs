@@ -1,14 +1,22 @@
+//! The client of an outbound connection, and the records of its requests.
+
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
+use bytes::Bytes;
+use http::Version;
+use http::request::Parts;
+use http::uri::PathAndQuery;
 use starling_host::netns::Netns;
-use starling_proto::ServiceName;
+use starling_http::error_response::ErrorFormat;
+use starling_proto::{Protocol, ServiceName};
+use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
 use starling_transport::Activity;
 use tokio::net::TcpStream;
 
-use crate::outbound::ListenerConfig;
-use crate::outbound::context::Context;
 use crate::outbound::session::AuthenticatedConnection;
+use crate::outbound::{Context, ListenerConfig};
 
 /// The client of an outbound connection, and the service that it belongs to.
 #[derive(Debug, Clone)]
@@ -47,5 +55,35 @@ impl Caller {
     /// Path of its service, as sent to the remote node; empty: the node itself.
     pub(crate) fn source_path(&self) -> &str {
         self.source.as_ref().map_or("", |source| source.path())
+    }
+
+    /// Observes an HTTP request of a local program.
+    pub(super) fn observe_request(
+        &self,
+        telemetry: &Arc<Telemetry>,
+        to: &ServiceName,
+        parts: &Parts,
+        started: Instant,
+    ) -> RequestObserver {
+        let protocol = match (ErrorFormat::from_headers(&parts.headers), parts.version) {
+            (ErrorFormat::Grpc, _) => Protocol::Grpc,
+            (ErrorFormat::Http, Version::HTTP_2) => Protocol::Http2,
+            (ErrorFormat::Http, _) => Protocol::Http,
+        };
+        let target = parts.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let record = RequestRecord {
+            method: Some(parts.method.clone()),
+            target: Bytes::copy_from_slice(target.as_bytes()),
+            ..self.record(to, protocol)
+        };
+        RequestObserver::new(telemetry, record, started)
+    }
+
+    /// A request or connection of a local program, without results.
+    pub(super) fn record(&self, to: &ServiceName, protocol: Protocol) -> RequestRecord {
+        RequestRecord {
+            peer: self.peer.map_or(Peer::Unknown, Peer::Local),
+            ..RequestRecord::new(Direction::Outbound, protocol, self.source.clone(), to.clone())
+        }
     }
 }

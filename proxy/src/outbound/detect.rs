@@ -11,9 +11,8 @@ use starling_http::stream::read_available;
 use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
-use crate::outbound::context::Context;
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, ListenerRoute, http1, passthrough, tcp};
+use crate::outbound::tcp::Tunnel;
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, http1, passthrough, tcp};
 
 /// Maximum time for the rest of the request line after its first bytes. After that the connection is relayed as opaque
 /// TCP, which is always correct.

@@ -2,12 +2,11 @@
 //! interim responses and trailers are forwarded, a client that half-closes its connection still gets its response, and
 //! each failure gets an error response of the mesh (decision 21).
 
-mod close;
-mod date;
 mod external;
 mod reader;
 mod writer;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,28 +17,24 @@ use http_body::Body;
 use http_body_util::BodyExt;
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
-use starling_http::http1::Head;
-use starling_http::http1::is_token;
+use starling_http::http1::{Head, is_token};
 use starling_http::{Failure, Stream, headers};
+use starling_proto::ErrorCode;
 use starling_telemetry::rejected::Rejected;
 use starling_transport::drain::{DrainHold, DrainWatch};
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use self::external::ExternalRoute;
+use self::external::{AfterExternal, ExternalRoute};
 use self::reader::{HeadError, Reader};
 use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
 use crate::MAX_REPLAY_BYTES;
-use crate::in_place;
-use crate::non_http_clients::NonHttpBehavior;
-use crate::outbound::context::Context;
-use crate::outbound::interim::InterimResponses;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::ProxyResponse;
-use crate::outbound::response_body::ResponseBody;
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, ListenerRoute, dispatch, http2, passthrough, response};
-
+use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::tcp::Tunnel;
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, call, http2, passthrough, response};
+use crate::state::NonHttpBehavior;
 pub(crate) use reader::Http1Body;
 pub(super) use reader::Reader as Http1Reader;
 
@@ -52,6 +47,14 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that has sent nothing for this time waits for the service to send first.
 const MIN_SILENT_CLIENT_WAIT: Duration = Duration::from_secs(3);
+
+/// Maximum time that a client may go on sending after the last response (`lingering_time` in nginx). Many clients read
+/// no response before they have sent the whole request.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum pause in its data meanwhile (`lingering_timeout` in nginx).
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for this when the node stops.
+const LINGER_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Connection {
     context: Arc<Context>,
@@ -225,7 +228,7 @@ impl Connection {
         };
         let state = &self.context.state;
         let route = if matches!(self.route, ListenerRoute::Proxy) {
-            Box::pin(self.route(&mut parts)).await
+            Box::pin(external::route(&self.context, &self.caller, &mut parts)).await
         } else {
             ExternalRoute::Mesh
         };
@@ -304,8 +307,9 @@ impl Connection {
         interim_responses: &InterimResponses,
     ) -> Option<(ProxyResponse, bool)> {
         let mut got_continue = false;
-        let mut pending_response =
-            in_place::pin(|| dispatch::send(&self.context, &self.caller, &self.route, request, interim_responses));
+        let mut pending_response = crate::pin_in_place(|| {
+            call::dispatch(&self.context, &self.caller, &self.route, request, interim_responses)
+        });
         // Drops late interim responses to the previous request.
         drop(interim_responses.take());
         loop {
@@ -358,6 +362,73 @@ impl Connection {
         }
     }
 
+    /// Sends an error response, and closes the connection.
+    async fn fail(&self, failure: &Failure, response_options: ResponseOptions) -> NextStep {
+        self.send_last_response(response::error_response(failure, "", ErrorFormat::Http), response_options).await
+    }
+
+    async fn send_last_response(&self, response: Response<ResponseBody>, options: ResponseOptions) -> NextStep {
+        let drain_hold = self.context.state.drain.hold();
+        self.send_response(response, ResponseOptions { keeps_alive: false, ..options }, false, &drain_hold).await
+    }
+
+    /// Forwards a request and its response. Each request has its own connection to the host, since the next one may be for
+    /// another host.
+    async fn forward_external(
+        &self,
+        parts: &mut Parts,
+        body: Option<Http1Body>,
+        mut dialed: OutgoingConnection,
+        options: ResponseOptions,
+    ) -> NextStep {
+        if parts.method == Method::CONNECT {
+            let established = Bytes::from_static(b"HTTP/1.1 200 Connection established\r\n\r\n");
+            return if self.writer().send_raw(established).await.is_ok() {
+                NextStep::External(dialed)
+            } else {
+                NextStep::Gone
+            };
+        }
+        if let Some(response) = call::prepare_proxy_request(parts) {
+            return self.send_last_response(response, options).await;
+        }
+        let is_upgrade = self.requested_protocol(parts, body.as_ref()).is_some();
+        if dialed.stream.write_all(&external::request_head(parts, is_upgrade)).await.is_err() {
+            return self
+                .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), options)
+                .await;
+        }
+        // The host may respond before it has read the whole body, whose rest would then pass for the next request.
+        let keeps_alive = options.keeps_alive && options.version == Version::HTTP_11 && body.is_none();
+        let options = ResponseOptions { keeps_alive, ..options };
+        let (read, write) = dialed.stream.split();
+        let mut sending = Box::pin(external::send_body(body, write));
+        if is_upgrade {
+            // The whole body precedes the other protocol.
+            let _unsent = (&mut sending).await;
+        }
+        let sending = async move {
+            if !is_upgrade {
+                let _unsent = sending.await;
+            }
+            std::future::pending::<()>().await;
+        };
+        let after = tokio::select! {
+            after = external::forward_response(self.writer(), read, is_upgrade, options) => after,
+            () = self.reader.client_closed() => return NextStep::Gone,
+            () = sending => return NextStep::Gone,
+        };
+        match after {
+            Ok(AfterExternal::Tunnel) => NextStep::External(dialed),
+            Ok(AfterExternal::Request) => NextStep::Request,
+            Ok(AfterExternal::Close) => NextStep::Close,
+            Err(_) => {
+                self.stream.abort();
+                NextStep::Gone
+            }
+        }
+    }
+
     fn writer(&self) -> Writer<'_> {
         Writer::new(&self.stream, self.context.send_timeout())
     }
@@ -386,6 +457,37 @@ impl Connection {
         let (context, route, caller) = (Arc::clone(&self.context), self.route.clone(), self.caller.clone());
         let Some((stream, buffered)) = self.into_stream() else { return };
         http2::serve_stream(context, stream, buffered, route, caller).await;
+    }
+
+    /// Lingering close: the client receives the last response, even if it is still sending.
+    async fn close(self) {
+        self.reader.cancel_body();
+        self.stream.shutdown_write();
+        if !self.reader.has_read_all() {
+            self.caller.activity.silent();
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, self.linger()).await;
+        }
+    }
+
+    /// Reads and drops data until the client closes the connection. Otherwise the kernel would respond with a reset,
+    /// which can overtake the last response (RFC 9112, section 9.6).
+    async fn linger(&self) {
+        let mut drain = self.context.state.drain.clone();
+        let mut stops = pin!(async {
+            drain.started().await;
+            tokio::time::sleep(LINGER_DRAIN_TIMEOUT).await;
+        });
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut stops => return,
+                discarded = tokio::time::timeout(LINGER_IDLE_TIMEOUT, self.reader.discard()) => {
+                    if discarded != Ok(true) {
+                        return;
+                    }
+                }
+            }
+        }
     }
 }
 

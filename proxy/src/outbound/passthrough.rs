@@ -18,7 +18,7 @@ use starling_transport::drain::DrainHold;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::outbound::context::Context;
+use crate::outbound::Context;
 
 /// Why a connection was not passed through.
 #[derive(Debug)]

@@ -17,8 +17,7 @@ use starling_telemetry::{Hop, TRACEPARENT, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::ingress::ExternalRequest;
-use crate::outbound::context::Context;
-use crate::outbound::{Caller, Destination};
+use crate::outbound::{Caller, Context, Destination};
 
 /// Encodes the head of a request, anew for each attempt.
 pub(super) struct RequestHeadBuilder<'r> {

@@ -1,13 +1,30 @@
-//! Responses to requests of local programs.
+//! Responses to requests of local programs: the response, its body, and interim responses.
 
-use http::Response;
-use starling_http::Failure;
-use starling_http::error_response::{self, ErrorFormat};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::{HeaderMap, Response, StatusCode};
+use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
+use starling_http::bulk_prediction::UnknownLength;
+use starling_http::error_response::ErrorFormat;
+use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
+use starling_http::{Failure, error_response, headers};
+use starling_proto::mesh::v1;
+use starling_routing::{Outcome, Pick};
 use starling_telemetry::RequestObserver;
+use starling_transport::OutstandingRequest;
+use tokio::sync::Notify;
+use tokio::time::{Instant, Sleep};
 
 use super::Destination;
-use super::response_body::ResponseBody;
-use super::tunnel::Tunnel;
+use super::tcp::Tunnel;
+
+/// Maximum number of queued interim responses. More are dropped, since they are optional.
+const MAX_QUEUED_INTERIM: usize = 8;
 
 pub(super) enum ProxyResponse {
     Complete(Response<ResponseBody>),
@@ -41,4 +58,173 @@ pub(super) fn recorded_error(
 
 pub(super) fn error_response(failure: &Failure, service: &str, error_format: ErrorFormat) -> Response<ResponseBody> {
     error_response::to_response(failure, service, error_format).map(|bytes| ResponseBody::Generated(Some(bytes)))
+}
+
+/// The body of a response. It is moved often, and therefore small.
+pub(super) enum ResponseBody {
+    /// Error message of the mesh.
+    Generated(Option<Bytes>),
+    /// Streamed from the remote node.
+    Hop(Box<HopBody<ResponseGuard>>),
+    /// As `Hop`, with a deadline for the whole body that the client declared.
+    Timed(Box<HopBody<ResponseGuard>>, Pin<Box<Sleep>>),
+}
+
+impl ResponseBody {
+    /// Deadline for the whole body, if the client declared one.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match self {
+            Self::Timed(_, sleep) => Some(sleep.deadline()),
+            Self::Generated(_) | Self::Hop(_) => None,
+        }
+    }
+
+    /// Whether the client is outside the mesh, and must not learn the causes of errors.
+    pub(super) fn is_external(&self) -> bool {
+        match self {
+            Self::Generated(_) => false,
+            Self::Hop(body) | Self::Timed(body, _) => body.observer().is_external,
+        }
+    }
+}
+
+/// Held until the response has been read: counts it as in flight at its endpoint and as outstanding on its connection,
+/// and records its size for the access log.
+pub(super) struct ResponseGuard {
+    pub(super) pick: Pick,
+    pub(super) observer: RequestObserver,
+    /// Set if the response head declares no length.
+    pub(super) unknown_length: Option<Box<UnknownLength>>,
+    /// The client is outside the mesh.
+    pub(super) is_external: bool,
+    pub(super) _outstanding: OutstandingRequest,
+}
+
+impl Drop for ResponseGuard {
+    fn drop(&mut self) {
+        // The client cancelled a gRPC stream before its trailers: the endpoint did not fail.
+        if self.pick.is_outcome_pending() {
+            self.pick.on_outcome(Outcome::Success, std::time::Instant::now());
+        }
+    }
+}
+
+impl BodyObserver for ResponseGuard {
+    fn on_data(&mut self, bytes: usize) {
+        self.observer.on_response_data(bytes);
+    }
+
+    fn on_trailers(&mut self, fields: &mut [v1::Header]) {
+        if let Some(code) = headers::error_code(fields) {
+            self.observer.fail(code, &"the remote node ended the response");
+            if self.is_external {
+                error_response::remove_details_of_trailers(fields, code);
+            }
+        }
+        if let Some(status) = headers::grpc_status(fields) {
+            self.observer.on_grpc_status(status);
+            self.pick.on_outcome(Outcome::from_grpc_status(status), std::time::Instant::now());
+        }
+    }
+
+    fn on_end(&mut self) {
+        self.observer.on_done();
+        if let Some(unknown_length) = self.unknown_length.take() {
+            unknown_length.on_end(self.observer.response_bytes(), std::time::Instant::now());
+        }
+    }
+
+    fn on_failure(&mut self, error: &HopBodyError) {
+        let failure = Failure::new(error.code(), error.to_string());
+        self.observer.fail(failure.code, &failure);
+        self.pick.on_outcome(Outcome::from_error(failure.code), std::time::Instant::now());
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = HopBodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, HopBodyError>>> {
+        match &mut *self {
+            Self::Generated(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Hop(body) => Pin::new(body).poll_frame(cx),
+            Self::Timed(body, deadline) => match Pin::new(&mut *body).poll_frame(cx) {
+                Poll::Pending if deadline.as_mut().poll(cx).is_ready() => {
+                    Poll::Ready(Some(Err(body.abort(HopBodyError::Deadline))))
+                }
+                polled => polled,
+            },
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Generated(bytes) => bytes.as_ref().is_none_or(Bytes::is_empty),
+            Self::Hop(body) | Self::Timed(body, _) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Generated(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Self::Hop(body) | Self::Timed(body, _) => body.size_hint(),
+        }
+    }
+}
+
+/// An interim response, such as 100 (Continue) or 103 (Early Hints) (RFC 9110, section 15.2).
+#[derive(Debug)]
+pub(super) struct InterimResponse {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+}
+
+/// Queue of interim responses to the requests of one connection or stream.
+#[derive(Debug, Clone)]
+pub(super) struct InterimResponses(Option<Arc<Queue>>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: Mutex<Vec<InterimResponse>>,
+    arrived: Notify,
+}
+
+impl InterimResponses {
+    pub(super) fn new() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// For HTTP/1.0 clients, which do not support interim responses.
+    pub(super) const fn disabled() -> Self {
+        Self(None)
+    }
+
+    pub(super) const fn is_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Queues the interim response with this head.
+    pub(super) fn send(&self, head: v1::ResponseHead) {
+        let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
+        if let (Some(queue), Some(status), Ok(headers)) = (&self.0, status, headers::from_wire(head.headers, 0)) {
+            let mut waiting = queue.waiting.lock();
+            if waiting.len() < MAX_QUEUED_INTERIM {
+                waiting.push(InterimResponse { status, headers });
+                queue.arrived.notify_one();
+            }
+        }
+    }
+
+    /// Waits until a response is queued.
+    pub(super) async fn arrived(&self) {
+        match &self.0 {
+            Some(queue) => queue.arrived.notified().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    pub(super) fn take(&self) -> Vec<InterimResponse> {
+        self.0.as_ref().map_or_else(Vec::new, |queue| std::mem::take(&mut *queue.waiting.lock()))
+    }
 }

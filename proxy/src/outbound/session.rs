@@ -1,7 +1,8 @@
 //! Requests that belong together reach the same endpoint: those of a user's session, and those of a client connection that
 //! an application has authenticated.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::Rng;
@@ -9,8 +10,7 @@ use starling_proto::{Endpoint, SplitBy, SplitKey};
 use starling_routing::{Session, endpoint_tag};
 
 use crate::ingress::FORWARDED_FOR;
-use crate::outbound::Caller;
-use crate::outbound::context::Context;
+use crate::outbound::{Caller, Context};
 
 /// Prefix of the cookie that names the endpoint of a session, before the name of the application's cookie.
 const ENDPOINT_COOKIE_PREFIX: &str = "starling-";

@@ -1,25 +1,27 @@
 //! Opaque TCP of local programs, and the streams for their UDP flows.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, Response};
+use http::HeaderMap;
 use rand::Rng;
-use starling_http::error_response::ErrorFormat;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, Route, frame};
+use starling_relay::{Handover, HandoverClient, Sink, Source, http2_ends, record_end, relay, stream_ends};
 use starling_routing::{Cluster, DEFAULT_DEADLINE, Deadline, Outcome, Pick, RetryDecision, RetryState};
-use starling_telemetry::{RequestObserver, RequestRecord};
-use starling_transport::{Connection, OutstandingRequest, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
+use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
+use starling_transport::drain::DrainHold;
+use starling_transport::{Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 
-use crate::outbound::context::Context;
-use crate::outbound::reconnect_wait::ReconnectWait;
-use crate::outbound::response::ProxyResponse;
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, observe, response, select, session};
-use crate::relay::{Handover, HandoverClient};
+use crate::outbound::select::ReconnectWait;
+use crate::outbound::{Caller, Context, Destination, select, session};
+
+/// Maximum time that an application has to close a connection that was discarded unused.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one connection. If the service cannot be reached the connection is reset, since TCP has no other way to
 /// report an error.
@@ -33,16 +35,6 @@ pub(super) async fn serve(context: Arc<Context>, stream: Stream, buffered: Bytes
     }
 }
 
-/// Serves a CONNECT request: sends 200 once the application has accepted, and then relays bytes.
-pub(super) async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
-    match open(context, caller, to, Protocol::Tcp).await {
-        Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
-        Err((observer, failure)) => {
-            ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
-        }
-    }
-}
-
 /// Opens a TCP stream or a UDP flow to an application of the service `to`.
 pub(super) async fn open(
     context: &Arc<Context>,
@@ -52,7 +44,7 @@ pub(super) async fn open(
 ) -> Result<Tunnel, (RequestObserver, Failure)> {
     let drain_hold = context.state.drain.hold();
     let (started, telemetry) = (Instant::now(), &context.state.telemetry);
-    let record = observe::record(&to.service, caller, protocol);
+    let record = caller.record(&to.service, protocol);
     let Some(cluster) = context.state.cluster(&to.service).await else {
         let failure = select::unknown_service(&to.service);
         let record = RequestRecord { error: Some(failure.code), ..record };
@@ -60,8 +52,7 @@ pub(super) async fn open(
     };
     let mut observer = RequestObserver::new(telemetry, record, started);
     match open_with_retries(context, caller, to, cluster, protocol, &mut observer).await {
-        // Only the opening counts as an outstanding request, since a connection may be idle for hours.
-        Ok(OpenStream { send, recv, pick, handover, .. }) => {
+        Ok(OpenStream { send, recv, pick, handover }) => {
             Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover })
         }
         Err(failure) => Err((observer, failure)),
@@ -73,7 +64,6 @@ struct OpenStream {
     recv: RecvHalf,
     pick: Pick,
     handover: Option<Handover>,
-    _outstanding: OutstandingRequest,
 }
 
 /// Tries one endpoint after the other until one accepts. No data has been sent yet, so none is lost.
@@ -118,13 +108,13 @@ async fn open_with_retries(
             Err(failure) => Err(failure),
         };
         let failure = match opened {
-            Ok(((send, recv, outstanding), handover)) => {
+            Ok(((send, recv), handover)) => {
                 pick.on_outcome(Outcome::Success, Instant::now());
-                return Ok(OpenStream { send, recv, pick, handover, _outstanding: outstanding });
+                return Ok(OpenStream { send, recv, pick, handover });
             }
             Err(failure) => failure,
         };
-        select::record_failure(pick, &failure);
+        pick.finish(Outcome::from_error(failure.code), Instant::now());
         // The application received no data that it could process twice.
         let failed = starling_routing::FailedAttempt {
             endpoint: &endpoint.key,
@@ -193,8 +183,9 @@ async fn open_stream(
     (mut send, mut recv): (SendHalf, RecvHalf),
     endpoint: &Endpoint,
     attempt_deadline: Option<Instant>,
-) -> Result<(SendHalf, RecvHalf, OutstandingRequest), Failure> {
-    let outstanding = connection.begin_request();
+) -> Result<(SendHalf, RecvHalf), Failure> {
+    // Only the opening counts as an outstanding request, since a connection may be idle for hours.
+    let _outstanding = connection.begin_request();
     let exchange = async {
         send.send_head_and(head, Bytes::new(), false).await?;
         let head = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await?;
@@ -202,12 +193,78 @@ async fn open_stream(
     };
     tokio::select! {
         biased;
-        opened = exchange => opened.map(|(send, recv)| (send, recv, outstanding)),
+        opened = exchange => opened,
         () = connection.silent() => {
             Err(Failure::new(ErrorCode::ConnectionSilent, format!("{} fell silent", endpoint.address)))
         }
         () = select::sleep_until(attempt_deadline) => {
             Err(Failure::new(ErrorCode::TryTimeout, format!("{} did not accept in time", endpoint.address)))
+        }
+    }
+}
+
+/// A stream that an application of the service has accepted, and the observer of its traffic.
+pub(super) struct Tunnel {
+    pub(super) send: SendHalf,
+    pub(super) recv: RecvHalf,
+    /// First bytes of the application, if they were read already.
+    pub(super) first_data: Bytes,
+    pub(super) pick: Pick,
+    pub(super) observer: RequestObserver,
+    pub(super) drain_hold: DrainHold,
+    /// `None`: the stream stays on its connection.
+    pub(super) handover: Option<Handover>,
+}
+
+impl Tunnel {
+    /// Waits for the first bytes of the application; false if it closed the connection instead.
+    pub(super) async fn wait_for_data(&mut self) -> bool {
+        match self.recv.read_raw(MAX_READ_SIZE).await {
+            Ok(Some(bytes)) => {
+                self.first_data = bytes;
+                true
+            }
+            Ok(None) | Err(_) => false,
+        }
+    }
+
+    /// Closes a stream on which nothing was sent, so that the application sees the end of a connection and no error.
+    pub(super) fn discard(self) {
+        let Self { mut send, mut recv, mut observer, .. } = self;
+        observer.discard();
+        if send.finish().is_ok() {
+            tokio::spawn(async move {
+                let _ = tokio::time::timeout(DISCARD_TIMEOUT, async {
+                    while let Ok(Some(_)) = recv.read_raw(1024).await {}
+                })
+                .await;
+            });
+        }
+    }
+
+    /// Relays `buffered`, which was read from `stream` before, and then all that follows.
+    pub(super) async fn relay(self, stream: Stream, buffered: Bytes) {
+        self.relay_between(stream_ends(stream), buffered).await;
+    }
+
+    /// Relays an HTTP/2 stream. It is reset with `reset_reason` if the service fails.
+    pub(super) async fn relay_http2(self, recv: h2::RecvStream, send: h2::SendStream<Bytes>, reset_reason: h2::Reason) {
+        self.relay_between(http2_ends(recv, send, reset_reason), Bytes::new()).await;
+    }
+
+    async fn relay_between(self, ends: (impl Source, impl Sink), buffered: Bytes) {
+        let Self { send, recv, first_data, mut pick, mut observer, drain_hold, handover } = self;
+        let counts = Arc::new(ByteCounts::default());
+        observer.on_switched(&counts);
+        let (source, mut sink) = ends;
+        counts.received.fetch_add(first_data.len() as u64, Ordering::Relaxed);
+        if !first_data.is_empty() && sink.send(first_data).await.is_err() {
+            return observer.on_done();
+        }
+        let ends = (source, sink);
+        let result = relay(ends, buffered, (send, recv), handover, &counts, &drain_hold).await;
+        if let Some(code) = record_end(&mut observer, result) {
+            pick.on_outcome(Outcome::from_error(code), Instant::now());
         }
     }
 }

@@ -5,23 +5,22 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_proto::{Protocol, ServiceName};
+use starling_relay::{datagrams, record_end};
 use starling_telemetry::{ByteCounts, DroppedDatagram};
 use starling_transport::Activity;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::datagrams;
-use crate::outbound::context::Context;
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, tcp};
-use crate::relay::record_end;
+use crate::outbound::tcp::Tunnel;
+use crate::outbound::{Caller, Context, Destination, tcp};
 use crate::shard::UdpSocketConfig;
 
 /// Maximum number of datagrams of one flow that wait for its stream. More are dropped, as a router would.
@@ -195,7 +194,10 @@ async fn relay_flow(context: &Context, socket: ClientSocket<'_>, tunnel: Tunnel,
     let counts = Arc::<ByteCounts>::default();
     observer.on_switched(&counts);
     let ends = (FlowQueue(queue), socket);
-    record_end(&mut observer, datagrams::relay(&context.state, &counts, ends, (send, recv), &drain_hold).await);
+    record_end(
+        &mut observer,
+        datagrams::relay(context.state.flow_settings(), &counts, ends, (send, recv), &drain_hold).await,
+    );
 }
 
 /// Datagrams from one local socket.

@@ -6,26 +6,23 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::request::Parts;
 use http::uri::{Authority, Uri};
-use http::{Method, Response, StatusCode, Version, header};
+use http::{StatusCode, Version, header};
 use http_body_util::BodyExt;
 use starling_config::UnknownDestination;
 use starling_host::capture;
 use starling_host::dial::OutgoingConnection;
 use starling_http::Failure;
-use starling_http::error_response::ErrorFormat;
 use starling_http::headers::ForwardedHeaders;
 use starling_http::http1::{InvalidResponse, Payload, Piece, ResponseHead, put_header};
 use starling_proto::ErrorCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
-use super::writer::ResponseOptions;
-use super::{Connection, NextStep};
+use super::writer::{ResponseOptions, Writer};
+use crate::outbound::destination::ProxyTarget;
 use crate::outbound::http1::Http1Body;
 use crate::outbound::passthrough::PassthroughError;
-use crate::outbound::proxy_target::ProxyTarget;
-use crate::outbound::response_body::ResponseBody;
-use crate::outbound::{Destination, ListenerRoute, forward_proxy, passthrough, proxy_target, request_head, response};
+use crate::outbound::{Caller, Context, Destination, destination, passthrough, request_head};
 
 /// Maximum size of one read of a response, in bytes.
 const READ_SIZE: usize = 64 << 10;
@@ -39,167 +36,96 @@ pub(super) enum ExternalRoute {
 }
 
 /// What follows the response of a host on the client's connection.
-enum AfterResponse {
+pub(super) enum AfterExternal {
     /// The protocol of an upgrade.
     Tunnel,
     Request,
     Close,
 }
 
-impl Connection {
-    /// Finds the destination of a request to the proxy, and connects if it is outside the mesh.
-    ///
-    /// The address and port of an endpoint stand for its service: the target is rewritten to name it.
-    pub(super) async fn route(&self, parts: &mut Parts) -> ExternalRoute {
-        let state = &self.context.state;
-        let Some(authority) = parts.uri.authority() else { return ExternalRoute::Mesh };
-        let is_local = self.caller.peer.is_some_and(|peer| capture::is_own_address(peer.ip()));
-        let is_passthrough = matches!(self.route, ListenerRoute::Proxy)
-            && **state.unknown.load() == UnknownDestination::Pass
-            && is_local;
-        if !is_passthrough || Destination::from_authority(authority, &state.suffix).is_ok() {
-            return ExternalRoute::Mesh;
+/// Finds the destination of a request to the proxy, and connects if it is outside the mesh.
+///
+/// The address and port of an endpoint stand for its service: the target is rewritten to name it.
+pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Parts) -> ExternalRoute {
+    let state = &context.state;
+    let Some(authority) = parts.uri.authority() else { return ExternalRoute::Mesh };
+    let is_local = caller.peer.is_some_and(|peer| capture::is_own_address(peer.ip()));
+    let is_passthrough = **state.unknown.load() == UnknownDestination::Pass && is_local;
+    if !is_passthrough || Destination::from_authority(authority, &state.suffix).is_ok() {
+        return ExternalRoute::Mesh;
+    }
+    // Requests that need TLS use CONNECT.
+    let port = authority.port_u16().or_else(|| (parts.uri.scheme_str() == Some("http")).then_some(80));
+    let Some(port) = port else { return ExternalRoute::Mesh };
+    let host = authority.host().trim_matches(['[', ']']);
+    match destination::resolve_host(context, host, port).await {
+        Some(ProxyTarget::Service(to)) => {
+            let (namespace, name) = (to.service.namespace(), to.service.name());
+            parts.uri = to_service(&parts.uri, &format!("{name}.{namespace}.{}:{}", state.suffix, to.port));
+            ExternalRoute::Mesh
         }
-        // Requests that need TLS use CONNECT.
-        let port = authority.port_u16().or_else(|| (parts.uri.scheme_str() == Some("http")).then_some(80));
-        let Some(port) = port else { return ExternalRoute::Mesh };
-        let host = authority.host().trim_matches(['[', ']']);
-        match proxy_target::resolve(&self.context, host, port).await {
-            Some(ProxyTarget::Service(to)) => {
-                let (namespace, name) = (to.service.namespace(), to.service.name());
-                parts.uri = to_service(&parts.uri, &format!("{name}.{namespace}.{}:{}", state.suffix, to.port));
-                ExternalRoute::Mesh
-            }
-            Some(ProxyTarget::External(addresses)) => {
-                match passthrough::connect(&self.context, &addresses, self.caller.netns.as_ref()).await {
-                    Ok(dialed) => ExternalRoute::External(dialed),
-                    Err(PassthroughError::Forbidden) => ExternalRoute::Mesh,
-                    Err(PassthroughError::Failed(error)) => {
-                        ExternalRoute::Failed(unreachable(authority, &error.to_string()))
-                    }
+        Some(ProxyTarget::External(addresses)) => {
+            match passthrough::connect(context, &addresses, caller.netns.as_ref()).await {
+                Ok(dialed) => ExternalRoute::External(dialed),
+                Err(PassthroughError::Forbidden) => ExternalRoute::Mesh,
+                Err(PassthroughError::Failed(error)) => {
+                    ExternalRoute::Failed(unreachable(authority, &error.to_string()))
                 }
             }
-            None => ExternalRoute::Failed(unreachable(authority, "there is no such host")),
         }
+        None => ExternalRoute::Failed(unreachable(authority, "there is no such host")),
     }
+}
 
-    /// Sends an error response, and closes the connection.
-    pub(super) async fn fail(&self, failure: &Failure, response_options: ResponseOptions) -> NextStep {
-        self.send_last_response(response::error_response(failure, "", ErrorFormat::Http), response_options).await
-    }
-
-    async fn send_last_response(&self, response: Response<ResponseBody>, options: ResponseOptions) -> NextStep {
-        let drain_hold = self.context.state.drain.hold();
-        self.send_response(response, ResponseOptions { keeps_alive: false, ..options }, false, &drain_hold).await
-    }
-
-    /// Forwards a request and its response. Each request has its own connection to the host, since the next one may be for
-    /// another host.
-    pub(super) async fn forward_external(
-        &self,
-        parts: &mut Parts,
-        body: Option<Http1Body>,
-        mut dialed: OutgoingConnection,
-        options: ResponseOptions,
-    ) -> NextStep {
-        if parts.method == Method::CONNECT {
-            let established = Bytes::from_static(b"HTTP/1.1 200 Connection established\r\n\r\n");
-            return if self.writer().send_raw(established).await.is_ok() {
-                NextStep::External(dialed)
-            } else {
-                NextStep::Gone
-            };
-        }
-        if let Some(response) = forward_proxy::prepare(parts) {
-            return self.send_last_response(response, options).await;
-        }
-        let is_upgrade = self.requested_protocol(parts, body.as_ref()).is_some();
-        if dialed.stream.write_all(&head(parts, is_upgrade)).await.is_err() {
-            return self
-                .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), options)
-                .await;
-        }
-        // The host may respond before it has read the whole body, whose rest would then pass for the next request.
-        let keeps_alive = options.keeps_alive && options.version == Version::HTTP_11 && body.is_none();
-        let options = ResponseOptions { keeps_alive, ..options };
-        let (read, write) = dialed.stream.split();
-        let mut sending = Box::pin(send(body, write));
-        if is_upgrade {
-            // The whole body precedes the other protocol.
-            let _unsent = (&mut sending).await;
-        }
-        let sending = async move {
-            if !is_upgrade {
-                let _unsent = sending.await;
-            }
-            std::future::pending::<()>().await;
-        };
-        let after = tokio::select! {
-            after = self.forward_response(read, is_upgrade, options) => after,
-            () = self.reader.client_closed() => return NextStep::Gone,
-            () = sending => return NextStep::Gone,
-        };
-        match after {
-            Ok(AfterResponse::Tunnel) => NextStep::External(dialed),
-            Ok(AfterResponse::Request) => NextStep::Request,
-            Ok(AfterResponse::Close) => NextStep::Close,
-            Err(_) => {
-                self.stream.abort();
-                NextStep::Gone
-            }
-        }
-    }
-
-    /// Forwards one response, and nothing that the host sends after it.
-    async fn forward_response(
-        &self,
-        mut read: ReadHalf<'_>,
-        is_upgrade: bool,
-        options: ResponseOptions,
-    ) -> io::Result<AfterResponse> {
-        let (mut writer, mut received) = (self.writer(), BytesMut::new());
-        let (mut payload, keeps_alive) = loop {
-            let unparsed = Bytes::copy_from_slice(&received);
-            let Some(head) = ResponseHead::take(&mut received, options.is_head).map_err(io::Error::other)? else {
-                if !read_more(&mut read, &mut received).await? {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                continue;
-            };
-            if head.status == StatusCode::SWITCHING_PROTOCOLS {
-                if !is_upgrade {
-                    return Err(io::Error::other(InvalidResponse::UnexpectedSwitch));
-                }
-                writer.send_raw(unparsed).await?;
-                return Ok(AfterResponse::Tunnel);
-            }
-            let original = unparsed.slice(..unparsed.len() - received.len());
-            if head.status.is_informational() {
-                writer.send_raw(original).await?;
-                continue;
-            }
-            let keeps_alive = options.keeps_alive && head.payload != Payload::UntilClose;
-            writer.send_raw(response_head(&original, keeps_alive)).await?;
-            break (head.payload, keeps_alive);
-        };
-        loop {
-            let unparsed = Bytes::copy_from_slice(&received);
-            let is_complete = loop {
-                match payload.take(&mut received).map_err(io::Error::other)? {
-                    Some(Piece::Data(_)) => {}
-                    end => break end.is_some(),
-                }
-            };
-            let parsed = unparsed.slice(..unparsed.len() - received.len());
-            if !parsed.is_empty() {
-                writer.send_raw(parsed).await?;
-            }
-            if is_complete {
-                return Ok(if keeps_alive { AfterResponse::Request } else { AfterResponse::Close });
-            }
+/// Forwards one response, and nothing that the host sends after it.
+pub(super) async fn forward_response(
+    mut writer: Writer<'_>,
+    mut read: ReadHalf<'_>,
+    is_upgrade: bool,
+    options: ResponseOptions,
+) -> io::Result<AfterExternal> {
+    let mut received = BytesMut::new();
+    let (mut payload, keeps_alive) = loop {
+        let unparsed = Bytes::copy_from_slice(&received);
+        let Some(head) = ResponseHead::take(&mut received, options.is_head).map_err(io::Error::other)? else {
             if !read_more(&mut read, &mut received).await? {
-                return payload.on_close().map(|()| AfterResponse::Close).map_err(io::Error::other);
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
+            continue;
+        };
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            if !is_upgrade {
+                return Err(io::Error::other(InvalidResponse::UnexpectedSwitch));
+            }
+            writer.send_raw(unparsed).await?;
+            return Ok(AfterExternal::Tunnel);
+        }
+        let original = unparsed.slice(..unparsed.len() - received.len());
+        if head.status.is_informational() {
+            writer.send_raw(original).await?;
+            continue;
+        }
+        let keeps_alive = options.keeps_alive && head.payload != Payload::UntilClose;
+        writer.send_raw(response_head(&original, keeps_alive)).await?;
+        break (head.payload, keeps_alive);
+    };
+    loop {
+        let unparsed = Bytes::copy_from_slice(&received);
+        let is_complete = loop {
+            match payload.take(&mut received).map_err(io::Error::other)? {
+                Some(Piece::Data(_)) => {}
+                end => break end.is_some(),
+            }
+        };
+        let parsed = unparsed.slice(..unparsed.len() - received.len());
+        if !parsed.is_empty() {
+            writer.send_raw(parsed).await?;
+        }
+        if is_complete {
+            return Ok(if keeps_alive { AfterExternal::Request } else { AfterExternal::Close });
+        }
+        if !read_more(&mut read, &mut received).await? {
+            return payload.on_close().map(|()| AfterExternal::Close).map_err(io::Error::other);
         }
     }
 }
@@ -239,7 +165,7 @@ fn to_service(target: &Uri, authority: &str) -> Uri {
 }
 
 /// The head for the host itself: its target has no authority (RFC 9112, section 3.2.1).
-fn head(parts: &Parts, is_upgrade: bool) -> Bytes {
+pub(super) fn request_head(parts: &Parts, is_upgrade: bool) -> Bytes {
     let mut head = BytesMut::with_capacity(1024);
     let target = request_head::target(parts);
     let version = if parts.version == Version::HTTP_10 { "1.0" } else { "1.1" };
@@ -269,7 +195,7 @@ fn head(parts: &Parts, is_upgrade: bool) -> Bytes {
 }
 
 /// Sends a body with its original framing: a declared length, or chunks.
-async fn send(body: Option<Http1Body>, mut write: WriteHalf<'_>) -> io::Result<()> {
+pub(super) async fn send_body(body: Option<Http1Body>, mut write: WriteHalf<'_>) -> io::Result<()> {
     let Some(mut body) = body else { return Ok(()) };
     let is_chunked = http_body::Body::size_hint(&body).exact().is_none();
     while let Some(frame) = body.frame().await {
@@ -305,11 +231,11 @@ mod tests {
             .header("accept", "*/*");
         let (parts, ()) = request.body(()).unwrap().into_parts();
         assert_eq!(
-            head(&parts, false),
+            request_head(&parts, false),
             "GET /a?b=c HTTP/1.1\r\nhost: api.example:3000\r\naccept: */*\r\nconnection: close\r\n\r\n"
         );
         let (without_path, ()) = Request::get("http://api.example?b=c").body(()).unwrap().into_parts();
-        assert!(head(&without_path, false).starts_with(b"GET /?b=c HTTP/1.1\r\n"));
+        assert!(request_head(&without_path, false).starts_with(b"GET /?b=c HTTP/1.1\r\n"));
         let target = to_service(&parts.uri, "orders.default.mesh:80");
         assert_eq!(target, "http://orders.default.mesh:80/a?b=c");
     }

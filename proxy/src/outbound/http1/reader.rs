@@ -1,26 +1,35 @@
 //! Reading side of an HTTP/1 connection: heads for the connection, bodies for the tasks that forward them.
 
-mod body;
-
-use std::future::poll_fn;
+use std::future::{Future, poll_fn};
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http_body::{Body, Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use starling_config::Limits;
 use starling_host::netns::Netns;
-use starling_http::Stream;
 use starling_http::http1::{HTTP2_PREFACE, Head, HeadScan, Payload, Piece};
+use starling_http::{Stream, headers};
 use starling_telemetry::Telemetry;
 use starling_telemetry::rejected::Rejected;
 use tokio::sync::Notify;
+use tokio::time::Sleep;
 
-use crate::outbound::peer_socket;
+use crate::outbound::attest;
+use crate::outbound::request_body::RequestBodyError;
 
-pub(crate) use body::Http1Body;
+/// Maximum size of pipelined requests that are read ahead while a request is served, in bytes.
+const MAX_READ_AHEAD: usize = 64 * 1024;
+/// Maximum size of an unused body that is read to keep its connection, in bytes.
+const MAX_SKIPPED_BODY: usize = 256 * 1024;
+/// Minimum and maximum interval between checks whether a client that half-closed its connection still waits for its
+/// response.
+const MIN_CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reading side of a connection. Its clones take turns: they never read at the same time.
 #[derive(Debug, Clone)]
@@ -76,15 +85,6 @@ pub(super) enum HeadError {
     /// The client speaks HTTP/2.
     Http2,
 }
-
-/// Maximum size of pipelined requests that are read ahead while a request is served, in bytes.
-const MAX_READ_AHEAD: usize = 64 * 1024;
-/// Maximum size of an unused body that is read to keep its connection, in bytes.
-const MAX_SKIPPED_BODY: usize = 256 * 1024;
-/// Minimum and maximum interval between checks whether a client that half-closed its connection still waits for its
-/// response.
-const MIN_CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether the data belongs to another protocol than HTTP/1. Its client may wait forever for a response to a head that
 /// never ends.
@@ -218,7 +218,7 @@ impl Reader {
             && tokio::time::timeout(MAX_CLOSE_CHECK_INTERVAL, self.wait_for_release()).await.is_err()
         {
             if let Stream::Plain(stream) = &*self.0.stream
-                && peer_socket::is_closed(stream, self.0.netns.as_deref()).await == Some(true)
+                && attest::is_client_closed(stream, self.0.netns.as_deref()).await == Some(true)
             {
                 return;
             }
@@ -241,7 +241,7 @@ impl Reader {
             let Stream::Plain(stream) = &*self.0.stream else { return };
             let mut check_interval = MIN_CLOSE_CHECK_INTERVAL;
             // A client on another host cannot be checked. It is taken to have disconnected.
-            while peer_socket::is_closed(stream, self.0.netns.as_deref()).await == Some(false) {
+            while attest::is_client_closed(stream, self.0.netns.as_deref()).await == Some(false) {
                 tokio::time::sleep(check_interval).await;
                 check_interval = (2 * check_interval).min(MAX_CLOSE_CHECK_INTERVAL);
             }
@@ -332,5 +332,119 @@ impl State {
 
     fn is_released(&self) -> bool {
         self.body_use == BodyUse::Abandoned || self.payload == Payload::Done
+    }
+}
+
+/// A request body, read while it is forwarded. If it is dropped before its end, the rest is skipped.
+#[derive(Debug)]
+pub(crate) struct Http1Body {
+    reader: Reader,
+    /// What remains of a declared length, in bytes.
+    remaining: Option<u64>,
+    has_ended: bool,
+    timeout: Duration,
+    telemetry: Arc<Telemetry>,
+    /// Runs while no data arrives.
+    read_timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Http1Body {
+    const fn new(reader: Reader, remaining: Option<u64>, timeout: Duration, telemetry: Arc<Telemetry>) -> Self {
+        Self { reader, remaining, has_ended: false, timeout, telemetry, read_timer: None }
+    }
+
+    pub(in crate::outbound) const fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    fn end(&mut self) {
+        self.has_ended = true;
+        self.reader.0.released.notify_waiters();
+    }
+
+    fn count_rejected(&self, error: RequestBodyError) -> RequestBodyError {
+        if let RequestBodyError::Rejected(why) = &error {
+            self.telemetry.on_rejected(*why);
+        }
+        error
+    }
+
+    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<Piece, RequestBodyError>> {
+        let reader = self.reader.clone();
+        let state = &mut *reader.lock();
+        loop {
+            if let Some(piece) =
+                state.payload.take(&mut state.read).map_err(|error| self.count_rejected(error.into()))?
+            {
+                if state.payload.is_done(&mut state.read) {
+                    self.end();
+                }
+                self.read_timer = None;
+                if let Piece::Data(data) = &piece {
+                    state.bytes_read += data.len() as u64;
+                }
+                return Poll::Ready(Ok(piece));
+            }
+            if state.body_use == BodyUse::Cancelled {
+                return Poll::Ready(Err(RequestBodyError::Truncated));
+            }
+            match reader.poll_more(state, cx) {
+                Poll::Ready(Ok(0)) => state.payload.on_close()?,
+                Poll::Ready(Ok(_)) => {}
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
+                Poll::Pending => {
+                    state.body_waker = Some(cx.waker().clone());
+                    let timeout = self.timeout;
+                    let read_timer = self.read_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+                    ready!(read_timer.as_mut().poll(cx));
+                    return Poll::Ready(Err(self.count_rejected(RequestBodyError::Rejected(Rejected::SlowBody))));
+                }
+            }
+        }
+    }
+}
+
+impl Body for Http1Body {
+    type Data = Bytes;
+    type Error = RequestBodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, RequestBodyError>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        Poll::Ready(match ready!(self.poll_piece(cx)) {
+            Ok(Piece::Data(data)) => {
+                if let Some(remaining) = &mut self.remaining {
+                    *remaining = remaining.saturating_sub(data.len() as u64);
+                }
+                Some(Ok(Frame::data(data)))
+            }
+            Ok(Piece::Trailers(trailers)) => Some(match headers::from_wire(trailers.headers, 0) {
+                Ok(headers) => Ok(Frame::trailers(headers)),
+                Err(_) => Err(RequestBodyError::Rejected(Rejected::BadBody)),
+            }),
+            Ok(Piece::End) => None,
+            Err(error) => Some(Err(error)),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl Drop for Http1Body {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.reader.lock().body_use = BodyUse::Abandoned;
+            self.reader.0.released.notify_waiters();
+        }
     }
 }

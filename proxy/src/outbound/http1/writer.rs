@@ -1,5 +1,6 @@
 //! Writing side of an HTTP/1 connection.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -7,21 +8,28 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
-use http::header::{self, HeaderMap};
+use http::header::HeaderMap;
 use http::response::Parts;
-use http::{Response, StatusCode, Version};
+use http::{Response, StatusCode, Version, header};
 use http_body::{Body, Frame};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::put_header;
 use starling_http::{Stream, WriteQueue};
+use starling_relay::SendTimeout;
 use starling_transport::drain::DrainHold;
 use tokio::time::Instant;
 
-use crate::outbound::http1::date;
 use crate::outbound::http1::reader::Reader;
-use crate::outbound::interim::InterimResponse;
-use crate::outbound::response_body::ResponseBody;
-use crate::slow_readers::SendTimeout;
+use crate::outbound::response::{InterimResponse, ResponseBody};
+
+/// Maximum size of the first piece of a body that is copied behind the head, in bytes.
+const MAX_COPIED_BODY: usize = 4096;
+
+/// Available body data is collected up to this size before it is written, in bytes.
+const WRITE_THRESHOLD: usize = 64 << 10;
+const CRLF: &[u8] = b"\r\n";
 
 /// Properties of a request that determine the format of its response.
 #[derive(Debug, Clone, Copy)]
@@ -71,14 +79,8 @@ enum BodyFraming {
     UntilClose,
 }
 
-/// Maximum size of the first piece of a body that is copied behind the head, in bytes.
-const MAX_COPIED_BODY: usize = 4096;
 /// A piece of a body; `None` is its end.
 type Next = Option<Result<Frame<Bytes>, HopBodyError>>;
-
-/// Available body data is collected up to this size before it is written, in bytes.
-const WRITE_THRESHOLD: usize = 64 << 10;
-const CRLF: &[u8] = b"\r\n";
 
 #[derive(Debug)]
 pub(super) struct Writer<'s> {
@@ -216,7 +218,7 @@ impl<'s> Writer<'s> {
     ///
     /// # Errors
     /// If the connection fails, or the client reads nothing for too long.
-    pub(super) async fn flush(&mut self) -> io::Result<()> {
+    async fn flush(&mut self) -> io::Result<()> {
         // Usually the socket accepts everything at once, and no timer is needed.
         while self.poll_flush(&mut Context::from_waker(Waker::noop()))?.is_pending() {
             let send_timeout = self.send_timeout;
@@ -301,7 +303,7 @@ fn encode_head(
     }
     if !parts.headers.contains_key(header::DATE) {
         head.put_slice(b"date: ");
-        date::write(&mut head);
+        write_date(&mut head);
         head.put_slice(CRLF);
     }
     match (keeps_alive, response_options.version) {
@@ -326,5 +328,35 @@ fn status_line(status: StatusCode) -> BytesMut {
 fn write_headers(head: &mut BytesMut, headers: &HeaderMap) {
     for (name, value) in headers {
         put_header(head, name.as_str().as_bytes(), value.as_bytes());
+    }
+}
+
+thread_local! {
+    /// Formatted once a second: the second, and its text.
+    static CURRENT_DATE: RefCell<(i64, String)> = const { RefCell::new((i64::MIN, String::new())) };
+}
+
+/// Appends the current date in the format of HTTP (RFC 9110, section 5.6.7).
+fn write_date(head: &mut BytesMut) {
+    let now = Timestamp::now();
+    CURRENT_DATE.with_borrow_mut(|(second, text)| {
+        if *second != now.as_second() {
+            *second = now.as_second();
+            *text = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).unwrap_or_default();
+        }
+        head.put_slice(text.as_bytes());
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn date_is_an_imf_fixdate() {
+        let mut head = BytesMut::new();
+        write_date(&mut head);
+        let text = std::str::from_utf8(&head).unwrap();
+        assert_eq!((text.len(), &text[3..5], &text[25..]), ("Sun, 06 Nov 1994 08:49:37 GMT".len(), ", ", " GMT"));
     }
 }

@@ -18,11 +18,10 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use crate::relay::ActivityTracker;
-use crate::state::ProxyState;
+use crate::ActivityTracker;
 
 /// Maximum size of a UDP datagram, in bytes.
-pub(crate) const MAX_DATAGRAM_BYTES: usize = u16::MAX as usize;
+const MAX_DATAGRAM_BYTES: usize = u16::MAX as usize;
 
 thread_local! {
     /// Receive buffer that all sockets of a shard share, so that an idle flow needs no memory.
@@ -31,7 +30,7 @@ thread_local! {
 
 /// Receives the next datagram. `receive` reads it into the buffer and returns its length with additional data.
 /// Cancel-safe.
-pub(crate) async fn receive<R>(
+pub async fn receive<R>(
     socket: &UdpSocket,
     receive: impl Fn(&mut [u8]) -> io::Result<(usize, R)> + Send,
 ) -> io::Result<(Bytes, R)> {
@@ -55,35 +54,46 @@ pub(crate) async fn receive<R>(
     }
 }
 
+/// State of the node when a flow begins.
+#[derive(Debug, Clone, Copy)]
+pub struct FlowSettings<'t> {
+    /// Counts sent and dropped datagrams.
+    pub telemetry: &'t Telemetry,
+    /// Time without a datagram after which the flow ends (`limits.flow_timeout`).
+    pub idle_timeout: Duration,
+    /// Whether the node drains.
+    pub is_draining: bool,
+}
+
 /// Datagrams from a local application.
-pub(crate) trait Source: Send {
+pub trait Source: Send {
     /// Receives the next datagram; `None` if the application is gone. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
 /// Datagrams to a local application.
-pub(crate) trait Sink: Send {
+pub trait Sink: Send {
     /// Sends a datagram, or drops it. Breaks if the application is gone.
     fn deliver(&mut self, datagram: Bytes) -> impl Future<Output = ControlFlow<()>> + Send;
 }
 
-/// Relays datagrams in both directions, until `limits.flow_timeout` passes without one, the application is gone, or the
+/// Relays datagrams in both directions, until the idle timeout passes without one, the application is gone, or the
 /// remote node ends the flow.
 ///
 /// `drain_hold` delays the end of the node only while datagrams arrive, and not at all once the node drains: each query
 /// to a DNS server is a flow, and there is always another one.
-pub(crate) async fn relay(
-    state: &ProxyState,
+pub async fn relay(
+    FlowSettings { telemetry, idle_timeout, is_draining }: FlowSettings<'_>,
     counts: &ByteCounts,
     (mut source, mut sink): (impl Source, impl Sink),
     (send, recv): (SendHalf, RecvHalf),
     drain_hold: &DrainHold,
 ) -> Result<(), StreamError> {
     let _idle = drain_hold.release();
-    let drain_hold = Some(drain_hold).filter(|_| !state.drain.is_started());
+    let drain_hold = Some(drain_hold).filter(|_| !is_draining);
     let (idle_timer, activity) = (IdleTimer::new(), ActivityTracker::new(recv.connection().clone()));
     let (datagram_send, datagram_recv) = recv.datagrams().unzip();
-    let mut outgoing = Outgoing { stream: send, datagrams: datagram_send, telemetry: &state.telemetry };
+    let mut outgoing = Outgoing { stream: send, datagrams: datagram_send, telemetry };
     let mut incoming = Incoming { stream: recv, datagrams: datagram_recv, reader: Reader::default() };
     // The directions run independently: if one waited for the other, both ends could wait for each other.
     let sending = async {
@@ -103,7 +113,7 @@ pub(crate) async fn relay(
             if sink.deliver(datagram).await.is_break() {
                 break;
             }
-            incoming.count_dropped(state);
+            incoming.count_dropped(telemetry);
         }
         Ok(())
     };
@@ -111,9 +121,9 @@ pub(crate) async fn relay(
         result = sending => result,
         result = receiving => result,
         never = activity.track(counts, drain_hold) => match never {},
-        () = idle_timer.wait_until_idle(state.limits.load().flow_timeout) => Ok(()),
+        () = idle_timer.wait_until_idle(idle_timeout) => Ok(()),
     };
-    incoming.count_dropped(state);
+    incoming.count_dropped(telemetry);
     if result.is_ok() {
         let _ = outgoing.stream.finish();
     }
@@ -188,9 +198,9 @@ impl Incoming {
     }
 
     /// Counts datagrams that were dropped because they arrived faster than they were read.
-    fn count_dropped(&self, state: &ProxyState) {
+    fn count_dropped(&self, telemetry: &Telemetry) {
         let dropped = self.datagrams.as_ref().map_or(0, DatagramRecv::take_dropped);
-        state.telemetry.on_dropped(DroppedDatagram::QueueFull, dropped);
+        telemetry.on_dropped(DroppedDatagram::QueueFull, dropped);
     }
 }
 

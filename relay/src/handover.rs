@@ -13,15 +13,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_proto::mesh::v1;
 use starling_proto::{SpiffeId, frame};
 use starling_telemetry::{ByteCounts, Telemetry};
-use starling_transport::{Connection, ConnectionPool, PoolTarget, RecvHalf, SendHalf, StreamError};
+use starling_transport::{Connection, ConnectionPool, MalformedStream, PoolTarget, RecvHalf, SendHalf, StreamError};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
-use crate::relay::ActivityTracker;
-use crate::relay::hop::Successor;
+use crate::ActivityTracker;
 
 /// Number of bytes relayed, in both directions, that justifies another handshake.
 const MIN_RELAYED: u64 = 16 << 20;
@@ -31,18 +33,33 @@ const MIN_RELAYED_BY_SERVER: u64 = MIN_RELAYED / 4;
 /// Time to wait for the response of the server's node. On timeout the relay stays where it is.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) enum Handover {
+/// Maximum number of handovers per node. Each takes a connection and a file descriptor. Further relays stay on QUIC.
+const MAX_HANDOVERS: usize = 256;
+
+/// The part that this node has in the handover of a relay.
+pub enum Handover {
     /// The node of the client, which starts the handover.
     Client(Box<HandoverClient>),
     /// The node of the server.
-    Server { handovers: Arc<Handovers>, caller: SpiffeId, relay: u64 },
+    Server {
+        /// The handovers of this node.
+        handovers: Arc<Handovers>,
+        /// Identity of the client's node.
+        caller: SpiffeId,
+        /// Number that the client's node gave the relay.
+        relay: u64,
+    },
 }
 
 /// What the client's node needs to start a handover.
-pub(crate) struct HandoverClient {
+pub struct HandoverClient {
+    /// The handovers of this node.
     pub handovers: Arc<Handovers>,
+    /// Dials the dedicated connection.
     pub pool: ConnectionPool,
+    /// Counts the handover.
     pub telemetry: Arc<Telemetry>,
+    /// The server's node.
     pub target: PoolTarget,
     /// Head of the original stream. It identifies the relay.
     pub head: v1::StreamHeader,
@@ -142,9 +159,6 @@ type Halves = (SendHalf, RecvHalf);
 /// Relays by identity of the client's node and the number that it assigned.
 type Relays = BTreeMap<(SpiffeId, u64), oneshot::Sender<Halves>>;
 
-/// Maximum number of handovers per node. Each takes a connection and a file descriptor. Further relays stay on QUIC.
-const MAX_HANDOVERS: usize = 256;
-
 /// Relays of this node that were, or can be, handed over.
 #[derive(Debug, Default)]
 pub struct Handovers {
@@ -191,5 +205,134 @@ impl Handovers {
             Some(waiting) => waiting.send(stream).err(),
             None => Some(stream),
         }
+    }
+}
+
+/// Receiving half of a stream that continues another one.
+pub(super) struct Successor {
+    pub(super) recv: RecvHalf,
+    /// Number of bytes on the previous stream.
+    after: u64,
+}
+
+/// Reads the hop side of a relay: a stream, and after a handover a second one that continues it.
+pub(super) struct HopSource {
+    recv: RecvHalf,
+    received: u64,
+    /// Delivers the successor; `None` if there will be none, or it has arrived.
+    successor_channel: Option<oneshot::Receiver<Result<Successor, StreamError>>>,
+    successor: Option<Successor>,
+}
+
+impl HopSource {
+    /// `received` is the number of bytes that were read from `recv` before.
+    pub(super) fn new(recv: RecvHalf, received: u64) -> Self {
+        Self { recv, received, successor_channel: None, successor: None }
+    }
+
+    /// Enables a handover. Returns the channel for the successor.
+    pub(super) fn enable_handover(&mut self) -> oneshot::Sender<Result<Successor, StreamError>> {
+        let (sender, successor_channel) = oneshot::channel();
+        self.successor_channel = Some(successor_channel);
+        sender
+    }
+
+    pub(super) const fn connection(&self) -> &Connection {
+        self.recv.connection()
+    }
+
+    /// Reads the next bytes; `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, StreamError> {
+        loop {
+            if let Some(successor) = self.successor.take_if(|successor| successor.after == self.received) {
+                // Dropping the previous stream tells the peer that it was read completely.
+                self.recv = successor.recv;
+            }
+            tokio::select! {
+                biased;
+                bytes = self.recv.read_raw(MAX_READ_SIZE) => {
+                    let bytes = bytes?;
+                    if bytes.is_none() && self.successor.is_some() {
+                        return Err(MalformedStream::Truncated("a stream that another one continues").into());
+                    }
+                    self.received += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                    return Ok(bytes);
+                }
+                successor = receive_from(&mut self.successor_channel) => {
+                    self.successor_channel = None;
+                    self.successor = successor.transpose()?;
+                }
+            }
+        }
+    }
+}
+
+/// Writes the hop side of a relay.
+pub(super) struct HopSink {
+    send: SendHalf,
+    sent: u64,
+    successor_channel: Option<oneshot::Receiver<SendHalf>>,
+    /// Ends when the peer has read the previous stream completely. Dropping that stream earlier would lose data.
+    previous: Option<JoinHandle<()>>,
+}
+
+impl HopSink {
+    pub(super) const fn new(send: SendHalf) -> Self {
+        Self { send, sent: 0, successor_channel: None, previous: None }
+    }
+
+    /// Enables a handover. Returns the channel for the successor.
+    pub(super) fn enable_handover(&mut self) -> oneshot::Sender<SendHalf> {
+        let (sender, successor_channel) = oneshot::channel();
+        self.successor_channel = Some(successor_channel);
+        sender
+    }
+
+    pub(super) async fn send(&mut self, bytes: Bytes) -> Result<(), StreamError> {
+        self.sent += bytes.len() as u64;
+        self.send.write_raw(bytes).await
+    }
+
+    /// Waits for a successor. Never returns if there is none.
+    pub(super) async fn successor(&mut self) -> SendHalf {
+        let successor = receive_from(&mut self.successor_channel).await;
+        self.successor_channel = None;
+        match successor {
+            Some(successor) => successor,
+            None => pending().await,
+        }
+    }
+
+    pub(super) async fn hand_over(&mut self, mut successor: SendHalf) -> Result<(), StreamError> {
+        successor.send_head(&v1::TakeOver { after: self.sent }).await?;
+        let previous = std::mem::replace(&mut self.send, successor);
+        self.previous = Some(tokio::spawn(async move {
+            let _ = previous.stopped().await;
+        }));
+        Ok(())
+    }
+
+    /// Ends the stream after everything was written.
+    pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
+        if let Some(successor) = self.successor_channel.take().and_then(|mut channel| channel.try_recv().ok()) {
+            self.hand_over(successor).await?;
+        }
+        self.send.finish()
+    }
+
+    /// Waits until the peer has received everything, or has stopped reading.
+    pub(super) async fn wait_until_received(&mut self) {
+        if let Some(previous) = self.previous.take() {
+            let _ = previous.await;
+        }
+        let _ = self.send.stopped().await;
+    }
+}
+
+/// Receives the value of a channel; `None` if its sender was dropped. Never returns if there is no channel.
+async fn receive_from<T>(channel: &mut Option<oneshot::Receiver<T>>) -> Option<T> {
+    match channel {
+        Some(channel) => channel.await.ok(),
+        None => pending().await,
     }
 }

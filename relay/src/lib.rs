@@ -1,40 +1,49 @@
-//! Relays opaque bytes between a local connection and a hop stream. The two directions run and close independently.
+//! Relays between a local connection and a hop stream, without reading what they carry.
+//!
+//! - [`relay`]: opaque bytes; the two directions run and close independently
+//! - [`Handover`]: moves a busy relay from QUIC to a TCP connection of its own
+//! - [`datagrams`]: UDP flows
+//! - [`SlowReaders`]: timeouts for clients that do not read
 
-mod activity;
-mod ends;
+pub mod datagrams;
 mod handover;
-mod hop;
-mod http2;
-mod stream;
-mod tcp;
-mod tls;
+mod local;
+mod slow_readers;
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
 use starling_transport::drain::DrainHold;
-use starling_transport::{RecvHalf, SendHalf, StreamError};
+use starling_transport::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
+use tokio::sync::Notify;
 
-use self::ends::MAX_BUFFERS;
-use self::handover::Successors;
-use self::hop::{HopSink, HopSource};
-
-pub(crate) use activity::ActivityTracker;
-pub(crate) use ends::{Sink, Source};
+use self::handover::{HopSink, HopSource, Successors};
+use self::local::MAX_BUFFERS;
 pub use handover::Handovers;
-pub(crate) use handover::{Handover, HandoverClient};
-pub(crate) use http2::{SendDataError, http2_ends, send_data, send_data_within};
-pub(crate) use stream::stream_ends;
+pub use handover::{Handover, HandoverClient};
+pub use local::{Sink, Source, http2_ends, stream_ends};
+pub use slow_readers::{SendDataError, SendTimeout, SlowReaders, send_data, send_data_within};
 
+/// Number of bytes after which other tasks of the shard get a turn, even if more are available. Relaying them takes
+/// about 0.1 ms.
+const MAX_BYTES_PER_TURN: usize = 64 << 10;
+
+/// Interval without data after which a tunnel is idle. Detecting it takes up to twice as long.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a relay failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RelayError {
+pub enum RelayError {
     /// The local connection failed.
     #[error("local connection: {0}")]
     Local(#[source] io::Error),
@@ -46,7 +55,7 @@ pub(crate) enum RelayError {
 impl RelayError {
     /// Code for the access log.
     #[must_use]
-    pub(crate) fn code(&self) -> ErrorCode {
+    pub fn code(&self) -> ErrorCode {
         match self {
             Self::Local(_) => ErrorCode::Cancelled,
             Self::Hop(error) => error.code(),
@@ -62,7 +71,7 @@ impl From<RelayError> for Failure {
 
 /// Records the end of a relay. Returns the error code of a failure. A client or an application that closes its
 /// connection early is not a failure: many protocols end like that.
-pub(crate) fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<Failure>>) -> Option<ErrorCode> {
+pub fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<Failure>>) -> Option<ErrorCode> {
     match result.map_err(Into::into) {
         Err(failure) if failure.code != ErrorCode::Cancelled => {
             observer.fail(failure.code, &failure);
@@ -76,7 +85,7 @@ pub(crate) fn record_end(observer: &mut RequestObserver, result: Result<(), impl
 }
 
 /// Relays bytes after an application has switched to another protocol, and records the end.
-pub(crate) async fn relay_switched(
+pub async fn relay_switched(
     ends: (impl Source, impl Sink),
     early: Bytes,
     streams: (SendHalf, RecvHalf),
@@ -96,7 +105,7 @@ pub(crate) async fn relay_switched(
 ///
 /// # Errors
 /// The first error.
-pub(crate) async fn relay(
+pub async fn relay(
     (mut source, mut sink): (impl Source, impl Sink),
     early: Bytes,
     (send, recv): (SendHalf, RecvHalf),
@@ -161,10 +170,6 @@ pub(crate) async fn relay(
     }
     result
 }
-
-/// Number of bytes after which other tasks of the shard get a turn, even if more are available. Relaying them takes
-/// about 0.1 ms.
-const MAX_BYTES_PER_TURN: usize = 64 << 10;
 
 /// Bytes relayed in one direction since the last yield.
 #[derive(Default)]
@@ -240,6 +245,56 @@ async fn relay_from_hop(
             // The peer may have disconnected already. The other direction reports that.
             sink.end().await;
             return Ok(());
+        }
+    }
+}
+
+/// Counts an active tunnel as a request of its connection. The connection then probes a silent path, so that a tunnel
+/// over a lost path breaks after about 1 s, not after the idle timeout of the connection. An idle tunnel costs nothing.
+#[derive(Debug)]
+struct ActivityTracker {
+    connection: Mutex<Connection>,
+    active: AtomicBool,
+    wake: Notify,
+}
+
+impl ActivityTracker {
+    fn new(connection: Connection) -> Self {
+        Self { connection: Mutex::new(connection), active: AtomicBool::new(false), wake: Notify::new() }
+    }
+
+    fn move_to(&self, connection: &Connection) {
+        connection.clone_into(&mut self.connection.lock());
+    }
+
+    fn begin_request(&self) -> OutstandingRequest {
+        self.connection.lock().begin_request()
+    }
+
+    /// Reports that data is, or is about to be, transferred.
+    #[inline]
+    fn on_data(&self) {
+        if !self.active.load(Ordering::Relaxed) && !self.active.swap(true, Ordering::Relaxed) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Counts the tunnel as a request, and `drain_hold` as work that delays the end of the node, while `counts`
+    /// increase. Never returns: poll it together with the transfer.
+    async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>) -> Infallible {
+        loop {
+            self.wake.notified().await;
+            let _active = drain_hold.map(DrainHold::again);
+            let mut last_total = counts.total();
+            loop {
+                let _request = self.begin_request();
+                tokio::time::sleep(IDLE_INTERVAL).await;
+                let total = counts.total();
+                if std::mem::replace(&mut last_total, total) == total {
+                    break;
+                }
+            }
+            self.active.store(false, Ordering::Relaxed);
         }
     }
 }
