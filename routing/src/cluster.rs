@@ -202,14 +202,13 @@ impl Cluster {
 
     /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
     /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
-    pub fn pick_for_session<'a>(
-        &self,
-        session: &Session,
-        wanted: impl Into<PickOptions<'a>>,
-        avoid: impl Fn(&Endpoint) -> bool,
-        now: Instant,
-    ) -> Option<Pick> {
-        LoadBalancer::new(self, wanted.into(), &avoid, now).pick_for_session(session)
+    pub fn pick_for_session(&self, session: &Session, exclude: &[EndpointKey], now: Instant) -> Option<Pick> {
+        let now = self.refresh_summary(now);
+        let panic = self.summary.is_in_panic_mode();
+        let usable = self.entries[..self.ready]
+            .iter()
+            .filter(|entry| (panic || entry.stats().breaker().is_closed()) && !exclude.contains(&entry.endpoint().key));
+        Some(Pick::new(session.choose(usable)?.clone(), self.timeline, now, 0, false))
     }
 
     /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.

@@ -8,23 +8,20 @@ use shuttle::thread;
 use starling_proto::mesh::v1;
 use starling_proto::{NodeId, Priority};
 
-use crate::circuit_breaker::{
-    CircuitBreaker, CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, RemoteTripOutcome, Trip,
-};
+use crate::circuit_breaker::{CircuitBreaker, CircuitBreakerPolicy, CircuitBreakerState, RemoteTripOutcome, Trip};
 use crate::hedging::HedgeBudget;
 use crate::retry_budget::{DownstreamReports, DownstreamRetryRate};
 use crate::service_stats::{LatencyMin, ServiceBaseline};
+use crate::sliding_window::Counts;
 use crate::sync::AtomicU32;
-use crate::sync::Ordering::Relaxed;
+use crate::sync::Ordering::{Relaxed, SeqCst};
 use crate::testing::{cluster, epoch, rng};
 use crate::{ClientThrottle, ConcurrencyLimit, ConcurrencyLimiter, LoadMeter, Outcome, RetryBudget, Timeline};
 
 const S: Duration = Duration::from_secs(1);
-
 const MS: Duration = Duration::from_millis(1);
 /// Fewer interleavings, since each run first feeds many samples.
 const ORDERS: usize = 500;
-
 const SECOND_NANOS: u64 = 1_000_000_000;
 
 fn in_many_orders(test: impl Fn() + Send + Sync + Copy + 'static) {

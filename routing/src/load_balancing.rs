@@ -8,7 +8,7 @@ use starling_proto::{Balance, Endpoint, EndpointKey};
 
 use crate::entry::EndpointLoad;
 use crate::locality::PriorityLevel;
-use crate::{Cluster, Entry, Pick, PickError, Session};
+use crate::{Cluster, Entry, Pick, PickError};
 
 /// Endpoints compared for each request. More find the best one sooner, but make callers with the same reports choose
 /// the same endpoint. Measured in docs/decisions/0022.
@@ -75,14 +75,6 @@ impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
         #[allow(clippy::cast_possible_truncation)]
         let jitter = random as u16;
         Ok(Pick::new(entry.clone(), self.cluster.timeline, self.now, jitter, trial))
-    }
-
-    /// See [`Cluster::pick_for_session`].
-    pub(crate) fn pick_for_session(&self, session: &Session) -> Option<Pick> {
-        let ready = self.cluster.entries[..self.cluster.ready].iter();
-        let chosen = session.choose(ready.filter(|entry| self.passes(entry) && !self.excludes(entry)))?;
-        let is_allowed = self.admission(chosen) == Admission::Allowed;
-        is_allowed.then(|| Pick::new(chosen.clone(), self.cluster.timeline, self.now, 0, false))
     }
 
     /// Slow path: ranks all endpoints and samples two of the best (reservoir sampling).

@@ -63,7 +63,7 @@ mod tests {
     }
 
     fn places(cluster: &Cluster, exclude: &[EndpointKey]) -> Vec<EndpointKey> {
-        let pick = |session| cluster.pick_for_session(&session, exclude, |_| false, epoch()).unwrap();
+        let pick = |session| cluster.pick_for_session(&session, exclude, epoch()).unwrap();
         keys().map(|session| pick(session).endpoint().key.clone()).collect()
     }
 
@@ -87,7 +87,7 @@ mod tests {
         let cluster = cluster(3, epoch());
         for entry in cluster.entries() {
             let session = Session::Endpoint(endpoint_tag(entry.endpoint()));
-            let pick = |exclude| cluster.pick_for_session(&session, exclude, |_| false, epoch());
+            let pick = |exclude| cluster.pick_for_session(&session, exclude, epoch());
             let key = entry.endpoint().key.clone();
             assert_eq!(pick(&[][..]).unwrap().endpoint().key, key);
             assert!(pick(&[key][..]).is_none());

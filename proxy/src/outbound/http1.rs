@@ -399,7 +399,10 @@ impl Connection {
                 .await;
         }
         // The host may respond before it has read the whole body, whose rest would then pass for the next request.
-        let keeps_alive = options.keeps_alive && options.version == Version::HTTP_11 && body.is_none();
+        let keeps_alive = options.keeps_alive
+            && options.version == Version::HTTP_11
+            && body.is_none()
+            && !headers::list_contains(&parts.headers, headers::PROXY_CONNECTION, "close");
         let options = ResponseOptions { keeps_alive, ..options };
         let (read, write) = dialed.stream.split();
         let mut sending = Box::pin(external::send_body(body, write));
@@ -515,5 +518,5 @@ fn switch_to(parts: &Parts) -> Option<Bytes> {
     let is_single_protocol = upgrade.as_bytes().splitn(2, |byte| *byte == b'/').all(is_token);
     let is_valid =
         is_requested && is_single_protocol && parts.version == Version::HTTP_11 && parts.method != Method::CONNECT;
-    is_valid.then(|| Bytes::copy_from_slice(upgrade.as_bytes()))
+    is_valid.then(|| upgrade.as_bytes().to_ascii_lowercase().into())
 }

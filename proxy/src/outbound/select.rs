@@ -25,8 +25,8 @@ const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time before the next attempt. It doubles each time: a node that is back may have no program yet.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Chooses an endpoint: that of the session, if there is one and it can be used. Endpoints whose connection is silent, or
-/// whose node was unreachable just now, are avoided while there are others.
+/// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
+/// others. A session waits for its endpoint instead, since the others do not know it.
 ///
 /// `may_probe`: the request can be retried if it fails, so it may test an endpoint that failed before.
 pub(super) fn pick(
@@ -37,7 +37,7 @@ pub(super) fn pick(
     may_probe: bool,
 ) -> Result<Pick, Failure> {
     let (avoid, now) = (|endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe), Instant::now());
-    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, avoid, now)) {
+    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, now)) {
         return Ok(pick);
     }
     let picked = cluster.pick(PickOptions { exclude, may_probe }, avoid, &mut context.rng(), now);
@@ -178,8 +178,9 @@ impl ReconnectWait {
         failure: Failure,
         deadline: Option<Instant>,
     ) -> Result<Arc<Cluster>, Failure> {
-        let may_return =
-            context.state.started.elapsed() < START_PERIOD || has_announced_stop(context, endpoint, failure.code);
+        let is_unreached = matches!(failure.code, ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout);
+        let may_return = (is_unreached && context.state.started.elapsed() < START_PERIOD)
+            || has_announced_stop(context, endpoint, failure.code);
         if failure.code.processed() != Processed::No || !may_return {
             return Err(failure);
         }
