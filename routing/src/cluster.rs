@@ -38,8 +38,8 @@ const MIN_ATTEMPT_LATENCIES: u32 = 3;
 
 const SECOND: u64 = 1_000_000_000;
 /// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
-const REFRESH_INTERVAL: u64 = 50_000_000;
-const REFRESH_INTERVAL_PER_ENDPOINT: u64 = 250_000;
+const SUMMARY_INTERVAL: u64 = 50_000_000;
+const SUMMARY_INTERVAL_PER_ENDPOINT: u64 = 250_000;
 /// An endpoint is hot if its requests in flight exceed this quantile of all known ones (Prequal, NSDI'24, section 4:
 /// `Q_RIF`, there 0.84; measured in docs/decisions/0022).
 const HOT_QUANTILE: f64 = 0.9;
@@ -446,7 +446,7 @@ impl ClusterSummary {
         if now < due && self.version.load(Relaxed) == version {
             return;
         }
-        let next = now + REFRESH_INTERVAL + REFRESH_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
+        let next = now + SUMMARY_INTERVAL + SUMMARY_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
         let mine = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
         if mine || self.version.load(Relaxed) != version {
             self.refresh(cluster, now);

@@ -29,17 +29,18 @@ const NOT_SEEN: u64 = u64::MAX;
 /// Time for which a load report counts as current.
 pub const LOAD_REPORT_TTL: Duration = Duration::from_millis(500);
 
-/// Ticks are nanoseconds shifted by this: 65 us. They wrap after three days, and can be compared over half of that.
+/// Ticks of a [`StallTimer`] are nanoseconds shifted by this: 65 us. They wrap after three days, and can be compared
+/// over half of that.
 const TICK_SHIFT: u32 = 16;
 /// An endpoint is stalled after this many times the current latency without a response,
 const STALL_LATENCY_FACTOR: u64 = 2;
 /// and not before this time, to tolerate scheduling delays.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(5);
 /// After this time without waiting requests, earlier ones are ignored.
-const MAX_IDLE: Duration = Duration::from_secs(10);
+const MAX_STALL_IDLE: Duration = Duration::from_secs(10);
 
 /// Fraction of its share that a new endpoint gets at once.
-const INITIAL_FRACTION: f64 = 0.1;
+const SLOW_START_FRACTION: f64 = 0.1;
 
 /// Statistics of one endpoint, shared by worker threads; atomics only. The fields that load balancing reads fit one
 /// cache line.
@@ -408,7 +409,7 @@ impl StallTimer {
     /// A request is sent. `alone`: no other is waiting.
     fn on_begin(&self, alone: bool, now: u64) {
         let lasts = self.elapsed(now);
-        if lasts == 0 || (alone && lasts > nanos(MAX_IDLE)) {
+        if lasts == 0 || (alone && lasts > nanos(MAX_STALL_IDLE)) {
             self.0.store(ticks(now), Relaxed);
         }
     }
@@ -455,7 +456,7 @@ fn slow_start_fraction(first_seen: u64, over: Duration, now: u64) -> f64 {
         return 1.0;
     }
     let age = now.saturating_sub(first_seen).min(over);
-    INITIAL_FRACTION + (1.0 - INITIAL_FRACTION) * (age as f64 / over as f64)
+    SLOW_START_FRACTION + (1.0 - SLOW_START_FRACTION) * (age as f64 / over as f64)
 }
 
 #[cfg(test)]
@@ -521,9 +522,9 @@ mod tests {
         silence.on_begin(false, 20 * MS);
         silence.cancel(20 * MS);
         assert!(silence.elapsed(30 * MS) > 19 * MS, "another one is owed");
-        let later = 10 * MS + nanos(MAX_IDLE) + MS;
+        let later = 10 * MS + nanos(MAX_STALL_IDLE) + MS;
         silence.on_begin(false, later);
-        assert!(silence.elapsed(later) > nanos(MAX_IDLE), "somebody has waited all the time");
+        assert!(silence.elapsed(later) > nanos(MAX_STALL_IDLE), "somebody has waited all the time");
         silence.on_begin(true, later);
         assert_eq!(silence.elapsed(later), 0);
     }

@@ -25,10 +25,10 @@ const AVERAGE_SIZE: u32 = 16;
 /// Share of long requests whose callers leave from which on they are taken to have a timeout.
 const MIN_LEFT_SHARE: u32 = SCALE / 4;
 /// Cancelled requests that were shorter show no timeout: a user may have closed a page.
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+const MIN_CALLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Share from which on long polls are common.
-const COMMON_SHARE: u32 = SCALE / 4;
+const MIN_LONG_POLL_SHARE: u32 = SCALE / 4;
 
 /// Concurrency limit of one local instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -309,7 +309,7 @@ impl CallerTimeout {
     /// A request without a declared deadline ended after `waited` nanoseconds. Of two concurrent updates one may be lost.
     fn on_end(&self, is_answered: bool, waited: u64) {
         let (left, after) = (self.left.load(Relaxed), self.after.load(Relaxed));
-        if !is_answered && waited >= nanos(MIN_TIMEOUT) {
+        if !is_answered && waited >= nanos(MIN_CALLER_TIMEOUT) {
             self.left.store(left - left / AVERAGE_SIZE + SCALE / AVERAGE_SIZE, Relaxed);
             let mean = if after == 0 { waited } else { after - after / 16 + waited / 16 };
             self.after.store(mean, Relaxed);
@@ -340,7 +340,7 @@ impl LongPollShare {
     }
 
     fn is_common(&self) -> bool {
-        self.0.load(Relaxed) >= COMMON_SHARE
+        self.0.load(Relaxed) >= MIN_LONG_POLL_SHARE
     }
 }
 

@@ -12,7 +12,7 @@ pub const DEFAULT_RETRY_PERCENT: u32 = 20;
 /// Minimum retry budget, so that a service with few requests can retry, too.
 pub const MIN_RETRIES_PER_SECOND: u64 = 1;
 
-/// Seconds that count as recent.
+/// Seconds of downstream reports that count as recent.
 const RECENT_SECONDS: u64 = 2;
 /// Minimum increase, in permille, that counts as rising. Nodes below differ by less.
 const MIN_RISE: u64 = 5;
@@ -24,7 +24,7 @@ const AVERAGE_SIZE: u32 = 8;
 /// on an old report for ever, each adding to it.
 const MAX_TIERS: u32 = 8;
 
-const MAX_COUNT: u64 = (1 << 16) - 1;
+const MAX_REPORTS: u64 = (1 << 16) - 1;
 /// Larger reports are capped, so the sum fits.
 const MAX_PERMILLE: u32 = 1_000;
 
@@ -186,7 +186,7 @@ pub(crate) struct DownstreamSummary {
 
 /// Adds a report to a second, unless that has 65,535.
 fn add(second: u64, permille: u64) -> Option<u64> {
-    (second & MAX_COUNT < MAX_COUNT).then_some(second + 1 + (permille << 16))
+    (second & MAX_REPORTS < MAX_REPORTS).then_some(second + 1 + (permille << 16))
 }
 
 impl DownstreamReports {
@@ -223,7 +223,7 @@ impl DownstreamReports {
     /// Mean of the reports in a second, rounded up; `None` without reports.
     fn mean(&self, number: u64) -> Option<u64> {
         let second = self.seconds.get(number);
-        let (sum, count) = (second >> 16, second & MAX_COUNT);
+        let (sum, count) = (second >> 16, second & MAX_REPORTS);
         (count > 0).then(|| sum.div_ceil(count))
     }
 }
@@ -468,10 +468,10 @@ mod tests {
         }
 
         #[test]
-        fn full_second_ignores_further_reports(count in MAX_COUNT - 2..=MAX_COUNT) {
+        fn full_second_ignores_further_reports(count in MAX_REPORTS - 2..=MAX_REPORTS) {
             let most = u64::from(MAX_PERMILLE);
             let next = add((most * count) << 16 | count, most);
-            prop_assert_eq!(next, (count < MAX_COUNT).then_some((most * (count + 1)) << 16 | (count + 1)));
+            prop_assert_eq!(next, (count < MAX_REPORTS).then_some((most * (count + 1)) << 16 | (count + 1)));
         }
     }
 }
