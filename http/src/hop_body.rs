@@ -1,9 +1,10 @@
-//! A body received from another node, as an [`http_body::Body`].
+//! Bodies on the hop between nodes: a received one as an [`http_body::Body`], and the coalescing of small pieces that
+//! are sent.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame as BodyFrame, SizeHint};
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
@@ -11,14 +12,19 @@ use starling_transport::{Frame, RecvHalf, StreamError};
 
 use crate::headers;
 
+/// Pieces of at least this size are sent as they are, in bytes.
+pub const COALESCE_THRESHOLD: usize = 1024;
+/// Size at which a coalesced write is complete, in bytes. The last piece can exceed it.
+pub const MAX_COALESCED: usize = 16 * 1024;
+
 /// Receives events of a body. Each method is called at most once, except `on_data`.
 pub trait BodyObserver {
     /// A piece of this many bytes was received.
     fn on_data(&mut self, bytes: usize);
     /// Trailers were received. The observer may change their values.
     fn on_trailers(&mut self, _: &mut [v1::Header]) {}
-    /// The body is complete. `load` is the load that the peer reported, if any.
-    fn on_end(&mut self, load: Option<v1::Load>);
+    /// The body is complete.
+    fn on_end(&mut self);
     /// The body ended early.
     fn on_failure(&mut self, error: &HopBodyError);
 }
@@ -93,7 +99,7 @@ impl<O: BodyObserver> HopBody<O> {
 
     /// A body without content.
     pub fn empty(mut observer: O) -> Self {
-        observer.on_end(None);
+        observer.on_end();
         Self { recv: None, remaining: RemainingLength(Some(0)), read_ahead: None, observer }
     }
 
@@ -111,15 +117,15 @@ impl<O: BodyObserver> HopBody<O> {
         error
     }
 
-    fn end(&mut self, load: Option<v1::Load>) {
+    fn end(&mut self) {
         self.recv = None;
-        self.observer.on_end(load);
+        self.observer.on_end();
     }
 
     /// Ends the body. Returns a trailers frame if there are any trailers.
     fn end_with_trailers(&mut self, mut trailers: v1::Trailers) -> Option<Result<BodyFrame<Bytes>, HopBodyError>> {
         self.observer.on_trailers(&mut trailers.headers);
-        self.end(trailers.load);
+        self.end();
         if trailers.headers.is_empty() {
             return None;
         }
@@ -139,7 +145,7 @@ impl<O: BodyObserver> HopBody<O> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> Result<(), HopBodyError> {
         let Some(recv) = &mut self.recv else { return Ok(()) };
         match recv.poll_frame(cx) {
-            Poll::Ready(Ok(Frame::End)) => self.end(None),
+            Poll::Ready(Ok(Frame::End)) => self.end(),
             Poll::Ready(Ok(Frame::Trailers(trailers))) => self.read_ahead = self.end_with_trailers(trailers),
             Poll::Ready(Ok(Frame::Data(more))) if !more.is_empty() => return Err(self.abort(HopBodyError::TooLong)),
             Poll::Ready(Err(error)) => self.read_ahead = Some(Err(self.fail(error))),
@@ -175,7 +181,7 @@ impl<O: BodyObserver + Unpin> Body for HopBody<O> {
                 if let Err(error) = this.remaining.on_end() {
                     return Poll::Ready(Some(Err(this.abort(error))));
                 }
-                this.end(None);
+                this.end();
                 Poll::Ready(None)
             }
             Poll::Ready(Ok(Frame::Trailers(trailers))) => {
@@ -205,11 +211,32 @@ impl<O: BodyObserver> Drop for HopBody<O> {
     fn drop(&mut self) {
         let Some(mut recv) = self.recv.take() else { return };
         if self.remaining.is_zero() {
-            self.observer.on_end(None);
+            self.observer.on_end();
         } else {
             recv.stop(ErrorCode::Cancelled);
         }
     }
+}
+
+/// Appends the small pieces that `next` returns to `first`. `next` returns `None` if no small piece is available yet.
+///
+/// Each write costs the connection more than its bytes: for every piece that quinn puts into a packet, it searches all
+/// unacknowledged pieces (0.11: `SendBuffer::get`). Without coalescing, one client that sends bodies of single bytes
+/// can keep a shard busy for 15 seconds.
+pub fn coalesce(first: Bytes, mut next: impl FnMut() -> Option<Bytes>) -> Bytes {
+    if first.is_empty() || first.len() >= COALESCE_THRESHOLD {
+        return first;
+    }
+    let Some(second) = next() else { return first };
+    let mut buffer = BytesMut::with_capacity(MAX_COALESCED + COALESCE_THRESHOLD);
+    buffer.extend_from_slice(&first);
+    buffer.extend_from_slice(&second);
+    while buffer.len() < MAX_COALESCED
+        && let Some(more) = next()
+    {
+        buffer.extend_from_slice(&more);
+    }
+    buffer.freeze()
 }
 
 #[cfg(test)]
@@ -231,5 +258,21 @@ mod tests {
         assert_eq!(read(Some(5), &[2]), Err("the body is 3 bytes shorter than its head says".to_owned()));
         assert_eq!(read(Some(5), &[2, 4]), Err("the body is longer than its head says".to_owned()));
         assert_eq!(HopBodyError::TooLong.code(), ErrorCode::HopProtocol);
+    }
+
+    #[test]
+    fn small_pieces_are_coalesced_up_to_16_kib() {
+        let piece = |len| Bytes::from(vec![b'x'; len]);
+        for (first, pieces, sent, left) in [
+            (0, vec![1, 1], 0, 2),
+            (1, vec![], 1, 0),
+            (1, vec![1, 0, 5], 7, 0),
+            (COALESCE_THRESHOLD, vec![1], COALESCE_THRESHOLD, 1),
+            (1_000, vec![1_000; 20], 17_000, 4),
+        ] {
+            let mut pieces = pieces.into_iter().map(piece);
+            assert_eq!(coalesce(piece(first), || pieces.next()).len(), sent, "{first}");
+            assert_eq!(pieces.len(), left, "{first}");
+        }
     }
 }

@@ -3,14 +3,13 @@
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Instant;
 
-use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
-use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, Protocol};
 
-use crate::{Direction, Hop, OpenConnection, OpenFlow, Peer, RequestRecord, Telemetry, TraceContext};
+use crate::{Direction, Hop, OpenConnection, OpenFlow, RequestRecord, Telemetry, TraceContext};
 
 /// Bytes carried between a local connection and the mesh, readable while they are carried.
 #[derive(Debug, Default)]
@@ -180,33 +179,6 @@ fn open(telemetry: &Arc<Telemetry>, record: &RequestRecord) -> Option<Open> {
             Some(Open::Connection(telemetry.on_tcp(record.direction, record.src.as_ref(), &record.dst)))
         }
         Protocol::Http | Protocol::Http2 | Protocol::Grpc => None,
-    }
-}
-
-impl RequestRecord {
-    /// A record without results.
-    #[must_use]
-    pub fn new(direction: Direction, protocol: Protocol, src: Option<ServiceName>, dst: ServiceName) -> Self {
-        Self {
-            direction,
-            protocol,
-            at: SystemTime::now(),
-            duration: Duration::ZERO,
-            src,
-            dst,
-            endpoint: None,
-            peer: Peer::Unknown,
-            method: None,
-            target: Bytes::new(),
-            status: 0,
-            grpc_status: None,
-            error: None,
-            policy: None,
-            bytes_in: 0,
-            bytes_out: 0,
-            attempts: 0,
-            trace: None,
-        }
     }
 }
 

@@ -9,7 +9,7 @@ use http::uri::PathAndQuery;
 use http::{Method, StatusCode, Version};
 use starling_http::headers;
 use starling_http::headers::ForwardedHeaders;
-use starling_http::http1::target::RawTarget;
+use starling_http::http1::RawTarget;
 use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
@@ -17,8 +17,7 @@ use starling_telemetry::{Hop, TRACEPARENT, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::ingress::ExternalRequest;
-use crate::outbound::context::Context;
-use crate::outbound::{Caller, Destination};
+use crate::outbound::{Caller, Context, Destination};
 
 /// Encodes the head of a request, anew for each attempt.
 pub(super) struct RequestHeadBuilder<'r> {

@@ -1,0 +1,338 @@
+//! Moves a busy relay from QUIC to a dedicated TCP connection, where bulk data takes a third of the CPU time (decision
+//! 27).
+//!
+//! The client's node opens the connection and names the relay. When the server's node agrees, each side announces after
+//! how many bytes the new stream continues the old one, so that no byte is lost, repeated or reordered. Until then
+//! either side can leave the relay where it is.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use starling_http::stream::MAX_READ_SIZE;
+use starling_proto::mesh::v1;
+use starling_proto::{SpiffeId, frame};
+use starling_telemetry::{ByteCounts, Telemetry};
+use starling_transport::{Connection, ConnectionPool, MalformedStream, PoolTarget, RecvHalf, SendHalf, StreamError};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::ActivityTracker;
+
+/// Number of bytes relayed, in both directions, that justifies another handshake.
+const MIN_RELAYED: u64 = 16 << 20;
+/// Number of bytes after which the server's node accepts a handover. It is lower than [`MIN_RELAYED`], because the
+/// client's node also counts bytes in transit.
+const MIN_RELAYED_BY_SERVER: u64 = MIN_RELAYED / 4;
+/// Time to wait for the response of the server's node. On timeout the relay stays where it is.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of handovers per node. Each takes a connection and a file descriptor. Further relays stay on QUIC.
+const MAX_HANDOVERS: usize = 256;
+
+/// The part that this node has in the handover of a relay.
+pub enum Handover {
+    /// The node of the client, which starts the handover.
+    Client(Box<HandoverClient>),
+    /// The node of the server.
+    Server {
+        /// The handovers of this node.
+        handovers: Arc<Handovers>,
+        /// Identity of the client's node.
+        caller: SpiffeId,
+        /// Number that the client's node gave the relay.
+        relay: u64,
+    },
+}
+
+/// What the client's node needs to start a handover.
+pub struct HandoverClient {
+    /// The handovers of this node.
+    pub handovers: Arc<Handovers>,
+    /// Dials the dedicated connection.
+    pub pool: ConnectionPool,
+    /// Counts the handover.
+    pub telemetry: Arc<Telemetry>,
+    /// The server's node.
+    pub target: PoolTarget,
+    /// Head of the original stream. It identifies the relay.
+    pub head: v1::StreamHeader,
+}
+
+/// Channels to the running relay, for the halves of the new stream.
+pub(super) struct Successors {
+    pub(super) sink: oneshot::Sender<SendHalf>,
+    pub(super) source: oneshot::Sender<Result<Successor, StreamError>>,
+}
+
+impl Handover {
+    /// Performs the handover when the relay has transferred enough. Never returns: poll it together with the transfer.
+    pub(super) async fn run(
+        self,
+        successors: Successors,
+        activity: &ActivityTracker,
+        counts: &ByteCounts,
+    ) -> Infallible {
+        match self {
+            Self::Client(client) => run_client(*client, successors, activity, counts).await,
+            Self::Server { handovers, caller, relay } => {
+                run_server(&handovers, (caller, relay), successors, counts).await;
+            }
+        }
+        pending().await
+    }
+}
+
+async fn run_client(client: HandoverClient, successors: Successors, activity: &ActivityTracker, counts: &ByteCounts) {
+    wait_for_bytes(counts, MIN_RELAYED).await;
+    let HandoverClient { handovers, pool, telemetry, target, head } = client;
+    let Some(_permit) = handovers.acquire() else { return };
+    // Boxed: most relays never need it.
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request_handover(&pool, &target, head))).await;
+    let Ok(Some((connection, send, mut recv))) = response else { return };
+    telemetry.on_handed_over();
+    activity.move_to(&connection);
+    // The relay cannot return from here on. Only the new stream determines how it ends.
+    let moving = async {
+        switch_sink(successors.sink, send, counts).await;
+        let take_over = recv.recv_head::<v1::TakeOver>(frame::MAX_HEAD).await;
+        let _ = successors.source.send(take_over.map(|v1::TakeOver { after }| Successor { recv, after }));
+    };
+    tokio::join!(moving, pool.close_if_unreachable(&target.spiffe, &connection));
+}
+
+/// Asks the server's node on a dedicated connection; `None` if the handover is not possible.
+async fn request_handover(
+    pool: &ConnectionPool,
+    target: &PoolTarget,
+    head: v1::StreamHeader,
+) -> Option<(Connection, SendHalf, RecvHalf)> {
+    let connection = pool.dial_dedicated_tcp(target).await.ok()?;
+    let (mut send, mut recv) = connection.open().await.ok()?;
+    send.send_head(&v1::StreamHeader { takes_over: true, ..head }).await.ok()?;
+    let response = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.ok()?;
+    response.error.is_empty().then_some((connection, send, recv))
+}
+
+async fn run_server(handovers: &Handovers, relay: (SpiffeId, u64), successors: Successors, counts: &ByteCounts) {
+    wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
+    let Some((mut send, mut recv)) = handovers.wait_for_stream(relay).await else { return };
+    let Some(_permit) = handovers.acquire() else { return };
+    let agreement = async {
+        send.send_head(&v1::ResponseHead::default()).await?;
+        recv.recv_head::<v1::TakeOver>(frame::MAX_HEAD).await
+    };
+    // The client's node can cancel the handover until it has sent this message.
+    if let Ok(v1::TakeOver { after }) = agreement.await {
+        let _ = successors.source.send(Ok(Successor { recv, after }));
+        switch_sink(successors.sink, send, counts).await;
+        // Holds the permit until the relay ends.
+        pending::<()>().await;
+    }
+}
+
+/// Moves the sending direction to the new stream. If that direction has ended, the end is announced on the new stream
+/// as well: the peer may not know of it.
+async fn switch_sink(sink: oneshot::Sender<SendHalf>, send: SendHalf, counts: &ByteCounts) {
+    if let Err(mut send) = sink.send(send) {
+        let after = counts.sent.load(Ordering::Relaxed);
+        if send.send_head(&v1::TakeOver { after }).await.is_ok() {
+            let _ = send.finish();
+        }
+    }
+}
+
+/// Waits until this many bytes were transferred. Has no wake-up of its own: the transfer polls it.
+async fn wait_for_bytes(counts: &ByteCounts, bytes: u64) {
+    poll_fn(|_| if counts.total() >= bytes { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+/// Both halves of a stream.
+type Halves = (SendHalf, RecvHalf);
+
+/// Relays by identity of the client's node and the number that it assigned.
+type Relays = BTreeMap<(SpiffeId, u64), oneshot::Sender<Halves>>;
+
+/// Relays of this node that were, or can be, handed over.
+#[derive(Debug, Default)]
+pub struct Handovers {
+    /// Relays that wait for a handover by the client's node.
+    waiting: Mutex<Relays>,
+    active: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct HandoverPermit<'h>(&'h AtomicUsize);
+
+impl Drop for HandoverPermit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Handovers {
+    /// `None` if the maximum is reached.
+    fn acquire(&self) -> Option<HandoverPermit<'_>> {
+        let before = self.active.fetch_add(1, Ordering::Relaxed);
+        // On failure, dropping the permit decrements the counter again.
+        Some(HandoverPermit(&self.active)).filter(|_| before < MAX_HANDOVERS)
+    }
+
+    /// Waits for the stream that continues this relay.
+    async fn wait_for_stream(&self, relay: (SpiffeId, u64)) -> Option<Halves> {
+        struct Entry<'h>(&'h Handovers, (SpiffeId, u64));
+        impl Drop for Entry<'_> {
+            fn drop(&mut self) {
+                self.0.waiting.lock().remove(&self.1);
+            }
+        }
+        let (sender, stream) = oneshot::channel();
+        self.waiting.lock().insert(relay.clone(), sender);
+        let _entry = Entry(self, relay);
+        stream.await.ok()
+    }
+
+    /// Passes a stream to the relay that it continues. Returns it if there is no such relay.
+    pub fn assign(&self, caller: &SpiffeId, relay: u64, stream: Halves) -> Option<Halves> {
+        let waiting = self.waiting.lock().remove(&(caller.clone(), relay));
+        match waiting {
+            Some(waiting) => waiting.send(stream).err(),
+            None => Some(stream),
+        }
+    }
+}
+
+/// Receiving half of a stream that continues another one.
+pub(super) struct Successor {
+    pub(super) recv: RecvHalf,
+    /// Number of bytes on the previous stream.
+    after: u64,
+}
+
+/// Reads the hop side of a relay: a stream, and after a handover a second one that continues it.
+pub(super) struct HopSource {
+    recv: RecvHalf,
+    received: u64,
+    /// Delivers the successor; `None` if there will be none, or it has arrived.
+    successor_channel: Option<oneshot::Receiver<Result<Successor, StreamError>>>,
+    successor: Option<Successor>,
+}
+
+impl HopSource {
+    /// `received` is the number of bytes that were read from `recv` before.
+    pub(super) fn new(recv: RecvHalf, received: u64) -> Self {
+        Self { recv, received, successor_channel: None, successor: None }
+    }
+
+    /// Enables a handover. Returns the channel for the successor.
+    pub(super) fn enable_handover(&mut self) -> oneshot::Sender<Result<Successor, StreamError>> {
+        let (sender, successor_channel) = oneshot::channel();
+        self.successor_channel = Some(successor_channel);
+        sender
+    }
+
+    pub(super) const fn connection(&self) -> &Connection {
+        self.recv.connection()
+    }
+
+    /// Reads the next bytes; `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, StreamError> {
+        loop {
+            if let Some(successor) = self.successor.take_if(|successor| successor.after == self.received) {
+                // Dropping the previous stream tells the peer that it was read completely.
+                self.recv = successor.recv;
+            }
+            tokio::select! {
+                biased;
+                bytes = self.recv.read_raw(MAX_READ_SIZE) => {
+                    let bytes = bytes?;
+                    if bytes.is_none() && self.successor.is_some() {
+                        return Err(MalformedStream::Truncated("a stream that another one continues").into());
+                    }
+                    self.received += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                    return Ok(bytes);
+                }
+                successor = receive_from(&mut self.successor_channel) => {
+                    self.successor_channel = None;
+                    self.successor = successor.transpose()?;
+                }
+            }
+        }
+    }
+}
+
+/// Writes the hop side of a relay.
+pub(super) struct HopSink {
+    send: SendHalf,
+    sent: u64,
+    successor_channel: Option<oneshot::Receiver<SendHalf>>,
+    /// Ends when the peer has read the previous stream completely. Dropping that stream earlier would lose data.
+    previous: Option<JoinHandle<()>>,
+}
+
+impl HopSink {
+    pub(super) const fn new(send: SendHalf) -> Self {
+        Self { send, sent: 0, successor_channel: None, previous: None }
+    }
+
+    /// Enables a handover. Returns the channel for the successor.
+    pub(super) fn enable_handover(&mut self) -> oneshot::Sender<SendHalf> {
+        let (sender, successor_channel) = oneshot::channel();
+        self.successor_channel = Some(successor_channel);
+        sender
+    }
+
+    pub(super) async fn send(&mut self, bytes: Bytes) -> Result<(), StreamError> {
+        self.sent += bytes.len() as u64;
+        self.send.write_raw(bytes).await
+    }
+
+    /// Waits for a successor. Never returns if there is none.
+    pub(super) async fn successor(&mut self) -> SendHalf {
+        let successor = receive_from(&mut self.successor_channel).await;
+        self.successor_channel = None;
+        match successor {
+            Some(successor) => successor,
+            None => pending().await,
+        }
+    }
+
+    pub(super) async fn hand_over(&mut self, mut successor: SendHalf) -> Result<(), StreamError> {
+        successor.send_head(&v1::TakeOver { after: self.sent }).await?;
+        let previous = std::mem::replace(&mut self.send, successor);
+        self.previous = Some(tokio::spawn(async move {
+            let _ = previous.stopped().await;
+        }));
+        Ok(())
+    }
+
+    /// Ends the stream after everything was written.
+    pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
+        if let Some(successor) = self.successor_channel.take().and_then(|mut channel| channel.try_recv().ok()) {
+            self.hand_over(successor).await?;
+        }
+        self.send.finish()
+    }
+
+    /// Waits until the peer has received everything, or has stopped reading.
+    pub(super) async fn wait_until_received(&mut self) {
+        if let Some(previous) = self.previous.take() {
+            let _ = previous.await;
+        }
+        let _ = self.send.stopped().await;
+    }
+}
+
+/// Receives the value of a channel; `None` if its sender was dropped. Never returns if there is no channel.
+async fn receive_from<T>(channel: &mut Option<oneshot::Receiver<T>>) -> Option<T> {
+    match channel {
+        Some(channel) => channel.await.ok(),
+        None => pending().await,
+    }
+}
