@@ -1,3 +1,5 @@
+//! The client of the admin API.
+
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -14,69 +16,71 @@ use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
-use super::{
-    CallsReport, CheckReport, Complaint, DocumentsReport, EndpointReport, GroupKeyReport, IdentityReport,
-    KeyringReport, MemberReport, MembersReport, ReloadReport, RemoteNonce, RemoteRequest, RouteStatReport,
-    SeenCertificateReport, ServiceReport, StatusReport, TokenReport, TrialReport, WhyReport,
+use crate::identity::{
+    DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
+};
+use crate::remote::{RemoteNonce, RemoteRequest};
+use crate::report::{
+    CallsReport, CheckReport, EndpointReport, ErrorResponse, MemberReport, MembersReport, ReloadReport,
+    RouteStatReport, ServiceReport, StatusReport, WhyReport,
 };
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.
 const MAX_RESPONSE: usize = 8 << 20;
 /// Maximum size of a response with signed documents, in bytes: more than a mesh may have.
 const MAX_DOCUMENTS_RESPONSE: usize = 256 << 20;
-
 const DOCUMENTS_PATH: &str = "/v1/documents";
 
-/// Why the agent did not answer as hoped.
+/// Why a request to the agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody is there.
+    /// No agent listens on the socket.
     #[error("no agent answers at {}: {reason}", path.display())]
     Unreachable {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The file's permissions say no.
+    /// The permissions of the socket deny access.
     #[error("{} may not be opened by this user", path.display())]
     Denied {
         /// The socket.
         path: PathBuf,
     },
-    /// The agent took too long.
-    #[error("the agent did not answer within {} s", .0.as_secs_f64())]
+    /// The request timed out.
+    #[error("the agent did not respond within {} s", .0.as_secs_f64())]
     TimedOut(Duration),
-    /// There is no such thing.
+    /// The requested object or route does not exist.
     #[error("{}", .0.error)]
-    NotFound(Complaint),
-    /// The agent said no.
-    #[error("the agent refused: {}", complaint.error)]
+    NotFound(ErrorResponse),
+    /// The agent returned an error.
+    #[error("the agent refused: {}", response.error)]
     Refused {
-        /// Its status.
+        /// HTTP status.
         status: StatusCode,
-        /// Its words.
-        complaint: Complaint,
+        /// Body of the response.
+        response: ErrorResponse,
     },
     /// Other nodes can only be read.
     #[error("{0} can only be read from here")]
     ReadOnly(String),
-    /// What came back is no answer of an agent of this version.
-    #[error("the answer at {} is not that of an agent: {reason}", path.display())]
+    /// The response is not one of an agent of this version.
+    #[error("the response at {} is not from an agent: {reason}", path.display())]
     Malformed {
         /// The socket.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
 }
 
-/// Asks an agent over its unix socket. Each question takes a connection of its own.
+/// Sends requests to an agent over its Unix socket, each on a new connection.
 #[derive(Clone)]
 pub struct Client {
     path: PathBuf,
     timeout: Duration,
-    /// Another node to read from, and the key of the administrator who may.
+    /// Another node to read from, and the administrator's key for it.
     remote: Option<(String, SharedSigner)>,
 }
 
@@ -84,7 +88,7 @@ pub struct Client {
 pub type SharedSigner = Arc<dyn Signer + Send + Sync>;
 
 impl Client {
-    /// For the agent whose `admin.socket` is `path`; a question may take `timeout`.
+    /// `path`: the agent's `admin.socket`. `timeout` applies to each request.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>, timeout: Duration) -> Self {
         Self { path: path.into(), timeout, remote: None }
@@ -105,45 +109,45 @@ impl Client {
 
     /// See [`Source::status`](super::Source::status).
     pub async fn status(&self) -> Result<StatusReport, ClientError> {
-        self.ask("/v1/status").await
+        self.get("/v1/status").await
     }
 
     /// See [`Source::members`](super::Source::members).
     pub async fn members(&self) -> Result<Vec<MemberReport>, ClientError> {
-        self.ask("/v1/members").await
+        self.get("/v1/members").await
     }
 
     /// See [`Source::members_after`](super::Source::members_after).
     pub async fn members_after(&self, after: Option<u64>) -> Result<MembersReport, ClientError> {
         match after {
-            Some(after) => self.ask(&format!("/v1/members/watch?after={after}")).await,
-            None => self.ask("/v1/members/watch").await,
+            Some(after) => self.get(&format!("/v1/members/watch?after={after}")).await,
+            None => self.get("/v1/members/watch").await,
         }
     }
 
     /// See [`Source::services`](super::Source::services).
     pub async fn services(&self) -> Result<Vec<ServiceReport>, ClientError> {
-        self.ask("/v1/services").await
+        self.get("/v1/services").await
     }
 
     /// See [`Source::why`](super::Source::why).
     pub async fn why(&self, service: &ServiceName) -> Result<WhyReport, ClientError> {
-        self.ask(&format!("/v1/why/{service}")).await
+        self.get(&format!("/v1/why/{service}")).await
     }
 
     /// See [`Source::endpoints`](super::Source::endpoints).
     pub async fn endpoints(&self, service: &ServiceName) -> Result<Vec<EndpointReport>, ClientError> {
-        self.ask(&format!("/v1/endpoints/{service}")).await
+        self.get(&format!("/v1/endpoints/{service}")).await
     }
 
     /// See [`Source::routes`](super::Source::routes).
     pub async fn routes(&self) -> Result<Vec<RouteStatReport>, ClientError> {
-        self.ask("/v1/stat").await
+        self.get("/v1/stat").await
     }
 
     /// See [`Source::check`](super::Source::check).
     pub async fn check(&self) -> Result<Vec<CheckReport>, ClientError> {
-        self.ask("/v1/check").await
+        self.get("/v1/check").await
     }
 
     /// See [`Source::force_leave`](super::Source::force_leave). A name that no member can have is not found.
@@ -156,12 +160,12 @@ impl Client {
 
     /// See [`Source::keyring`](super::Source::keyring).
     pub async fn keyring(&self) -> Result<KeyringReport, ClientError> {
-        self.ask("/v1/keyring").await
+        self.get("/v1/keyring").await
     }
 
     /// See [`Source::group_keys`](super::Source::group_keys).
     pub async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, ClientError> {
-        self.ask("/v1/keyring/keys").await
+        self.get("/v1/keyring/keys").await
     }
 
     /// See [`Source::change_keyring`](super::Source::change_keyring).
@@ -171,7 +175,7 @@ impl Client {
 
     /// See [`Source::identity`](super::Source::identity).
     pub async fn identity(&self) -> Result<IdentityReport, ClientError> {
-        self.ask("/v1/identity").await
+        self.get("/v1/identity").await
     }
 
     /// See [`Source::renew`](super::Source::renew).
@@ -181,22 +185,22 @@ impl Client {
 
     /// See [`Source::tokens`](super::Source::tokens).
     pub async fn tokens(&self) -> Result<Vec<TokenReport>, ClientError> {
-        self.ask("/v1/tokens").await
+        self.get("/v1/tokens").await
     }
 
     /// See [`Source::documents`](super::Source::documents).
     pub async fn documents(&self) -> Result<DocumentsReport, ClientError> {
-        self.ask(DOCUMENTS_PATH).await
+        self.get(DOCUMENTS_PATH).await
     }
 
     /// The signed versions of the documents.
     pub async fn signed_documents(&self) -> Result<DocumentsReport, ClientError> {
-        self.ask(&format!("{DOCUMENTS_PATH}?part=signed")).await
+        self.get(&format!("{DOCUMENTS_PATH}?part=signed")).await
     }
 
-    /// Which members have the documents of the node.
+    /// Which members have the same documents as the node.
     pub async fn documents_spread(&self) -> Result<DocumentsReport, ClientError> {
-        self.ask(&format!("{DOCUMENTS_PATH}?part=spread")).await
+        self.get(&format!("{DOCUMENTS_PATH}?part=spread")).await
     }
 
     /// See [`Source::add_documents`](super::Source::add_documents). Returns which members have them.
@@ -206,12 +210,12 @@ impl Client {
 
     /// The last trial of each document, without its content.
     pub async fn trials(&self) -> Result<Vec<TrialReport>, ClientError> {
-        self.ask(TRIALS_PATH).await
+        self.get(TRIALS_PATH).await
     }
 
     /// See [`Source::seen_certificates`](super::Source::seen_certificates).
     pub async fn seen_certificates(&self) -> Result<Vec<SeenCertificateReport>, ClientError> {
-        self.ask(CERTIFICATES_PATH).await
+        self.get(CERTIFICATES_PATH).await
     }
 
     /// See [`Source::reload`](super::Source::reload).
@@ -221,10 +225,10 @@ impl Client {
 
     /// See [`Source::calls`](super::Source::calls).
     pub async fn calls(&self) -> Result<CallsReport, ClientError> {
-        self.ask(CALLS_PATH).await
+        self.get(CALLS_PATH).await
     }
 
-    async fn ask<T: DeserializeOwned>(&self, target: &str) -> Result<T, ClientError> {
+    async fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, ClientError> {
         let Some((member, signer)) = &self.remote else { return self.send(Method::GET, target, Bytes::new()).await };
         if !is_plain(member) {
             return Err(unknown_member(member));
@@ -252,10 +256,10 @@ impl Client {
         if status == StatusCode::OK {
             return serde_json::from_slice(&body).map_err(|error| self.malformed(&error));
         }
-        let complaint: Complaint = serde_json::from_slice(&body).map_err(|error| self.malformed(&error))?;
+        let response: ErrorResponse = serde_json::from_slice(&body).map_err(|error| self.malformed(&error))?;
         match status {
-            StatusCode::NOT_FOUND => Err(ClientError::NotFound(complaint)),
-            status => Err(ClientError::Refused { status, complaint }),
+            StatusCode::NOT_FOUND => Err(ClientError::NotFound(response)),
+            status => Err(ClientError::Refused { status, response }),
         }
     }
 
@@ -263,8 +267,8 @@ impl Client {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => ClientError::Denied { path: self.path.clone() },
             ErrorKind::NotFound => self.unreachable(&"there is no such socket"),
-            ErrorKind::ConnectionRefused if !self.is_socket() => self.unreachable(&"it is no socket"),
-            ErrorKind::ConnectionRefused => self.unreachable(&"the socket is a leftover: nobody listens"),
+            ErrorKind::ConnectionRefused if !self.is_socket() => self.unreachable(&"it is not a socket"),
+            ErrorKind::ConnectionRefused => self.unreachable(&"the socket is stale: no process listens"),
             _ => self.unreachable(&error),
         })?;
         let (mut sender, connection) =
@@ -276,17 +280,17 @@ impl Client {
             .header(header::HOST, "localhost")
             .body(Full::new(body))
             .map_err(|error| self.malformed(&error))?;
-        let answer = async move {
+        let result = async move {
             let response = sender.send_request(request).await.map_err(|error| self.unreachable(&error))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), limit).collect().await;
             Ok((status, body.map_err(|error| self.malformed(&error))?.to_bytes()))
         };
-        // The connection drives the exchange and ends when `sender` is gone; what goes wrong shows in the answer.
-        let (answer, ()) = tokio::join!(answer, async {
+        // The connection drives the exchange and ends when `sender` is dropped. Its errors show in the result.
+        let (result, ()) = tokio::join!(result, async {
             let _ = connection.await;
         });
-        answer
+        result
     }
 
     fn is_socket(&self) -> bool {
@@ -302,12 +306,12 @@ impl Client {
     }
 }
 
-/// Members have plain names and ids.
+/// Whether this can be a member's name or id, and is safe in a path.
 fn is_plain(member: &str) -> bool {
     !member.is_empty() && member.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
 }
 
 fn unknown_member(member: &str) -> ClientError {
     let error = format!("no member is called '{}'", member.escape_default());
-    ClientError::NotFound(Complaint { error, hint: String::new() })
+    ClientError::NotFound(ErrorResponse { error, hint: String::new() })
 }

@@ -1,8 +1,9 @@
-//! Certificates, join tokens and signed documents, as the admin API reports them.
+//! Reports on certificates, join tokens, signed documents and group keys. Their JSON fields are a released interface.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use starling_gossip::StatementError;
 use starling_proto::{NodeId, ServicePattern};
 
 /// `starling identity`
@@ -16,7 +17,7 @@ pub struct IdentityReport {
     pub services: Vec<ServicePattern>,
     /// Name of the authority that signed the certificate.
     pub issuer: String,
-    /// End of the certificate.
+    /// Expiry of the certificate.
     pub not_after: Timestamp,
     /// When the node renews it; missing if no enroller is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -24,7 +25,7 @@ pub struct IdentityReport {
     /// Why the files of the identity cannot be used or written, or why the certificate is not renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Does this node issue certificates?
+    /// Whether this node issues certificates.
     pub enroller: bool,
     /// Fingerprint of the mesh; missing without a `Mesh` document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,18 +37,18 @@ pub struct IdentityReport {
 pub struct CertificateReport {
     /// Name of the authority that signed it.
     pub issuer: String,
-    /// End of the certificate.
+    /// Expiry of the certificate.
     pub not_after: Timestamp,
     /// SHA-256, in hexadecimal digits.
     pub sha256: String,
-    /// Since when the node asked knows it.
+    /// When the reporting node first saw it.
     pub seen: Timestamp,
     /// Services that it allows the node to run.
     #[serde(default)]
     pub services: Vec<ServicePattern>,
 }
 
-/// A certificate that a node has seen, also of a member that is gone.
+/// A certificate that a node has seen, possibly of a former member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenCertificateReport {
     /// Name of the member.
@@ -56,24 +57,24 @@ pub struct SeenCertificateReport {
     pub id: NodeId,
     /// Name of the authority that signed it.
     pub issuer: String,
-    /// End of the certificate.
+    /// Expiry of the certificate.
     pub not_after: Timestamp,
     /// SHA-256, in hexadecimal digits.
     pub sha256: String,
-    /// Since when the node asked knows it.
+    /// When the reporting node first saw it.
     pub seen: Timestamp,
 }
 
-/// What a report of documents contains.
+/// Selects the content of a [`DocumentsReport`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DocumentsPart {
     /// Everything.
     #[default]
     All,
-    /// The signed versions, and who has them.
+    /// The signed versions, and which members have them.
     Signed,
-    /// Only who has them.
+    /// Only which members have them.
     Spread,
 }
 
@@ -84,11 +85,11 @@ pub struct DocumentsReport {
     pub mesh: String,
     /// Documents in effect.
     pub documents: Vec<DocumentReport>,
-    /// All versions as they were signed, in Base64: what other nodes get.
+    /// All signed versions, in Base64, as other nodes receive them.
     pub signed: Vec<String>,
-    /// Members that are up and have other documents than the node asked.
+    /// Members that are up and have other documents than the reporting node.
     pub behind: Vec<String>,
-    /// Members that are up and whose version knows no signed documents.
+    /// Members that are up and run a version without signed documents.
     pub unsupported: Vec<String>,
     /// Members that are down, which get the documents when they are back.
     #[serde(default)]
@@ -101,7 +102,7 @@ pub struct DocumentsReport {
 /// A change on trial.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrialReport {
-    /// Identifies it: a SHA-256 hash in hexadecimal digits.
+    /// SHA-256 of the trial, in hexadecimal digits.
     pub id: String,
     /// Kind of the tried document; `Mesh` for the default of authorization.
     pub kind: String,
@@ -109,9 +110,9 @@ pub struct TrialReport {
     pub namespace: String,
     /// Name of the tried document.
     pub name: String,
-    /// Does it run? It may be for other hosts.
+    /// Whether it is running, possibly on other hosts only.
     pub running: bool,
-    /// Does the node asked use it?
+    /// Whether the reporting node uses it.
     pub here: bool,
     /// End of the trial, by the clock of the signer.
     pub until: Timestamp,
@@ -119,7 +120,7 @@ pub struct TrialReport {
     pub hosts: Vec<String>,
     /// Public key of its signer, in Base64.
     pub signer: String,
-    /// Requests to services of the node asked that met it, since the start of the agent.
+    /// Requests to local services that the trial applied to, since the start of the agent.
     pub requests: u64,
     /// The tried body; missing if the document is deleted, and in the report for editors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -166,7 +167,7 @@ pub struct TokenReport {
     pub node: String,
     /// Id of that node.
     pub id: NodeId,
-    /// End of the token.
+    /// Expiry of the token.
     pub expires: Timestamp,
     /// Public key of the administrator who signed it, in Base64; empty for pods, and from older versions.
     #[serde(default)]
@@ -177,3 +178,78 @@ pub struct TokenReport {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RenewalError(pub String);
+
+/// `starling keyring list`. Contains no secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyringReport {
+    /// The trust domain.
+    pub mesh: String,
+    /// Revision of the statement in effect; 0 if no administrator has signed one yet.
+    pub revision: u64,
+    /// When it was signed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued_at: Option<Timestamp>,
+    /// The epoch that packets are encrypted with.
+    pub in_use: u32,
+    /// All accepted keys. A removed key stays listed for a few seconds.
+    pub keys: Vec<KeyReportLine>,
+    /// The reporting node and all members that are up, sorted by name.
+    pub members: Vec<HolderReport>,
+    /// The statement as it was signed, in hexadecimal digits of `mesh.v1.SignedKeyring`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed: Option<String>,
+}
+
+/// One key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyReportLine {
+    /// Epoch of the key.
+    pub epoch: u32,
+    /// `in-use`, `accepted` or `removed` (a moment ago).
+    pub state: String,
+    /// The revision that installed it; 0 if it came with the identity files.
+    pub since: u64,
+    /// Hash of the key, in hexadecimal digits; empty for a removed key.
+    pub digest: String,
+    /// Names of members that are up and are not known to accept it.
+    pub missing: Vec<String>,
+}
+
+/// A group key. Secret.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct GroupKeyReport {
+    /// Epoch of the key.
+    pub epoch: u32,
+    /// The key, in hexadecimal digits.
+    pub key: String,
+}
+
+/// The keyring revision of a member, as the reporting node knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderReport {
+    /// Name of the member.
+    pub name: String,
+    /// Id of the member.
+    pub id: NodeId,
+    /// Its revision; missing if it has not reported one yet.
+    pub revision: Option<u64>,
+    /// Whether it has the same statement as the reporting node.
+    pub current: bool,
+}
+
+/// Why the group keys could not be read or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyringError {
+    /// The body is not a signed statement with keys.
+    #[error("this is no change of group keys")]
+    Malformed,
+    /// The statement fails verification.
+    #[error(transparent)]
+    Refused(#[from] StatementError),
+    /// The mesh has a newer statement.
+    #[error("the mesh has revision {0} already")]
+    Stale(u64),
+    /// The node is stopping.
+    #[error("the node is stopping")]
+    Stopped,
+}

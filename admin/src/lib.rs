@@ -1,127 +1,72 @@
-//! The admin interface: what the node tells of itself, over a unix socket and over TCP.
+//! The admin API of a node: server, client and reports. The node implements [`Source`].
 //!
-//! - the unix socket, mode 0600: who may open the file may ask everything
-//! - TCP on loopback: the same, read-only, for browsers and scrapers of this host
-//! - TCP beyond loopback: `/metrics`, `/live` and `/ready` only, since nothing there says who asks
-//!
-//! The node stands behind [`Source`], so that this module knows nothing of how it works.
+//! The Unix socket (mode 0600) serves everything. TCP on loopback is read-only, for browsers and scrapers of this host.
+//! TCP on other addresses serves only `/metrics`, `/live` and `/ready`, because clients are not authenticated.
 
-mod calls;
 mod client;
+pub mod hex;
 mod identity;
-mod keyring;
-mod reload;
 mod remote;
 mod report;
-mod response;
 mod routes;
 mod server;
-mod socket;
-mod why;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_proto::ServiceName;
 
-pub use calls::{CallReport, CallsReport};
 pub use client::{Client, ClientError, SharedSigner};
 pub use identity::{
-    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, IdentityReport, RefusedDocument, RenewalError,
-    SeenCertificateReport, TokenReport, TrialReport,
+    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
+    KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
+    TrialReport,
 };
-pub use keyring::{GroupKeyReport, HolderReport, KeyReportLine, KeyringError, KeyringReport};
-pub use reload::{ChangeReport, ReloadError, ReloadReport};
-pub use remote::{RemoteAnswer, RemoteError, RemoteNonce, RemoteReader, RemoteRequest};
+pub use remote::{RemoteError, RemoteNonce, RemoteRequest, RemoteResponse};
 pub use report::{
-    CheckReport, CheckState, Complaint, EndpointReport, HopReport, LoadReport, MemberReport, MembersReport, NodeReport,
-    RecentReport, RouteStatReport, ServiceReport, ServiceTotals, StatusReport, ToldReport, WayReport,
+    CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
+    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, ReloadError,
+    ReloadReport, ReportedLoad, RouteStatReport, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
+pub use routes::RemoteReader;
 pub use server::{AdminError, Server};
-pub use why::{SettingReport, WhyReport};
 
-/// Why a member was not dismissed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DismissError {
-    /// Nobody is known by this name or id.
-    #[error("no member is called '{0}'")]
-    Unknown(String),
-    /// It is there.
-    #[error("{name} is {state}: only members that are down can be dismissed")]
-    Up {
-        /// Its name.
-        name: String,
-        /// `alive` or `suspect`.
-        state: String,
-    },
-    /// Several members that are down had this name.
-    #[error("{count} members that are down were called '{name}'")]
-    Ambiguous {
-        /// The name.
-        name: String,
-        /// How many.
-        count: usize,
-    },
-    /// The mesh side has ended.
-    #[error("the mesh side has ended")]
-    Stopped,
-}
-
-/// What the admin interface asks the running node. Every method that is not `async` answers at once, from what is known:
-/// none of those may block.
+/// The node behind the admin API. Methods that are not `async` must not block.
 #[async_trait]
 pub trait Source: Send + Sync {
-    /// The node and its mesh in short. `not_ready` is filled in by the caller from [`Source::ready`].
+    /// Summary of the node and its mesh. The caller fills in `not_ready` from [`Source::ready`].
     fn status(&self) -> StatusReport;
-    /// Everyone known, this node included, by name.
+    /// All members including this node, sorted by name.
     fn members(&self) -> Vec<MemberReport>;
-    /// The members once they are of another version than `after`, or after a while.
+    /// Waits until the version of the member list differs from `after`, or for a timeout. Then returns the list.
     async fn members_after(&self, after: Option<u64>) -> MembersReport;
-    /// Every service known, by name.
+    /// All known services, sorted by name.
     fn services(&self) -> Vec<ServiceReport>;
-    /// How requests for a service are treated, and where they go; `None` if nobody is known to offer it.
+    /// Route settings and endpoints of a service; `None` if it is unknown.
     fn why(&self, service: &ServiceName) -> Option<WhyReport>;
-    /// The endpoints of a service; `None` if nobody is known to offer it.
+    /// The endpoints of a service; `None` if it is unknown.
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>>;
-    /// What went through this node.
+    /// Statistics of the traffic through this node.
     fn routes(&self) -> Vec<RouteStatReport>;
     /// Calls of the last hour.
     fn calls(&self) -> CallsReport;
-    /// Sends the request of an administrator to another node, by its name or id.
-    ///
-    /// # Errors
-    /// If it does not respond, or refuses.
-    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteAnswer, RemoteError>;
+    /// Forwards an administrator's request to the member with this name or id.
+    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError>;
     /// All metrics in the text format of Prometheus, version 0.0.4.
     fn metrics(&self) -> String;
-    /// Is this host, node and mesh healthy? Asks other nodes, which takes some seconds.
+    /// Checks host, node and mesh. Probes other nodes, which takes a few seconds.
     async fn check(&self) -> Vec<CheckReport>;
-    /// Says to all that a member which is down will not come back: it counts as left, or is not listed at all (`prune`).
-    /// `member` is its name or its id.
-    ///
-    /// # Errors
-    /// If it is not known, or not down.
-    async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, DismissError>;
-    /// Which group keys there are, and who has them.
-    ///
-    /// # Errors
-    /// If the mesh side has ended.
+    /// Announces that a down member will not return. It then counts as left, or with `prune` is removed from the list.
+    /// `member` is its name or id.
+    async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, ForceLeaveError>;
+    /// The group keys, and which members have them.
     async fn keyring(&self) -> Result<KeyringReport, KeyringError>;
-    /// The group keys with their epochs. Secret: only for who may read the node's files anyway.
-    ///
-    /// # Errors
-    /// If the mesh side has ended.
+    /// The secret group keys with their epochs. Only for clients that may read the node's files.
     async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, KeyringError>;
-    /// Takes over a change of the group keys, an encoded `mesh.v1.KeyringState`, and brings it to the others.
-    ///
-    /// # Errors
-    /// If it is not to be believed, or something counts more.
+    /// Applies and publishes a change of the group keys, an encoded `mesh.v1.KeyringState`.
     async fn change_keyring(&self, state: Bytes) -> Result<KeyringReport, KeyringError>;
     /// The certificate of this node.
     fn identity(&self) -> IdentityReport;
-    /// Renews the certificate now.
-    ///
-    /// # Errors
-    /// If no enroller issues one. The current one stays then.
+    /// Renews the certificate now. After an error, the current one stays in use.
     async fn renew(&self) -> Result<IdentityReport, RenewalError>;
     /// Used join tokens, as all enrollers report them.
     async fn tokens(&self) -> Vec<TokenReport>;
@@ -129,25 +74,14 @@ pub trait Source: Send + Sync {
     fn documents(&self, part: DocumentsPart) -> DocumentsReport;
     /// Certificates of members, also of former ones.
     fn seen_certificates(&self) -> Vec<SeenCertificateReport>;
-    /// Adds signed documents: one a line, in Base64. They are in effect here when this returns, and spread to the others.
-    ///
-    /// # Errors
-    /// If one is refused. The others are added.
+    /// Adds signed documents, one per line in Base64. They are in effect here on return, and propagate to the other
+    /// members. If one is refused, the others are still added.
     async fn add_documents(&self, text: &str, part: DocumentsPart) -> Result<DocumentsReport, RefusedDocument>;
-    /// Reads the configuration again and applies it. Returns once it is in force.
-    ///
-    /// # Errors
-    /// If there is an error in it. Then nothing changes.
+    /// Reloads the configuration, and returns once it is in effect. An error changes nothing.
     async fn reload(&self) -> Result<ReloadReport, ReloadError>;
-    /// Does the mesh loop tick?
-    ///
-    /// # Errors
-    /// What stands still, in words.
+    /// Whether the gossip loop is running. The error describes what is blocked.
     fn live(&self) -> Result<(), String>;
-    /// Is it of use: identity loaded, listeners bound, and joined (or without seeds, or its seeds unreachable for so long
-    /// that it serves alone)?
-    ///
-    /// # Errors
-    /// What is still missing, in words.
+    /// Whether the node has its identity and listeners and has joined, has no seeds, or has timed out waiting for them.
+    /// The error describes what is missing.
     fn ready(&self) -> Result<(), String>;
 }

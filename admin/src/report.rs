@@ -1,13 +1,16 @@
+//! Reports on the node, its members, services and traffic. Their JSON fields are a released interface.
+
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use jiff::{Timestamp, Unit};
 use serde::{Deserialize, Serialize, Serializer};
 use starling_proto::{Generation, NodeId, Protocol, ServiceName};
 
-use super::CertificateReport;
+use crate::identity::CertificateReport;
 
-/// Whole seconds are enough for a human and sort well.
+/// Rounds to whole seconds, which are easier to read.
 fn seconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
     time.round(Unit::Second).unwrap_or(*time).serialize(serializer)
 }
@@ -17,23 +20,23 @@ fn seconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::E
 pub struct StatusReport {
     /// This node.
     pub node: NodeReport,
-    /// The trust domain: one a mesh.
+    /// Trust domain of the mesh.
     pub mesh: String,
-    /// Its boot generation.
+    /// Boot generation of the node.
     pub generation: Generation,
     /// Seconds since it started.
     pub uptime: u64,
-    /// What keeps it from being ready, if anything.
+    /// Why the node is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_ready: Option<String>,
-    /// How many members are in which state.
+    /// Number of members by state.
     pub members: BTreeMap<String, usize>,
-    /// What is offered.
+    /// Service totals.
     pub services: ServiceTotals,
-    /// How many single-threaded runtimes carry traffic.
+    /// Number of threads that serve traffic.
     pub shards: usize,
-    /// The ways in and what became of them.
-    pub ways: Vec<WayReport>,
+    /// The configured listeners.
+    pub ways: Vec<ListenerReport>,
     /// Gossip's counters by name.
     pub gossip: BTreeMap<String, u64>,
     /// Connections between nodes.
@@ -41,137 +44,159 @@ pub struct StatusReport {
     pub hop: HopReport,
     /// QUIC's counters by name.
     pub quic: BTreeMap<String, u64>,
-    /// What was refused, by reason.
+    /// Rejected input of peers, by reason.
     pub rejected: BTreeMap<String, u64>,
-    /// When the certificate ends.
+    /// Expiry of the certificate.
     #[serde(serialize_with = "seconds")]
     pub certificate_expires: Timestamp,
 }
 
-/// Connections to other nodes and of them.
+/// Connections to and from other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HopReport {
-    /// How many are open, by what they run over: `quic`, `tcp`.
+    /// Open connections by transport: `quic`, `tcp`.
     pub connections: BTreeMap<String, usize>,
-    /// Names of the nodes that are reached over TCP only: UDP does not pass.
+    /// Names of the nodes that are reached over TCP only, because UDP is blocked.
     pub by_tcp: Vec<String>,
 }
 
-/// Who a node is and where.
+/// Name and address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Its name.
+    /// Name of the node.
     pub name: String,
-    /// Its id.
+    /// Id of the node.
     pub id: NodeId,
-    /// Where others reach it by QUIC: what a seed is written as.
+    /// QUIC address, in the form of a seed.
     pub address: SocketAddr,
-    /// Its UDP port for gossip.
+    /// UDP port for gossip.
     pub gossip_port: u16,
-    /// Its zone; empty if it does not say.
+    /// Zone; empty if unset.
     pub zone: String,
-    /// The software's version.
+    /// Software version.
     pub version: String,
 }
 
-/// Services in numbers.
+/// Service totals of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTotals {
-    /// Those of this node.
+    /// Services of this node.
     pub offered: Vec<ServiceName>,
-    /// How many are known in the mesh.
+    /// Number of services in the mesh.
     pub known: usize,
-    /// How many endpoints they have together.
+    /// Number of their endpoints.
     pub endpoints: usize,
 }
 
-/// One way in, such as `dns` or `proxy.http`.
+/// A listener, such as `dns.listen` or `proxy.http`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WayReport {
+pub struct ListenerReport {
     /// The key that configures it.
     pub name: String,
-    /// Where it listens.
+    /// Listen address.
     pub address: SocketAddr,
-    /// `bound`, or why it is not.
+    /// `bound`, or the bind error.
     pub state: String,
 }
 
-/// What `starling members -w` is told.
+/// Response for `starling members -w`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersReport {
-    /// Rises when a member comes, changes (but for its load) or is forgotten. Counts from the start of the agent.
+    /// Increases when a member joins, changes (except for its load) or is removed. Starts at 0 with the agent.
     pub version: u64,
-    /// All of them, by name.
+    /// All members, sorted by name.
     pub members: Vec<MemberReport>,
 }
 
 /// One line of `starling members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// Its name.
+    /// Name of the member.
     pub name: String,
-    /// Its id.
+    /// Id of the member.
     pub id: NodeId,
-    /// Where others reach it by QUIC: what a seed is written as.
+    /// QUIC address, in the form of a seed.
     pub address: SocketAddr,
-    /// Its zone; empty if it does not say.
+    /// Zone; empty if unset.
     pub zone: String,
     /// `alive`, `suspect`, `down` or `left`.
     pub state: String,
-    /// Its boot generation.
+    /// Boot generation.
     pub generation: Generation,
-    /// Since when it is in that state, as this node saw it.
+    /// When this node saw it enter that state.
     #[serde(serialize_with = "seconds")]
     pub since: Timestamp,
-    /// The software's version.
+    /// Software version.
     pub version: String,
-    /// What it last said of its load.
+    /// Its last reported load.
     #[serde(default)]
     pub load: LoadReport,
-    /// It is up, and yet fails again and again: used only where no other can serve.
+    /// It is up but flapping, and only used if no other endpoint can serve.
     #[serde(default)]
     pub flaky: bool,
-    /// Is it the node that answers?
+    /// Whether it is the reporting node.
     pub this: bool,
     /// Its certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateReport>,
 }
 
-/// How busy a member says it is.
+/// The load that a member reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// Requests that it serves.
+    /// Requests in flight.
     pub in_flight: u32,
-    /// The busy share of its host's cores, in thousandths.
+    /// CPU usage of its host, in thousandths of all cores.
     pub cpu_permille: u32,
-    /// How overloaded it is, 0 to 100.
+    /// Overload level, 0 to 100.
     pub overload: u32,
-    /// Its instances whose program accepts no connections.
+    /// Number of its unhealthy instances.
     pub unhealthy: u32,
 }
 
 /// One line of `starling check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReport {
-    /// What was looked at, in a stable word such as `clock`.
+    /// Stable name of the check, such as `clock`.
     pub check: String,
-    /// How it is.
+    /// The result.
     pub state: CheckState,
-    /// What was found.
+    /// The finding.
     pub found: String,
-    /// What to do about it; empty if all is well.
+    /// Suggested action; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }
 
-/// How something is.
+impl CheckReport {
+    /// A result with any state.
+    pub fn new(check: &str, state: CheckState, found: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { check: check.to_owned(), state, found: found.into(), hint: hint.into() }
+    }
+
+    /// A passed check, without a hint.
+    pub fn ok(check: &str, found: impl Into<String>) -> Self {
+        Self::new(check, CheckState::Ok, found, "")
+    }
+
+    /// See [`CheckState::Warning`].
+    pub fn warning(check: &str, found: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(check, CheckState::Warning, found, hint)
+    }
+
+    /// See [`CheckState::Failed`].
+    pub fn failed(check: &str, found: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(check, CheckState::Failed, found, hint)
+    }
+}
+
+/// Result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckState {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Worth a look; the mesh does its work.
+    /// Needs attention, but the mesh works.
     Warning,
     /// Something does not work.
     Failed,
@@ -180,17 +205,17 @@ pub enum CheckState {
 /// One line of `starling services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// Its name.
+    /// Name of the service.
     pub name: ServiceName,
-    /// The loopback address that stands for it on this host, once one is given.
+    /// Its virtual IP on this host, once assigned.
     pub vip: Option<IpAddr>,
     /// The port callers use.
     pub port: u16,
-    /// What it speaks.
+    /// Protocol of the service.
     pub protocol: Protocol,
-    /// How many endpoints are known.
+    /// Number of known endpoints.
     pub endpoints: usize,
-    /// How many of them requests may go to now.
+    /// Number of endpoints that can get requests now.
     pub usable: usize,
 }
 
@@ -199,69 +224,69 @@ pub struct ServiceReport {
 pub struct EndpointReport {
     /// The node that offers it.
     pub node: String,
-    /// That node's zone; empty if it does not say.
+    /// Zone of that node; empty if unset.
     pub zone: String,
-    /// Where its node accepts QUIC.
+    /// QUIC address of that node.
     pub address: SocketAddr,
     /// `ready`, `unhealthy`, `draining`, `ejected` or `silent`.
     pub state: String,
-    /// Requests in flight there, as far as this node knows: its own, and those that the endpoint last told of.
+    /// Estimated requests in flight: this node's own, and those that the endpoint last reported.
     pub load: u32,
-    /// May requests of this node go there now?
+    /// Whether this node can send it requests now.
     pub chosen: bool,
-    /// Why (not), in words.
+    /// The reason for `chosen`.
     pub why: String,
     /// Recent latency in seconds, once there was a request.
     pub latency: Option<f64>,
-    /// What it said of its load last, if it said anything.
+    /// Its last load report.
     #[serde(default)]
-    pub told: Option<ToldReport>,
-    /// Other nodes whose breakers for it opened of late.
+    pub told: Option<ReportedLoad>,
+    /// Number of other nodes whose circuit breaker for it opened recently.
     #[serde(default)]
     pub accusers: u32,
-    /// Of its full share, what it gets while it is new: up to 1.
+    /// Fraction of its full share that it gets during slow start, up to 1.
     #[serde(default)]
     pub slow_start: f64,
-    /// Failover: lower ones first.
+    /// Failover tier; lower tiers are used first.
     #[serde(default)]
     pub tier: u8,
-    /// Free words of its owner.
+    /// Labels from its configuration.
     pub labels: BTreeMap<String, String>,
 }
 
-/// What an endpoint said of its own load.
+/// The load that an endpoint reported.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct ToldReport {
-    /// Requests in flight there, those included that this node sent since.
+pub struct ReportedLoad {
+    /// Requests in flight, including those that this node has sent since.
     pub in_flight: u32,
-    /// What they take, in seconds.
+    /// Latency in seconds.
     pub latency: f64,
-    /// What it serves at a time; 0: any number.
+    /// Concurrency limit; 0: unlimited.
     pub limit: u32,
-    /// How long ago it said so, in seconds.
+    /// Age of the report in seconds.
     pub age: f64,
 }
 
 /// One line of `starling stat`: requests from one service to another through this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteStatReport {
-    /// `outbound`: it left a program of this host; `inbound`: it reached one.
+    /// `outbound`: from a local program; `inbound`: to a local program.
     pub direction: String,
-    /// Who called; empty where the caller is not known.
+    /// Calling service; empty if unknown.
     pub src: String,
-    /// Who was called.
+    /// Called service.
     pub dst: String,
-    /// How many requests since the node started.
+    /// Requests since the node started.
     pub requests: u64,
-    /// The share of them that succeeded, 0 to 1; none without requests.
+    /// Success rate, 0 to 1; missing without requests.
     pub success: Option<f64>,
-    /// Requests a second, lately.
+    /// Requests per second in the last 10 s.
     pub rps: f64,
-    /// The median latency in seconds, lately; none without requests.
+    /// Median latency of the last minute in seconds; missing without requests.
     pub p50: Option<f64>,
-    /// The 99th percentile of latency in seconds, lately; none without requests.
+    /// 99th percentile latency of the last minute in seconds; missing without requests.
     pub p99: Option<f64>,
-    /// How many tries were made beyond the first.
+    /// Retries since the node started.
     pub retries: u64,
     /// TCP connections and UDP flows since the node started.
     #[serde(default)]
@@ -269,7 +294,7 @@ pub struct RouteStatReport {
     /// TCP connections and UDP flows that are open now.
     #[serde(default)]
     pub open_connections: u64,
-    /// The same of the last minutes.
+    /// Counts of the last minutes.
     #[serde(default)]
     pub recent: RecentReport,
 }
@@ -277,25 +302,158 @@ pub struct RouteStatReport {
 /// Requests of the last minutes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct RecentReport {
-    /// How many seconds back it looks.
+    /// Length of the period in seconds.
     pub seconds: u64,
-    /// How many requests.
+    /// Number of requests.
     pub requests: u64,
-    /// The share of them that succeeded, 0 to 1; none without requests.
+    /// Success rate, 0 to 1; missing without requests.
     pub success: Option<f64>,
-    /// How many tries were made beyond the first.
+    /// Number of retries.
     pub retries: u64,
     /// New TCP connections and UDP flows.
     #[serde(default)]
     pub connections: u64,
 }
 
-/// What the admin interface answers when it cannot do what was asked.
+/// Body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Complaint {
-    /// What is wrong.
+pub struct ErrorResponse {
+    /// The cause.
     pub error: String,
-    /// What to do about it; empty if nothing is known to help.
+    /// Suggested action; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
+}
+
+/// `starling why`: the route settings and endpoints that this node uses for a service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct WhyReport {
+    /// The service.
+    pub service: ServiceName,
+    /// Its route settings.
+    pub settings: Vec<SettingReport>,
+    /// Requests of this node in the last ten seconds, without retries.
+    pub requests: u64,
+    /// Remaining retry budget.
+    pub retries_left: u64,
+    /// Panic mode: too many endpoints are excluded, so all are used.
+    pub panics: bool,
+    /// Its endpoints.
+    pub endpoints: Vec<EndpointReport>,
+}
+
+/// One setting of a route.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingReport {
+    /// Its key, such as `timeout`.
+    pub setting: String,
+    /// The value, in the syntax of the configuration.
+    pub value: String,
+    /// Origin of the value: `route` (this node's `[[route]]`), `service` (the service's nodes), `defaults` (this node's
+    /// `[defaults]`), or `default`.
+    pub from: String,
+}
+
+/// Calls that the services of a node have received.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallsReport {
+    /// Start of the recording: an hour ago, or the start of the agent.
+    pub since: Timestamp,
+    /// Whether the node dropped calls for lack of space.
+    pub incomplete: bool,
+    /// The calls. Paths that differ only in numbers and ids count as one.
+    pub calls: Vec<CallReport>,
+}
+
+/// One kind of call.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CallReport {
+    /// Called service.
+    pub dst: ServiceName,
+    /// Calling service; missing if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub src: Option<ServiceName>,
+    /// Method; missing for TCP and UDP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Path, without query.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub path: String,
+    /// Minute of the most recent call.
+    pub last: Timestamp,
+}
+
+/// `starling reload`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReloadReport {
+    /// The applied changes.
+    pub changes: Vec<ChangeReport>,
+    /// Keys whose new values only a restart of the agent applies.
+    pub restart: Vec<String>,
+    /// Valid but suspicious settings, as `starling validate` shows them. Older agents send none.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// One change of a reload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeReport {
+    /// `added`, `changed`, `removed` or `renewed`.
+    pub change: String,
+    /// Such as `service orders` or `log.level`.
+    pub what: String,
+}
+
+impl ChangeReport {
+    /// `change`: such as `added`. `what`: the changed object.
+    pub fn new(change: &str, what: impl Into<String>) -> Self {
+        Self { change: change.to_owned(), what: what.into() }
+    }
+}
+
+impl fmt::Display for ChangeReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.change, self.what)
+    }
+}
+
+/// Why a configuration was not applied. Nothing has changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReloadError {
+    /// The configuration has errors, each with file, key, cause and hint.
+    #[error("{0}")]
+    Refused(String),
+    /// The node did not start from a file.
+    #[error("this node was not started from a configuration file")]
+    NoFile,
+    /// The node is stopping.
+    #[error("the node is stopping")]
+    Stopped,
+}
+
+/// Why `force-leave` failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ForceLeaveError {
+    /// No member has this name or id.
+    #[error("no member is called '{0}'")]
+    Unknown(String),
+    /// The member is up.
+    #[error("{name} is {state}: only members that are down can be removed")]
+    Up {
+        /// Name of the member.
+        name: String,
+        /// `alive` or `suspect`.
+        state: String,
+    },
+    /// Several down members have this name.
+    #[error("{count} members that are down were called '{name}'")]
+    Ambiguous {
+        /// The name.
+        name: String,
+        /// Number of such members.
+        count: usize,
+    },
+    /// The node is stopping.
+    #[error("the node is stopping")]
+    Stopped,
 }

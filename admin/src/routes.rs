@@ -1,37 +1,46 @@
-mod identity;
-mod keyring;
-mod remote;
+//! The routes of the admin API, and which listener serves which.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Query, Request, State};
+use axum::body::{Body, Bytes};
+use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
+use http_body_util::BodyExt;
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
 use starling_proto::ServiceName;
 
-use super::response::{Node, answer, complain};
-use super::{DismissError, ReloadError};
+use crate::Source;
+use crate::identity::{DocumentsPart, KeyringError};
+use crate::remote::{RemoteError, RemoteRequest, RemoteResponse};
+use crate::report::{ErrorResponse, ForceLeaveError, ReloadError};
 
-/// Who may come in by a listener, and so what it answers.
+/// Maximum size of signed documents in a request, in bytes.
+const MAX_DOCUMENTS_BYTES: usize = 64 << 20;
+/// A change has less than a kilobyte.
+const MAX_KEYRING_BYTES: usize = 16 << 10;
+
+/// The clients of a listener, which determine its routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
-    /// Whoever may open the file.
-    File,
-    /// Programs of this host.
+pub(crate) enum Access {
+    /// Users who may open the socket: all routes.
+    UnixSocket,
+    /// Local programs: read-only, without documents.
     Loopback,
-    /// Anyone: only what monitoring needs.
-    Open,
+    /// Any host: monitoring only.
+    Public,
     /// Administrators at other nodes.
     Remote,
 }
 
-pub(super) fn router(source: Node, reach: Reach) -> Router {
+pub(crate) fn router(source: Node, access: Access) -> Router {
     let monitoring =
         Router::new().route("/metrics", get(metrics)).route("/live", get(live)).route("/ready", get(ready));
     let api = Router::new()
@@ -40,41 +49,41 @@ pub(super) fn router(source: Node, reach: Reach) -> Router {
         .route("/v1/members/watch", get(watch))
         .route("/v1/services", get(|State(node): State<Node>| async move { Json(node.services()) }))
         .route("/v1/stat", get(|State(node): State<Node>| async move { Json(node.routes()) }))
-        .route("/v1/keyring", keyring::list())
+        .route("/v1/keyring", get(keyring))
         .route("/v1/identity", get(|State(node): State<Node>| async move { Json(node.identity()) }))
         .route("/v1/endpoints/{service}", get(endpoints))
         .route("/v1/why/{service}", get(why))
         .route("/v1/check", get(check));
-    // Policies tell programs of this host what to try.
+    // Not for local programs: policies would show them which requests are allowed.
     let for_administrators = || {
         let calls = get(|State(node): State<Node>| async move { Json(node.calls()) });
         let tokens = get(|State(node): State<Node>| async move { Json(node.tokens().await) });
         let certificates = get(|State(node): State<Node>| async move { Json(node.seen_certificates()) });
         Router::new()
-            .route("/v1/documents", identity::documents())
+            .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
             .route("/v1/calls", calls)
-            .route(TRIALS_PATH, identity::trials())
+            .route(TRIALS_PATH, get(trials))
             .route(CERTIFICATES_PATH, certificates)
     };
-    let api = match reach {
-        Reach::File => api
+    let api = match access {
+        Access::UnixSocket => api
             .merge(for_administrators())
             .route("/v1/force-leave/{member}", post(force_leave))
-            .route("/v1/keyring", keyring::change())
-            .route("/v1/keyring/keys", keyring::keys())
-            .route("/v1/identity/renew", identity::renew())
-            .route("/v1/documents", identity::add_documents())
-            .route("/v1/remote/{member}", remote::read())
+            .route("/v1/keyring", post(change_keyring).layer(DefaultBodyLimit::max(MAX_KEYRING_BYTES)))
+            .route("/v1/keyring/keys", get(group_keys))
+            .route("/v1/identity/renew", post(renew))
+            .route("/v1/documents", post(add_documents).layer(DefaultBodyLimit::max(MAX_DOCUMENTS_BYTES)))
+            .route("/v1/remote/{member}", post(read_remote))
             .route("/v1/reload", post(reload)),
-        Reach::Remote => api.merge(for_administrators()),
-        Reach::Loopback | Reach::Open => api,
+        Access::Remote => api.merge(for_administrators()),
+        Access::Loopback | Access::Public => api,
     };
     let api = api.layer(middleware::from_fn_with_state(Arc::clone(&source), require_live));
-    let api = match reach {
-        Reach::File | Reach::Remote => api,
-        Reach::Loopback => api.layer(middleware::from_fn(local_names_only)),
-        Reach::Open => api.layer(middleware::from_fn(not_from_here)),
+    let api = match access {
+        Access::UnixSocket | Access::Remote => api,
+        Access::Loopback => api.layer(middleware::from_fn(require_local_host)),
+        Access::Public => api.layer(middleware::from_fn(deny_public)),
     };
     monitoring.merge(api).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(source)
 }
@@ -83,10 +92,10 @@ pub(super) fn router(source: Node, reach: Reach) -> Router {
 async fn require_live(State(node): State<Node>, request: Request, next: Next) -> Response {
     match node.live() {
         Ok(()) => next.run(request).await,
-        Err(reason) => complain(
+        Err(reason) => error_response(
             StatusCode::SERVICE_UNAVAILABLE,
             format!("the node is not live: {reason}"),
-            "its log says more; a restart may help",
+            "its log shows details; a restart may help",
         ),
     }
 }
@@ -106,10 +115,10 @@ async fn ready(State(node): State<Node>) -> Response {
     }
 }
 
-fn probe(result: Result<(), String>, word: &str) -> Response {
+fn probe(result: Result<(), String>, name: &str) -> Response {
     match result {
-        Ok(()) => format!("{word}\n").into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not {word}: {why}\n")).into_response(),
+        Ok(()) => format!("{name}\n").into_response(),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not {name}: {why}\n")).into_response(),
     }
 }
 
@@ -120,24 +129,24 @@ async fn status(State(node): State<Node>) -> impl IntoResponse {
 }
 
 async fn endpoints(State(node): State<Node>, Path(service): Path<String>) -> Response {
-    of_service(&service, |name| node.endpoints(name))
+    service_response(&service, |name| node.endpoints(name))
 }
 
 async fn why(State(node): State<Node>, Path(service): Path<String>) -> Response {
-    of_service(&service, |name| node.why(name))
+    service_response(&service, |name| node.why(name))
 }
 
-fn of_service<T: Serialize>(service: &str, tell: impl FnOnce(&ServiceName) -> Option<T>) -> Response {
+fn service_response<T: Serialize>(service: &str, report: impl FnOnce(&ServiceName) -> Option<T>) -> Response {
     let name: ServiceName = match service.parse() {
         Ok(name) => name,
-        Err(error) => return complain(StatusCode::BAD_REQUEST, format!("{error}"), ""),
+        Err(error) => return error_response(StatusCode::BAD_REQUEST, format!("{error}"), ""),
     };
-    match tell(&name) {
-        Some(told) => Json(told).into_response(),
-        None => complain(
+    match report(&name) {
+        Some(report) => Json(report).into_response(),
+        None => error_response(
             StatusCode::NOT_FOUND,
-            format!("nobody offers '{name}'"),
-            "`starling services` lists what is offered",
+            format!("no node offers '{name}'"),
+            "`starling services` lists all services",
         ),
     }
 }
@@ -146,38 +155,41 @@ async fn check(State(node): State<Node>) -> impl IntoResponse {
     Json(node.check().await)
 }
 
-/// What whoever watches the members knows already.
+/// The version of the member list that the client already has.
 #[derive(Debug, Deserialize)]
-struct Watch {
+struct WatchQuery {
     after: Option<u64>,
 }
 
-async fn watch(State(node): State<Node>, Query(Watch { after }): Query<Watch>) -> impl IntoResponse {
+async fn watch(State(node): State<Node>, Query(WatchQuery { after }): Query<WatchQuery>) -> impl IntoResponse {
     Json(node.members_after(after).await)
 }
 
-/// How a member is to be dismissed.
 #[derive(Debug, Deserialize)]
-struct ForceLeave {
+struct ForceLeaveQuery {
     #[serde(default)]
     prune: bool,
 }
 
-async fn force_leave(State(node): State<Node>, Path(member): Path<String>, Query(how): Query<ForceLeave>) -> Response {
-    answer(node.force_leave(&member, how.prune).await, |error| match error {
-        DismissError::Unknown(_) => (StatusCode::NOT_FOUND, "`starling members` lists who is known"),
-        DismissError::Up { .. } => (
+async fn force_leave(
+    State(node): State<Node>,
+    Path(member): Path<String>,
+    Query(query): Query<ForceLeaveQuery>,
+) -> Response {
+    respond(node.force_leave(&member, query.prune).await, |error| match error {
+        ForceLeaveError::Unknown(_) => (StatusCode::NOT_FOUND, "`starling members` lists all members"),
+        ForceLeaveError::Up { .. } => (
             StatusCode::CONFLICT,
-            "stop its agent, which then leaves by itself; if its host died, wait until it is down",
+            "stop its agent, which then leaves the mesh; if its host died, wait until it is down",
         ),
-        DismissError::Ambiguous { .. } => (StatusCode::CONFLICT, "name it by its id: `starling members -o wide`"),
-        DismissError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
+        ForceLeaveError::Ambiguous { .. } => (StatusCode::CONFLICT, "name it by its id: `starling members -o wide`"),
+        ForceLeaveError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
     })
 }
 
 /// Applies the configuration as it is on disk now.
 async fn reload(State(node): State<Node>) -> Response {
-    answer(node.reload().await, |error| match error {
+    respond(node.reload().await, |error| match error {
         ReloadError::Refused(_) => (StatusCode::UNPROCESSABLE_ENTITY, ""),
         ReloadError::NoFile => (StatusCode::NOT_FOUND, ""),
         ReloadError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
@@ -186,15 +198,15 @@ async fn reload(State(node): State<Node>) -> Response {
 
 async fn not_found(uri: Uri) -> Response {
     let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
-    complain(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
+    error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 
 async fn not_allowed() -> Response {
-    complain(StatusCode::METHOD_NOT_ALLOWED, "this can only be read", "use GET")
+    error_response(StatusCode::METHOD_NOT_ALLOWED, "this can only be read", "use GET")
 }
 
-/// A page in a browser of this host can reach loopback through a name of its own choice (DNS rebinding).
-async fn local_names_only(headers: HeaderMap, request: Request, next: Next) -> Response {
+/// Rejects other host names: a page in a local browser could reach loopback by DNS rebinding.
+async fn require_local_host(headers: HeaderMap, request: Request, next: Next) -> Response {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => name,
@@ -203,11 +215,139 @@ async fn local_names_only(headers: HeaderMap, request: Request, next: Next) -> R
     if name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         next.run(request).await
     } else {
-        complain(StatusCode::FORBIDDEN, "asked for by a foreign name", "use 127.0.0.1 or localhost in the address")
+        error_response(
+            StatusCode::FORBIDDEN,
+            "the Host header is not a local name",
+            "use 127.0.0.1 or localhost in the address",
+        )
     }
 }
 
-async fn not_from_here(_: Request, _: Next) -> Response {
-    let hint = "ask over the unix socket, or set admin.listen to a loopback address";
-    complain(StatusCode::FORBIDDEN, "only /metrics, /live and /ready are served beyond loopback", hint)
+async fn deny_public(_: Request, _: Next) -> Response {
+    let hint = "use the Unix socket, or set admin.listen to a loopback address";
+    error_response(StatusCode::FORBIDDEN, "only /metrics, /live and /ready are served beyond loopback", hint)
+}
+
+async fn renew(State(node): State<Node>) -> Response {
+    respond(node.renew().await, |_| (StatusCode::BAD_GATEWAY, "the current certificate stays in use"))
+}
+
+/// Part of the documents that a response contains: `?part=signed`.
+#[derive(Debug, Deserialize)]
+struct DocumentsQuery {
+    #[serde(default)]
+    part: DocumentsPart,
+}
+
+async fn documents(State(node): State<Node>, Query(query): Query<DocumentsQuery>) -> impl IntoResponse {
+    Json(node.documents(query.part))
+}
+
+/// Omits the content of the trials, because editors of other namespaces may read this.
+async fn trials(State(node): State<Node>) -> impl IntoResponse {
+    let mut trials = node.documents(DocumentsPart::Spread).trials;
+    for trial in &mut trials {
+        trial.spec = None;
+    }
+    Json(trials)
+}
+
+async fn add_documents(State(node): State<Node>, Query(query): Query<DocumentsQuery>, text: String) -> Response {
+    let hint = "is the directory that of this mesh? `starling get Mesh` shows who may sign what";
+    respond(node.add_documents(&text, query.part).await, |_| (StatusCode::FORBIDDEN, hint))
+}
+
+async fn keyring(State(node): State<Node>) -> Response {
+    respond(node.keyring().await, explain_keyring_error)
+}
+
+/// The secret keys, for `starling ca init --recover`.
+async fn group_keys(State(node): State<Node>) -> Response {
+    respond(node.group_keys().await, explain_keyring_error)
+}
+
+async fn change_keyring(State(node): State<Node>, state: Bytes) -> Response {
+    respond(node.change_keyring(state).await, explain_keyring_error)
+}
+
+fn explain_keyring_error(error: &KeyringError) -> (StatusCode, &'static str) {
+    match error {
+        KeyringError::Malformed => {
+            (StatusCode::BAD_REQUEST, "`starling keyring install --out FILE` writes such a file")
+        }
+        KeyringError::Refused(_) => {
+            (StatusCode::FORBIDDEN, "is this the authority that the node's identity came from? see its admin.pub")
+        }
+        KeyringError::Stale(_) => {
+            (StatusCode::CONFLICT, "another change was made meanwhile: see `starling keyring list`, then try again")
+        }
+        KeyringError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
+    }
+}
+
+async fn read_remote(State(node): State<Node>, Path(member): Path<String>, body: Bytes) -> Response {
+    let request: RemoteRequest = match serde_json::from_slice(&body) {
+        Ok(request) => request,
+        Err(error) => return error_response(StatusCode::BAD_REQUEST, error.to_string(), ""),
+    };
+    match node.read_remote(&member, request).await {
+        Ok(RemoteResponse::Nonce(nonce)) => Json(nonce).into_response(),
+        Ok(RemoteResponse::Body(status, body)) => {
+            let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+            (status, [(header::CONTENT_TYPE, "application/json")], Body::from(body)).into_response()
+        }
+        Err(error) => remote_error(&error),
+    }
+}
+
+fn remote_error(error: &RemoteError) -> Response {
+    let (status, hint) = match error {
+        RemoteError::Unknown(_) => (StatusCode::NOT_FOUND, "`starling members` lists all"),
+        RemoteError::Refused { .. } => (StatusCode::FORBIDDEN, "`starling admin list` shows who may read"),
+        RemoteError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, "`starling check` shows details"),
+    };
+    error_response(status, error.to_string(), hint)
+}
+
+type Node = Arc<dyn Source>;
+
+fn error_response(status: StatusCode, error: impl Into<String>, hint: impl Into<String>) -> Response {
+    (status, Json(ErrorResponse { error: error.into(), hint: hint.into() })).into_response()
+}
+
+/// Responds with the report, or with the status and hint that `explain` returns for the error.
+fn respond<T: Serialize, E: ToString>(
+    result: Result<T, E>,
+    explain: impl FnOnce(&E) -> (StatusCode, &'static str),
+) -> Response {
+    match result {
+        Ok(report) => Json(report).into_response(),
+        Err(error) => {
+            let (status, hint) = explain(&error);
+            error_response(status, error.to_string(), hint)
+        }
+    }
+}
+
+/// Responds to administrators at other nodes.
+#[derive(Clone)]
+pub struct RemoteReader(TowerToHyperService<Router>);
+
+impl RemoteReader {
+    /// Gives read-only access to `source`.
+    #[must_use]
+    pub fn new(source: Arc<dyn Source>) -> Self {
+        Self(TowerToHyperService::new(router(source, Access::Remote)))
+    }
+
+    /// Status and body for a path.
+    pub async fn read(&self, path: &str) -> (u16, Bytes) {
+        let Ok(request) = Request::get(path).body(Body::empty()) else {
+            return (StatusCode::BAD_REQUEST.as_u16(), Bytes::new());
+        };
+        let Ok(response) = self.0.call(request).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.map(http_body_util::Collected::to_bytes);
+        (status, body.unwrap_or_default())
+    }
 }

@@ -1,6 +1,11 @@
-use std::io;
+//! The listeners of the admin API: a Unix socket and a TCP address.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,73 +13,73 @@ use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use socket2::{Domain, SockAddr, Socket, Type};
+use starling_config as config;
+use starling_host::fd_limit::FdReserve;
+use starling_host::loopback;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Source;
-use super::routes::{Reach, router};
-use super::socket::SocketFile;
-use starling_config as config;
-use starling_host::fd_limit::FdReserve;
-use starling_host::loopback;
+use crate::Source;
+use crate::routes::{Access, router};
 
-/// Connections served at once by each listener; more wait in its backlog.
-const CONNECTIONS_MAX: usize = 64;
-/// For a request's head, idle time between two requests included: nobody holds a place for long.
+/// Concurrent connections per listener. More wait in its backlog.
+const MAX_CONNECTIONS: usize = 64;
+/// Timeout for a request head, including the idle time before it.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// For a connection in all: one that asks and never reads holds no place for longer.
+/// Maximum lifetime of a connection, so that a client that never reads frees its slot.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Requests to this interface are short.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// What answers under way are granted at the end.
+const MAX_HEAD_BYTES: usize = 16 * 1024;
+/// Time for open requests to finish at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// After a failed `accept` (out of file descriptors), so that the loop does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept` (out of file descriptors), so that the loop does not spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const BACKLOG: i32 = 64;
 
-/// Why the admin interface could not be opened.
+/// Why the admin API cannot listen.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// Another agent lives there.
+    /// Another agent listens on the socket.
     #[error("another agent answers at {}", path.display())]
     Taken {
         /// The socket.
         path: PathBuf,
     },
-    /// What is there was not made by an agent, so it is left alone.
+    /// The path is another kind of file, which is not replaced.
     #[error("{} exists and is no socket", path.display())]
     NotASocket {
         /// The file.
         path: PathBuf,
     },
-    /// The socket can't be made.
+    /// The socket cannot be created.
     #[error("{}: {source}", path.display())]
     Socket {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// The TCP address can't be bound.
+    /// The TCP address cannot be bound.
     #[error("cannot listen on {address}: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
 
 impl AdminError {
-    /// The key of the configuration that it is about.
+    /// The configuration key that the error concerns.
     #[must_use]
     pub const fn key(&self) -> &'static str {
         if matches!(self, Self::Listen { .. }) { "admin.listen" } else { "admin.socket" }
     }
 
-    /// What to do about it.
+    /// Suggested action.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -89,7 +94,7 @@ impl AdminError {
     }
 }
 
-/// The admin interface, bound and not yet served.
+/// The admin API, bound and not serving yet.
 #[derive(Debug)]
 pub struct Server {
     socket: SocketFile,
@@ -97,10 +102,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Takes the socket and the TCP address. A TCP address that nobody wrote down is done without if it is taken.
-    ///
-    /// # Errors
-    /// If either can't be had.
+    /// Binds the Unix socket and the TCP address. Continues without TCP if its default address is in use.
     pub fn bind(config: &config::Admin) -> Result<Self, AdminError> {
         let socket = SocketFile::bind(&config.socket)?;
         let listen = |listen: config::Listen| -> Result<Option<std::net::TcpListener>, AdminError> {
@@ -121,13 +123,13 @@ impl Server {
         Ok(Self { socket, tcp: config.listen.map(listen).transpose()?.flatten() })
     }
 
-    /// Where TCP is served, if it is.
+    /// The TCP address, if one is bound.
     #[must_use]
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         self.tcp.as_ref().and_then(|tcp| tcp.local_addr().ok())
     }
 
-    /// Answers until `stop`; then finishes what is under way, for a second at most, and removes the socket.
+    /// Serves until `stop`. Then gives open requests a second to finish, and removes the socket.
     ///
     /// # Errors
     /// If there is no IO driver to register with.
@@ -135,15 +137,15 @@ impl Server {
         let Self { socket, tcp } = self;
         let unix = UnixListener::from_std(socket.listener.try_clone()?)?;
         let tasks = TaskTracker::new();
-        let unix_routes = router(Arc::clone(&source), Reach::File);
+        let unix_routes = router(Arc::clone(&source), Access::UnixSocket);
         let over_unix = accept(&tasks, &stop, unix_routes, || async { unix.accept().await.map(|(stream, _)| stream) });
         match tcp {
             None => over_unix.await,
             Some(tcp) => {
                 let tcp = TcpListener::from_std(tcp)?;
                 let loopback = tcp.local_addr()?.ip().is_loopback();
-                let reach = if loopback { Reach::Loopback } else { Reach::Open };
-                let routes = router(source, reach);
+                let access = if loopback { Access::Loopback } else { Access::Public };
+                let routes = router(source, access);
                 let over_tcp = accept(&tasks, &stop, routes, || async { tcp.accept().await.map(|(stream, _)| stream) });
                 tokio::join!(over_unix, over_tcp);
             }
@@ -159,15 +161,15 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = io::Result<S>>,
 {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut reserve = FdReserve::default();
     reserve.refill();
     loop {
         let accepted = async {
-            let place = Arc::clone(&places).acquire_owned().await;
-            (place, next().await)
+            let permit = Arc::clone(&permits).acquire_owned().await;
+            (permit, next().await)
         };
-        let (place, stream) = tokio::select! {
+        let (permit, stream) = tokio::select! {
             () = stop.cancelled() => return,
             accepted = accepted => accepted,
         };
@@ -176,14 +178,14 @@ where
                 let connection = serve_connection(stream, routes.clone(), stop.clone());
                 tasks.spawn(async move {
                     connection.await;
-                    drop(place);
+                    drop(permit);
                 });
                 reserve.refill();
             }
             Err(error) if reserve.release(&error) => {}
             Err(error) => {
-                tracing::warn!(%error, "the admin interface cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "the admin API cannot accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -195,23 +197,82 @@ where
 {
     let service = TowerToHyperService::new(routes);
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
     let connection = http.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     tokio::select! {
-        ended = connection.as_mut() => return log(ended),
+        ended = connection.as_mut() => return log_error(ended),
         () = stop.cancelled() => {}
         () = tokio::time::sleep(CONNECTION_TIMEOUT) => {}
     }
     connection.as_mut().graceful_shutdown();
-    // Cut, if its client does not read.
+    // Close the connection if its client does not read.
     if let Ok(ended) = tokio::time::timeout(STOP_TIMEOUT, connection).await {
-        log(ended);
+        log_error(ended);
     }
 }
 
-fn log(ended: hyper::Result<()>) {
+fn log_error(ended: hyper::Result<()>) {
     if let Err(error) = ended {
-        tracing::debug!(%error, "an admin connection broke off");
+        tracing::debug!(%error, "an admin connection failed");
+    }
+}
+
+/// A bound Unix socket. Dropping it removes its file.
+#[derive(Debug)]
+struct SocketFile {
+    listener: std::os::unix::net::UnixListener,
+    path: PathBuf,
+    /// Device and inode, so that a successor's socket at the same path is not removed.
+    file: (u64, u64),
+}
+
+impl SocketFile {
+    /// Creates the directory (mode 0700) if needed, and replaces a stale socket. Fails if another agent listens there.
+    fn bind(path: &Path) -> Result<Self, AdminError> {
+        let failed = |source: io::Error| AdminError::Socket { path: path.to_owned(), source };
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+        }
+        remove_stale(path)?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(failed)?;
+        socket.bind(&SockAddr::unix(path).map_err(failed)?).map_err(failed)?;
+        // Set the mode before `listen`, so that no client can connect earlier.
+        fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(failed)?;
+        socket.listen(BACKLOG).map_err(failed)?;
+        socket.set_nonblocking(true).map_err(failed)?;
+        let file = file_id(path).map_err(failed)?;
+        Ok(Self { listener: socket.into(), path: path.to_owned(), file })
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if file_id(&self.path).is_ok_and(|file| file == self.file) {
+            // On an error, the next start replaces the file.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+fn file_id(path: &Path) -> io::Result<(u64, u64)> {
+    fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+/// Removes the socket of an agent that no longer runs.
+fn remove_stale(path: &Path) -> Result<(), AdminError> {
+    let failed = |source: io::Error| AdminError::Socket { path: path.to_owned(), source };
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(failed(error)),
+        Ok(metadata) if !metadata.file_type().is_socket() => {
+            return Err(AdminError::NotASocket { path: path.to_owned() });
+        }
+        Ok(_) => {}
+    }
+    match UnixStream::connect(path) {
+        Ok(_) => Err(AdminError::Taken { path: path.to_owned() }),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path).map_err(failed),
+        Err(error) => Err(failed(error)),
     }
 }

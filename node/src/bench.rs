@@ -1,17 +1,17 @@
-//! Parts of the request path as the benchmarks count them (`bench/`). No program of the mesh uses it.
+//! Parts of the request path, for the benchmarks in `bench/`.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use http::Method;
+use starling_config as config;
+use starling_config::Limits;
+use starling_http::http1::{HeadScan, RequestEncoder};
 use starling_proto::Protocol;
 use starling_proto::mesh::v1;
-
-use crate::config::{self, Limits};
-use starling_http::http1::{HeadScan, RequestEncoder};
 use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
-/// Heads of HTTP/1.1 at both ends of a node.
+/// Parses and encodes HTTP/1.1 request heads.
 #[derive(Debug, Default)]
 pub struct Edge {
     limits: Limits,
@@ -19,20 +19,20 @@ pub struct Edge {
 }
 
 impl Edge {
-    /// Reads a head as it comes from a local program; how many fields it has.
+    /// Parses a request head from a local program, and returns the number of its headers.
     ///
     /// # Panics
-    /// If it is none.
+    /// If the head is invalid.
     pub fn parse(&mut self, head: &[u8]) -> usize {
         let mut read = BytesMut::from(head);
-        let head = self.scan.take(&mut read, &self.limits).expect("a good head").expect("a whole one");
+        let head = self.scan.take(&mut read, &self.limits).expect("a valid head").expect("a complete head");
         head.parts.headers.len()
     }
 
-    /// Writes a head of the hop as an application gets it.
+    /// Encodes the head of a request from another node for the local program.
     ///
     /// # Panics
-    /// If it is none.
+    /// If the head is invalid.
     #[must_use]
     pub fn forward(&self, head: &v1::StreamHeader) -> Bytes {
         let head = RequestEncoder {
@@ -41,7 +41,7 @@ impl Edge {
             authority: None,
             traceparent: b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         };
-        head.encode().expect("a good head")
+        head.encode().expect("a valid head")
     }
 }
 
@@ -53,10 +53,10 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Of a route that has been used before.
+    /// Creates the metrics with one route that already has a request.
     ///
     /// # Panics
-    /// If there can be no metrics here.
+    /// If the recorder cannot be created.
     #[must_use]
     pub fn new() -> Self {
         let made = Telemetry::try_new("bench", None, &config::Telemetry { otlp: None, sampling: 0.0 }, Instant::now());

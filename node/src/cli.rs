@@ -1,53 +1,40 @@
-//! The commands of `starling`. Data goes to stdout, diagnostics to stderr. `docs/reference/cli.md` lists the exit codes.
+//! The commands of `starling`. Data goes to stdout, diagnostics to stderr. `docs/reference/cli.md` lists the exit
+//! codes.
 
 mod admin;
 mod agent;
 mod args;
-mod authorities;
 mod ca;
 mod capture;
-mod check;
-mod convert;
+mod configuration;
 mod demo;
 mod documents;
-mod endpoints;
 mod failure;
-mod force_leave;
-mod format;
-mod get;
-mod hidden_token;
-mod identity;
 mod join;
 mod keyring;
-mod known_names;
 mod manifest;
 mod members;
-mod meta;
 mod output;
 mod plan;
 mod policy;
-mod reload;
 mod revoke;
-mod runtime;
-mod seen_certificates;
-mod service_lookup;
 mod services;
-mod stat;
 mod status;
 mod token;
 mod trial;
-mod validate;
-mod why;
 mod yaml;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, Command, CommandFactory, Parser, Subcommand};
+use clap_complete::Shell;
+use serde_json::json;
+use starling_host::memory::forbid_core_files;
 
+use agent::block_on;
 use args::Global;
 use failure::Failure;
-use runtime::block_on;
-use starling_host::memory::forbid_core_files;
+use output::{Format, print_document, write_stdout};
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
@@ -69,10 +56,10 @@ enum Verb {
     Demo(demo::Arguments),
     #[command(hide = true)]
     DemoService(demo::ServiceArguments),
-    /// Apply the changed configuration and certificates to the running agent, or refuse them as a whole
+    /// Apply the changed configuration and certificates to the running agent; an error changes nothing
     Reload,
     /// Check a configuration and show the values that are not defaults
-    Validate(validate::Arguments),
+    Validate(configuration::ValidateArguments),
     /// Create the root certificate of a mesh and the identities of its nodes
     #[command(subcommand)]
     Ca(ca::Verb),
@@ -81,21 +68,21 @@ enum Verb {
     Token(token::Verb),
     /// Get this host's identity from an enroller of the mesh
     Join(join::Arguments),
-    /// Shut a node out of the mesh
+    /// Revoke a node, so that it can no longer connect
     Revoke(revoke::Arguments),
-    /// Let a revoked node in again
+    /// Undo the revocation of a node
     Unrevoke(revoke::UnrevokeArguments),
     /// Show the certificate of this node
-    Identity(identity::Arguments),
+    Identity(status::IdentityArguments),
     /// List signed documents
-    Get(get::Arguments),
-    /// Sign the documents of a file and bring them to the mesh
+    Get(policy::GetArguments),
+    /// Sign the documents of a file and publish them
     Apply(policy::ApplyArguments),
     /// Delete a document
     Delete(policy::DeleteArguments),
-    /// Keep a change that `--for` tries, on all hosts
+    /// Make a trial of `--for` permanent, on all hosts
     Confirm(trial::Arguments),
-    /// Take a change back that `--for` tries, or that was confirmed after a trial
+    /// Revert a trial of `--for`, also after its confirmation
     Undo(trial::Arguments),
     /// Print authorization policies of Istio or Linkerd as documents for `apply`
     Convert(manifest::FileArguments),
@@ -125,32 +112,32 @@ enum Verb {
     /// Show a summary of this node and its mesh
     Status,
     /// Check host, agent and mesh; each problem has a hint
-    Check(check::Arguments),
+    Check(status::CheckArguments),
     /// List the members of the mesh
     Members(members::Arguments),
     /// Remove a member that is down and will not return
-    ForceLeave(force_leave::Arguments),
+    ForceLeave(members::ForceLeaveArguments),
     /// List the services of the mesh
     Services(services::Arguments),
     /// List the endpoints of a service and their state
-    Endpoints(endpoints::Arguments),
+    Endpoints(services::EndpointsArguments),
     /// Show the routing settings of a service, where each comes from, and its endpoints
-    Why(why::Arguments),
+    Why(services::WhyArguments),
     /// Show request rate, success rate and latency of the last minutes
-    Stat(stat::Arguments),
+    Stat(services::StatArguments),
     /// Print a completion script for a shell
-    Completion(meta::CompletionArguments),
+    Completion(CompletionArguments),
     /// Print the manual page
     Man,
     /// Print the version
     Version,
 }
 
-/// Runs the command that the arguments of this process name.
+/// Runs the command given in the process arguments.
 pub fn run() -> ExitCode {
     // Many commands read private keys, not only the agent.
     if let Err(error) = forbid_core_files() {
-        eprintln!("warning: a core file of this process would have its keys: {error}");
+        eprintln!("warning: a core file of this process would contain its keys: {error}");
     }
     let cli = Cli::parse();
     match dispatch(cli) {
@@ -165,20 +152,20 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Agent(arguments) => agent::run(arguments),
         Verb::Demo(arguments) => block_on(demo::run(&arguments)),
         Verb::DemoService(arguments) => block_on(demo::serve(arguments)),
-        Verb::Reload => block_on(reload::run(&global)),
-        Verb::Validate(arguments) => validate::run(&global, arguments),
-        Verb::Ca(verb) => ca::run(&global, verb),
+        Verb::Reload => block_on(configuration::reload(&global)),
+        Verb::Validate(arguments) => configuration::validate(&global, arguments),
+        Verb::Ca(verb) => block_on(ca::run(&global, verb)),
         Verb::Token(verb) => block_on(token::run(&global, verb)),
         Verb::Join(arguments) => block_on(join::run(&global, &arguments)),
         Verb::Revoke(arguments) => block_on(revoke::revoke(&global, &arguments)),
         Verb::Unrevoke(arguments) => block_on(revoke::unrevoke(&global, &arguments)),
-        Verb::Identity(arguments) => block_on(identity::run(&global, &arguments)),
-        Verb::Get(arguments) => block_on(get::run(&global, &arguments)),
+        Verb::Identity(arguments) => block_on(status::identity(&global, &arguments)),
+        Verb::Get(arguments) => block_on(policy::get(&global, &arguments)),
         Verb::Apply(arguments) => block_on(policy::apply(&global, &arguments)),
         Verb::Delete(arguments) => block_on(policy::delete(&global, &arguments)),
         Verb::Confirm(arguments) => block_on(trial::confirm_trials(&global, &arguments)),
         Verb::Undo(arguments) => block_on(trial::undo(&global, &arguments)),
-        Verb::Convert(arguments) => convert::run(&arguments),
+        Verb::Convert(arguments) => policy::convert_file(&arguments),
         Verb::Diff(arguments) => block_on(policy::diff(&global, &arguments)),
         Verb::History { kind, name } => block_on(policy::history(&global, &kind, &name)),
         Verb::Plan(arguments) => block_on(plan::run(&global, &arguments)),
@@ -186,17 +173,52 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Admin(verb) => block_on(admin::run(&global, verb)),
         Verb::Keyring(verb) => block_on(keyring::run(&global, verb)),
         Verb::Capture(verb) => capture::run(&global, verb),
-        Verb::Status => block_on(status::run(&global)),
-        Verb::Check(arguments) => block_on(check::run(&global, &arguments)),
-        Verb::ForceLeave(arguments) => block_on(force_leave::run(&global, &arguments)),
+        Verb::Status => block_on(status::status(&global)),
+        Verb::Check(arguments) => block_on(status::check(&global, &arguments)),
+        Verb::ForceLeave(arguments) => block_on(members::force_leave(&global, &arguments)),
         Verb::Members(arguments) => block_on(members::run(&global, &arguments)),
         Verb::Services(arguments) => block_on(services::run(&global, &arguments)),
-        Verb::Endpoints(arguments) => block_on(endpoints::run(&global, &arguments)),
-        Verb::Why(arguments) => block_on(why::run(&global, &arguments)),
-        Verb::Stat(arguments) => block_on(stat::run(&global, &arguments)),
-        Verb::Completion(arguments) => meta::completion(&arguments, Cli::command()),
-        Verb::Man => meta::man(Cli::command()),
-        Verb::Version => meta::version(global.output),
+        Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
+        Verb::Why(arguments) => block_on(services::why(&global, &arguments)),
+        Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
+        Verb::Completion(arguments) => completion(&arguments, Cli::command()),
+        Verb::Man => man(Cli::command()),
+        Verb::Version => version(global.output),
+    }
+}
+
+#[derive(Debug, Args)]
+struct CompletionArguments {
+    /// Shell
+    shell: Shell,
+}
+
+fn completion(arguments: &CompletionArguments, mut command: Command) -> Result<(), Failure> {
+    let mut script = Vec::new();
+    clap_complete::generate(arguments.shell, &mut command, "starling", &mut script);
+    Ok(write_stdout(&String::from_utf8_lossy(&script))?)
+}
+
+/// Prints one manual page with a section for each command.
+fn man(mut command: Command) -> Result<(), Failure> {
+    let mut page = Vec::new();
+    command.build();
+    clap_mangen::Man::new(command.clone()).render(&mut page)?;
+    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
+        let verb = clap_mangen::Man::new(verb.clone());
+        verb.render_name_section(&mut page)?;
+        verb.render_synopsis_section(&mut page)?;
+        verb.render_options_section(&mut page)?;
+    }
+    Ok(write_stdout(&String::from_utf8_lossy(&page))?)
+}
+
+fn version(format: Format) -> Result<(), Failure> {
+    let version = env!("CARGO_PKG_VERSION");
+    match format {
+        Format::Json | Format::Yaml => print_document(format, &json!({ "name": "starling", "version": version })),
+        Format::Name => Ok(write_stdout(&format!("{version}\n"))?),
+        Format::Table | Format::Wide => Ok(write_stdout(&format!("starling {version}\n"))?),
     }
 }
 
@@ -205,17 +227,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arguments_fit_together() {
+    fn arguments_are_consistent() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_verb_stands_in_the_guide() {
+    fn every_command_is_documented() {
         let guide = include_str!("../../docs/reference/cli.md");
         for verb in Cli::command().get_subcommands().filter(|verb| !verb.is_hide_set()) {
             assert!(
                 guide.contains(&format!("`starling {}", verb.get_name())),
-                "docs/reference/cli.md says nothing of {}",
+                "docs/reference/cli.md lacks {}",
                 verb.get_name()
             );
         }

@@ -1,6 +1,8 @@
-//! What an administrator does to the group keys of a mesh: install, use, remove. Each step is a statement that follows from
-//! the last one; this makes it, out of the authority's directory and what the mesh says. No secret but a new key leaves
-//! the directory, and nothing that an agent says is signed unless an administrator signed it before.
+//! The steps of a group key rotation: install, use, remove.
+//!
+//! Each step is a signed statement that follows the previous one, which comes from the CA directory or from the mesh.
+//! The only secret that leaves the directory is a new key. Data from an agent is signed only if an administrator signed
+//! it before.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,109 +11,110 @@ use starling_gossip::{ChangeError, KeyringStatement, StatementError};
 use starling_proto::mesh::v1::{GroupKey, KeyringState, SignedKeyring};
 use starling_transport::ca::{Administrator, CaError};
 
-/// What is to be done.
+/// A step of a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// One more key is accepted, by all; nobody uses it yet.
+    /// All members accept a new key; none uses it yet.
     Install,
-    /// This epoch is used, by all. `None`: the newest.
+    /// All members use this epoch. `None`: the newest.
     Use(Option<u32>),
-    /// This epoch is accepted no longer. `None`: the one that is not in use.
+    /// This epoch is no longer accepted. `None`: the one that is not in use.
     Remove(Option<u32>),
 }
 
-/// Why a step was not made.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The directory can't be used.
+    /// The CA directory is unusable.
     #[error(transparent)]
     Directory(#[from] CaError),
-    /// The step makes no sense now.
+    /// The step is invalid in the current state.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// What the directory or the mesh has is not to be believed.
+    /// The statement of the directory or the mesh fails verification.
     #[error("{place}: {error}")]
-    Unbelievable {
-        /// Where it was found.
+    Untrusted {
+        /// Origin of the statement.
         place: &'static str,
-        /// Why.
+        /// The cause.
         error: StatementError,
     },
-    /// There is nothing but the key in use.
+    /// The key in use is the only one.
     #[error("epoch {0} is the only one, and in use")]
-    Only(u32),
+    OnlyKey(u32),
 }
 
-/// What counts now, as an administrator signed it.
+/// The keyring statement in effect, with its signature.
 #[derive(Debug, Clone)]
-pub struct Standing {
-    /// In words.
+pub struct SignedStatement {
+    /// The decoded statement.
     pub statement: KeyringStatement,
     /// As it was signed; `None` at revision 0.
     pub signed: Option<SignedKeyring>,
 }
 
-impl Standing {
-    /// What counts of what the directory and (if it was asked) the mesh have: the higher revision, the mesh's of two.
+impl SignedStatement {
+    /// Returns the statement of the directory or the mesh, whichever has the higher revision. The mesh wins a tie.
     ///
     /// # Errors
-    /// If the directory can't be read, or no administrator named in it signed what the mesh has.
-    pub fn find(administrator: &Administrator, of_mesh: Option<&SignedKeyring>) -> Result<Self, StepError> {
-        let filed = administrator.statement()?.map(|signed| SignedKeyring::decode(&*signed));
+    /// If the directory is unreadable, or none of its administrators signed the statement of the mesh.
+    pub fn find(administrator: &Administrator, from_mesh: Option<&SignedKeyring>) -> Result<Self, StepError> {
+        let stored = administrator.statement()?.map(|signed| SignedKeyring::decode(&*signed));
         let malformed = |_| StatementError::Malformed("no statement");
-        let filed = filed.transpose().map_err(malformed);
-        let filed = filed.map_err(|error| StepError::Unbelievable { place: "group.signed", error })?;
+        let stored = stored.transpose().map_err(malformed);
+        let stored = stored.map_err(|error| StepError::Untrusted { place: "group.signed", error })?;
         let open = |place, signed: Option<&SignedKeyring>| {
             let opened = signed.map(|signed| {
                 let statement =
                     KeyringStatement::open(signed, administrator.trust_domain(), administrator.administrators())?;
                 Ok(Self { statement, signed: Some(signed.clone()) })
             });
-            opened.transpose().map_err(|error| StepError::Unbelievable { place, error })
+            opened.transpose().map_err(|error| StepError::Untrusted { place, error })
         };
-        let (filed, meshed) = (open("group.signed", filed.as_ref())?, open("the mesh", of_mesh)?);
-        let higher = match (filed, meshed) {
-            (Some(filed), Some(meshed)) if filed.statement.revision > meshed.statement.revision => Some(filed),
-            (filed, None) => filed,
-            (_, meshed) => meshed,
+        let (stored, published) = (open("group.signed", stored.as_ref())?, open("the mesh", from_mesh)?);
+        let higher = match (stored, published) {
+            (Some(stored), Some(published)) if stored.statement.revision > published.statement.revision => Some(stored),
+            (stored, None) => stored,
+            (_, published) => published,
         };
-        higher.map_or_else(|| Self::of_files(administrator), Ok)
+        higher.map_or_else(|| Self::from_files(administrator), Ok)
     }
 
-    /// Nobody signed anything yet: the files say what counts.
-    fn of_files(administrator: &Administrator) -> Result<Self, StepError> {
+    /// Revision 0: the key files define the state.
+    fn from_files(administrator: &Administrator) -> Result<Self, StepError> {
         let keys = administrator.group_keys()?;
         let statement = KeyringStatement::from_files(administrator.trust_domain().clone(), &keys);
         let statement = statement.ok_or(ChangeError::Exhausted)?;
         Ok(Self { statement, signed: None })
     }
 
-    /// The epoch that a step is about, where it does not say.
+    /// The epoch that a step applies to.
     ///
     /// # Errors
-    /// If there is only one.
+    /// If the step needs a second key and there is none.
     pub fn epoch_of(&self, step: Step) -> Result<u32, StepError> {
         let KeyringStatement { keys, in_use, next_epoch, .. } = &self.statement;
-        let other = || keys.iter().map(|key| key.epoch).rfind(|epoch| epoch != in_use).ok_or(StepError::Only(*in_use));
+        let other =
+            || keys.iter().map(|key| key.epoch).rfind(|epoch| epoch != in_use).ok_or(StepError::OnlyKey(*in_use));
         match step {
             Step::Install => Ok(*next_epoch),
             Step::Use(Some(epoch)) | Step::Remove(Some(epoch)) => Ok(epoch),
-            Step::Use(None) => keys.last().map(|key| key.epoch).ok_or(StepError::Only(*in_use)),
+            Step::Use(None) => keys.last().map(|key| key.epoch).ok_or(StepError::OnlyKey(*in_use)),
             Step::Remove(None) => other(),
         }
     }
 
-    /// Makes a step and signs it. A key that it installs is in the directory when this returns; the statement is not.
+    /// Signs the next statement. A new key is written to the directory; the statement is not.
     ///
     /// # Errors
-    /// If the step makes no sense now, or the directory can't be used.
+    /// If the step is invalid now, or the directory is unusable.
     pub fn step(&self, administrator: &Administrator, step: Step) -> Result<Self, StepError> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let epoch = self.epoch_of(step)?;
         let current = self.statement.clone().in_term(administrator.term()?);
         let statement = match step {
             Step::Install => {
-                // Before a key is made for nothing.
+                // Validate the step before a key is created.
                 current.install(&[0; 32], now)?;
                 current.install(&administrator.group_key(epoch)?, now)?
             }
@@ -122,7 +125,7 @@ impl Standing {
         Ok(Self { statement, signed: Some(signed) })
     }
 
-    /// What to bring to the mesh: the statement, with those of its keys that the directory has. A secret.
+    /// The message for the mesh: the statement with those of its keys that the directory has. Secret.
     ///
     /// # Errors
     /// If the directory can't be read.
@@ -133,11 +136,11 @@ impl Standing {
         Ok(KeyringState { signed: self.signed.clone(), keys: keys.collect() })
     }
 
-    /// Has the directory keep it, for the next step and for nodes to come.
+    /// Saves the statement in the directory, for the next step and for new nodes.
     ///
     /// # Errors
     /// If the directory can't be written to.
-    pub fn keep(&self, administrator: &Administrator) -> Result<(), StepError> {
+    pub fn save(&self, administrator: &Administrator) -> Result<(), StepError> {
         if let Some(signed) = &self.signed {
             administrator.keep_statement(&signed.encode_to_vec())?;
             let epochs: Vec<u32> = self.statement.keys.iter().map(|key| key.epoch).collect();
@@ -148,4 +151,95 @@ impl Standing {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use starling_transport::ca;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    struct CaDirectory {
+        dir: TempDir,
+    }
+
+    impl CaDirectory {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            ca::init(&dir.path().join("ca"), &"demo.example".parse().unwrap()).unwrap();
+            Self { dir }
+        }
+
+        fn open(&self) -> Administrator {
+            Administrator::open(&self.dir.path().join("ca")).unwrap()
+        }
+    }
+
+    fn epochs(current: &SignedStatement) -> (u64, u32, Vec<u32>) {
+        let KeyringStatement { revision, in_use, keys, .. } = &current.statement;
+        (*revision, *in_use, keys.iter().map(|key| key.epoch).collect())
+    }
+
+    #[test]
+    fn rotation_steps_update_the_directory() {
+        let directory = CaDirectory::new();
+        let administrator = directory.open();
+        let first = SignedStatement::find(&administrator, None).unwrap();
+        assert_eq!(epochs(&first), (0, 1, vec![1]));
+        assert!(matches!(first.step(&administrator, Step::Remove(None)), Err(StepError::OnlyKey(1))));
+        let installed = first.step(&administrator, Step::Install).unwrap();
+        assert_eq!(epochs(&installed), (1, 1, vec![1, 2]));
+        assert_eq!(administrator.group_keys().unwrap().len(), 2);
+        assert!(matches!(
+            installed.step(&administrator, Step::Install),
+            Err(StepError::Change(ChangeError::Full(1, 2)))
+        ));
+        let used = installed.step(&administrator, Step::Use(None)).unwrap();
+        assert_eq!(epochs(&used), (2, 2, vec![1, 2]));
+        let removed = used.step(&administrator, Step::Remove(None)).unwrap();
+        assert_eq!(epochs(&removed), (3, 2, vec![2]));
+        removed.save(&administrator).unwrap();
+        assert_eq!(administrator.group_keys().unwrap().iter().map(|(epoch, _)| *epoch).collect::<Vec<_>>(), [2]);
+        drop(administrator);
+        assert_eq!(epochs(&SignedStatement::find(&directory.open(), None).unwrap()), (3, 2, vec![2]));
+    }
+
+    #[test]
+    fn unpublished_key_is_reused_by_the_next_install() {
+        let directory = CaDirectory::new();
+        let administrator = directory.open();
+        let first = SignedStatement::find(&administrator, None).unwrap();
+        let [one, two] =
+            [(); 2].map(|()| first.step(&administrator, Step::Install).unwrap().state(&administrator).unwrap());
+        assert_eq!(one.keys, two.keys);
+        assert_eq!(one.keys.len(), 2);
+    }
+
+    #[test]
+    fn newer_statement_of_the_mesh_is_used_if_an_administrator_signed_it() {
+        let directory = CaDirectory::new();
+        let administrator = directory.open();
+        let first = SignedStatement::find(&administrator, None).unwrap();
+        let installed = first.step(&administrator, Step::Install).unwrap();
+        let used = installed.step(&administrator, Step::Use(None)).unwrap();
+        installed.save(&administrator).unwrap();
+        let found =
+            |from_mesh: &SignedStatement| SignedStatement::find(&administrator, from_mesh.signed.as_ref()).unwrap();
+        assert_eq!(found(&used).statement, used.statement);
+        used.save(&administrator).unwrap();
+        assert_eq!(found(&installed).statement, used.statement);
+        let stranger = CaDirectory::new();
+        let stranger = stranger.open();
+        let forged = SignedStatement::find(&stranger, None).unwrap().step(&stranger, Step::Install).unwrap();
+        let refused = SignedStatement::find(&administrator, forged.signed.as_ref()).unwrap_err().to_string();
+        assert!(refused.starts_with("the mesh: signed by a key"), "{refused}");
+    }
+
+    #[test]
+    fn directory_is_locked_while_in_use() {
+        let directory = CaDirectory::new();
+        let _first = directory.open();
+        let refused = Administrator::open(&directory.dir.path().join("ca")).err().unwrap().to_string();
+        assert!(refused.contains("another `starling keyring` works in this directory"), "{refused}");
+        let refused = Administrator::open(directory.dir.path()).err().unwrap().to_string();
+        assert!(refused.contains("no administrator's key is here"), "{refused}");
+    }
+}

@@ -1,15 +1,14 @@
-//! The node: what wires the rooms of the mesh together into one program.
+//! The `starling` program: its command line, and re-exports for its tests. `starling-agent` has the running node.
 
-pub mod app;
 #[cfg(feature = "bench")]
 pub mod bench;
 pub mod cli;
 pub mod demo;
-mod hex;
 pub mod keyring;
-pub mod watchdog;
 
 pub use starling_admin as admin;
+pub use starling_agent as app;
+pub use starling_agent::watchdog;
 pub use starling_config as config;
 pub use starling_host::{capture, dns};
 pub use starling_telemetry as telemetry;

@@ -1,4 +1,4 @@
-//! The binary `starling`: one screen, since everything it does is a verb of [`starling::cli`].
+//! The `starling` binary. [`starling::cli`] has its commands.
 
 use std::process::ExitCode;
 

@@ -72,7 +72,7 @@ fn without_an_agent_the_exit_code_is_3_with_a_hint() {
     drop(std::os::unix::net::UnixListener::bind(socket).unwrap());
     let (code, _, error) = told(&["status", "--admin", socket]);
     assert_eq!(code, 3);
-    assert!(error.contains("the socket is a leftover: nobody listens"), "{error}");
+    assert!(error.contains("the socket is stale: no process listens"), "{error}");
     for no_socket in [dir.path().to_str().unwrap(), &write(dir.path(), "plain", "")] {
         let (code, _, error) = told(&["status", "--admin", no_socket]);
         assert_eq!(code, 3);
@@ -87,7 +87,7 @@ fn an_agent_that_says_nothing_is_given_up_with_124() {
     let _mute = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     let (code, _, error) = told(&["status", "--timeout", "50ms", "--admin", socket.to_str().unwrap()]);
     assert_eq!(code, 124);
-    assert_eq!(error, "error: the agent did not answer within 0.05 s\n  hint: give it longer with --timeout\n");
+    assert_eq!(error, "error: the agent did not respond within 0.05 s\n  hint: raise --timeout\n");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn keys_beside_the_spec_of_a_policy_are_refused() {
     ] {
         let file = write(dir.path(), "policy.yaml", &format!("{HEAD}{rest}"));
         let (code, _, error) = told(&["policy", "test", "-f", &file]);
-        let cause = format!("{key}: this key has no place beside spec\n  hint: {key} belongs into spec");
+        let cause = format!("{key}: this key is not allowed next to spec\n  hint: {key} belongs into spec");
         assert_eq!((code, error), (1, format!("error: {file}:{line}: {cause}\n")));
     }
 }
@@ -304,7 +304,7 @@ fn a_certificate_lasts_over_0_and_at_most_as_long_as_a_root() {
     let [ca, out] = identity(dir.path());
     let out = &format!("{out}-of-b");
     for (ttl, expected, words) in [
-        ("0d", 2, "it must be over 0"),
+        ("0d", 2, "it must be greater than 0"),
         ("soon", 2, "write a number and a unit"),
         ("3651d", 1, "at most ten years (3650d)"),
         ("99999999999999999d", 1, "at most ten years (3650d)"),

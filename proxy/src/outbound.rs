@@ -42,6 +42,6 @@ pub use attest::Attestor;
 pub(crate) use caller::Caller;
 pub(crate) use context::Context;
 pub use destination::Destination;
-pub use listener::bind_shared;
+pub use listener::{bind_shared, next_connection};
 pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
 pub use passthrough_counts::PassthroughCounts;

@@ -156,5 +156,5 @@ fn a_node_that_was_stopped_knows_that_it_did_not_run() {
     mesh.wait_until_whole(SOON);
     let found = mesh.starling(1, &["check"]).stdout;
     assert!(found.contains("the process did not run 1 times for over a second"), "{found}");
-    assert!(!found.contains("stood still"), "{found}");
+    assert!(!found.contains("was blocked"), "{found}");
 }

@@ -65,7 +65,7 @@ fn json(mesh: &MeshOfHosts, number: usize, arguments: &[&str]) -> Value {
     let mut said = None;
     wait_until(PATIENCE, "the loop runs", || {
         let output = mesh.starling(number, &[arguments, &["-o", "json"]].concat());
-        let runs = !output.stderr.contains("the gossip loop has stood still");
+        let runs = !output.stderr.contains("the gossip loop has been blocked");
         said = Some(output);
         runs
     });

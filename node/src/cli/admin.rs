@@ -1,4 +1,4 @@
-//! `starling admin`: who may sign documents, and read remotely.
+//! `starling admin`: the administrators who may sign documents and read other nodes.
 
 use std::path::{Path, PathBuf};
 
@@ -13,23 +13,23 @@ use starling_transport::ca::{self, CaError, MeshChange};
 use super::args::{Global, path};
 use super::documents::{KnownArguments, OutArguments, Signing, present, store_of};
 use super::failure::{Exit, Failure};
-use super::output::{Listing, column, deed, wide_column};
+use super::output::{Listing, column, print_result, wide_column};
 use super::trial::TrialArguments;
 use crate::admin::TokenReport;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Make a key pair for an administrator: FILE (secret) and FILE.pub
+    /// Create a key pair for an administrator: FILE (secret) and FILE.pub
     Key {
         /// Private key to write
         #[arg(value_parser = path())]
         file: PathBuf,
     },
-    /// Give somebody the right to sign documents, or to read remotely; rights that the administrator has stay
+    /// Grant the right to sign documents or to read remotely; existing rights are kept
     Add(AddArguments),
     /// List administrators
     List,
-    /// Take the rights away; documents that stay are signed again by the owner
+    /// Remove an administrator's rights; the owner signs the remaining documents again
     Remove(RemoveArguments),
 }
 
@@ -45,12 +45,12 @@ pub(super) enum RoleName {
 
 #[derive(Debug, Args)]
 pub(super) struct AddArguments {
-    /// Name, for humans
+    /// Name of the administrator
     name: String,
     /// Public key that `admin key` wrote
     #[arg(value_parser = path())]
     key: PathBuf,
-    /// What the administrator may do
+    /// Role of the administrator
     #[arg(long)]
     role: RoleName,
     /// Namespace of an editor; repeatable
@@ -62,19 +62,19 @@ pub(super) struct AddArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct RemoveArguments {
-    /// Name
+    /// Name of the administrator
     name: String,
-    /// Take away only the right to sign the documents of this namespace; repeatable
+    /// Remove only the right to sign the documents of this namespace; repeatable
     #[arg(long = "namespace", value_name = "NS")]
     namespaces: Vec<String>,
-    /// The key was stolen: what it has allowed ends, and what it has refused stays
+    /// The key was stolen: its permissions end, and its denials and revocations stay
     #[arg(long)]
     stolen: bool,
     #[command(flatten)]
     owner: OwnerArguments,
 }
 
-/// The key of the owner, which alone signs the `Mesh` document.
+/// The owner's key. Only it may sign the `Mesh` document.
 #[derive(Debug, Args)]
 pub(super) struct OwnerArguments {
     /// Directory that `ca init` created
@@ -103,7 +103,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Add(arguments) => add(global, arguments).await,
         Verb::List => {
             let store = store_of(&global.client().signed_documents().await?)?;
-            LISTING.print(global.output, &listed(&store))
+            LISTING.print(global.output, &administrator_rows(&store))
         }
         Verb::Remove(arguments) => remove(global, &arguments).await,
     }
@@ -113,7 +113,7 @@ fn key(global: &Global, file: &Path) -> Result<(), Failure> {
     let key = ca::write_key_pair(file)?;
     let shown = file.display().to_string();
     let value = json!({ "file": shown, "public_key": key.to_string() });
-    deed(
+    print_result(
         global.output,
         &shown,
         &value,
@@ -121,8 +121,8 @@ fn key(global: &Global, file: &Path) -> Result<(), Failure> {
     )
 }
 
-/// Administrators with all namespaces of a role in one row.
-fn listed(store: &Store) -> Vec<Administrator> {
+/// One row per administrator and role, with all its namespaces.
+fn administrator_rows(store: &Store) -> Vec<Administrator> {
     let mut rows: Vec<Administrator> = Vec::new();
     for one in store.mesh().map(|mesh| &mesh.spec.administrators[..]).unwrap_or_default() {
         match rows.iter_mut().find(|row| (&row.name, row.key, row.role) == (&one.name, one.key, one.role)) {
@@ -142,7 +142,7 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
         RoleName::Auditor => Role::Auditor,
     };
     if role != Role::Editor && !namespaces.is_empty() {
-        let hint = "an operator admits and revokes hosts of all services, an auditor reads all: leave --namespace away";
+        let hint = "an operator admits and revokes hosts of all services, an auditor reads all: omit --namespace";
         return Err(Failure::new(Exit::Usage, "only the rights of an editor can be limited to a namespace", hint));
     }
     if let Some(wrong) =
@@ -155,7 +155,7 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
             hint,
         ));
     }
-    // One entry for each namespace, so that each can be taken away alone.
+    // One entry per namespace, so that each can be removed separately.
     let entry = |namespaces| Administrator { name: name.clone(), key, role, namespaces };
     let mut new: Vec<Administrator> = namespaces.iter().map(|one| entry(vec![one.clone()])).collect();
     if new.is_empty() {
@@ -177,7 +177,7 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
     });
     let change = change.await?;
     let published = owner.out.publish_change(global, &change).await?;
-    let all = listed(&change.store).into_iter().filter(|one| one.name == name && one.role == role);
+    let all = administrator_rows(&change.store).into_iter().filter(|one| one.name == name && one.role == role);
     let all: Vec<String> = all.flat_map(|one| one.namespaces).collect();
     let mut rows = vec![("added", name.clone())];
     if !all.is_empty() {
@@ -199,11 +199,11 @@ impl OwnerArguments {
     }
 }
 
-/// Nothing signed by a removed key counts, so what should stay is signed again.
+/// Documents of a removed key become invalid, so the owner signs those that should stay.
 async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Failure> {
     let RemoveArguments { name, namespaces, stolen, owner } = arguments;
     if *stolen && !namespaces.is_empty() {
-        let hint = "leave --namespace away: a thief has all rights of the key";
+        let hint = "omit --namespace: a thief has all rights of the key";
         return Err(Failure::new(Exit::Usage, "a stolen key is removed as a whole", hint));
     }
     let administrator = ca::Administrator::open(&owner.dir)?;
@@ -234,7 +234,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         };
         return Err(Failure::new(Exit::NotFound, what, hint));
     }
-    let stays = |document: &Document| !*stolen || is_refusal(&present, &after, document);
+    let stays = |document: &Document| !*stolen || restricts_access(&present, &after, document);
     let ending: Vec<&Document> = present
         .effective_all()
         .map(|found| found.document)
@@ -244,7 +244,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
     let (kept, ended) = (names(&kept), names(&ended));
     let signed = present.sign_again(&after, &administrator, stays);
-    let signed = signed.map_err(|error| Failure::new(Exit::Failed, error.to_string(), ""))?;
+    let signed = signed.map_err(Failure::failed)?;
     let documents = store.documents().chain(&signed).cloned().collect();
     let mut change = ca::change_mesh(&administrator, documents, |spec| {
         *spec = after;
@@ -266,19 +266,19 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     if !ended.is_empty() {
         rows.push((
             "ended",
-            format!("{}: the last version of another administrator counts, if there is one", ended.join(", ")),
+            format!("{}: the last version of another administrator applies, if there is one", ended.join(", ")),
         ));
     }
     let all: Vec<_> = kept.iter().chain(&ended).collect();
     let mut value = json!({ "removed": name, "documents": all, "kept": !stolen, "signed_again": kept, "ended": ended });
     if *stolen {
-        // Without an agent, nobody knows.
+        // The list is empty without an agent.
         let tokens = global.client().tokens().await.unwrap_or_default();
         let is_theirs = |one: &&TokenReport| keys.iter().any(|key| key.to_string() == one.signer);
         let hosts: Vec<String> =
             tokens.iter().filter(is_theirs).map(|one| format!("{} ({})", one.node, one.id)).collect();
         if !hosts.is_empty() {
-            let what = "joined with tokens of this key; shut out those that you do not know: `starling revoke ID`";
+            let what = "joined with tokens of this key; revoke those that you do not know: `starling revoke ID`";
             rows.push(("hosts", format!("{} {what}", hosts.join(", "))));
         }
         value["hosts"] = json!(hosts);
@@ -286,9 +286,9 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     published.report(global, name, "removed", value, rows)
 }
 
-/// Would something open without this document? Then it stays, although its key was stolen: revocations, `Deny` policies,
-/// and the only policy of a service. Where another administrator has an earlier version, that one counts again.
-fn is_refusal(store: &Store, after: &MeshSpec, document: &Document) -> bool {
+/// Whether removing this document would allow more access. Such documents survive the theft of their key: revocations,
+/// `Deny` policies, and the only policy of a service. An earlier version of another administrator takes precedence.
+fn restricts_access(store: &Store, after: &MeshSpec, document: &Document) -> bool {
     let name = document.name();
     let Some(body) = document.body() else { return false };
     if name.kind == REVOCATION_KIND {
@@ -306,7 +306,7 @@ fn is_refusal(store: &Store, after: &MeshSpec, document: &Document) -> bool {
     after.authorization.default != DefaultAction::Deny && !selected.iter().all(is_closed)
 }
 
-/// Services that an enforced `Allow` policy closes for others; `None` if it is a `Deny` policy or unclear.
+/// The services that an enforced `Allow` policy restricts; `None` for a `Deny` or unreadable policy.
 fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
     let spec: Value = serde_json::from_slice(body).ok()?;
     match (spec.get("action").and_then(Value::as_str), spec.get("mode").and_then(Value::as_str)) {
@@ -319,7 +319,7 @@ fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
     }
 }
 
-/// `starling policy default`: what happens to a request that no document decides.
+/// `starling policy default`: sets the action for requests that no policy decides.
 pub(super) async fn set_default(
     global: &Global,
     owner: &OwnerArguments,

@@ -1,10 +1,15 @@
+//! `starling agent`: runs the node as a process, with its log, its signals and its notifications to systemd.
+
 use std::io::{self, IsTerminal};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use clap::Args;
 use sd_notify::NotifyState;
+use starling_agent::{ConfigSource, Node, StartError, Unfinished};
+use starling_host::fd_limit;
 use starling_transport::{Identity, IdentityFiles};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::level_filters::LevelFilter;
@@ -18,10 +23,13 @@ use tracing_subscriber::reload;
 
 use super::args::Configuration;
 use super::failure::{Exit, Failure};
-use super::{hidden_token, join, runtime, validate};
-use crate::app::{ConfigSource, Node, StartError, Unfinished};
+use super::{configuration, join};
 use crate::config::{self, Config, ConfigError, Host, Loaded, Log};
-use starling_host::fd_limit;
+
+/// Module that logs why a request over HTTP/2 is malformed. At most one line a second is written.
+const H2_SERVER: &str = "h2::server";
+/// Maximum number of diagnostic lines that wait to be written. More are dropped.
+const MAX_QUEUED_LINES: usize = 4096;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -33,28 +41,28 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(Arguments { configuration, join }: Arguments) -> Result<(), Failure> {
-    hidden_token::hide(join.as_deref());
+    join::hide_token(join.as_deref());
     let (sources, host) = (configuration.sources(), Host::detect());
     let config = config::load(&sources, &host)?.config;
-    let unwritten = runtime::block_on(join::before_start(&config, join.as_deref()))?;
-    // Defaults that come from the host stay those of the start: a reload applies what somebody wrote.
+    let unwritten = block_on(join::before_start(&config, join.as_deref()))?;
+    // Host defaults are detected once, so that a reload only applies explicit changes.
     let read = move |unwritten: &IdentityFiles| {
         let mut loaded = config::load(&sources, &host)?;
-        let identity = validate::identity(&mut loaded, unwritten)?;
+        let identity = configuration::load_identity(&mut loaded, unwritten)?;
         Ok::<_, ConfigError>((loaded, identity))
     };
-    // Nothing of the node exists before this: a bad file never starts half of one.
+    // Validate first, so that an invalid file never causes a partial start.
     let (loaded, identity) = read(&unwritten)?;
-    // Writes the last lines when it is dropped.
+    // Flushes the log when dropped.
     let (_log_writer, set_log_level) = start_log(&loaded.config.log);
-    announce(&loaded, &identity);
+    log_start(&loaded, &identity);
     fd_limit::raise_fd_limit();
-    let rereading = ConfigSource { read: Box::new(read), set_log_level: Box::new(set_log_level) };
-    runtime::block_on(serve(&loaded, (identity, unwritten), rereading))
+    let config_source = ConfigSource { read: Box::new(read), set_log_level: Box::new(set_log_level) };
+    block_on(serve(&loaded, (identity, unwritten), config_source))
 }
 
-/// The first line of the log: waiting for seeds can take seconds, and names and addresses explain most of what goes wrong.
-fn announce(loaded: &Loaded, identity: &Identity) {
+/// Logs names and addresses first: they explain most problems, and waiting for seeds can take seconds.
+fn log_start(loaded: &Loaded, identity: &Identity) {
     loaded.log_warnings();
     let Config { node, mesh, .. } = &loaded.config;
     let seeds = mesh.seeds.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -69,16 +77,16 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     );
 }
 
-/// Runs the node until a signal ends it; a second one ends it at once.
+/// Runs the node until SIGTERM or SIGINT. A second signal aborts the drain.
 async fn serve(
     loaded: &Loaded,
     (identity, unwritten): (Identity, IdentityFiles),
-    rereading: ConfigSource,
+    config_source: ConfigSource,
 ) -> Result<(), Failure> {
     let mut signals = Endings::listen()?;
-    let mut changed = signal(SignalKind::hangup())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let node = Node::start(loaded, identity).await?;
-    node.reload_with(rereading);
+    node.reload_with(config_source);
     if !unwritten.is_empty() {
         node.write_identity(unwritten);
     }
@@ -91,17 +99,17 @@ async fn serve(
                 notify(&[NotifyState::Ready]);
                 tracing::info!(node = loaded.config.node.name, "ready");
                 if node.is_alone() {
-                    tracing::warn!("no seed has answered: this node is alone until one does; starling check says more");
+                    tracing::warn!("no seed has responded: this node is alone until one does; starling check shows details");
                 }
             }
-            _ = changed.recv() => node.reload(),
+            _ = hangup.recv() => node.reload(),
             address = &mut moved => return Err(Failure::new(
                 Exit::Failed,
                 format!("the address of this host has changed from {} to {address}: the agent has to start again", loaded.config.mesh.advertise),
-                "systemd does so by itself (Restart=always)",
+                "systemd restarts it (Restart=always)",
             )),
             name = signals.next() => {
-                tracing::info!(signal = name, "stopping: no new requests, those under way may finish");
+                tracing::info!(signal = name, "stopping: no new requests, open ones may finish");
                 break;
             }
         }
@@ -118,14 +126,14 @@ async fn serve(
     }
 }
 
-/// Tells systemd, if it is there to be told.
+/// Notifies systemd, if it started this process.
 fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "systemd could not be told");
+        tracing::warn!(%error, "cannot notify systemd");
     }
 }
 
-/// The signals that end a program.
+/// SIGTERM and SIGINT.
 pub(super) struct Endings {
     terminate: Signal,
     interrupt: Signal,
@@ -136,7 +144,7 @@ impl Endings {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Waits for one, and names it.
+    /// Waits for a signal and returns its name.
     pub(super) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -149,24 +157,19 @@ impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
         match error {
             StartError::Config(error) => error.into(),
-            other => Self::new(Exit::Failed, other.to_string(), ""),
+            other => Self::failed(other),
         }
     }
 }
 
 impl From<Unfinished> for Failure {
     fn from(error: Unfinished) -> Self {
-        Self::new(Exit::Failed, error.to_string(), "")
+        Self::failed(error)
     }
 }
 
-/// Module that logs why a request over HTTP/2 is malformed. At most one line a second is written.
-const H2_SERVER: &str = "h2::server";
-/// Maximum number of diagnostic lines that wait to be written. More are dropped.
-const MAX_QUEUED_LINES: usize = 4096;
-
-/// Writes diagnostics to stderr; those of libraries from `warn` on. A separate thread writes them, so that a log collector
-/// that stands still does not block the node. Returns that thread, and a function that changes the level.
+/// Logs to stderr; libraries only from `warn` up. A separate thread writes, so that a blocked log collector does not
+/// block the node. Returns the guard of that thread, and a function that changes the level.
 fn start_log(log: &Log) -> (WorkerGuard, impl Fn(LevelFilter) + Send + Sync + 'static) {
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let levels =
@@ -196,4 +199,9 @@ fn start_log(log: &Log) -> (WorkerGuard, impl Fn(LevelFilter) + Send + Sync + 's
         }
     };
     (thread, set_level)
+}
+
+/// Runs an async command on a single-threaded runtime.
+pub(super) fn block_on<T>(task: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task)
 }

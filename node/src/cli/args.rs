@@ -1,4 +1,4 @@
-//! Options that several commands have, and the parsers of their values.
+//! Options that several commands share, and the parsers of their values.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -90,7 +90,7 @@ impl Configuration {
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     match config::parse_duration(text) {
-        Some(Duration::ZERO) => Err("it must be over 0".to_owned()),
+        Some(Duration::ZERO) => Err("it must be greater than 0".to_owned()),
         Some(duration) => Ok(duration),
         None => Err(match suggest::duration(text) {
             Some(meant) => format!("write a number and a unit: did you mean {meant}?"),
@@ -99,7 +99,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a path. Shells do not expand `~` in `--out=~/a`: a directory of that name would be made.
+/// Parses a path. Rejects `~`, which shells do not expand in `--out=~/a`.
 pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path.to_str().and_then(suggest::not_a_path) {
         Some((what, hint)) => Err(format!("{what}; {}", hint.replace('"', ""))),

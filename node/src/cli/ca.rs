@@ -1,19 +1,27 @@
-use std::path::PathBuf;
+//! `starling ca`: the roots and enrollers of a mesh, and the identities of its nodes.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use jiff::{Timestamp, Unit};
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
+use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_proto::{ServiceNameError, ServicePattern, TrustDomain};
-use starling_transport::ca::{self, FileWarning, IssueRequest};
+use starling_transport::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
+use zeroize::Zeroizing;
 
 use super::admin::OwnerArguments;
 use super::args::{Global, duration, path};
-use super::authorities::{self, EnrollerArguments, RemoveArguments};
+use super::documents::{KnownArguments, agent_documents, publish, show_recovery_key, verified_documents};
 use super::failure::{Exit, Failure};
-use super::format::{ahead, joined};
-use super::output::deed;
-use super::runtime::block_on;
+use super::output::{joined, print_result, time_and_remaining};
+use super::revoke::SeenCertificates;
+use crate::admin::{SharedSigner, hex};
 use crate::config::{default, suggest};
 
 #[derive(Debug, Subcommand)]
@@ -30,11 +38,11 @@ pub(super) enum Verb {
         #[arg(long, conflicts_with = "trust_domain")]
         recover: bool,
     },
-    /// Make a node that lets others join and renews certificates
+    /// Create a node that admits hosts and renews certificates
     Enroller(EnrollerArguments),
-    /// Make a new root beside the old one
+    /// Add a new root next to the old one
     Rotate(OwnerArguments),
-    /// Remove an enroller or a root; known certificates stay valid until they end
+    /// Remove an enroller or a root; known certificates stay valid until they expire
     Remove(RemoveArguments),
     /// Create the identity of a node: its certificate with its services, its keys, and the root certificate
     Issue {
@@ -48,7 +56,7 @@ pub(super) enum Verb {
         /// this option, the node keeps the services of its old certificate
         #[arg(long = "service", value_name = "SERVICE", value_parser = service)]
         services: Vec<ServicePattern>,
-        /// Lifetime of the certificate, at most that of the root; renew it with --force before it ends
+        /// Lifetime of the certificate, at most that of the root; renew it with --force before it expires
         #[arg(long, value_parser = duration, default_value = "365d")]
         ttl: Duration,
         /// Output directory
@@ -60,23 +68,23 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Init { dir, recover: true, .. } => block_on(authorities::recover(global, &dir)),
+        Verb::Init { dir, recover: true, .. } => recover(global, &dir).await,
         Verb::Init { dir, trust_domain, .. } => {
             let trust_domain = trust_domain.expect("required without --recover");
             ca::init(&dir, &trust_domain)?;
             let shown = dir.display().to_string();
-            deed(
+            print_result(
                 global.output,
                 &shown,
                 &json!({ "dir": shown, "trust_domain": trust_domain }),
                 &[("mesh", trust_domain.to_string()), ("wrote", shown.clone())],
             )
         }
-        Verb::Enroller(arguments) => block_on(authorities::enroller(global, arguments)),
-        Verb::Rotate(owner) => block_on(authorities::rotate(global, &owner)),
-        Verb::Remove(arguments) => block_on(authorities::remove(global, &arguments)),
+        Verb::Enroller(arguments) => enroller(global, arguments).await,
+        Verb::Rotate(owner) => rotate(global, &owner).await,
+        Verb::Remove(arguments) => remove(global, &arguments).await,
         Verb::Issue { dir, name, services, ttl, out, force } => {
             issue(global, &IssueRequest { dir, name, services, ttl, out, force })
         }
@@ -133,15 +141,15 @@ fn issue(global: &Global, request: &IssueRequest) -> Result<(), Failure> {
     let rows = [
         ("node", spiffe),
         ("id", issued.node_id.to_string()),
-        ("until", ahead(not_after)),
+        ("until", time_and_remaining(not_after)),
         ("wrote", shown.clone()),
         ("runs", if issued.services.is_empty() { "no service".to_owned() } else { joined(&issued.services) }),
     ];
-    deed(global.output, &shown, &value, &rows)
+    print_result(global.output, &shown, &value, &rows)
 }
 
-/// A service as the certificate names it. Callers append `.mesh`; a certificate for `orders.mesh` would allow the service
-/// orders in a namespace called mesh.
+/// Parses a service for a certificate. Rejects the DNS suffix: `orders.mesh` would mean the service `orders` in the
+/// namespace `mesh`.
 pub(super) fn service(text: &str) -> Result<ServicePattern, String> {
     match text.strip_suffix(&format!(".{}", default::DNS_SUFFIX)) {
         Some(name) => Err(format!(
@@ -158,4 +166,184 @@ pub(super) fn service(text: &str) -> Result<ServicePattern, String> {
 fn timestamp(time: SystemTime) -> Result<Timestamp, Failure> {
     let exact = Timestamp::try_from(time).and_then(|time| time.round(Unit::Second));
     exact.map_err(|error| Failure::new(Exit::Failed, error.to_string(), "give a shorter --ttl"))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EnrollerArguments {
+    /// Directory that `ca init` created
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    dir: PathBuf,
+    /// Name of the node
+    #[arg(long)]
+    name: String,
+    /// Service that it may grant to other nodes, and run itself; '*/*' for all; repeatable
+    #[arg(long = "service", value_name = "SERVICE", value_parser = service, required = true)]
+    services: Vec<ServicePattern>,
+    /// Lifetime of the certificates that it issues [default: as before, or 7d]
+    #[arg(long, value_parser = duration)]
+    lifetime: Option<Duration>,
+    /// Identity directory of the node; a new one, or that of the existing node, which keeps its id
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    out: PathBuf,
+    /// Remove rights from an existing enroller; hosts whose certificates need them are refused at once
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    known: KnownArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RemoveArguments {
+    /// Name of the enroller, or of the root
+    name: String,
+    #[command(flatten)]
+    owner: OwnerArguments,
+    /// Time of a theft, such as 2026-12-24T18:00Z: certificates that were first seen later are refused at once
+    #[arg(long, value_name = "TIME")]
+    since: Option<Timestamp>,
+}
+
+pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> Result<(), Failure> {
+    let EnrollerArguments { dir, name, services, lifetime, out, force, known } = arguments;
+    let documents = {
+        let administrator = ca::Administrator::open(&dir)?;
+        known.read(global, administrator.trust_domain()).await?
+    };
+    let request = EnrollerRequest { dir, name, services, lifetime, out, force };
+    let (issued, change) = ca::enroller(&request, documents)?;
+    show_recovery_key(change.recovery_key.as_ref());
+    let is_known = publish_if_running(global, &change.store).await?;
+    let shown = request.out.display().to_string();
+    let fingerprint = change.store.fingerprint().map(|hash| hash.to_string());
+    let value =
+        json!({ "dir": shown, "spiffe": issued.spiffe.to_string(), "id": issued.node_id, "fingerprint": fingerprint });
+    let next = format!("install {shown} on {}, then restart its agent: the mesh learns of it from there", request.name);
+    let mut rows =
+        vec![("enroller", issued.spiffe.to_string()), ("id", issued.node_id.to_string()), ("wrote", shown.clone())];
+    rows.push(if is_known { ("mesh", "all members accept its certificates".to_owned()) } else { ("next", next) });
+    print_result(global.output, &shown, &value, &rows)
+}
+
+/// Publishes a new `Mesh` document if an agent runs here. Returns whether one does.
+async fn publish_if_running(global: &Global, store: &Store) -> Result<bool, Failure> {
+    if agent_documents(global).await?.is_none() {
+        return Ok(false);
+    }
+    publish(global, store, &[]).await.map(|()| true)
+}
+
+/// Replaces a lost or stolen directory with the recovery key, and rotates the group keys.
+async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
+    let report = agent_documents(global).await?.ok_or_else(|| {
+        let hint = "run it on any host of the mesh, with a running agent";
+        Failure::new(Exit::Unreachable, "no agent runs here to provide the documents of the mesh", hint)
+    })?;
+    let domain = report.mesh.parse().map_err(Failure::failed)?;
+    let line = read_secret("Recovery key: ")?;
+    let key: RecoveryKey = line.parse().map_err(Failure::failed)?;
+    let keys = global.client().group_keys().await?;
+    let keys = keys.iter().filter_map(|one| Some((one.epoch, hex::decode(&one.key)?.try_into().ok()?))).collect();
+    let change = ca::recover(dir, &domain, verified_documents(&report, &domain)?, &key, keys)?;
+    show_recovery_key(change.recovery_key.as_ref());
+    publish(global, &change.store, &change.signed_again).await?;
+    super::keyring::rotate_key(global, dir).await?;
+    let shown = dir.display().to_string();
+    let again = change.signed_again.len();
+    let value = json!({ "dir": shown, "trust_domain": domain, "signed_again": again });
+    let next = "after a theft, review `starling get mesh -o yaml`, and remove the old root and all unknown entries";
+    print_result(
+        global.output,
+        &shown,
+        &value,
+        &[
+            ("recovered", domain.to_string()),
+            ("wrote", shown.clone()),
+            ("documents", format!("{again} of the old owner signed again: `starling get all`")),
+            ("next", next.to_owned()),
+        ],
+    )
+}
+
+/// Reads a line from stdin, without echo on a terminal.
+fn read_secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
+    let stdin = std::io::stdin();
+    let shown = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    if let Some(shown) = &shown {
+        eprint!("{prompt}");
+        let mut hidden = shown.clone();
+        hidden.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden).map_err(std::io::Error::from)?;
+    }
+    let mut line = Zeroizing::new(String::new());
+    let read = stdin.lock().take(1_000).read_line(&mut line);
+    if let Some(shown) = &shown {
+        eprintln!();
+        tcsetattr(&stdin, SetArg::TCSANOW, shown).map_err(std::io::Error::from)?;
+    }
+    read?;
+    Ok(line)
+}
+
+pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<(), Failure> {
+    let documents = {
+        let administrator = ca::Administrator::open(&owner.dir)?;
+        owner.known.read(global, administrator.trust_domain()).await?
+    };
+    let (name, change) = ca::rotate(&owner.dir, documents)?;
+    if !owner.out.is_given() && agent_documents(global).await?.is_none() {
+        show_recovery_key(change.recovery_key.as_ref());
+        eprintln!(
+            "warning: no agent runs here\n  hint: run any `starling ca` command beside an agent, which passes the new root on, \
+             or use --out"
+        );
+        let value = json!({ "root": name, "published": false });
+        return print_result(global.output, &name, &value, &[("root", name.clone())]);
+    }
+    let published = owner.out.publish_change(global, &change).await?;
+    let value = json!({ "root": name, "published": !owner.out.is_given() });
+    let rows = vec![("root", name.clone()), ("next", "renew the identities, then remove the old root".to_owned())];
+    published.report(global, &name, "root", value, rows)
+}
+
+pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Failure> {
+    let RemoveArguments { name, owner, since } = arguments;
+    let administrator = Arc::new(ca::Administrator::open(&owner.dir)?);
+    let known = owner.known.read(global, administrator.trust_domain()).await?;
+    let (store, recovery_key) = ca::open_store(&administrator, known)?;
+    show_recovery_key(recovery_key.as_ref());
+    let signer: SharedSigner = administrator;
+    let seen = SeenCertificates::of_mesh(global, &signer, &owner.known).await?;
+    // Unlock the directory: `ca::remove` opens it again.
+    drop(signer);
+    // Ignore what a stolen enroller reports about its own certificates.
+    let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
+    let enrollers = store.mesh().into_iter().flat_map(|mesh| mesh.spec.enrollers());
+    let stolen = enrollers.filter(|(authority, _)| is_stolen(authority));
+    let stolen = stolen.map(|(authority, entry)| (entry.gossip_key.id(), authority.name.clone())).collect();
+    let all: Vec<_> = seen.issued_by(name, None, &stolen).collect();
+    let keep: Vec<_> = seen.issued_by(name, *since, &stolen).collect();
+    let hashes: Vec<Hash> = keep.iter().filter_map(|one| one.sha256.parse().ok()).collect();
+    let change = ca::remove(
+        &owner.dir,
+        &RemoveRequest { name: name.clone(), keep: hashes },
+        store.documents().cloned().collect(),
+    )?;
+    let published = owner.out.publish_change(global, &change).await?;
+    let valid: BTreeSet<&str> = keep.iter().map(|one| &*one.name).collect();
+    let refused: BTreeSet<&str> = all.iter().map(|one| &*one.name).filter(|one| !valid.contains(one)).collect();
+    let value = json!({ "removed": name, "valid": valid, "refused": refused });
+    let mut rows = vec![("removed", name.clone())];
+    if !valid.is_empty() {
+        let how =
+            if has_enroller(&change.store) { "they renew elsewhere" } else { "issue them again before they expire" };
+        rows.push(("valid", format!("{} until their certificates end; {how}", joined(&valid))));
+    }
+    if !refused.is_empty() {
+        rows.push(("refused", format!("{}: these hosts must join again", joined(&refused))));
+    }
+    published.report(global, name, "removed", value, rows)
+}
+
+fn has_enroller(store: &Store) -> bool {
+    store.mesh().is_some_and(|mesh| MeshSpec::enrollers(&mesh.spec).next().is_some())
 }

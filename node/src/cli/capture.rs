@@ -1,32 +1,37 @@
-mod choice;
-mod keep;
+//! `starling capture`: installs, shows and removes the redirects that send local traffic to the agent.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use ipnet::IpNet;
+use nix::sched::{CloneFlags, setns};
+use nix::unistd;
 use serde_json::json;
+use starling_host::capture::{
+    self, AddressFamilies, CaptureConfig, CaptureError, NftError, RedirectLease, Remembered, RememberedFile,
+    ResolverError, ResolverKind, Selection,
+};
 use starling_proto::Protocol;
+use tokio::net::TcpStream;
 
+use super::agent::{Endings, block_on};
 use super::args::{Configuration, Global, MainFile, path};
 use super::failure::{Exit, Failure};
-use super::format::joined;
-use super::output::{deed, write_out};
+use super::output::{joined, print_result, write_stdout};
 use crate::config::{self, Config, Host, Listen, Loaded, User, default};
-use choice::Choice;
-use starling_host::capture::{
-    self, CaptureConfig, CaptureError, NftError, Remembered, RememberedFile, ResolverError, ResolverKind, Selection,
-};
 
 /// User that the packages run the agent as.
-const AGENT: &str = "starling";
-
+const AGENT_USER: &str = "starling";
 /// Private key of the node, which belongs to the user who runs the agent.
 const NODE_KEY: &str = "node.key";
+/// A lease expires after five seconds.
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "one exists in a process")]
@@ -37,13 +42,13 @@ pub(super) enum Verb {
         #[command(flatten)]
         configuration: Configuration,
         #[command(flatten)]
-        place: Place,
+        namespace: NetnsArguments,
         #[command(flatten)]
-        choice: Choice,
+        options: SelectionArguments,
         /// Do not change the DNS resolver of the host
         #[arg(long)]
         no_resolver: bool,
-        /// Only shut ports, as before the network is up at boot; redirects are unchanged
+        /// Only block ports, for use at boot before the network is up; redirects are unchanged
         #[arg(long)]
         only_shut: bool,
         /// Change nothing, and print the rules as `nft -j -f -` reads them
@@ -55,15 +60,15 @@ pub(super) enum Verb {
         #[command(flatten)]
         main: MainFile,
         #[command(flatten)]
-        place: Place,
-        /// Ports stay shut
+        namespace: NetnsArguments,
+        /// Keep blocked ports blocked
         #[arg(long)]
         keep_shut: bool,
     },
     /// Show which redirects are in place; needs root
     Status {
         #[command(flatten)]
-        place: Place,
+        namespace: NetnsArguments,
     },
     /// Keep the redirects of ports, users and namespaces active while the agent responds, for an unprivileged agent. Runs until
     /// it is stopped; needs root
@@ -71,13 +76,13 @@ pub(super) enum Verb {
         #[command(flatten)]
         configuration: Configuration,
         #[command(flatten)]
-        place: Place,
+        namespace: NetnsArguments,
     },
 }
 
 /// The network namespace of the redirects.
 #[derive(Debug, Args)]
-pub(super) struct Place {
+pub(super) struct NetnsArguments {
     /// Another network namespace, such as /run/netns/web
     #[arg(long, value_name = "PATH", value_parser = path())]
     netns: Option<PathBuf>,
@@ -85,48 +90,53 @@ pub(super) struct Place {
 
 pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Install { configuration, place, choice, no_resolver, only_shut, dry_run } => {
+        Verb::Install { configuration, namespace, options, no_resolver, only_shut, dry_run } => {
             let file = RememberedFile::beside(configuration.main.path());
-            let before = file.read(place.netns.as_deref()).map_err(|error| unreadable(&file, &error))?;
-            let configured = match Configured::load(configuration, &global.admin) {
-                Err(error) if !dry_run => return Err(shut_before(before, place.netns, error)),
+            let before = file.read(namespace.netns.as_deref()).map_err(|error| unreadable(&file, &error))?;
+            let configured = match AgentSettings::load(configuration, &global.admin) {
+                Err(error) if !dry_run => return Err(block_remembered_ports(before, namespace.netns, error)),
                 configured => configured?,
             };
-            let blocked_ports = choice.shut(&before.selection.blocked_ports, &configured)?;
+            let blocked_ports = options.shut(&before.selection.blocked_ports, &configured)?;
             // Before the network is up, some users may be unknown.
-            let selection =
-                if only_shut { before.selection } else { choice.selection(before.selection, place.netns.is_some())? };
+            let selection = if only_shut {
+                before.selection
+            } else {
+                options.selection(before.selection, namespace.netns.is_some())?
+            };
             let selection = Selection { blocked_ports, ..selection };
             let remembered = Remembered { selection, configured: configured.shut.clone() };
             let mut settings = configured.select(&remembered.selection);
-            (settings.netns, settings.remembered) = (place.netns, Some(file));
+            (settings.netns, settings.remembered) = (namespace.netns, Some(file));
             if no_resolver {
                 settings.resolver = None;
             }
             match (dry_run, only_shut) {
-                (true, _) => Ok(write_out(&(capture::rules(&settings) + "\n"))?),
+                (true, _) => Ok(write_stdout(&(capture::rules(&settings) + "\n"))?),
                 (false, true) => shut(global, &settings, &remembered),
                 (false, false) => install(global, &settings, &remembered),
             }
         }
-        Verb::Uninstall { main, place, keep_shut } => {
+        Verb::Uninstall { main, namespace, keep_shut } => {
             let remembered = Some(RememberedFile::beside(main.path()));
-            let settings = CaptureConfig { netns: place.netns, remembered, ..CaptureConfig::default() };
+            let settings = CaptureConfig { netns: namespace.netns, remembered, ..CaptureConfig::default() };
             capture::uninstall(&settings, keep_shut).map_err(|error| failed(&error))?;
             let removed = if keep_shut { "redirects, resolver entry" } else { "redirects, shut ports, resolver entry" };
             let range = settings.range.to_string();
-            deed(global.output, &range, &json!({ "uninstalled": true }), &[("removed", removed.to_owned())])
+            print_result(global.output, &range, &json!({ "uninstalled": true }), &[("removed", removed.to_owned())])
         }
-        Verb::Status { place } => status(global, &CaptureConfig { netns: place.netns, ..CaptureConfig::default() }),
-        Verb::Keep { configuration, place } => {
-            let settings = Configured::load(configuration, &global.admin)?.settings;
-            keep::run(&CaptureConfig { netns: place.netns, ..settings })
+        Verb::Status { namespace } => {
+            status(global, &CaptureConfig { netns: namespace.netns, ..CaptureConfig::default() })
+        }
+        Verb::Keep { configuration, namespace } => {
+            let settings = AgentSettings::load(configuration, &global.admin)?.settings;
+            keep(&CaptureConfig { netns: namespace.netns, ..settings })
         }
     }
 }
 
-/// While the configuration has errors, the ports that were shut last are shut.
-fn shut_before(before: Remembered, netns: Option<PathBuf>, error: Failure) -> Failure {
+/// Blocks the previously blocked ports, so that a configuration error does not open them.
+fn block_remembered_ports(before: Remembered, netns: Option<PathBuf>, error: Failure) -> Failure {
     let mut selection = before.selection;
     selection.blocked_ports.extend(before.configured);
     if selection.blocked_ports.is_empty() {
@@ -136,11 +146,11 @@ fn shut_before(before: Remembered, netns: Option<PathBuf>, error: Failure) -> Fa
     capture::shut_ports(&settings).map_or_else(|error| failed(&error), |()| error)
 }
 
-/// Shuts the ports of the settings, and nothing else.
+/// Blocks the selected ports without changing the redirects.
 fn shut(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -> Result<(), Failure> {
     let ports = &settings.selection.blocked_ports;
     match capture::shut_ports(settings) {
-        // Nothing was shut on a host without nftables, either.
+        // Without nftables, there is nothing to unblock.
         Err(CaptureError::Redirect(NftError::Missing(_))) if ports.is_empty() => {}
         // A namespace that does not exist yet has no ports.
         Err(CaptureError::Namespace { source, .. }) if source.kind() == ErrorKind::NotFound => {}
@@ -148,12 +158,12 @@ fn shut(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -> R
     }
     let forgotten = remember(settings, remembered);
     let value = json!({ "netns": settings.netns, "shut": ports, "forgotten": forgotten });
-    let mut lines = vec![("shut", shut_in_words(ports))];
+    let mut lines = vec![("shut", describe_blocked(ports))];
     lines.extend(forgotten.map(|why| ("forgotten", why)));
-    deed(global.output, &joined(ports), &value, &lines)
+    print_result(global.output, &joined(ports), &value, &lines)
 }
 
-fn shut_in_words(ports: &BTreeSet<u16>) -> String {
+fn describe_blocked(ports: &BTreeSet<u16>) -> String {
     if ports.is_empty() { "no port".to_owned() } else { format!("to other hosts: TCP port {}", joined(ports)) }
 }
 
@@ -166,7 +176,7 @@ fn install(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -
     });
     let (range, listen) = (report.range.to_string(), settings.listen.to_string());
     let shut = &settings.selection.blocked_ports;
-    let captured = choice::in_words(&settings.selection);
+    let captured = describe_selection(&settings.selection);
     let value = json!({
         "range": range, "listen": listen, "suffix": settings.suffix, "nameserver": report.nameserver,
         "resolver": resolver, "netns": settings.netns, "captured": captured, "shut": shut, "limits": report.limits,
@@ -174,20 +184,20 @@ fn install(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -
     });
     let mut lines = vec![
         ("redirect", format!("TCP to {range} goes to the agent")),
-        ("names", format!("*.{} are asked for at {}", settings.suffix, report.nameserver)),
-        ("resolver", resolver.map_or_else(|| "left alone".to_owned(), |name| format!("{name} knows"))),
+        ("names", format!("*.{} are resolved at {}", settings.suffix, report.nameserver)),
+        ("resolver", resolver.map_or_else(|| "unchanged".to_owned(), |name| format!("{name} is configured"))),
     ];
     lines.extend(captured.map(|what| ("captured", format!("{what}, while the agent runs"))));
     if !shut.is_empty() {
-        lines.push(("shut", shut_in_words(shut)));
+        lines.push(("shut", describe_blocked(shut)));
     }
     lines
         .extend(report.limits.map(|why| ("limits", format!("programs linked with musl may not find services: {why}"))));
     lines.extend(forgotten.map(|why| ("forgotten", why)));
-    deed(global.output, &range, &value, &lines)
+    print_result(global.output, &range, &value, &lines)
 }
 
-/// Why the options of this call will not apply to later ones, if so.
+/// Saves the options for later calls. Returns a message if that fails.
 fn remember(settings: &CaptureConfig, remembered: &Remembered) -> Option<String> {
     let file = settings.remembered.as_ref()?;
     let error = file.write(settings.netns.as_deref(), remembered).err()?;
@@ -210,26 +220,26 @@ fn status(global: &Global, settings: &CaptureConfig) -> Result<(), Failure> {
         "redirect": redirect, "resolver": resolver, "captures": standing.captures, "active": standing.active,
         "shut": standing.blocked_ports,
     });
-    let said = |there: bool| if there { "installed" } else { "not installed" }.to_owned();
+    let installed = |is_installed: bool| if is_installed { "installed" } else { "not installed" }.to_owned();
     let captured = match (standing.captures, standing.active) {
-        (false, _) => "nothing but VIPs".to_owned(),
-        (true, true) => "what was chosen".to_owned(),
+        (false, _) => "only virtual IPs".to_owned(),
+        (true, true) => "the selected traffic".to_owned(),
         (true, false) => {
-            "nothing now: no agent holds it in force (it needs CAP_NET_ADMIN, or `starling capture keep`)".to_owned()
+            "nothing now: no agent keeps it active (it needs CAP_NET_ADMIN, or `starling capture keep`)".to_owned()
         }
     };
     let shut = if standing.blocked_ports.is_empty() { "no port".to_owned() } else { joined(&standing.blocked_ports) };
     let lines = [
-        ("redirect", said(redirect)),
-        ("resolver", resolver.map_or_else(|| "left alone".to_owned(), said)),
+        ("redirect", installed(redirect)),
+        ("resolver", resolver.map_or_else(|| "unchanged".to_owned(), installed)),
         ("captured", captured),
         ("shut", shut),
     ];
-    deed(global.output, if redirect { "installed" } else { "not installed" }, &value, &lines)
+    print_result(global.output, if redirect { "installed" } else { "not installed" }, &value, &lines)
 }
 
-/// What the configuration of this host's agent says of the capture.
-struct Configured {
+/// The capture settings in the configuration of this host's agent.
+struct AgentSettings {
     settings: CaptureConfig,
     mesh_ports: [u16; 2],
     /// `capture.shut`
@@ -238,12 +248,12 @@ struct Configured {
     udp: BTreeSet<u16>,
 }
 
-impl Configured {
+impl AgentSettings {
     /// `admin`: socket of the agent, which belongs to the user who runs it. Defaults apply if nothing is configured.
     fn load(configuration: Configuration, admin: &Path) -> Result<Self, Failure> {
         let owner = |path: &Path| fs::metadata(path).ok().map(|file| file.uid());
-        let nothing_written = configuration.main.config.is_none() && configuration.set.is_empty();
-        if nothing_written && !Path::new(default::FILE).exists() {
+        let is_unconfigured = configuration.main.config.is_none() && configuration.set.is_empty();
+        if is_unconfigured && !Path::new(default::FILE).exists() {
             let settings = CaptureConfig { agents: owner(admin).into_iter().collect(), ..CaptureConfig::default() };
             let mesh_ports = [default::GOSSIP_PORT, default::QUIC_PORT];
             return Ok(Self { settings, mesh_ports, shut: BTreeSet::new(), udp: BTreeSet::new() });
@@ -270,14 +280,14 @@ impl Configured {
         })
     }
 
-    /// Settings with what options have selected, beside what is configured.
+    /// Combines the configuration with the selection of the options.
     fn select(&self, options: &Selection) -> CaptureConfig {
         let mut selection = options.clone();
         selection.exclude_ports.extend(self.mesh_ports);
         selection.blocked_ports.extend(&self.shut);
         selection.blocked_udp_ports = selection.blocked_ports.intersection(&self.udp).copied().collect();
         if selection.agent_users.is_empty() {
-            selection.agent_users.extend(User::Name(AGENT.to_owned()).uid());
+            selection.agent_users.extend(User::Name(AGENT_USER.to_owned()).uid());
         }
         CaptureConfig { selection, ..self.settings.clone() }
     }
@@ -287,7 +297,7 @@ fn address(loaded: &Loaded, key: &str, listen: Option<Listen>) -> Result<SocketA
     let what = match listen.map(|listen| listen.address) {
         Some(SocketAddr::V4(address)) => return Ok(address),
         Some(SocketAddr::V6(address)) => format!("{address} cannot be redirected to"),
-        None => "is off, and capture leads there".to_owned(),
+        None => "is off, but capture redirects to it".to_owned(),
     };
     let problem = loaded.key(key).problem(what, "write an IPv4 loopback address, such as \"127.0.0.1:PORT\"");
     Err(crate::config::ConfigError::from(problem).into())
@@ -302,4 +312,170 @@ fn failed(error: &CaptureError) -> Failure {
         _ => false,
     };
     Failure::new(if denied { Exit::Denied } else { Exit::Failed }, error.to_string(), "")
+}
+
+/// Traffic to capture in addition to the virtual IPs.
+#[derive(Debug, Args)]
+pub(super) struct SelectionArguments {
+    /// Redirect TCP to this port; with --user, only of that user
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    port: Vec<u16>,
+    /// Redirect TCP of this user, by name or number
+    #[arg(long, value_name = "USER")]
+    user: Vec<String>,
+    /// Redirect TCP of this group, by name or number
+    #[arg(long, value_name = "GROUP")]
+    group: Vec<String>,
+    /// Redirect all TCP that leaves the host; the default with --netns
+    #[arg(long, conflicts_with_all = ["port", "user", "group"])]
+    all: bool,
+    /// Do not redirect TCP to this port
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    exclude_port: Vec<u16>,
+    /// Do not redirect TCP to this network or address
+    #[arg(long, value_name = "CIDR", value_parser = capture::network)]
+    exclude_cidr: Vec<IpNet>,
+    /// User that an unprivileged agent runs as; its connections are not redirected [default: starling, if
+    /// that user exists]
+    #[arg(long, value_name = "USER")]
+    agent_user: Option<String>,
+    /// Reset connections of other hosts to this TCP port, so that they must use the mesh; until --open or `uninstall`
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    shut: Vec<u16>,
+    /// Accept connections of other hosts to this port again
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    open: Vec<u16>,
+}
+
+impl SelectionArguments {
+    /// The selection of this call, or the previous one if it has no options. A namespace defaults to all traffic.
+    fn selection(self, before: Selection, of_namespace: bool) -> Result<Selection, Failure> {
+        let nothing = self.port.is_empty() && self.user.is_empty() && self.group.is_empty();
+        let changes = !nothing || self.all || !self.exclude_port.is_empty() || !self.exclude_cidr.is_empty();
+        let mut selection = if changes || (of_namespace && !before.captures()) {
+            Selection {
+                all: self.all || (of_namespace && nothing),
+                ports: self.port.into_iter().collect(),
+                users: self.user.iter().map(|name| uid(name)).collect::<Result<_, _>>()?,
+                groups: self.group.iter().map(|name| gid(name)).collect::<Result<_, _>>()?,
+                exclude_ports: self.exclude_port.into_iter().collect(),
+                exclude_nets: self.exclude_cidr,
+                agent_users: before.agent_users,
+                blocked_ports: before.blocked_ports,
+                blocked_udp_ports: BTreeSet::new(),
+            }
+        } else {
+            before
+        };
+        if let Some(name) = &self.agent_user {
+            selection.agent_users = [uid(name)?].into();
+        }
+        if selection.agent_users.contains(&0) {
+            let what = "the agent's user is root, so no program of root would be captured";
+            return Err(Failure::new(
+                Exit::Failed,
+                what,
+                "leave --agent-user out: an agent of root marks its connections",
+            ));
+        }
+        Ok(selection)
+    }
+
+    /// The ports to block. A port stays blocked until `--open` names it.
+    fn shut(&self, before: &BTreeSet<u16>, configured: &AgentSettings) -> Result<BTreeSet<u16>, Failure> {
+        if let Some(port) = self.shut.iter().find(|port| configured.mesh_ports[1] == **port) {
+            let what = format!("other nodes need port {port}, which belongs to the mesh");
+            return Err(Failure::new(Exit::Failed, what, "shut ports of programs only"));
+        }
+        if let Some(port) = self.open.iter().find(|port| configured.shut.contains(port)) {
+            let what = format!("port {port} is shut by the configuration");
+            return Err(Failure::new(Exit::Failed, what, "remove it from capture.shut"));
+        }
+        Ok(before.iter().chain(&self.shut).copied().filter(|port| !self.open.contains(port)).collect())
+    }
+}
+
+fn uid(text: &str) -> Result<u32, Failure> {
+    let user = text.parse().map_or_else(|_| User::Name(text.to_owned()), User::Id);
+    user.uid().ok_or_else(|| Failure::new(Exit::NotFound, format!("this host has no user '{text}'"), ""))
+}
+
+fn gid(text: &str) -> Result<u32, Failure> {
+    let named = || unistd::Group::from_name(text).ok().flatten().map(|group| group.gid.as_raw());
+    let none = || Failure::new(Exit::NotFound, format!("this host has no group '{text}'"), "");
+    text.parse().ok().or_else(named).ok_or_else(none)
+}
+
+/// Describes the traffic that is captured in addition to the virtual IPs.
+fn describe_selection(selection: &Selection) -> Option<String> {
+    if !selection.captures() {
+        return None;
+    }
+    if selection.all {
+        return Some("all TCP".to_owned());
+    }
+    let mut owners = Vec::new();
+    if !selection.users.is_empty() {
+        owners.push(format!("user {}", joined(&selection.users)));
+    }
+    if !selection.groups.is_empty() {
+        owners.push(format!("group {}", joined(&selection.groups)));
+    }
+    let ports = (!selection.ports.is_empty()).then(|| format!(" to port {}", joined(&selection.ports)));
+    let owners = (!owners.is_empty()).then(|| format!(" of {}", owners.join(" or ")));
+    Some(format!("TCP{}{}", ports.unwrap_or_default(), owners.unwrap_or_default()))
+}
+
+/// `starling capture keep`: renews the redirect lease while the agent responds. Runs until a signal.
+fn keep(settings: &CaptureConfig) -> Result<(), Failure> {
+    if let Some(path) = &settings.netns {
+        let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+        entered.map_err(|error| lease_failure(&format!("'{}' cannot be entered", path.display()), &error))?;
+    }
+    let lease = RedirectLease::open().map_err(|error| lease_failure("this kernel has no nftables", &error))?;
+    block_on(renew_lease(settings, &lease))
+}
+
+async fn renew_lease(settings: &CaptureConfig, lease: &RedirectLease) -> Result<(), Failure> {
+    let mut signals = Endings::listen()?;
+    let mut ticks = tokio::time::interval(LEASE_RENEWAL_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = signals.next() => break,
+            _ = ticks.tick() => {}
+        }
+        let done = if capture::redirect_works(settings.range).await {
+            // Probe on which ports and address families the agent listens.
+            let reserved = capture::reserved_port(settings.listen.port(), capture::CAPTURE_PORT);
+            let is_reserved = TcpStream::connect((Ipv4Addr::LOCALHOST, reserved)).await.is_ok();
+            let port = if is_reserved { reserved } else { settings.listen.port() };
+            let ipv6 = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await.is_ok();
+            lease.renew(AddressFamilies { ipv4: true, ipv6 }, is_reserved)
+        } else {
+            lease.release()
+        };
+        done.map_err(|error| lease_failure("cannot renew the redirect lease", &error))?;
+    }
+    lease.release().map(drop).map_err(|error| lease_failure("cannot release the redirect lease", &error))
+}
+
+fn lease_failure(what: &str, error: &io::Error) -> Failure {
+    let denied = error.kind() == ErrorKind::PermissionDenied;
+    let hint = if denied { "run this as root" } else { "" };
+    Failure::new(if denied { Exit::Denied } else { Exit::Failed }, format!("{what}: {error}"), hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selection_is_described() {
+        let ports = Selection { ports: [80, 5432].into(), ..Selection::default() };
+        assert_eq!(describe_selection(&ports).as_deref(), Some("TCP to port 80, 5432"));
+        let users = Selection { users: [7].into(), groups: [9].into(), ..ports };
+        assert_eq!(describe_selection(&users).as_deref(), Some("TCP to port 80, 5432 of user 7 or group 9"));
+        assert_eq!(describe_selection(&Selection { all: true, ..users }).as_deref(), Some("all TCP"));
+        assert_eq!(describe_selection(&Selection { blocked_ports: [1].into(), ..Selection::default() }), None);
+    }
 }

@@ -1,4 +1,4 @@
-//! Signed documents, between a key and the running mesh: what a command builds on, and where its documents go.
+//! Signing and publishing of documents, for all commands that change them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,19 +16,19 @@ use tokio::time::Instant;
 
 use super::args::{Global, path};
 use super::failure::{Exit, Failure};
-use super::output::deed;
+use super::output::print_result;
 use crate::admin::{ClientError, DocumentsReport, SharedSigner};
 
-/// Interval of asking the agent which members have a change.
-const SPREAD_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time until all members that are up have a change. Those that are missing get it later.
-const MAX_SPREAD_TIME: Duration = Duration::from_secs(10);
+/// Interval of polling which members have a change.
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait until all members that are up have a change. The others get it later.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a file with signed documents, in bytes.
 pub(super) const MAX_FILE: u64 = 256 << 20;
 /// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
 const MAX_MESH_DOCUMENTS: usize = 64 << 20;
 
-/// Whose key signs.
+/// The key that signs.
 #[derive(Debug, Args)]
 pub(super) struct SignerArguments {
     /// Directory that `ca init` created; its admin.key signs
@@ -41,7 +41,7 @@ pub(super) struct SignerArguments {
     pub(super) known: KnownArguments,
 }
 
-/// Documents that a command builds on.
+/// Source of the current documents of the mesh.
 #[derive(Debug, Args)]
 pub(super) struct KnownArguments {
     /// Documents of the mesh, for a machine without an agent: the output of `starling get all --signed` on any host
@@ -49,7 +49,7 @@ pub(super) struct KnownArguments {
     pub(super) documents: Option<PathBuf>,
 }
 
-/// Where signed documents go.
+/// Destination of signed documents.
 #[derive(Debug, Default, Args)]
 pub(super) struct OutArguments {
     /// Write the signed documents to a file instead; `starling apply -f FILE` on any host puts them into effect
@@ -57,22 +57,22 @@ pub(super) struct OutArguments {
     out: Option<PathBuf>,
 }
 
-/// A key with the documents that it builds on.
+/// A signing key with the documents that new versions build on.
 pub(super) struct Signing {
     pub(super) signer: SharedSigner,
     /// Documents of the mesh.
     pub(super) present: Store,
-    /// With those of the directory, which new versions follow. The mesh may have lost some: hosts were shut out with them.
+    /// Also has the documents of the directory. New versions follow these, because the mesh may have lost some.
     pub(super) store: Store,
     /// Directory of the authority, if its key signs.
     pub(super) dir: Option<PathBuf>,
 }
 
-/// Where signed documents went.
+/// Result of publishing documents.
 pub(super) enum Published {
-    /// They are in effect.
+    /// The documents are in effect.
     InEffect,
-    /// They wait in a file.
+    /// The documents were written to this file.
     File(PathBuf),
 }
 
@@ -84,10 +84,10 @@ impl SignerArguments {
         }
         let key = self.key.as_deref().ok_or_else(|| {
             let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
-            Failure::new(Exit::Usage, "nobody signs", hint)
+            Failure::new(Exit::Usage, "no signing key is given", hint)
         })?;
         let signer = SigningKey::read(key)?;
-        let store = match (&self.known.documents, known(global).await?) {
+        let store = match (&self.known.documents, agent_documents(global).await?) {
             (Some(file), _) => read_file(file)?.0,
             (None, Some(report)) => store_of(&report)?,
             (None, None) => {
@@ -109,7 +109,7 @@ impl KnownArguments {
     pub(super) async fn read(&self, global: &Global, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
         if let Some(file) = &self.documents {
             let text = read_text(file, MAX_FILE)?;
-            // A mesh has none before the first command that signs.
+            // A mesh has no documents until the first command signs one.
             if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
                 return Ok(Vec::new());
             }
@@ -117,7 +117,7 @@ impl KnownArguments {
             check_mesh(store.domain(), domain)?;
             return Ok(store.documents().cloned().collect());
         }
-        known(global).await?.map_or_else(|| Ok(Vec::new()), |report| documents(&report, domain))
+        agent_documents(global).await?.map_or_else(|| Ok(Vec::new()), |report| verified_documents(&report, domain))
     }
 }
 
@@ -126,7 +126,7 @@ impl OutArguments {
         self.out.is_some()
     }
 
-    /// Publishes documents that [`checked`] has added to `store`, or writes them to the file of `--out`.
+    /// Publishes documents that [`merge_checked`] has added to `store`, or writes them to the file of `--out`.
     pub(super) async fn publish(
         &self,
         global: &Global,
@@ -145,7 +145,7 @@ impl OutArguments {
     /// Publishes a new version of the `Mesh` document.
     pub(super) async fn publish_change(&self, global: &Global, change: &MeshChange) -> Result<Published, Failure> {
         show_recovery_key(change.recovery_key.as_ref());
-        self.publish(global, &checked(&change.store, &change.signed_again)?, &change.signed_again).await
+        self.publish(global, &merge_checked(&change.store, &change.signed_again)?, &change.signed_again).await
     }
 }
 
@@ -165,7 +165,7 @@ impl Signing {
         self.sign_draft(self.store.draft(self.signer.public_key(), name, body, unix_now().cast_signed()))
     }
 
-    /// The same for the `Mesh` document.
+    /// Signs the next version of the `Mesh` document.
     pub(super) fn sign_mesh(&self, spec: &MeshSpec) -> Result<Document, Failure> {
         let mut spec = spec.clone();
         if let Some(before) = self.store.mesh() {
@@ -176,7 +176,7 @@ impl Signing {
 
     fn sign_draft(&self, draft: Draft) -> Result<Document, Failure> {
         let signed = Document::sign(draft, self.store.domain(), &*self.signer);
-        signed.map_err(|error| Failure::new(Exit::Failed, error.to_string(), ""))
+        signed.map_err(Failure::failed)
     }
 
     /// Publishes all documents of a command, or writes them to the file of `--out`.
@@ -186,7 +186,7 @@ impl Signing {
         out: &OutArguments,
         signed: &[Document],
     ) -> Result<Published, Failure> {
-        let after = checked(&self.store, signed)?;
+        let after = merge_checked(&self.store, signed)?;
         let published = out.publish(global, &after, signed).await?;
         if let Some(dir) = &self.dir {
             ca::write_documents(dir, &after)?;
@@ -196,7 +196,7 @@ impl Signing {
 }
 
 impl Published {
-    /// Reports a change: `done` names it once it is in effect, such as `applied`.
+    /// Prints the result of a change. `done`: its row title if it is in effect, such as `applied`.
     pub(super) fn report(
         &self,
         global: &Global,
@@ -212,12 +212,12 @@ impl Published {
             rows.push(("wrote", file.clone()));
             rows.push(("next", format!("`starling apply -f {file}` on any host puts it into effect")));
         }
-        deed(global.output, name, &value, &rows)
+        print_result(global.output, name, &value, &rows)
     }
 }
 
-/// The documents of the mesh, without those that only the directory has: they may never have been applied. Without an agent,
-/// all that are known.
+/// The documents of the mesh, without those that only the directory has and that may never have been applied. Without
+/// an agent, all documents of `store`.
 pub(super) fn present(store: &Store, known: Vec<Document>) -> Store {
     if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, unix_now()) }
 }
@@ -227,32 +227,31 @@ pub(super) fn unix_now() -> u64 {
 }
 
 /// The documents of the running mesh; `None` if no agent runs here.
-pub(super) async fn known(global: &Global) -> Result<Option<DocumentsReport>, Failure> {
+pub(super) async fn agent_documents(global: &Global) -> Result<Option<DocumentsReport>, Failure> {
     match global.client().signed_documents().await {
         Ok(report) => Ok(Some(report)),
-        // An older agent does not know the question.
+        // Older agents lack this route.
         Err(ClientError::Unreachable { .. } | ClientError::NotFound(_)) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The documents of a report with their order and rights.
+/// Builds a store from the documents of a report.
 pub(super) fn store_of(report: &DocumentsReport) -> Result<Store, Failure> {
-    let domain: TrustDomain =
-        report.mesh.parse().map_err(|error| Failure::new(Exit::Failed, format!("{error}"), ""))?;
-    let documents = documents(report, &domain)?;
+    let domain: TrustDomain = report.mesh.parse().map_err(Failure::failed)?;
+    let documents = verified_documents(report, &domain)?;
     Ok(Store::of_trusted(domain, documents, unix_now()))
 }
 
-/// The documents as they hold on the host of the report, with what is on trial there. For reading alone.
-pub(super) fn held(report: &DocumentsReport) -> Result<Store, Failure> {
+/// The documents in effect on the reporting host, including its trials. Not a base for signing.
+pub(super) fn store_with_trials(report: &DocumentsReport) -> Result<Store, Failure> {
     let is_used = |id: String| report.trials.iter().any(|trial| trial.here && trial.id == id);
     Ok(store_of(report)?.with_trials(|trial| is_used(trial.id.to_string())).into_owned())
 }
 
 /// The documents of a report, verified.
-pub(super) fn documents(report: &DocumentsReport, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
-    let mesh = report.mesh.parse().map_err(|error| Failure::new(Exit::Failed, format!("{error}"), ""))?;
+pub(super) fn verified_documents(report: &DocumentsReport, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
+    let mesh = report.mesh.parse().map_err(Failure::failed)?;
     check_mesh(&mesh, domain)?;
     Ok(starling_documents::parse(&report.signed.join("\n"), domain).0)
 }
@@ -275,7 +274,7 @@ pub(super) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
     read.map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", file.display()), ""))
 }
 
-/// Reads a file of signed documents: as a mesh of its own, and one by one.
+/// Reads a file of signed documents. Returns them as a store and as a list.
 fn read_file(file: &Path) -> Result<(Store, Vec<Document>), Failure> {
     let text = read_text(file, MAX_FILE)?;
     let domain = starling_documents::mesh_of(&text).ok_or_else(|| not_signed(file, "no signed documents are in it"))?;
@@ -287,12 +286,12 @@ fn not_signed(file: &Path, reason: &str) -> Failure {
     Failure::new(Exit::Failed, format!("{}: {reason}", file.display()), hint)
 }
 
-/// Is this text a file of signed documents, and not one that administrators write?
+/// Whether the text holds signed documents rather than YAML manifests.
 pub(super) fn is_signed(text: &str) -> bool {
     starling_documents::mesh_of(text).is_some()
 }
 
-/// Reads signed documents: as a mesh of its own, and one by one. The file must have the `Mesh` document.
+/// Parses signed documents into a store and a list. The `Mesh` document must be among them.
 pub(super) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Result<(Store, Vec<Document>), Failure> {
     let (documents, errors) = starling_documents::parse(text, domain);
     if let Some((line, error)) = errors.into_iter().next() {
@@ -305,8 +304,8 @@ pub(super) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Resu
     Ok((store, documents))
 }
 
-/// The store with new documents. Fails if one would not count, or would end another one.
-pub(super) fn checked(store: &Store, signed: &[Document]) -> Result<Store, Failure> {
+/// Adds documents to a copy of the store. Fails if one is refused, displaces another, or exceeds the size limit.
+pub(super) fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Failure> {
     let mut after = store.clone();
     let merged = after.merge(signed.to_vec(), unix_now());
     if let Some((name, error)) = merged.refused.into_iter().next() {
@@ -338,19 +337,19 @@ pub(super) fn checked(store: &Store, signed: &[Document]) -> Result<Store, Failu
     Ok(after)
 }
 
-/// Puts documents into effect, and waits until all members have them. Fails if one does not count afterwards. `store` has
-/// them, and the `Mesh` document that they need.
+/// Publishes documents and waits until all members have them. Fails if one is not in effect afterwards. `store`
+/// contains them and the `Mesh` document that they need.
 pub(super) async fn publish(global: &Global, store: &Store, signed: &[Document]) -> Result<(), Failure> {
-    let Some(report) = known(global).await? else {
+    let Some(report) = agent_documents(global).await? else {
         let hint = "run it beside an agent (--admin PATH), or write the signed documents to a file with --out FILE";
-        return Err(Failure::new(Exit::Unreachable, "no agent runs here, which could publish the documents", hint));
+        return Err(Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint));
     };
     let mut present = store_of(&report)?;
-    // A new Mesh document may end what others replace: these go first, as far as the present one allows them.
+    // A new Mesh document can invalidate documents that others replace. Send the replacements first, where allowed.
     if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
         let refused: Vec<_> =
             present.merge(signed.to_vec(), unix_now()).refused.into_iter().map(|(name, _)| name).collect();
-        // The end of a trial of the Mesh document comes with the new one, or the version before would hold in between.
+        // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
         let may_go_first = |one: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*one.name().kind);
         let allowed: Vec<_> = signed.iter().filter(may_go_first).filter(|one| !refused.contains(one.name())).collect();
         if present.mesh().is_some() && !allowed.is_empty() {
@@ -360,25 +359,25 @@ pub(super) async fn publish(global: &Global, store: &Store, signed: &[Document])
     let report = send(global, starling_documents::to_text(store.mesh_documents().chain(signed))).await?;
     let present = store_of(&global.client().signed_documents().await?)?;
     check_effect(&present, store, signed)?;
-    warn(&report);
+    warn_of_outdated_members(&report);
     Ok(())
 }
 
-/// Gives documents to the agent, and waits until all members that are up have them.
+/// Sends documents to the agent, and waits until all members that are up have them.
 async fn send(global: &Global, text: String) -> Result<DocumentsReport, Failure> {
     let client = global.client();
     let mut report = client.add_documents(text).await?;
-    let end = Instant::now() + MAX_SPREAD_TIME;
+    let end = Instant::now() + PROPAGATION_TIMEOUT;
     while !report.behind.is_empty() && Instant::now() < end {
-        tokio::time::sleep(SPREAD_INTERVAL).await;
+        tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
         report = client.documents_spread().await?;
     }
     Ok(report)
 }
 
-/// Do the documents count in the mesh?
+/// Checks that the documents are in effect in the mesh.
 fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Result<(), Failure> {
-    let hint = "look at `starling get` and `starling check`, then run the command again";
+    let hint = "see `starling get` and `starling check`, then run the command again";
     if let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) {
         let is_known = |document: &Document| document.hash() == mesh || document.has_seen(mesh);
         if !present.mesh_documents().any(is_known) {
@@ -393,8 +392,10 @@ fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Resul
             Some(found) if found.hash() == document.hash() || found.has_seen(document.hash()) => {}
             Some(found) => {
                 let (revision, signer) = (found.revision(), found.signer());
-                let message =
-                    format!("{name}: revision {revision} of {signer} counts, not revision {}", document.revision());
+                let message = format!(
+                    "{name}: revision {revision} of {signer} is in effect, not revision {}",
+                    document.revision()
+                );
                 return Err(Failure::new(Exit::Failed, message, hint));
             }
             None => return Err(Failure::new(Exit::Failed, format!("{name} is not in effect"), hint)),
@@ -403,7 +404,7 @@ fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Resul
     Ok(())
 }
 
-fn warn(report: &DocumentsReport) {
+fn warn_of_outdated_members(report: &DocumentsReport) {
     let late = [&report.behind[..], &report.unreachable[..]].concat();
     if !late.is_empty() {
         eprintln!(

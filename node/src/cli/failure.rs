@@ -1,13 +1,17 @@
+//! The error of a command: exit code, message and hint.
+
 use std::fmt;
 use std::process::ExitCode;
 
 use starling_transport::ca::CaError;
 
-use super::format::counted;
+use super::output::counted;
 use crate::admin::ClientError;
 use crate::config::ConfigError;
 
-/// The exit codes; scripts hold on to them (`docs/reference/cli.md`). The parser of arguments uses 2, too.
+const BROKEN_PIPE: &str = "stdout is closed";
+
+/// Exit codes. Scripts depend on them (`docs/reference/cli.md`). The argument parser also uses 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Exit {
     Failed = 1,
@@ -21,7 +25,7 @@ pub(super) enum Exit {
     Terminated = 143,
 }
 
-/// Why a verb did not do what it was asked for, as a user sees it.
+/// Why a command failed, for the user.
 #[derive(Debug)]
 pub(super) struct Failure {
     exit: Exit,
@@ -34,24 +38,26 @@ impl Failure {
         Self { exit, message: message.into(), hint: hint.into() }
     }
 
-    /// The exit code that it ends with.
+    /// Exit code 1, without a hint.
+    pub(super) fn failed(error: impl fmt::Display) -> Self {
+        Self::new(Exit::Failed, error.to_string(), "")
+    }
+
     pub(super) const fn exit(&self) -> Exit {
         self.exit
     }
 
-    /// Tells it on stderr.
+    /// Prints the error to stderr, and returns the exit code.
     pub(super) fn report(&self) -> ExitCode {
         eprintln!("{self}");
         ExitCode::from(self.exit as u8)
     }
 
-    /// `head | tail` has closed its end: nobody is left to tell.
+    /// Whether the reader of stdout has closed it, as `head` does. That is no error.
     pub(super) fn is_broken_pipe(&self) -> bool {
         self.message == BROKEN_PIPE
     }
 }
-
-const BROKEN_PIPE: &str = "nobody reads the output any more";
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,11 +78,11 @@ impl From<ClientError> for Failure {
             ClientError::Denied { .. } => {
                 Self::new(Exit::Denied, message, "run this as the user that runs the agent, or as root")
             }
-            ClientError::TimedOut(_) => Self::new(Exit::TimedOut, message, "give it longer with --timeout"),
-            ClientError::NotFound(complaint) => Self::new(Exit::NotFound, message, complaint.hint),
-            ClientError::Refused { status, complaint } => {
+            ClientError::TimedOut(_) => Self::new(Exit::TimedOut, message, "raise --timeout"),
+            ClientError::NotFound(response) => Self::new(Exit::NotFound, message, response.hint),
+            ClientError::Refused { status, response } => {
                 let denied = matches!(status.as_u16(), 401 | 403 | 409);
-                Self::new(if denied { Exit::Denied } else { Exit::Failed }, message, complaint.hint)
+                Self::new(if denied { Exit::Denied } else { Exit::Failed }, message, response.hint)
             }
             ClientError::ReadOnly(_) => Self::new(Exit::Denied, message, "run it on that host"),
             ClientError::Malformed { .. } => {
@@ -86,7 +92,7 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// The configuration's own lines, with a count that heads them.
+/// Lists the errors of the configuration below their count.
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
         let errors = counted(error.problems().len(), "error");
@@ -106,7 +112,7 @@ impl From<std::io::Error> for Failure {
 
 impl From<CaError> for Failure {
     fn from(error: CaError) -> Self {
-        Self::new(Exit::Failed, error.to_string(), "")
+        Self::failed(error)
     }
 }
 
@@ -123,20 +129,20 @@ mod tests {
     use http::StatusCode;
 
     use super::*;
-    use crate::admin::Complaint;
+    use crate::admin::ErrorResponse;
 
     #[test]
-    fn each_way_of_not_answering_has_its_exit_code() {
-        let complaint = || Complaint { error: "no".to_owned(), hint: "try".to_owned() };
+    fn each_client_error_has_its_exit_code() {
+        let response = || ErrorResponse { error: "no".to_owned(), hint: "try".to_owned() };
         let path = || "/run/admin.sock".into();
         for (error, exit) in [
             (ClientError::Unreachable { path: path(), reason: "gone".to_owned() }, Exit::Unreachable),
             (ClientError::Denied { path: path() }, Exit::Denied),
             (ClientError::TimedOut(Duration::from_secs(1)), Exit::TimedOut),
-            (ClientError::NotFound(complaint()), Exit::NotFound),
-            (ClientError::Refused { status: StatusCode::FORBIDDEN, complaint: complaint() }, Exit::Denied),
-            (ClientError::Refused { status: StatusCode::CONFLICT, complaint: complaint() }, Exit::Denied),
-            (ClientError::Refused { status: StatusCode::BAD_REQUEST, complaint: complaint() }, Exit::Failed),
+            (ClientError::NotFound(response()), Exit::NotFound),
+            (ClientError::Refused { status: StatusCode::FORBIDDEN, response: response() }, Exit::Denied),
+            (ClientError::Refused { status: StatusCode::CONFLICT, response: response() }, Exit::Denied),
+            (ClientError::Refused { status: StatusCode::BAD_REQUEST, response: response() }, Exit::Failed),
             (ClientError::Malformed { path: path(), reason: "what".to_owned() }, Exit::Failed),
         ] {
             let failure = Failure::from(error);

@@ -1,8 +1,11 @@
-//! `starling join`: a new host gets its identity from an enroller.
+//! `starling join`: a new host gets its identity from an enroller. The agent does the same at startup if needed.
 
-use std::io::{self, IsTerminal};
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use clap::Args;
 use jiff::Timestamp;
@@ -18,10 +21,17 @@ use starling_transport::{Identity, IdentityFiles, JoinToken, TransportMode, ca};
 
 use super::args::{Global, path};
 use super::failure::{Exit, Failure};
-use super::format::ahead;
-use super::hidden_token;
-use super::output::deed;
+use super::output::{print_result, time_and_remaining};
 use crate::config::{Config, Host};
+
+/// Maximum size of a file with a token, in bytes.
+const MAX_TOKEN_FILE: u64 = 1 << 20;
+/// Number of stored members that are queried for enrollers if the certificate is unusable at startup.
+const MAX_KNOWN_MEMBERS: usize = 8;
+/// Other values are not secret.
+const TOKEN_PREFIX: &str = "starling-join-";
+/// Bytes that a pipe buffers (pipe(7)). A join token has about 1,000.
+const PIPE_CAPACITY: usize = 1 << 16;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -39,7 +49,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    hidden_token::hide(Some(&arguments.token));
+    hide_token(Some(&arguments.token));
     let token = read_token(&arguments.token)?;
     if !arguments.force && arguments.dir.join(ca::name::NODE_CERTIFICATE).exists() {
         let message = format!("{} has an identity already", arguments.dir.display());
@@ -56,27 +66,21 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let value = json!({ "dir": shown, "spiffe": peer.spiffe.to_string(), "id": peer.key, "not_after": until });
     let rows = [
         ("joined", format!("{} as {}", peer.spiffe.trust_domain(), peer.spiffe.node())),
-        ("until", format!("{}; renews by itself", ahead(until))),
+        ("until", format!("{}; renews automatically", time_and_remaining(until))),
         ("wrote", shown.clone()),
-        ("next", next(global, peer.key).await.to_owned()),
+        ("next", next_step(global, peer.key).await.to_owned()),
     ];
-    deed(global.output, &shown, &value, &rows)
+    print_result(global.output, &shown, &value, &rows)
 }
 
-/// What is left to do. An agent that runs notices the new files, unless they make another node of it.
-async fn next(global: &Global, key: Option<NodeId>) -> &'static str {
+/// The user's next step. A running agent picks up the new files, unless they have another key.
+async fn next_step(global: &Global, key: Option<NodeId>) -> &'static str {
     match global.client().identity().await {
         Ok(running) if Some(running.id) == key => "nothing: the running agent uses the new certificate within seconds",
         Ok(_) => "restart the agent, which runs with another key: `systemctl restart starling`",
         Err(_) => "start the agent: `systemctl start starling`, or `starling agent`",
     }
 }
-
-/// Maximum size of a file with a token, in bytes.
-const MAX_TOKEN_FILE: u64 = 1 << 20;
-
-/// Number of members that a start asks for enrollers if its certificate is of no use.
-const MAX_KNOWN_MEMBERS: usize = 8;
 
 fn read_token(text: &str) -> Result<JoinToken, Failure> {
     let text = match text {
@@ -89,7 +93,7 @@ fn read_token(text: &str) -> Result<JoinToken, Failure> {
     })
 }
 
-/// Reads a token that somebody types or pastes, perhaps in several lines.
+/// Reads a typed or pasted token, which may span several lines.
 fn prompt() -> Result<String, Failure> {
     eprint!("token: ");
     let mut text = String::new();
@@ -133,7 +137,7 @@ fn failed(error: &EnrollError) -> Failure {
         EnrollError::Refused { code, .. } => (
             Exit::Denied,
             match &**code {
-                "spent" => "if that was not you, revoke that node: `starling revoke ID`",
+                "spent" => "if you did not use the token, revoke that node: `starling revoke ID`",
                 "name-taken" => "give the host another name, or `starling revoke` the old key",
                 "expired" | "forged" | "revoked" => "`starling token create` makes another token",
                 "clock" => "set the clock of the enroller",
@@ -169,8 +173,8 @@ async fn join_as_pod(config: &Config, token_file: &Path) -> Result<Enrolled, Fai
     client.join_as_pod(&request).await.map_err(|error| failed(&error))
 }
 
-/// Gets a first identity before the agent starts, if there is none and a token is given. Replaces a certificate that cannot
-/// be used, with the token if enrollers do not renew it any more. Returns files that the disk does not take.
+/// Gets an identity before the agent starts, if there is none and a token is given. Replaces an unusable certificate,
+/// with the token if enrollers refuse to renew it. Returns the files that could not be written.
 pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result<IdentityFiles, Failure> {
     let dir = &config.identity.dir;
     if dir.join(ca::name::NODE_CERTIFICATE).exists()
@@ -187,20 +191,20 @@ pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result
     Ok(IdentityFiles::default())
 }
 
-/// Gets another certificate if the one on disk has expired, or does not fit to its key. `None` if enrollers do not renew it.
+/// Renews the certificate on disk if it has expired or does not match its key. `None` if enrollers refuse.
 async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
     let dir = &config.identity.dir;
     let cause = match Identity::load(dir) {
         Err(error) if error.is_of_certificate() && dir.join(ca::name::DOCUMENTS).exists() => error,
         _ => return Some(IdentityFiles::default()),
     };
-    match renewed(config).await {
+    match request_renewal(config).await {
         Ok(files) => {
             eprintln!("renewed the certificate of this node, because it could not be used: {}", cause.cause());
-            // The node tells an error once it runs.
+            // The running node retries the write and logs its error.
             Some(files.write(dir).map_or(files, |()| IdentityFiles::default()))
         }
-        // The error about the certificate follows.
+        // Loading the identity reports the certificate's error next.
         Err(error) => {
             eprintln!("warning: the certificate of this node cannot be used, and was not renewed: {error}");
             (!matches!(error, EnrollError::Refused { .. })).then(IdentityFiles::default)
@@ -208,14 +212,15 @@ async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
     }
 }
 
-async fn renewed(config: &Config) -> Result<IdentityFiles, EnrollError> {
+async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> {
     let dir = &config.identity.dir;
     let mut seeds = config.mesh.seeds.clone();
-    seeds.extend(seeds_of(dir));
+    seeds.extend(stored_seeds(dir));
     let known = known_addresses(&config.node.data_dir).into_iter().sample(&mut rand::rng(), MAX_KNOWN_MEMBERS);
     seeds.extend(known.into_iter().map(Seed::Addr));
     let request = RenewRequest::read(dir, seeds.clone())?;
-    // An enroller of a mesh that was off. One that takes its certificate for a later one may have a wrong clock.
+    // An enroller renews its own expired certificate, as after the whole mesh was off. One that is not valid yet
+    // suggests a wrong clock.
     let own = if request.has_expired() { renew_own_certificate(dir, &request)? } else { None };
     if let Some(files) = own {
         return Ok(files);
@@ -223,7 +228,7 @@ async fn renewed(config: &Config) -> Result<IdentityFiles, EnrollError> {
     let client = EnrollClient::new(config.mesh.bind, config.mesh.carriers)?;
     match client.renew(request).await {
         Ok(enrolled) => Ok(enrolled.files),
-        // Others have the same time, and no valid certificate either.
+        // The peers have the same time and no valid certificate either.
         Err(error @ (EnrollError::NoEnroller | EnrollError::Refused { .. })) => {
             renew_own_certificate(dir, &RenewRequest::read(dir, seeds)?)?.ok_or(error)
         }
@@ -231,8 +236,60 @@ async fn renewed(config: &Config) -> Result<IdentityFiles, EnrollError> {
     }
 }
 
-/// Nodes that the identity was made through, for a configuration without seeds.
-pub(super) fn seeds_of(dir: &Path) -> Vec<Seed> {
+/// The nodes that this host joined through, for a configuration without seeds.
+pub(super) fn stored_seeds(dir: &Path) -> Vec<Seed> {
     let text = ca::read(&dir.join(ca::name::SEEDS)).unwrap_or_default();
     text.lines().filter_map(|line| line.trim().parse().ok()).collect()
+}
+
+/// Hides a token among the process arguments, which all users of the host can read. Executes this program again with
+/// the same process id and the token on stdin. Returns if there is nothing to hide, or on an error.
+pub(super) fn hide_token(token: Option<&str>) {
+    let mut arguments: Vec<OsString> = std::env::args_os().collect();
+    let is_hidden = |token: &&str| token.trim_start().starts_with(TOKEN_PREFIX) && replace_token(&mut arguments, token);
+    let Some(token) = token.filter(is_hidden) else { return };
+    if let Err(error) = exec_with_stdin(&arguments, token) {
+        eprintln!("warning: other users of this host can read the token: {error}");
+    }
+}
+
+/// Replaces the token with `-`. Returns false if no argument contains it.
+fn replace_token(arguments: &mut [OsString], token: &str) -> bool {
+    let found = arguments.iter_mut().find(|argument| argument.to_str().is_some_and(|text| text.ends_with(token)));
+    let Some(argument) = found else { return false };
+    let option = argument.to_str().and_then(|text| text.strip_suffix(token)).unwrap_or_default();
+    *argument = format!("{option}-").into();
+    true
+}
+
+fn exec_with_stdin(arguments: &[OsString], token: &str) -> io::Result<()> {
+    if token.len() >= PIPE_CAPACITY {
+        return Err(io::Error::other("it is too long for a pipe"));
+    }
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(token.as_bytes())?;
+    drop(writer);
+    let [name, others @ ..] = arguments else { return Ok(()) };
+    // The program may have been replaced on disk since its start.
+    Err(Command::new("/proc/self/exe").arg0(name).args(others).stdin(reader).exec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_replaced_in_any_position() {
+        for (before, after) in [
+            (&["starling", "join", "TOKEN", "--dir", "/d"][..], &["starling", "join", "-", "--dir", "/d"][..]),
+            (&["starling", "agent", "--join", "TOKEN"], &["starling", "agent", "--join", "-"]),
+            (&["starling", "agent", "--join=TOKEN"], &["starling", "agent", "--join=-"]),
+        ] {
+            let mut arguments: Vec<OsString> = before.iter().map(OsString::from).collect();
+            assert!(replace_token(&mut arguments, "TOKEN"));
+            assert_eq!(arguments, after);
+        }
+        let mut from_environment = ["starling", "agent"].map(OsString::from);
+        assert!(!replace_token(&mut from_environment, "TOKEN"));
+    }
 }

@@ -1,38 +1,43 @@
+//! `starling members` and `starling force-leave`, and queries to all members.
+
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
 use clap::Args;
 use futures_util::{StreamExt, stream};
+use serde_json::json;
 use starling_proto::NodeId;
 
 use super::args::Global;
 use super::failure::Failure;
-use super::format::{ago, yes};
-use super::output::{Format, Listing, chosen, column, wide_column, write_out};
+use super::output::{
+    Format, Listing, ago, column, filter_by_names, print_document, print_result, time_and_remaining, wide_column,
+    write_stdout, yes_no,
+};
 use crate::admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
 
-/// Times of a change that are nearer than this are one time.
+/// Timestamps of a state change that are closer than this count as equal.
 const SAME_TIME: jiff::SignedDuration = jiff::SignedDuration::from_secs(2);
-/// Maximum number of members that are asked at the same time.
+/// Maximum number of concurrent requests to members.
 const MAX_REQUESTS: usize = 32;
 
-/// Asks members the same question. `key` may read them; the agent of this host needs none.
-pub(super) async fn ask_each<T, F: Future<Output = Result<T, ClientError>>>(
+/// Sends the same request to several members. `key` authorizes remote reads; the local agent needs none.
+pub(super) async fn query_members<T, F: Future<Output = Result<T, ClientError>>>(
     client: &Client,
     key: &SharedSigner,
     members: impl IntoIterator<Item = MemberReport>,
-    question: impl Fn(Client) -> F,
+    request: impl Fn(Client) -> F,
 ) -> Vec<(MemberReport, Result<T, ClientError>)> {
     let requests = members.into_iter().map(|member| {
-        let asked = client.clone();
-        let response = question(if member.this { asked } else { asked.at(&member.name, Arc::clone(key)) });
+        let client = client.clone();
+        let response = request(if member.this { client } else { client.at(&member.name, Arc::clone(key)) });
         async { (member, response.await) }
     });
     stream::iter(requests).buffered(MAX_REQUESTS).collect().await
 }
 
-/// Does a member respond, as far as this host knows?
+/// Whether a member is up in the view of the local agent.
 pub(super) fn is_up(member: &MemberReport) -> bool {
     ["alive", "suspect"].contains(&&*member.state)
 }
@@ -58,16 +63,16 @@ const LISTING: Listing<MemberReport> = Listing {
         wide_column("GENERATION", |member| member.generation.to_string()),
         wide_column("VERSION", |member| member.version.clone()),
         wide_column("LOAD", load),
-        wide_column("CERTIFICATE", |member| certificate(member, |one| super::format::ahead(one.not_after))),
+        wide_column("CERTIFICATE", |member| certificate(member, |one| time_and_remaining(one.not_after))),
         wide_column("ISSUER", |member| certificate(member, |one| one.issuer.clone())),
-        wide_column("THIS", |member| yes(member.this)),
+        wide_column("THIS", |member| yes_no(member.this)),
     ],
     name: |member| member.name.clone(),
     empty: "no members",
 };
 
-fn certificate(member: &MemberReport, tell: fn(&CertificateReport) -> String) -> String {
-    member.certificate.as_ref().map(tell).unwrap_or_default()
+fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -> String {
+    member.certificate.as_ref().map(field).unwrap_or_default()
 }
 
 fn state(member: &MemberReport) -> String {
@@ -88,7 +93,7 @@ fn load(member: &MemberReport) -> String {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let client = global.client();
     if !arguments.watch {
-        let members = chosen(client.members().await?, &arguments.members, "member", is_named)?;
+        let members = filter_by_names(client.members().await?, &arguments.members, "member", is_named)?;
         return LISTING.print(global.output, &members);
     }
     let (mut known, mut titles, mut version, mut widths) = (BTreeMap::new(), true, None, Vec::new());
@@ -109,12 +114,12 @@ fn is_named(member: &MemberReport, name: &str) -> bool {
     member.name == name || member.id.to_string() == name
 }
 
-/// Who is new, who differs from before, and who is gone (as `forgotten`).
+/// The members that are new, changed or gone. Those that are gone get the state `forgotten`.
 fn changes(known: &mut BTreeMap<NodeId, MemberReport>, members: Vec<MemberReport>) -> Vec<MemberReport> {
     let now: BTreeMap<NodeId, MemberReport> = members.into_iter().map(|member| (member.id, member)).collect();
     let mut changed: Vec<MemberReport> = now
         .values()
-        .filter(|member| known.get(&member.id).is_none_or(|before| !same(before, member)))
+        .filter(|member| known.get(&member.id).is_none_or(|before| !is_unchanged(before, member)))
         .cloned()
         .collect();
     let gone = known.values().filter(|member| !now.contains_key(&member.id));
@@ -123,9 +128,9 @@ fn changes(known: &mut BTreeMap<NodeId, MemberReport>, members: Vec<MemberReport
     changed
 }
 
-/// Is all the same but the load, which changes all the time? The time of a change is told anew with each answer, and
-/// differs a little.
-fn same(before: &MemberReport, member: &MemberReport) -> bool {
+/// Compares two reports without their load, which changes constantly. `since` is computed for each response, and varies
+/// slightly.
+fn is_unchanged(before: &MemberReport, member: &MemberReport) -> bool {
     let apart = before.since.duration_since(member.since).abs();
     let since = if apart < SAME_TIME { member.since } else { before.since };
     MemberReport { load: member.load, since, ..before.clone() } == *member
@@ -133,18 +138,39 @@ fn same(before: &MemberReport, member: &MemberReport) -> bool {
 
 fn show(format: Format, changed: &[MemberReport], titles: bool, widths: &mut Vec<u16>) -> Result<(), Failure> {
     match format {
-        Format::Table | Format::Wide => Ok(write_out(&LISTING.further(format, changed, titles, widths))?),
-        // One document a line: what reads it needs no end.
+        Format::Table | Format::Wide => Ok(write_stdout(&LISTING.continue_table(format, changed, titles, widths))?),
+        // One JSON document per line, so that readers can stream.
         Format::Json => {
             let line = |member| serde_json::to_string(member).map(|line| line + "\n").unwrap_or_default();
-            Ok(write_out(&changed.iter().map(line).collect::<String>())?)
+            Ok(write_stdout(&changed.iter().map(line).collect::<String>())?)
         }
         Format::Yaml => changed.iter().try_for_each(|member| {
-            write_out("---\n")?;
-            super::output::document(format, member)
+            write_stdout("---\n")?;
+            print_document(format, member)
         }),
         Format::Name => LISTING.print(format, changed),
     }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ForceLeaveArguments {
+    /// Name or id of the member
+    member: String,
+    /// Remove it from the list of members, too
+    #[arg(long)]
+    prune: bool,
+}
+
+pub(super) async fn force_leave(global: &Global, arguments: &ForceLeaveArguments) -> Result<(), Failure> {
+    let member = global.client().force_leave(&arguments.member, arguments.prune).await?;
+    let value = json!({ "name": member.name, "id": member.id, "state": member.state, "pruned": arguments.prune });
+    let done = if arguments.prune { "not listed any more" } else { "counts as left" };
+    print_result(
+        global.output,
+        &member.name,
+        &value,
+        &[("member", format!("{} ({})", member.name, member.id)), ("done", done.to_owned())],
+    )
 }
 
 #[cfg(test)]
@@ -169,19 +195,19 @@ mod tests {
     }
 
     #[test]
-    fn watching_shows_who_came_changed_and_went() {
+    fn watch_shows_new_changed_and_removed_members() {
         let mut known = BTreeMap::new();
-        let told = |changed: Vec<MemberReport>| {
+        let lines = |changed: Vec<MemberReport>| {
             changed.into_iter().map(|member| format!("{} {}", member.name, member.state)).collect::<Vec<_>>()
         };
         let first = changes(&mut known, vec![member(1, "alive"), member(2, "alive")]);
-        assert_eq!(told(first), ["node-1 alive", "node-2 alive"]);
+        assert_eq!(lines(first), ["node-1 alive", "node-2 alive"]);
         assert!(changes(&mut known, vec![member(1, "alive"), member(2, "alive")]).is_empty());
         let busy = crate::admin::LoadReport { in_flight: 7, ..Default::default() };
         let since = jiff::Timestamp::UNIX_EPOCH + jiff::SignedDuration::from_millis(900);
         let busier = MemberReport { load: busy, since, ..member(1, "alive") };
         assert!(changes(&mut known, vec![busier, member(2, "alive")]).is_empty());
         let second = changes(&mut known, vec![member(2, "down"), member(3, "alive")]);
-        assert_eq!(told(second), ["node-2 down", "node-3 alive", "node-1 forgotten"]);
+        assert_eq!(lines(second), ["node-2 down", "node-3 alive", "node-1 forgotten"]);
     }
 }

@@ -1,10 +1,16 @@
+//! Output of the commands: tables, JSON and YAML. Tables round numbers and times; JSON and YAML have exact values.
+
 use std::io::{self, Write};
 
 use clap::ValueEnum;
 use comfy_table::{ColumnConstraint, Table, Width, presets};
+use jiff::Timestamp;
 use serde::Serialize;
 
 use super::failure::{Exit, Failure};
+
+/// Spaces between two columns.
+const GAP: u16 = 2;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -20,9 +26,6 @@ pub(super) enum Format {
     /// Names, one per line
     Name,
 }
-
-/// Blanks between two columns.
-const GAP: u16 = 2;
 
 /// One column of a table.
 pub(super) struct Column<T> {
@@ -41,16 +44,16 @@ pub(super) const fn wide_column<T>(title: &'static str, cell: fn(&T) -> String) 
     Column { title, wide: true, cell }
 }
 
-/// How a list is shown.
+/// The table layout of a list.
 pub(super) struct Listing<T: 'static> {
     pub(super) columns: &'static [Column<T>],
     pub(super) name: fn(&T) -> String,
-    /// What is said, on stderr, where there is nothing to show.
+    /// Message on stderr if the list is empty.
     pub(super) empty: &'static str,
 }
 
-/// The rows that are meant by any of `names`; all, without names. It fails for a name that means none.
-pub(super) fn chosen<T>(
+/// The rows that match any of `names`, or all rows without names. Fails if a name matches none.
+pub(super) fn filter_by_names<T>(
     rows: Vec<T>,
     names: &[String],
     what: &str,
@@ -59,7 +62,7 @@ pub(super) fn chosen<T>(
     if let Some(name) = names.iter().find(|name| !rows.iter().any(|row| is_named(row, name))) {
         return Err(Failure::new(
             Exit::NotFound,
-            format!("no {what} '{}'", plain(name)),
+            format!("no {what} '{}'", sanitize(name)),
             "without a name all are listed",
         ));
     }
@@ -72,20 +75,22 @@ impl<T: Serialize> Listing<T> {
     pub(super) fn print(&self, format: Format, rows: &[T]) -> Result<(), Failure> {
         match format {
             Format::Table | Format::Wide if rows.is_empty() => eprintln!("{}", self.empty),
-            Format::Table | Format::Wide => write_out(&self.table(format, rows, true))?,
-            Format::Name => write_out(&rows.iter().map(|row| plain(&(self.name)(row)) + "\n").collect::<String>())?,
-            Format::Json | Format::Yaml => document(format, rows)?,
+            Format::Table | Format::Wide => write_stdout(&self.table(format, rows, true))?,
+            Format::Name => {
+                write_stdout(&rows.iter().map(|row| sanitize(&(self.name)(row)) + "\n").collect::<String>())?;
+            }
+            Format::Json | Format::Yaml => print_document(format, rows)?,
         }
         Ok(())
     }
 
     /// The rows as text, with or without their titles.
     pub(super) fn table(&self, format: Format, rows: &[T], titles: bool) -> String {
-        self.further(format, rows, titles, &mut Vec::new())
+        self.continue_table(format, rows, titles, &mut Vec::new())
     }
 
-    /// More rows of one table: at least as wide as those before, whose `widths` these are.
-    pub(super) fn further(&self, format: Format, rows: &[T], titles: bool, widths: &mut Vec<u16>) -> String {
+    /// Formats more rows of a table. `widths` holds the column widths so far, which only grow.
+    pub(super) fn continue_table(&self, format: Format, rows: &[T], titles: bool, widths: &mut Vec<u16>) -> String {
         let columns = || self.columns.iter().filter(|column| format == Format::Wide || !column.wide);
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -93,7 +98,7 @@ impl<T: Serialize> Listing<T> {
             table.set_header(columns().map(|column| column.title));
         }
         for row in rows {
-            table.add_row(columns().map(|column| match plain(&(column.cell)(row)) {
+            table.add_row(columns().map(|column| match sanitize(&(column.cell)(row)) {
                 empty if empty.is_empty() => "-".to_owned(),
                 text => text,
             }));
@@ -109,46 +114,105 @@ impl<T: Serialize> Listing<T> {
     }
 }
 
-/// Names and values, one a line.
-pub(super) fn pairs(rows: &[(&str, String)]) -> Result<(), Failure> {
+/// Prints names and values, one pair per line.
+pub(super) fn print_pairs(rows: &[(&str, String)]) -> Result<(), Failure> {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let line = |(name, value): &(&str, String)| format!("{name:width$}  {}\n", plain(value));
-    Ok(write_out(&rows.iter().map(line).collect::<String>())?)
+    let line = |(name, value): &(&str, String)| format!("{name:width$}  {}\n", sanitize(value));
+    Ok(write_stdout(&rows.iter().map(line).collect::<String>())?)
 }
 
-/// One thing that was done: a document, its name, or rows to read.
-pub(super) fn deed(format: Format, name: &str, value: &impl Serialize, rows: &[(&str, String)]) -> Result<(), Failure> {
+/// Prints the result of a command: `value` as JSON or YAML, its `name`, or `rows` as text.
+pub(super) fn print_result(
+    format: Format,
+    name: &str,
+    value: &impl Serialize,
+    rows: &[(&str, String)],
+) -> Result<(), Failure> {
     match format {
-        Format::Json | Format::Yaml => document(format, value),
-        Format::Name => Ok(write_out(&format!("{name}\n"))?),
-        Format::Table | Format::Wide => pairs(rows),
+        Format::Json | Format::Yaml => print_document(format, value),
+        Format::Name => Ok(write_stdout(&format!("{name}\n"))?),
+        Format::Table | Format::Wide => print_pairs(rows),
     }
 }
 
-/// Anything as JSON or YAML.
-pub(super) fn document<T: Serialize + ?Sized>(format: Format, value: &T) -> Result<(), Failure> {
+/// Prints a value as JSON or YAML.
+pub(super) fn print_document<T: Serialize + ?Sized>(format: Format, value: &T) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(Exit::Failed, format!("writing the output: {error}"), "");
     let text = match format {
         Format::Yaml => serde_saphyr::to_string(&value).map_err(|error| failed(&error))?,
         _ => serde_json::to_string_pretty(value).map_err(|error| failed(&error))? + "\n",
     };
-    Ok(write_out(&text)?)
+    Ok(write_stdout(&text)?)
 }
 
-/// Data goes to stdout, at once: what watches it must not wait for a buffer to fill.
-pub(super) fn write_out(text: &str) -> io::Result<()> {
+/// Writes and flushes, so that a reader of a pipe gets the data at once.
+pub(super) fn write_stdout(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
-/// Names come from other nodes: no control character of theirs reaches the terminal.
-pub(super) fn plain(text: &str) -> String {
+/// Replaces control characters, because names from other nodes must not control the terminal.
+pub(super) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 fn lines(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
+}
+
+/// Formats seconds with at most two units: `3d4h`, `5m12s`.
+pub(super) fn short_duration(seconds: u64) -> String {
+    let parts = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
+    let first = parts.iter().position(|(unit, _)| seconds >= *unit).unwrap_or(parts.len() - 1);
+    let mut rest = seconds;
+    let mut text = String::new();
+    for (unit, letter) in parts.iter().skip(first).take(2) {
+        if rest >= *unit || text.is_empty() {
+            text.push_str(&(rest / unit).to_string());
+            text.push_str(letter);
+        }
+        rest %= unit;
+    }
+    text
+}
+
+/// Time since `time`. A future time counts as now, because the clocks of nodes differ.
+pub(super) fn ago(time: Timestamp) -> String {
+    let seconds = Timestamp::now().as_second().saturating_sub(time.as_second());
+    short_duration(u64::try_from(seconds).unwrap_or(0)) + " ago"
+}
+
+/// A time, followed by its distance from now.
+pub(super) fn time_and_remaining(time: Timestamp) -> String {
+    match u64::try_from(time.as_second().saturating_sub(Timestamp::now().as_second())) {
+        Ok(seconds) => format!("{time:.0} (in {})", short_duration(seconds)),
+        Err(_) => format!("{time:.0} ({}: past)", ago(time)),
+    }
+}
+
+/// Formats a latency in seconds as milliseconds.
+pub(super) fn millis(seconds: Option<f64>) -> String {
+    seconds.map_or_else(String::new, |seconds| format!("{:.1}ms", seconds * 1_000.0))
+}
+
+/// Formats a fraction as a percentage.
+pub(super) fn percent(share: Option<f64>) -> String {
+    share.map_or_else(String::new, |share| format!("{:.2}%", share * 100.0))
+}
+
+/// `a, b, c`
+pub(super) fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// `1 service`, `2 services`
+pub(super) fn counted(count: usize, what: &str) -> String {
+    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
+}
+
+pub(super) fn yes_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
 }
 
 #[cfg(test)]
@@ -166,18 +230,27 @@ mod tests {
     };
 
     #[test]
-    fn columns_stand_under_their_titles_and_what_is_empty_shows_as_a_dash() {
+    fn columns_are_aligned_and_empty_cells_show_a_dash() {
         let table = LISTING.table(Format::Table, &["a", "longer", ""], true);
         assert_eq!(table, "NAME    SHOUT\na       A\nlonger  LONGER\n-       -\n");
         assert_eq!(LISTING.table(Format::Wide, &["ab"], false), "ab  2  AB\n");
         let mut widths = Vec::new();
-        let first = LISTING.further(Format::Table, &["longer"], true, &mut widths);
-        let second = LISTING.further(Format::Table, &["a"], false, &mut widths);
+        let first = LISTING.continue_table(Format::Table, &["longer"], true, &mut widths);
+        let second = LISTING.continue_table(Format::Table, &["a"], false, &mut widths);
         assert_eq!(first + &second, "NAME    SHOUT\nlonger  LONGER\na       A\n");
     }
 
     #[test]
-    fn a_name_cannot_steer_the_terminal() {
+    fn control_characters_are_replaced() {
         assert_eq!(LISTING.table(Format::Table, &["\u{1b}[2J"], false), "\u{fffd}[2J  \u{fffd}[2J\n");
+    }
+
+    #[test]
+    fn duration_has_at_most_two_units() {
+        for (seconds, text) in
+            [(0, "0s"), (59, "59s"), (60, "1m"), (3_612, "1h"), (312, "5m12s"), (86_400 + 7_200 + 5, "1d2h")]
+        {
+            assert_eq!(short_duration(seconds), text);
+        }
     }
 }

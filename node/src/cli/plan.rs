@@ -1,4 +1,4 @@
-//! `starling plan`: what policies would change for the calls of the last hour.
+//! `starling plan`: how new policies would decide the calls of the last hour.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,13 +10,11 @@ use starling_policy::{Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::{ServiceName, ServicePatterns};
 
 use super::args::{Global, path};
-use super::documents::held;
+use super::documents::store_with_trials;
 use super::failure::{Exit, Failure};
-use super::format::ago;
-use super::known_names::warn_of_unknown_names;
-use super::manifest::{Manifest, read, test_all};
-use super::members::{ask_each, is_up};
-use super::output::{Format, Listing, column};
+use super::manifest::{Manifest, read, test_all, warn_of_unknown_names};
+use super::members::{is_up, query_members};
+use super::output::{Format, Listing, ago, column};
 use super::policy::DefaultName;
 use crate::admin::{CallReport, CallsReport, MemberReport};
 
@@ -31,10 +29,10 @@ pub(super) struct Arguments {
     default: Option<DefaultName>,
 }
 
-/// Calls with another result than now.
+/// A call whose decision would change.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Change {
-    /// `allowed` or `denied`, or with what is audited `would-deny` or `would-allow`.
+    /// `allowed` or `denied`; for audited policies `would-deny` or `would-allow`.
     before: &'static str,
     after: &'static str,
     #[serde(flatten)]
@@ -67,7 +65,7 @@ fn request(call: &CallReport) -> String {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
     let client = global.client();
-    let before = Policies::of_store(&held(&client.signed_documents().await?)?);
+    let before = Policies::of_store(&store_with_trials(&client.signed_documents().await?)?);
     let mut after =
         manifests.iter().filter_map(Manifest::policy).fold(before.clone(), |all, policy| all.with(policy.clone()));
     if let Some(default) = arguments.default {
@@ -77,7 +75,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let (calls, missing) = calls(global).await?;
     let changes = compare(&before, &after, &ports, &calls);
     let is_table = matches!(global.output, Format::Table | Format::Wide);
-    // "No call changes" would be wrong.
+    // Without the calls of all nodes, "no call changes" could be wrong.
     if !(is_table && changes.is_empty() && !missing.is_empty()) {
         LISTING.print(global.output, &changes)?;
     }
@@ -92,18 +90,18 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     Err(Failure::new(Exit::Failed, format!("the calls of {} are missing", missing.join(", ")), hint))
 }
 
-/// Calls to services of this node, and with the key of an administrator those of all nodes. Also the nodes that did not tell
-/// theirs.
+/// Calls to the services of this node, or with an administrator's key of all nodes. Also returns the nodes that did not
+/// respond.
 async fn calls(global: &Global) -> Result<(Vec<CallReport>, Vec<String>), Failure> {
     let local = global.client();
     let (mut reports, mut missing) = (vec![("this node".to_owned(), local.calls().await?)], Vec::new());
     match &global.remote_key {
-        None => eprintln!("calls to services of this node only; --remote-key asks all nodes"),
+        None => eprintln!("calls to services of this node only; --remote-key queries all nodes"),
         Some(_) if global.remote.is_some() => {}
         Some(key) => {
             let others = local.members().await?.into_iter().filter(|member| !member.this && is_up(member));
             for (MemberReport { name, .. }, calls) in
-                ask_each(&local, &key.0, others, |client| async move { client.calls().await }).await
+                query_members(&local, &key.0, others, |client| async move { client.calls().await }).await
             {
                 match calls {
                     Ok(calls) => reports.push((name, calls)),
@@ -119,13 +117,13 @@ async fn calls(global: &Global) -> Result<(Vec<CallReport>, Vec<String>), Failur
     Ok((merge(reports), missing))
 }
 
-/// Each kind of call once, with its last time.
+/// Deduplicates calls, and keeps the latest time of each.
 fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     let mut all: BTreeMap<_, CallReport> = BTreeMap::new();
     let hour = Timestamp::now().as_second() - 3_540;
     for (node, report) in reports {
         if report.since.as_second() > hour {
-            eprintln!("{node} knows its calls since {}", ago(report.since));
+            eprintln!("{node} has recorded calls only since {}", ago(report.since));
         }
         if report.incomplete {
             eprintln!("warning: {node} had more kinds of calls than it can store");
@@ -191,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_with_another_result_are_named() {
+    fn calls_with_another_decision_are_listed() {
         let rule = serde_json::json!({ "from": [{ "service": "web" }], "to": [{ "methods": ["GET"] }] });
         let policy = serde_json::json!({ "services": ["orders"], "rules": [rule] });
         let policy = starling_policy::AuthorizationPolicy::new("default", "orders", "", &policy);

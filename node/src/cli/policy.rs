@@ -1,4 +1,4 @@
-//! Documents as files: `starling apply`, `delete`, `diff`, `history` and `policy`.
+//! Commands for policies and other documents: `apply`, `delete`, `diff`, `history`, `get`, `convert` and `policy`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use similar::TextDiff;
 use starling_documents::{DefaultAction, Document, DocumentName, Hash, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
+use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 use starling_policy::{KIND, Policies};
 
 use super::admin::OwnerArguments;
@@ -16,11 +17,18 @@ use super::documents::{
     MAX_FILE, OutArguments, Published, SignerArguments, is_signed, publish, read_signed, read_text, store_of, unix_now,
 };
 use super::failure::{Exit, Failure};
-use super::known_names::warn_of_unknown_names;
-use super::manifest::{FileArguments, Manifest, read, test, test_all};
-use super::output::{Listing, column, write_out};
-use super::trial::{TrialArguments, check_time, show_trials, shown_name};
-use crate::admin::DocumentReport;
+use super::manifest::{
+    API_VERSION, FileArguments, Manifest, Metadata, read, read_yaml, test, test_all, warn_of_unknown_names,
+};
+use super::output::{Format, Listing, ago, column, print_document, sanitize, wide_column, write_stdout};
+use super::revoke;
+use super::trial::{TrialArguments, check_time, print_trials, shown_name};
+use super::yaml::Node;
+use crate::admin::{DocumentReport, DocumentsReport, TrialReport};
+
+/// First line of the output of `starling convert`.
+const CONVERT_HEADER: &str =
+    "# Service accounts and app labels became services of the same name, with one port each. Check that they match.\n";
 
 #[derive(Debug, Args)]
 pub(super) struct ApplyArguments {
@@ -32,7 +40,7 @@ pub(super) struct ApplyArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End the enforcement of a policy although `mode` is Audit now, end a trial, or apply what was tried and not confirmed
+    /// Allow a change to the mode Audit that ends enforcement, end a trial, or apply an unconfirmed trial
     #[arg(long)]
     force: bool,
 }
@@ -49,7 +57,7 @@ pub(super) struct DeleteArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial of the document, or delete it although that was tried and not confirmed
+    /// End a trial of the document, or delete it after an unconfirmed trial
     #[arg(long)]
     force: bool,
 }
@@ -66,7 +74,7 @@ pub(super) enum Verb {
         owner: OwnerArguments,
         #[command(flatten)]
         trial: TrialArguments,
-        /// End a trial of the default, or set what was tried and not confirmed
+        /// End a trial of the default, or set it after an unconfirmed trial
         #[arg(long)]
         force: bool,
     },
@@ -130,18 +138,18 @@ fn report_applied(global: &Global, published: &Published, signed: &[Document]) -
     published.report(global, &names.join("\n"), "applied", json!({ "applied": names }), rows)
 }
 
-/// Puts a file into effect that `--out` wrote elsewhere.
+/// Publishes a file that `--out` wrote elsewhere.
 async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
     let text = read_text(file, MAX_FILE)?;
     if !is_signed(&text) {
         let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
-        let message = format!("{}: these documents are not signed, and nobody signs them", file.display());
+        let message = format!("{}: these documents are not signed, and no signing key is given", file.display());
         return Err(Failure::new(Exit::Usage, message, hint));
     }
     let present = store_of(&global.client().signed_documents().await?)?;
     let (store, documents) = read_signed(&text, file, present.domain())?;
-    let is_known = |document: &&Document| !present.documents().any(|known| known.hash() == document.hash());
-    let new: Vec<Document> = documents.iter().filter(is_known).cloned().collect();
+    let is_new = |document: &&Document| !present.documents().any(|known| known.hash() == document.hash());
+    let new: Vec<Document> = documents.iter().filter(is_new).cloned().collect();
     if new.is_empty() {
         eprintln!("{}: unchanged", file.display());
     }
@@ -151,7 +159,7 @@ async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
     report_applied(global, &Published::InEffect, &new)
 }
 
-/// The mesh may have a later version than the one in a file. `new`: documents of the file that the mesh does not have.
+/// Fails if the mesh has a later version than the file. `new`: the documents of the file that the mesh lacks.
 fn check_age(present: &Store, file: &[Document], new: &[Document]) -> Result<(), Failure> {
     let mut after = present.clone();
     after.merge(new.to_vec(), unix_now());
@@ -169,7 +177,7 @@ fn check_age(present: &Store, file: &[Document], new: &[Document]) -> Result<(),
     Ok(())
 }
 
-/// A policy that is enforced ends if its next version is only audited.
+/// Fails if an enforced policy would change to the mode `Audit`, which ends its enforcement.
 fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Failure> {
     let name = manifest.document_name();
     let mode = |spec: &Value| spec.get("mode").and_then(Value::as_str).map(str::to_owned);
@@ -180,14 +188,14 @@ fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Failure> {
     }
     let message = format!("{name} is enforced now, and the mode Audit would end that");
     let hint = format!(
-        "to audit the new version while the old one stays in force, give it another name and `replaces: {}`; --force \
+        "to audit the new version while the old one stays enforced, give it another name and `replaces: {}`; --force \
          ends the enforcement",
         name.name
     );
     Err(Failure::new(Exit::Denied, message, hint))
 }
 
-/// Compared with a policy that does not exist, an audited one would seem to change nothing.
+/// Fails if `replaces` names no policy: the audit would then report no differences.
 fn check_replaced(store: &Store, manifests: &[Manifest], manifest: &Manifest) -> Result<(), Failure> {
     let Some(replaced) = manifest.policy().and_then(|policy| policy.replaces.as_ref()) else { return Ok(()) };
     let name = DocumentName { name: replaced.clone(), ..manifest.document_name() };
@@ -280,7 +288,7 @@ const HISTORY: Listing<Version> = Listing {
     empty: "no version",
 };
 
-/// `starling diff`: what a file would change, line by line.
+/// `starling diff`: the lines that a file would change.
 pub(super) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(), Failure> {
     let report = global.client().documents().await?;
     let (current, mut names) = (report.documents, Vec::new());
@@ -299,11 +307,11 @@ pub(super) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(
         let (before, after) = (before.as_ref().map(yaml).unwrap_or_default(), yaml(&manifest.spec));
         text.push_str(&changed_lines(&before, &after));
     }
-    show_trials(&report.trials, |name| names.contains(name));
-    Ok(write_out(&text)?)
+    print_trials(&report.trials, |name| names.contains(name));
+    Ok(write_stdout(&text)?)
 }
 
-/// Lines of both texts, with `-` and `+` for those of one only.
+/// The lines of both texts, with `-` for removed and `+` for added ones.
 fn changed_lines(before: &str, after: &str) -> String {
     let mut text = String::new();
     for change in TextDiff::from_lines(before, after).iter_all_changes() {
@@ -312,13 +320,176 @@ fn changed_lines(before: &str, after: &str) -> String {
     text
 }
 
+#[derive(Debug, Args)]
+pub(super) struct GetArguments {
+    /// Kind, such as Mesh or Revocation, or `all`
+    kind: String,
+    /// Show only the document with this name, or NAMESPACE/NAME
+    #[arg(conflicts_with = "signed")]
+    name: Option<String>,
+    /// Print the signed documents and the known certificates, for signing on a machine without an agent (--documents)
+    #[arg(long)]
+    signed: bool,
+}
+
+const DOCUMENTS: Listing<DocumentReport> = Listing {
+    columns: &[
+        column("KIND", |one| one.kind.clone()),
+        column("NAMESPACE", |one| one.namespace.clone()),
+        column("NAME", |one| one.name.clone()),
+        column("REVISION", |one| one.revision.to_string()),
+        column("SIGNED", |one| ago(one.signed_at)),
+        column("CONFLICTS", |one| one.conflicts.to_string()),
+        wide_column("SIGNER", |one| one.signer.clone()),
+    ],
+    name: |one| one.name.clone(),
+    empty: "no such document",
+};
+
+pub(super) async fn get(global: &Global, arguments: &GetArguments) -> Result<(), Failure> {
+    let GetArguments { kind, name, signed } = arguments;
+    let is_kind = |one: &str| kind == "all" || one.eq_ignore_ascii_case(kind);
+    if *signed {
+        let store = store_of(&global.client().signed_documents().await?)?;
+        let chosen = store.documents().filter(|one| one.name().kind == MESH_KIND || is_kind(&one.name().kind));
+        let certificates = revoke::certificate_lines(&global.client().seen_certificates().await?);
+        return Ok(write_stdout(&(starling_documents::to_text(chosen) + &certificates))?);
+    }
+    let DocumentsReport { documents: mut found, trials, .. } = global.client().documents().await?;
+    let is_named = |one: &DocumentReport, name: &String| {
+        one.name == *name || name.split_once('/') == Some((one.namespace.as_str(), one.name.as_str()))
+    };
+    found.retain(|one| is_kind(&one.kind) && name.as_ref().is_none_or(|name| is_named(one, name)));
+    // A document may exist only as a trial.
+    let is_shown = |one: &DocumentName| {
+        is_kind(&one.kind)
+            && name.as_ref().is_none_or(|name| one.name == *name || format!("{}/{}", one.namespace, one.name) == *name)
+    };
+    print_trials(&trials, is_shown);
+    if let Some(name) = name.as_ref().filter(|_| found.is_empty()) {
+        return Err(Failure::new(
+            Exit::NotFound,
+            format!("there is no {kind} '{name}'"),
+            "without a name all are listed",
+        ));
+    }
+    match (global.output, &found[..]) {
+        (Format::Json | Format::Yaml, [one]) if name.is_some() => {
+            print_document(global.output, &to_manifest(one, &trials))
+        }
+        (Format::Json | Format::Yaml, all) => {
+            print_document(global.output, &all.iter().map(|one| to_manifest(one, &trials)).collect::<Vec<_>>())
+        }
+        _ => DOCUMENTS.print(global.output, &found),
+    }
+}
+
+/// A document as a manifest. Its trial is in `status`, which `apply` ignores.
+fn to_manifest(one: &DocumentReport, trials: &[TrialReport]) -> Value {
+    let mut metadata = json!({ "name": one.name });
+    if !one.namespace.is_empty() {
+        metadata["namespace"] = one.namespace.clone().into();
+    }
+    let mut status = json!({
+        "revision": one.revision, "signer": one.signer, "signedAt": one.signed_at, "conflicts": one.conflicts,
+    });
+    let is_it = |trial: &&TrialReport| {
+        trial.running && (&trial.kind, &trial.namespace, &trial.name) == (&one.kind, &one.namespace, &one.name)
+    };
+    if let Some(trial) = trials.iter().find(is_it) {
+        status["trial"] = json!({
+            "until": trial.until, "hosts": trial.hosts, "signer": trial.signer, "spec": trial.spec,
+        });
+    }
+    json!({
+        "apiVersion": "starling/v1", "kind": one.kind, "metadata": metadata, "spec": one.spec, "status": status,
+    })
+}
+
+pub(super) fn convert_file(arguments: &FileArguments) -> Result<(), Failure> {
+    let manifests: Vec<Value> = read_yaml(&arguments.file)?.iter().map(Node::to_value).collect();
+    let conversion = convert(&manifests);
+    for note in &conversion.notes {
+        eprintln!("{}", sanitize(&note.to_string()));
+    }
+    if conversion.documents.is_empty() {
+        eprintln!("no policy was converted");
+    } else {
+        write_stdout(&conversion_yaml(&conversion)?)?;
+    }
+    if conversion.is_incomplete() {
+        let hint = "write them by hand: without a document, their services are open to all by default";
+        return Err(Failure::new(Exit::Failed, "some policies were not converted", hint));
+    }
+    Ok(())
+}
+
+/// A document with its fields in the order of the reference.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ConvertedDocument<'c> {
+    api_version: &'static str,
+    kind: &'static str,
+    metadata: Metadata,
+    spec: &'c PolicySpec,
+}
+
+fn conversion_yaml(conversion: &Conversion) -> Result<String, Failure> {
+    let documents = conversion.documents.iter().map(|Converted { namespace, name, spec }| {
+        let metadata = Metadata { name: name.clone(), namespace: namespace.clone() };
+        ConvertedDocument { api_version: API_VERSION, kind: KIND, metadata, spec }
+    });
+    let text = serde_saphyr::to_string_multiple(&documents.collect::<Vec<_>>()).map_err(anyhow::Error::from)?;
+    // Repeat the warnings in the file, for the person who applies it.
+    let missing = conversion.notes.iter().filter(|note| note.effect == Effect::NotConverted);
+    let missing: String = missing.map(|note| ["# ", &sanitize(&note.to_string()), "\n"].concat()).collect();
+    Ok(format!("{CONVERT_HEADER}{missing}{text}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn diff_marks_lines_of_one_side() {
+    fn diff_marks_removed_and_added_lines() {
         assert_eq!(changed_lines("a\nb\nc\n", "a\nx\nc\nd\n"), "  a\n- b\n+ x\n  c\n+ d\n");
         assert_eq!(changed_lines("", "a\n"), "+ a\n");
+    }
+
+    /// Output of `kubectl get -o yaml`, with Windows line ends and a byte order mark.
+    const LISTED: &str = "\u{feff}apiVersion: v1
+items:
+- apiVersion: security.istio.io/v1
+  kind: AuthorizationPolicy
+  metadata: { name: orders, namespace: shop, resourceVersion: \"7\", managedFields: [{ manager: kubectl }] }
+  spec:
+    selector: { matchLabels: { app: orders } }
+    rules:
+    - from: [{ source: { principals: [\"*\"] } }]
+      to: [{ operation: { paths: [\"*.js\", \"/items/*\"], methods: [\"GET\"] } }]
+- apiVersion: security.istio.io/v1
+  kind: AuthorizationPolicy
+  metadata: { name: ports, namespace: shop }
+  spec: { action: DENY, rules: [{ to: [{ operation: { ports: [\"8080\"] } }] }] }
+kind: List
+metadata: { resourceVersion: \"\" }
+---
+# an empty document
+---
+";
+
+    #[test]
+    fn converted_output_can_be_applied() {
+        let dir = tempfile::tempdir().unwrap();
+        let (input, output) = (dir.path().join("istio.yaml"), dir.path().join("starling.yaml"));
+        std::fs::write(&input, LISTED.replace('\n', "\r\n")).unwrap();
+        let manifests: Vec<Value> = read_yaml(&input).unwrap().iter().map(Node::to_value).collect();
+        let conversion = convert(&manifests);
+        assert_eq!((conversion.notes.len(), conversion.documents.len()), (1, 1), "{conversion:?}");
+        let text = conversion_yaml(&conversion).unwrap();
+        assert!(text.contains("\n# AuthorizationPolicy shop/ports: spec.rules[0].to[0].operation.ports: "), "{text}");
+        std::fs::write(&output, text).unwrap();
+        let applied = read(&output).unwrap();
+        assert_eq!(applied[0].spec, serde_json::to_value(&conversion.documents[0].spec).unwrap());
     }
 }

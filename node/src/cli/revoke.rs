@@ -1,21 +1,27 @@
-//! `starling revoke` and `unrevoke`: shuts a node out, and lets it in again.
+//! `starling revoke` and `starling unrevoke`, and the certificates of the mesh that they look up.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
+use jiff::Timestamp;
 use serde_json::json;
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_proto::NodeId;
 use starling_transport::ca::{self, RemoveRequest};
 
 use super::args::Global;
-use super::documents::{OutArguments, SignerArguments, Signing, checked, unix_now};
+use super::documents::{
+    KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, merge_checked, read_text, unix_now,
+};
 use super::failure::{Exit, Failure};
-use super::seen_certificates::SeenCertificates;
+use super::members::{is_up, query_members};
+use crate::admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 
-/// A revocation lasts as long as any certificate of the key may last, in seconds: the longest is issued for ten years, and
-/// an enroller that is cut off from the mesh may have renewed it meanwhile.
-const REVOCATION_LIFE: u64 = (10 * 365 + 365) * 86_400;
+/// A revocation must outlast every certificate of its key. Those last up to ten years, and a partitioned enroller may
+/// have renewed one meanwhile.
+const REVOCATION_SECONDS: u64 = (10 * 365 + 365) * 86_400;
+/// Starts a certificate in a file of signed documents, where it is a comment.
+const CERTIFICATE_PREFIX: &str = "# certificate ";
 
 /// Rows of a report: titles and texts.
 type Rows = Vec<(&'static str, String)>;
@@ -24,7 +30,7 @@ type Rows = Vec<(&'static str, String)>;
 pub(super) struct Arguments {
     /// Name of the node, for all its keys, or the id of one key
     node: String,
-    /// Why, for the other administrators
+    /// Reason, for other administrators
     #[arg(long, default_value = "")]
     reason: String,
     #[command(flatten)]
@@ -35,7 +41,7 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Args)]
 pub(super) struct UnrevokeArguments {
-    /// Name of the node, to take its last revocation back, or the id of one key
+    /// Name of the node, to undo its last revocation, or the id of one key
     node: String,
     #[command(flatten)]
     signer: SignerArguments,
@@ -52,11 +58,11 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
     let mut signed = Vec::new();
     for (id, name) in keys.iter().filter(|(id, _)| !revoked.has_key(**id)) {
         let revocation =
-            Revocation { node: name.clone(), reason: reason.clone(), expires: unix_now() + REVOCATION_LIFE };
+            Revocation { node: name.clone(), reason: reason.clone(), expires: unix_now() + REVOCATION_SECONDS };
         let body = serde_json::to_vec(&revocation).map_err(anyhow::Error::from)?;
         signed.push(signing.sign(Revocation::name(*id), Some(body))?);
     }
-    let store = checked(&signing.store, &signed)?;
+    let store = merge_checked(&signing.store, &signed)?;
     let (store, mut rows) = remove_authorities(Signing { store, ..signing }, &seen, &keys)?;
     let published = out.publish(global, &store, &signed).await?;
     let ids: Vec<_> = keys.keys().map(ToString::to_string).collect();
@@ -65,7 +71,7 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
     published.report(global, node, "revoked", json!({ "revoked": node, "keys": ids }), rows)
 }
 
-/// The keys that are known under a name, or one key by its id, each with its node's name.
+/// The keys of a node name, or the key with an id, each with its node's name.
 fn keys_of(seen: &SeenCertificates, node: &str) -> Result<BTreeMap<NodeId, String>, Failure> {
     let id = node.parse::<NodeId>().ok();
     let named = seen.nodes().filter(|(known, name)| *name == node || Some(*known) == id);
@@ -137,8 +143,8 @@ pub(super) async fn unrevoke(global: &Global, arguments: &UnrevokeArguments) -> 
     published.report(global, node, "unrevoked", json!({ "unrevoked": node, "keys": keys, "revoked": still }), rows)
 }
 
-/// The revocations of a key, or the last ones of a node name, and the earlier ones of that name. A stolen host may have had
-/// the name of the one that is meant.
+/// The revocation of a key or the latest ones of a node name, and the earlier ones of that name. Those may belong to a
+/// stolen host with the same name.
 fn revocations_of(store: &Store, node: &str) -> (Vec<Document>, Vec<Document>) {
     let all = || store.effective_of(REVOCATION_KIND).map(|found| found.document);
     if let Some(found) = all().find(|document| document.name().name == node) {
@@ -150,4 +156,104 @@ fn revocations_of(store: &Store, node: &str) -> (Vec<Document>, Vec<Document>) {
     let named: Vec<Document> = all().filter(is_named).cloned().collect();
     let last = named.iter().map(Document::signed_at).max();
     named.into_iter().partition(|document| Some(document.signed_at()) == last)
+}
+
+/// The certificates that each host has seen, by host name; the first host is this one. The local agent alone may have
+/// been installed after a certificate was last used.
+pub(super) struct SeenCertificates(Vec<(String, Vec<SeenCertificateReport>)>);
+
+impl SeenCertificates {
+    /// Queries the local agent, and all other members if `signer` may read them. With `--documents`, reads that file
+    /// instead.
+    pub(super) async fn of_mesh(
+        global: &Global,
+        signer: &SharedSigner,
+        known: &KnownArguments,
+    ) -> Result<Self, Failure> {
+        if let Some(file) = &known.documents {
+            return Ok(Self(vec![(String::new(), parse_certificate_lines(&read_text(file, MAX_FILE)?))]));
+        }
+        let client = global.client();
+        let members = match client.members().await {
+            Ok(members) => members,
+            Err(ClientError::Unreachable { .. }) => {
+                let hint =
+                    "run it on a host of the mesh, or name the output of `starling get all --signed` with --documents";
+                return Err(Failure::new(
+                    Exit::Unreachable,
+                    "the hosts and certificates of the mesh are not known here",
+                    hint,
+                ));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let mut own: Vec<_> = members.iter().filter_map(current_certificate).collect();
+        match client.seen_certificates().await {
+            Ok(seen) => own.extend(seen),
+            // Older agents only know the certificates of current members.
+            Err(ClientError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let mut reports = vec![(String::new(), own)];
+        let others = members.into_iter().filter(|member| !member.this && is_up(member));
+        for (MemberReport { name, .. }, seen) in
+            query_members(&client, signer, others, |client| async move { client.seen_certificates().await }).await
+        {
+            match seen {
+                Ok(seen) => reports.push((name, seen)),
+                Err(ClientError::NotFound(_)) => {}
+                Err(error) => eprintln!("warning: certificates that only {name} has seen are missing: {error}"),
+            }
+        }
+        Ok(Self(reports))
+    }
+
+    /// Ids and names of all nodes that any host has seen.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        self.0.iter().flat_map(|(_, seen)| seen).map(|one| (one.id, &*one.name))
+    }
+
+    /// The certificates of an authority that were first seen before `since`. Ignores the certificates and the reports
+    /// of the nodes in `except`: a stolen node could backdate them.
+    pub(super) fn issued_by<'s>(
+        &'s self,
+        issuer: &'s str,
+        since: Option<Timestamp>,
+        except: &'s BTreeMap<NodeId, String>,
+    ) -> impl Iterator<Item = &'s SeenCertificateReport> {
+        let trusted = self.0.iter().filter(|(host, _)| !except.values().any(|name| name == host));
+        let mut first: BTreeMap<&str, &SeenCertificateReport> = BTreeMap::new();
+        for one in trusted.flat_map(|(_, seen)| seen) {
+            let known = first.entry(&one.sha256).or_insert(one);
+            if one.seen < known.seen {
+                *known = one;
+            }
+        }
+        let is_selected = move |one: &&SeenCertificateReport| {
+            one.issuer == issuer && !except.contains_key(&one.id) && since.is_none_or(|since| one.seen < since)
+        };
+        first.into_values().filter(is_selected)
+    }
+}
+
+/// Formats certificates for a file of signed documents.
+pub(super) fn certificate_lines(seen: &[SeenCertificateReport]) -> String {
+    seen.iter().filter_map(|one| Some(format!("{CERTIFICATE_PREFIX}{}\n", serde_json::to_string(one).ok()?))).collect()
+}
+
+fn parse_certificate_lines(text: &str) -> Vec<SeenCertificateReport> {
+    let lines = text.lines().filter_map(|line| line.trim().strip_prefix(CERTIFICATE_PREFIX));
+    lines.filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
+fn current_certificate(member: &MemberReport) -> Option<SeenCertificateReport> {
+    let certificate = member.certificate.as_ref()?;
+    Some(SeenCertificateReport {
+        name: member.name.clone(),
+        id: member.id,
+        issuer: certificate.issuer.clone(),
+        not_after: certificate.not_after,
+        sha256: certificate.sha256.clone(),
+        seen: certificate.seen,
+    })
 }

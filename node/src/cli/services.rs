@@ -1,9 +1,21 @@
-use clap::Args;
+//! Commands that show services and their traffic: `services`, `endpoints`, `why` and `stat`.
 
-use super::args::Global;
-use super::failure::Failure;
-use super::output::{Listing, chosen, column, wide_column};
-use crate::admin::ServiceReport;
+use clap::Args;
+use serde_json::json;
+use starling_policy::{Caller, Policies, Request, comparable};
+use starling_proto::ServiceName;
+use starling_telemetry::UNKNOWN;
+
+use super::args::{Global, service};
+use super::documents::store_with_trials;
+use super::failure::{Exit, Failure};
+use super::output::{
+    Format, Listing, column, filter_by_names, millis, percent, print_document, print_pairs, print_result, wide_column,
+    write_stdout, yes_no,
+};
+use super::trial::print_trials;
+use crate::admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport, SettingReport, WhyReport};
+use crate::config::default;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -12,7 +24,7 @@ pub(super) struct Arguments {
     services: Vec<String>,
 }
 
-const LISTING: Listing<ServiceReport> = Listing {
+const SERVICES: Listing<ServiceReport> = Listing {
     columns: &[
         column("NAME", |service| service.name.to_string()),
         column("PROTOCOL", |service| service.protocol.to_string()),
@@ -27,12 +39,213 @@ const LISTING: Listing<ServiceReport> = Listing {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let services = global.client().services().await?;
-    let services = chosen(services, &arguments.services, "service", |service, name| is_named(&service.name, name))?;
-    LISTING.print(global.output, &services)
+    let services =
+        filter_by_names(services, &arguments.services, "service", |service, name| is_named(&service.name, name))?;
+    SERVICES.print(global.output, &services)
 }
 
-/// Is a service meant? Names may have the suffix under which DNS has them.
-pub(super) fn is_named(service: &impl ToString, name: &str) -> bool {
+/// Whether `name` is this service, with or without the DNS suffix.
+fn is_named(service: &impl ToString, name: &str) -> bool {
     let service = service.to_string();
     service == name || name.strip_suffix(".mesh").is_some_and(|name| service == name)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EndpointsArguments {
+    /// Service, such as orders, or orders.shop for the namespace shop
+    #[arg(value_parser = service)]
+    service: ServiceName,
+}
+
+const ENDPOINTS: Listing<EndpointReport> = Listing {
+    columns: &[
+        column("NODE", |endpoint| endpoint.node.clone()),
+        column("ZONE", |endpoint| endpoint.zone.clone()),
+        column("ADDRESS", |endpoint| endpoint.address.to_string()),
+        column("STATE", |endpoint| endpoint.state.clone()),
+        column("LOAD", |endpoint| endpoint.load.to_string()),
+        column("CHOSEN", |endpoint| yes_no(endpoint.chosen)),
+        column("WHY", |endpoint| endpoint.why.clone()),
+        wide_column("LATENCY", |endpoint| millis(endpoint.latency)),
+        wide_column("REPORTED", reported_load),
+        wide_column("REMOTE TRIPS", |endpoint| endpoint.accusers.to_string()),
+        wide_column("SHARE", |endpoint| format!("{:.0}%", endpoint.slow_start * 100.0)),
+        wide_column("TIER", |endpoint| endpoint.tier.to_string()),
+        wide_column("LABELS", labels),
+    ],
+    name: |endpoint| endpoint.node.clone(),
+    empty: "no endpoints",
+};
+
+/// The endpoint's last load report: requests in flight, their limit, latency and age.
+fn reported_load(endpoint: &EndpointReport) -> String {
+    let Some(load) = endpoint.told else { return String::new() };
+    let of = if load.limit > 0 { format!("/{}", load.limit) } else { String::new() };
+    format!("{}{of} at {}, {} ago", load.in_flight, millis(Some(load.latency)), millis(Some(load.age)))
+}
+
+fn labels(endpoint: &EndpointReport) -> String {
+    endpoint.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -> Result<(), Failure> {
+    let client = global.client();
+    let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
+    ENDPOINTS.print(global.output, &endpoints)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct WhyArguments {
+    /// Service, such as orders, or orders.shop for the namespace shop
+    #[arg(value_parser = service)]
+    service: ServiceName,
+    /// Show whether this service may call it, and which policy decides
+    #[arg(long, value_name = "SERVICE", value_parser = service)]
+    from: Option<ServiceName>,
+    /// Method and path of the request, such as GET /items/1; without them, a TCP connection
+    #[arg(num_args = 0..=2, value_names = ["METHOD", "PATH"], requires = "from")]
+    request: Vec<String>,
+}
+
+const SETTINGS: Listing<SettingReport> = Listing {
+    columns: &[
+        column("SETTING", |setting| setting.setting.clone()),
+        column("VALUE", |setting| setting.value.clone()),
+        column("FROM", |setting| setting.from.clone()),
+    ],
+    name: |setting| setting.setting.clone(),
+    empty: "no settings",
+};
+
+pub(super) async fn why(global: &Global, arguments: &WhyArguments) -> Result<(), Failure> {
+    let client = global.client();
+    let report = look_up(&arguments.service, async |service| client.why(service).await).await?;
+    if let Some(from) = &arguments.from {
+        return authorization(global, &report.service, from, &arguments.request).await;
+    }
+    match global.output {
+        Format::Json | Format::Yaml => print_document(global.output, &report),
+        Format::Name => Ok(write_stdout(&format!("{}\n", report.service))?),
+        Format::Table | Format::Wide => print_settings(global.output, &report),
+    }
+}
+
+/// Prints the authorization decision for a request.
+async fn authorization(
+    global: &Global,
+    to: &ServiceName,
+    from: &ServiceName,
+    request: &[String],
+) -> Result<(), Failure> {
+    let report = global.client().signed_documents().await?;
+    let store = store_with_trials(&report)?;
+    print_trials(&report.trials, |name| name.namespace == to.namespace() || name.namespace.is_empty());
+    let http = match request {
+        [] => None,
+        [method, path] => Some((method.as_str(), comparable(path.as_bytes()))),
+        _ => return Err(Failure::new(Exit::Failed, "a request has a method and a path", "such as GET /items/1")),
+    };
+    let services = global.client().services().await?;
+    let port = services.iter().find(|service| service.name == *to).map_or(0, |service| service.port);
+    let request = Request { caller: Caller::Service(from), http, port };
+    let policy = Policies::of_store(&store).for_service(to);
+    let decision = policy.map(|policy| policy.decide(&request));
+    let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
+    let reason =
+        decision.as_ref().map_or_else(|| "no policy concerns the service".to_owned(), |one| one.reason.to_string());
+    let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
+    let verdict = if allowed { "allowed" } else { "denied" };
+    let value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
+    let mut rows = vec![("request", verdict.to_owned()), ("because", reason)];
+    rows.extend(
+        audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
+    );
+    print_result(global.output, verdict, &value, &rows)
+}
+
+fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {
+    let panics = if report.panics { "over half of the endpoints are excluded, so all are used" } else { "no" };
+    print_pairs(&[
+        ("service", report.service.to_string()),
+        ("requests of 10 s", report.requests.to_string()),
+        ("retries left", report.retries_left.to_string()),
+        ("panic", panics.to_owned()),
+    ])?;
+    write_stdout("\n")?;
+    SETTINGS.print(format, &report.settings)?;
+    write_stdout("\n")?;
+    ENDPOINTS.print(Format::Wide, &report.endpoints)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct StatArguments {
+    /// Show only requests to or from these services
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+const STATS: Listing<RouteStatReport> = Listing {
+    columns: &[
+        column("DIRECTION", |route| route.direction.clone()),
+        column("SRC", |route| src(route).to_owned()),
+        column("DST", |route| route.dst.clone()),
+        column("REQUESTS", |route| route.recent.requests.to_string()),
+        column("SUCCESS", |route| percent(route.recent.success)),
+        column("RPS", |route| format!("{:.1}", route.rps)),
+        column("P50", |route| millis(route.p50)),
+        column("P99", |route| millis(route.p99)),
+        column("RETRIES", |route| route.recent.retries.to_string()),
+        column("CONNECTIONS", |route| route.recent.connections.to_string()),
+        column("OPEN", |route| route.open_connections.to_string()),
+        wide_column("SINCE START", |route| route.requests.to_string()),
+        wide_column("SUCCESS", |route| percent(route.success)),
+        wide_column("RETRIES", |route| route.retries.to_string()),
+        wide_column("CONNECTIONS", |route| route.connections.to_string()),
+    ],
+    name: |route| format!("{} {}", src(route), route.dst),
+    empty: "no requests yet",
+};
+
+fn src(route: &RouteStatReport) -> &str {
+    if route.src.is_empty() { UNKNOWN } else { &route.src }
+}
+
+pub(super) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(), Failure> {
+    let routes = global.client().routes().await?;
+    let of = |route: &RouteStatReport, name: &str| is_named(&route.src, name) || is_named(&route.dst, name);
+    STATS.print(global.output, &filter_by_names(routes, &arguments.services, "requests to or from", of)?)
+}
+
+/// Calls `request` for a service. `orders.mesh` means `orders` in the namespace `mesh` if that exists, else the DNS
+/// name of `orders`.
+async fn look_up<T>(
+    service: &ServiceName,
+    request: impl AsyncFn(&ServiceName) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    let plain = service.name().parse::<ServiceName>().ok().filter(|_| service.namespace() == default::DNS_SUFFIX);
+    match (request(service).await, plain) {
+        (Err(ClientError::NotFound(response)), Some(plain)) => match request(&plain).await {
+            Err(ClientError::NotFound(_)) => Err(ClientError::NotFound(response)),
+            other => other,
+        },
+        (response, _) => response,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::ErrorResponse;
+
+    #[tokio::test]
+    async fn service_is_found_by_its_dns_name() {
+        let orders: ServiceName = "orders".parse().unwrap();
+        let request = async |name: &ServiceName| {
+            let response = ErrorResponse { error: String::new(), hint: String::new() };
+            if *name == orders { Ok(()) } else { Err(ClientError::NotFound(response)) }
+        };
+        for (text, found) in [("orders", true), ("orders.mesh", true), ("orders.shop", false), ("stock.mesh", false)] {
+            assert_eq!(look_up(&text.parse().unwrap(), &request).await.is_ok(), found, "{text}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `starling token`: join tokens.
+//! `starling token`: creates, lists and revokes join tokens.
 
 use std::time::Duration;
 
@@ -11,18 +11,20 @@ use starling_transport::{JoinToken, TokenRequest};
 use super::args::{Global, duration};
 use super::documents::{OutArguments, SignerArguments, unix_now};
 use super::failure::{Exit, Failure};
-use super::format::ahead;
-use super::output::{Format, Listing, column, deed, wide_column, write_out};
+use super::output::{Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
 use crate::admin::TokenReport;
 use crate::config;
 
+/// Number of members that a token names if no seed is given.
+const DEFAULT_SEEDS: usize = 3;
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create a token with which a host joins; prints it alone
+    /// Create a token with which a host joins; prints only the token
     Create(CreateArguments),
     /// List used tokens and the nodes that joined with them
     List,
-    /// Make a token useless; nodes that joined with it stay
+    /// Revoke a token; nodes that joined with it stay
     Revoke {
         /// The token, or its id
         token: String,
@@ -37,28 +39,21 @@ pub(super) enum Verb {
 pub(super) struct CreateArguments {
     #[command(flatten)]
     signer: SignerArguments,
-    /// Name of the node; '*' stands for any part, for hosts that are created automatically
+    /// Name of the node; '*' matches any part, for hosts that are created automatically
     #[arg(long)]
     name: String,
     /// Service that the node may run; repeatable
     #[arg(long = "service", value_name = "SERVICE", value_parser = super::ca::service)]
     services: Vec<ServicePattern>,
-    /// Time until the token ends
+    /// Time until the token expires
     #[arg(long, value_parser = duration, default_value = "10m")]
     ttl: Duration,
     /// Number of nodes that may join with it
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     uses: u32,
     /// Node to join through, such as 10.0.0.1:7947; repeatable [default: some members, if an agent runs here]
-    #[arg(long = "seed", value_name = "ADDR", value_parser = seed)]
+    #[arg(long = "seed", value_name = "ADDR", value_parser = config::parse_seed)]
     seeds: Vec<Seed>,
-}
-
-/// Number of members that a token names if no seed is given.
-const DEFAULT_SEEDS: usize = 3;
-
-fn seed(text: &str) -> Result<Seed, String> {
-    config::parse_seed(text)
 }
 
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
@@ -75,7 +70,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     let mesh = signing.store.mesh().map(|mesh| &mesh.spec);
     if mesh.is_none_or(|mesh| mesh.enrollers().next().is_none()) {
         eprintln!(
-            "warning: this mesh has no enroller, so nobody can join with this token yet\n  \
+            "warning: this mesh has no enroller, so no host can join with this token yet\n  \
              hint: `starling ca enroller` makes a node that lets others join"
         );
     }
@@ -97,15 +92,14 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     }
     let expires = unix_now() + ttl.as_secs();
     let request = TokenRequest { name, services, uses, expires, seeds };
-    let token = JoinToken::create(request, &signing.store, &*signing.signer)
-        .map_err(|error| Failure::new(Exit::Failed, error.to_string(), ""))?;
+    let token = JoinToken::create(request, &signing.store, &*signing.signer).map_err(Failure::failed)?;
     let text = token.to_text();
     match global.output {
-        // Alone on stdout, so that it can be piped.
-        Format::Table | Format::Wide | Format::Name => Ok(write_out(&format!("{}\n", *text))?),
+        // Only the token goes to stdout, so that it can be piped.
+        Format::Table | Format::Wide | Format::Name => Ok(write_stdout(&format!("{}\n", *text))?),
         Format::Json | Format::Yaml => {
             let (id, expires) = (token.grant().id(), jiff::Timestamp::from_second(expires.cast_signed()).ok());
-            deed(global.output, "", &json!({ "token": *text, "id": id, "expires": expires }), &[])
+            print_result(global.output, "", &json!({ "token": *text, "id": id, "expires": expires }), &[])
         }
     }
 }
@@ -113,7 +107,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
 async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &OutArguments) -> Result<(), Failure> {
     let (id, node, expires) = match token.parse::<JoinToken>() {
         Ok(token) => (token.grant().id(), token.grant().name.clone(), token.grant().expires),
-        // Tokens last for some days at most, unless somebody chose otherwise.
+        // An id does not show the expiry. Tokens usually last days, so a year is enough.
         Err(error) => {
             let id: NodeId =
                 token.parse().map_err(|_| Failure::new(Exit::Failed, error.to_string(), "give the token or its id"))?;
@@ -135,7 +129,7 @@ const LISTING: Listing<TokenReport> = Listing {
         column("TOKEN", |one| one.token.to_string()),
         column("NODE", |one| one.node.clone()),
         wide_column("ID", |one| one.id.to_string()),
-        column("EXPIRES", |one| ahead(one.expires)),
+        column("EXPIRES", |one| time_and_remaining(one.expires)),
         wide_column("SIGNER", |one| one.signer.clone()),
     ],
     name: |one| one.token.to_string(),

@@ -1,4 +1,5 @@
-//! Changes that take themselves back: `--for` of the commands that sign, `starling confirm` and `undo`, and `--if-revision`.
+//! Trials, which are changes that expire unless confirmed: `--for`, `--if-revision`, `starling confirm` and `starling
+//! undo`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -16,21 +17,21 @@ use tokio::time::Instant;
 use super::args::{Global, duration};
 use super::documents::{KnownArguments, OutArguments, Published, SignerArguments, Signing, store_of};
 use super::failure::{Exit, Failure};
-use super::format::{ahead, joined};
-use super::members::{ask_each, is_up};
+use super::members::{is_up, query_members};
+use super::output::{joined, time_and_remaining};
 use super::policy::document_name;
-use super::seen_certificates::SeenCertificates;
+use super::revoke::SeenCertificates;
 use crate::admin::{ClientError, MemberReport, SharedSigner, TrialReport};
 
-/// Maximum time until a host that has the documents uses a trial: it writes to its disk first.
+/// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);
-/// Interval of asking whether a trial runs.
-const RUNS_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval of polling whether a trial runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a change is made: for good or as a trial, and on top of which revision.
+/// Whether a change is permanent or a trial, and which revision it builds on.
 #[derive(Debug, Args)]
 pub(super) struct TrialArguments {
-    /// Try the change for this time, such as 10m; then the version before is in effect again, unless `starling confirm` keeps
+    /// Try the change for this time, such as 10m; then the previous version returns, unless `starling confirm` keeps
     /// the change
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     time: Option<Duration>,
@@ -43,15 +44,15 @@ pub(super) struct TrialArguments {
     /// Change nothing unless this revision is in effect; 0: there is none yet
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// End of what this command tries, in Unix milliseconds.
+    /// End of this command's trial, in Unix milliseconds.
     #[arg(skip)]
     until: OnceLock<u64>,
 }
 
-/// Which trials `confirm` and `undo` mean.
+/// Selects the trials for `confirm` and `undo`.
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Kind of the document; without it, all that the last command tries
+    /// Kind of the document; without it, all trials of the last command
     kind: Option<String>,
     /// Names, or NAMESPACE/NAME
     names: Vec<String>,
@@ -70,7 +71,7 @@ impl TrialArguments {
         self.time.is_some()
     }
 
-    /// Refuses hosts that nobody knows, and a change that builds on another revision.
+    /// Refuses unknown hosts, and a change that builds on another revision.
     pub(super) async fn check(
         &self,
         global: &Global,
@@ -103,8 +104,8 @@ impl TrialArguments {
         }
     }
 
-    /// Signs a change of a document, and what it means for its trial. `content`: `None` deletes it. Returns nothing if the
-    /// document has this content.
+    /// Signs a change of a document and the resulting change of its trial. `content`: `None` deletes it. Returns
+    /// nothing if the content is unchanged.
     pub(super) fn sign(
         &self,
         signing: &Signing,
@@ -118,12 +119,18 @@ impl TrialArguments {
         let running = last.as_ref().filter(|one| is_running(one, signing));
         let is_unchanged = before.value() == content && conflicts(&signing.present, name) == 0;
         if is_unchanged && (self.is_trial() || !force || running.is_none()) {
-            running.inspect(|one| eprintln!("{}", note(&one.tried, timestamp(one.trial.until), &one.trial.hosts)));
+            running.inspect(|one| {
+                eprintln!("{}", describe_trial(&one.tried, timestamp(one.trial.until), &one.trial.hosts));
+            });
             return Ok(Vec::new());
         }
         if let Some(one) = running.filter(|_| !(force || self.is_trial() && is_tried)) {
-            let hint = format!("`{}` keeps what is tried, `undo` takes it back, --force replaces it", confirm(name));
-            return Err(Failure::new(Exit::Denied, note(name, timestamp(one.trial.until), &one.trial.hosts), hint));
+            let hint = format!("`{}` keeps the trial, `undo` reverts it, --force replaces it", confirm_command(name));
+            return Err(Failure::new(
+                Exit::Denied,
+                describe_trial(name, timestamp(one.trial.until), &one.trial.hosts),
+                hint,
+            ));
         }
         if is_tried && !force && !self.is_trial() {
             let message = format!("{name}: this content was tried and not confirmed");
@@ -135,8 +142,8 @@ impl TrialArguments {
         }
         if let Some(time) = self.time {
             if name.namespace.is_empty() && name.kind != MESH_KIND {
-                let message = format!("{name} cannot be tried: what it refuses would be allowed again");
-                return Err(Failure::new(Exit::Usage, message, "leave --for away"));
+                let message = format!("{name} cannot be tried: its denials would end with the trial");
+                return Err(Failure::new(Exit::Usage, message, "omit --for"));
             }
             let seconds = time.as_secs() + u64::from(time.subsec_nanos() > 0);
             let trial = Trial {
@@ -152,20 +159,20 @@ impl TrialArguments {
             return Ok(vec![sign_trial(signing, name, &trial)?]);
         }
         match last {
-            Some(one) if is_tried => exchange(signing, one, TrialResult::Confirmed),
+            Some(one) if is_tried => swap_content(signing, one, TrialResult::Confirmed),
             Some(one) if is_running(&one, signing) => {
                 let mut signed = Vec::new();
                 if !is_unchanged {
                     signed.push(sign_content(signing, name, content)?);
                 }
-                signed.push(take_back(signing, one)?);
+                signed.push(sign_undo(signing, one)?);
                 Ok(signed)
             }
             _ => Ok(vec![sign_content(signing, name, content)?]),
         }
     }
 
-    /// Reports what is tried, names the hosts that do not use it, and waits for the result if that is demanded.
+    /// Prints the trial and the hosts that do not use it. With `--wait`, waits for its result.
     pub(super) async fn report(
         &self,
         global: &Global,
@@ -175,22 +182,22 @@ impl TrialArguments {
         let trials: Vec<TrialDocument> = signed.iter().filter_map(TrialDocument::read).collect();
         let Some(first) = trials.first() else { return Ok(()) };
         let missing = match published {
-            Published::InEffect => missing(global, &signing.signer, &trials).await?,
+            Published::InEffect => hosts_without_trial(global, &signing.signer, &trials).await?,
             Published::File(_) => Vec::new(),
         };
         let names: Vec<String> = trials.iter().map(|one| one.tried.to_string()).collect();
         let until = timestamp(first.trial.until);
         let hosts = if self.hosts.is_empty() { "all".to_owned() } else { self.hosts.join(", ") };
         let mut rows: Vec<_> = names.iter().map(|name| ("trying", name.clone())).collect();
-        rows.extend([("until", ahead(until)), ("hosts", hosts)]);
-        rows.extend(trials.iter().map(|one| ("next", format!("`{}` keeps it", confirm(&one.tried)))));
+        rows.extend([("until", time_and_remaining(until)), ("hosts", hosts)]);
+        rows.extend(trials.iter().map(|one| ("next", format!("`{}` keeps it", confirm_command(&one.tried)))));
         let value = json!({ "trying": names, "until": until, "hosts": self.hosts, "missing": missing });
         published.report(global, &names.join("\n"), "trying", value, rows)?;
         if self.wait { wait(global, &trials).await } else { Ok(()) }
     }
 }
 
-/// `starling confirm`: keeps what is tried, on all hosts.
+/// `starling confirm`: makes a trial permanent on all hosts.
 pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
@@ -206,7 +213,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         requests.insert(one.tried.to_string(), met.collect::<BTreeMap<String, u64>>());
     }
     if !force {
-        check_majority(&hosts, |host| host.trials != Err(Missing::Silent), "respond")?;
+        check_majority(&hosts, |host| host.trials != Err(QueryError::NoResponse), "respond")?;
         if let Some((name, met)) = requests.iter().find(|(_, met)| met.values().all(|count| *count == 0)) {
             let hint = "send some, or confirm it with --force; connections from before the trial do not count";
             let hosts = if met.is_empty() { "any host".to_owned() } else { joined(met.keys()) };
@@ -216,7 +223,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     }
     let mut signed = Vec::new();
     for one in chosen {
-        signed.extend(exchange(&signing, one, TrialResult::Confirmed)?);
+        signed.extend(swap_content(&signing, one, TrialResult::Confirmed)?);
     }
     let published = signing.publish(global, out, &signed).await?;
     let names: Vec<&String> = requests.keys().collect();
@@ -229,7 +236,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     published.report(global, &joined(&names), "confirmed", value, rows)
 }
 
-/// `starling undo`: the version before is in effect again, also after a confirmation.
+/// `starling undo`: restores the previous version, also after a confirmation.
 pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { names, signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
@@ -240,27 +247,27 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
     let mut signed = Vec::new();
     for one in chosen {
         if !is_confirmed(&one) {
-            signed.push(take_back(&signing, one)?);
+            signed.push(sign_undo(&signing, one)?);
             continue;
         }
         let now = signing.present.ordinary(&one.tried).covered();
         if !force && now.content != one.trial.covers.content {
             let message =
                 format!("{} was changed again since its trial: revision {} is in effect", one.tried, now.revision);
-            return Err(Failure::new(Exit::Denied, message, "--force brings back the version from before the trial"));
+            return Err(Failure::new(Exit::Denied, message, "--force restores the version from before the trial"));
         }
-        signed.extend(exchange(&signing, one, TrialResult::TakenBack)?);
+        signed.extend(swap_content(&signing, one, TrialResult::TakenBack)?);
     }
     let published = signing.publish(global, out, &signed).await?;
     published.report(global, &tried, "undone", json!({ "undone": tried }), vec![("undone", tried.clone())])
 }
 
 impl Arguments {
-    /// The trials that are named, or those that one command began.
+    /// The named trials, or all trials of one command.
     fn choose(
         &self,
         signing: &Signing,
-        is_meant: impl Fn(&TrialDocument) -> bool,
+        is_selected: impl Fn(&TrialDocument) -> bool,
     ) -> Result<Vec<TrialDocument>, Failure> {
         let Self { kind, names, .. } = self;
         let kind = kind.as_deref().unwrap_or_default();
@@ -276,24 +283,22 @@ impl Arguments {
                     }
                 };
                 let hint = "`starling get Trial` lists the last trials, `starling history` the versions";
-                trial.filter(&is_meant).ok_or_else(|| Failure::new(exit, format!("{name} {what}"), hint))
+                trial.filter(&is_selected).ok_or_else(|| Failure::new(exit, format!("{name} {what}"), hint))
             };
             return names.iter().map(find).collect();
         }
         let of_kind = |one: &TrialDocument| kind.is_empty() || one.tried.kind.eq_ignore_ascii_case(kind);
-        let all: Vec<TrialDocument> = signing.present.trials().filter(|one| of_kind(one) && is_meant(one)).collect();
+        let all: Vec<TrialDocument> = signing.present.trials().filter(|one| of_kind(one) && is_selected(one)).collect();
         let began = |one: &TrialDocument| (one.document.signer(), one.trial.until);
         match all.first() {
-            None if kind.is_empty() => Err(Failure::new(
-                Exit::NotFound,
-                "nothing is on trial",
-                "`undo KIND NAME` takes a confirmed change back",
-            )),
+            None if kind.is_empty() => {
+                Err(Failure::new(Exit::NotFound, "nothing is on trial", "`undo KIND NAME` reverts a confirmed change"))
+            }
             None => {
                 let message = format!("nothing of the kind '{}' is on trial", kind.escape_default());
                 Err(Failure::new(Exit::NotFound, message, "name the document: KIND NAME"))
             }
-            // What somebody else tries must be named.
+            // Trials of several commands must be named explicitly.
             Some(first) if all.iter().any(|one| began(one) != began(first)) => {
                 let message = format!("several changes are on trial: {}", joined(all.iter().map(|one| &one.tried)));
                 Err(Failure::new(Exit::Usage, message, "name the document: KIND NAME"))
@@ -303,13 +308,13 @@ impl Arguments {
     }
 }
 
-/// Name of the document that a version is about. The end of a trial comes with the tried document.
+/// The name to show for a version. The end of a trial is shown under the tried document.
 pub(super) fn shown_name(signed: &Document) -> DocumentName {
     let ended = TrialDocument::read(signed).filter(|one| one.trial.result.is_some());
     ended.map_or_else(|| signed.name().clone(), |one| one.tried)
 }
 
-/// Refuses a trial that was signed elsewhere, and whose time is over.
+/// Refuses a trial that was signed elsewhere and has expired.
 pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
     let trials = signed.iter().filter_map(TrialDocument::read);
     match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= now()) {
@@ -322,7 +327,7 @@ pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
     }
 }
 
-/// Does a trial run, as far as the documents and the clock of this host tell?
+/// Whether a trial runs, according to the documents and this host's clock.
 fn is_running(one: &TrialDocument, signing: &Signing) -> bool {
     one.is_open(&signing.present) && now() < one.trial.until
 }
@@ -334,7 +339,7 @@ fn conflicts(store: &Store, name: &DocumentName) -> usize {
     }
 }
 
-/// Signs an ordinary version. Of the `Mesh` document, the content is that of `authorization`.
+/// Signs a permanent version. For the `Mesh` document, `content` is its `authorization`.
 fn sign_content(signing: &Signing, name: &DocumentName, content: Option<Value>) -> Result<Document, Failure> {
     let Some(mesh) = signing.store.mesh().filter(|_| name.kind == MESH_KIND) else {
         let body = content.map(|content| serde_json::to_vec(&content)).transpose().map_err(anyhow::Error::from)?;
@@ -349,12 +354,12 @@ fn sign_trial(signing: &Signing, tried: &DocumentName, trial: &Trial) -> Result<
     signing.sign(TrialDocument::name(tried), Some(serde_json::to_vec(trial).map_err(anyhow::Error::from)?))
 }
 
-fn take_back(signing: &Signing, one: TrialDocument) -> Result<Document, Failure> {
+fn sign_undo(signing: &Signing, one: TrialDocument) -> Result<Document, Failure> {
     sign_trial(signing, &one.tried, &Trial { result: Some(TrialResult::TakenBack), ..one.trial })
 }
 
-/// Makes the content of a trial the next ordinary version. The trial keeps what that replaces.
-fn exchange(signing: &Signing, one: TrialDocument, result: TrialResult) -> Result<Vec<Document>, Failure> {
+/// Makes the content of a trial the next permanent version. The trial keeps the replaced content, for `undo`.
+fn swap_content(signing: &Signing, one: TrialDocument, result: TrialResult) -> Result<Vec<Document>, Failure> {
     let TrialDocument { tried, trial, .. } = one;
     let content = signing.present.ordinary(&tried).value();
     let ordinary = sign_content(signing, &tried, trial.content.clone())?;
@@ -364,7 +369,7 @@ fn exchange(signing: &Signing, one: TrialDocument, result: TrialResult) -> Resul
 }
 
 /// Command that confirms a trial.
-fn confirm(DocumentName { kind, namespace, name }: &DocumentName) -> String {
+fn confirm_command(DocumentName { kind, namespace, name }: &DocumentName) -> String {
     if kind == MESH_KIND {
         return "starling confirm Mesh".to_owned();
     }
@@ -380,45 +385,44 @@ fn timestamp(until: u64) -> Timestamp {
     Timestamp::from_millisecond(until.cast_signed()).unwrap_or(Timestamp::MAX)
 }
 
-fn note(name: &DocumentName, until: Timestamp, hosts: &[String]) -> String {
+fn describe_trial(name: &DocumentName, until: Timestamp, hosts: &[String]) -> String {
     let hosts = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(", ")) };
     let name = if name.kind == MESH_KIND { "the policy default".to_owned() } else { name.to_string() };
-    format!("{name} is on trial{hosts} until {}", ahead(until))
+    format!("{name} is on trial{hosts} until {}", time_and_remaining(until))
 }
 
-/// Tells on stderr which documents are on trial: what a command shows beside them is the version before.
-pub(super) fn show_trials(trials: &[TrialReport], is_shown: impl Fn(&DocumentName) -> bool) {
+/// Prints to stderr which documents are on trial, because the command's output shows their previous version.
+pub(super) fn print_trials(trials: &[TrialReport], is_shown: impl Fn(&DocumentName) -> bool) {
     for one in trials.iter().filter(|one| one.running) {
         let name = DocumentName { kind: one.kind.clone(), namespace: one.namespace.clone(), name: one.name.clone() };
         if is_shown(&name) {
-            eprintln!("{}; `{}` keeps it", note(&name, one.until, &one.hosts), confirm(&name));
+            eprintln!("{}; `{}` keeps it", describe_trial(&name, one.until, &one.hosts), confirm_command(&name));
         }
     }
 }
 
 /// A host of the mesh with its trials.
-struct Host {
+struct HostTrials {
     name: String,
     is_this: bool,
-    trials: Result<Vec<TrialReport>, Missing>,
+    trials: Result<Vec<TrialReport>, QueryError>,
 }
 
-/// Why a host does not tell its trials.
+/// Why the trials of a host are unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Missing {
-    /// It does not respond.
-    Silent,
-    /// Its version knows no trials.
-    Older,
+enum QueryError {
+    NoResponse,
+    /// The host runs a version without trials.
+    Unsupported,
 }
 
-impl Host {
+impl HostTrials {
     fn trial(&self, one: &TrialDocument) -> Option<&TrialReport> {
         self.trials.as_ref().ok()?.iter().find(|report| report.id == one.id.to_string())
     }
 }
 
-fn is_over_here(hosts: &[Host], one: &TrialDocument) -> bool {
+fn is_over_here(hosts: &[HostTrials], one: &TrialDocument) -> bool {
     hosts.iter().filter(|host| host.is_this).filter_map(|host| host.trial(one)).any(|report| !report.running)
 }
 
@@ -427,27 +431,31 @@ async fn members(global: &Global) -> Result<Vec<MemberReport>, Failure> {
     Ok(members.into_iter().filter(|member| member.state != "left").collect())
 }
 
-/// Asks all hosts for their trials.
-async fn hosts(global: &Global, signer: &SharedSigner) -> Result<Vec<Host>, Failure> {
+/// Queries all hosts for their trials.
+async fn hosts(global: &Global, signer: &SharedSigner) -> Result<Vec<HostTrials>, Failure> {
     let (up, down): (Vec<_>, Vec<_>) = members(global).await?.into_iter().partition(is_up);
-    let silent = |MemberReport { name, this, .. }| Host { name, is_this: this, trials: Err(Missing::Silent) };
-    let asked = ask_each(&global.client(), signer, up, |client| async move { client.trials().await }).await;
-    let mut hosts: Vec<Host> = down.into_iter().map(silent).collect();
-    hosts.extend(asked.into_iter().map(|(member, trials)| {
+    let silent =
+        |MemberReport { name, this, .. }| HostTrials { name, is_this: this, trials: Err(QueryError::NoResponse) };
+    let responses = query_members(&global.client(), signer, up, |client| async move { client.trials().await }).await;
+    let mut hosts: Vec<HostTrials> = down.into_iter().map(silent).collect();
+    hosts.extend(responses.into_iter().map(|(member, trials)| {
         let trials = trials.map_err(|error| match error {
-            // An older version does not know the path, or that editors may read it.
-            ClientError::NotFound(_) | ClientError::Refused { status: StatusCode::FORBIDDEN, .. } => Missing::Older,
-            _ => Missing::Silent,
+            // Older versions lack the route, or deny it to editors.
+            ClientError::NotFound(_) | ClientError::Refused { status: StatusCode::FORBIDDEN, .. } => {
+                QueryError::Unsupported
+            }
+            _ => QueryError::NoResponse,
         });
-        Host { name: member.name, is_this: member.this, trials }
+        HostTrials { name: member.name, is_this: member.this, trials }
     }));
     hosts.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(hosts)
 }
 
-/// Fails unless over half of the hosts are `good`: who is cut off must not sign what returns with the network.
-fn check_majority(hosts: &[Host], good: impl Fn(&Host) -> bool, what: &str) -> Result<(), Failure> {
-    let (good, others): (Vec<&Host>, Vec<&Host>) = hosts.iter().partition(|host| good(host));
+/// Fails unless over half of the hosts are `good`. Changes signed in a minority partition would take effect when it
+/// heals.
+fn check_majority(hosts: &[HostTrials], good: impl Fn(&HostTrials) -> bool, what: &str) -> Result<(), Failure> {
+    let (good, others): (Vec<&HostTrials>, Vec<&HostTrials>) = hosts.iter().partition(|host| good(host));
     if good.len() * 2 > hosts.len() {
         return Ok(());
     }
@@ -457,12 +465,11 @@ fn check_majority(hosts: &[Host], good: impl Fn(&Host) -> bool, what: &str) -> R
         hosts.len(),
         joined(others.iter().map(|one| &one.name))
     );
-    let hint =
-        "this host may be cut off: run the command on another one; `starling force-leave` removes hosts that are gone";
+    let hint = "this host may be partitioned: run the command on another one; `starling force-leave` removes hosts that are gone";
     Err(Failure::new(Exit::Denied, message, hint))
 }
 
-/// Is this revision in effect here and on most hosts, and known to all signers?
+/// Checks that this revision is in effect here and on most hosts, without conflicts.
 async fn check_revision(global: &Global, signing: &Signing, name: &DocumentName, revision: u64) -> Result<(), Failure> {
     let store = store_of(&global.client().signed_documents().await?)?;
     let found = store.ordinary(name);
@@ -480,31 +487,37 @@ async fn check_revision(global: &Global, signing: &Signing, name: &DocumentName,
     loop {
         let spread = global.client().documents_spread().await?;
         let others = [spread.behind, spread.unsupported].concat();
-        let has_same = |host: &Host| host.trials != Err(Missing::Silent) && !others.contains(&host.name);
+        let has_same = |host: &HostTrials| host.trials != Err(QueryError::NoResponse) && !others.contains(&host.name);
         match check_majority(&hosts, has_same, "have the documents of this one") {
-            // Somebody may have just changed another document.
-            Err(_) if Instant::now() < end && !others.is_empty() => tokio::time::sleep(RUNS_INTERVAL).await,
+            // Another document may still be propagating.
+            Err(_) if Instant::now() < end && !others.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
 }
 
-/// Names the hosts that should use a trial and do not, on stderr too. Fails if none uses it.
-async fn missing(global: &Global, signer: &SharedSigner, trials: &[TrialDocument]) -> Result<Vec<String>, Failure> {
+/// Returns and prints the hosts that should use a trial and do not. Fails if no host uses it.
+async fn hosts_without_trial(
+    global: &Global,
+    signer: &SharedSigner,
+    trials: &[TrialDocument],
+) -> Result<Vec<String>, Failure> {
     let end = Instant::now() + MAX_START_TIME;
     loop {
         let (mut missing, mut uses, mut is_starting) = (BTreeMap::<_, Vec<String>>::new(), false, false);
         for host in hosts(global, signer).await? {
-            let meant = || trials.iter().filter(|one| one.is_for(&host.name));
+            let expected = || trials.iter().filter(|one| one.is_for(&host.name));
             let reason = match &host.trials {
-                _ if meant().next().is_none() => continue,
-                Err(Missing::Silent) => "no response; the trial begins there if they are back in time",
-                Err(Missing::Older) => "their version knows no trials, and keeps the version before",
-                Ok(_) if meant().all(|one| host.trial(one).is_some_and(|report| report.running)) => {
+                _ if expected().next().is_none() => continue,
+                Err(QueryError::NoResponse) => "no response; the trial begins there if they are back in time",
+                Err(QueryError::Unsupported) => {
+                    "their version does not support trials, and keeps the previous document"
+                }
+                Ok(_) if expected().all(|one| host.trial(one).is_some_and(|report| report.running)) => {
                     uses = true;
                     continue;
                 }
-                Ok(_) if meant().all(|one| host.trial(one).is_some()) => {
+                Ok(_) if expected().all(|one| host.trial(one).is_some()) => {
                     "the trial is over there: a clock is wrong, or node.data_dir cannot be written"
                 }
                 Ok(_) => {
@@ -515,7 +528,7 @@ async fn missing(global: &Global, signer: &SharedSigner, trials: &[TrialDocument
             missing.entry(reason).or_default().push(host.name);
         }
         if is_starting && Instant::now() < end {
-            tokio::time::sleep(RUNS_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         for (reason, hosts) in &missing {
@@ -544,7 +557,7 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
             Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| now() < one.trial.until) => {}
             Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(RUNS_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let store = store_of(&client.signed_documents().await?)?;
     let returned = trials.iter().filter(|one| store.ordinary(&one.tried).value() != one.trial.content);
@@ -552,6 +565,6 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
     if returned.is_empty() {
         return Ok(());
     }
-    let hint = "the version before is in effect again; applying the same content for good needs --force";
+    let hint = "the previous version is in effect again; applying the same content permanently needs --force";
     Err(Failure::new(Exit::Failed, format!("{returned}: tried and not confirmed"), hint))
 }

@@ -1,4 +1,4 @@
-//! YAML whose values know their lines, and errors that name the cause.
+//! YAML with line numbers, and syntax errors that name their cause.
 
 use std::fmt;
 
@@ -24,9 +24,9 @@ enum Content {
     Object(Vec<(Spanned<String>, Node)>),
 }
 
-/// A mistake in a file.
+/// An error in a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mistake {
+pub(super) struct FileError {
     /// From 1; 0 if unknown.
     pub(super) line: u32,
     /// Path of the key; may be empty.
@@ -35,10 +35,9 @@ pub(super) struct Mistake {
     pub(super) hint: String,
 }
 
-/// Reads all documents of a text. Empty ones are left out, and lists are read as their entries, as `starling get` prints
-/// them.
-pub(super) fn parse(text: &str) -> Result<Vec<Node>, Mistake> {
-    // Without `strict_booleans`, a service called `on` or `no` is no text.
+/// Parses all documents of a text. Skips empty ones, and flattens lists such as `starling get` prints.
+pub(super) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
+    // Without `strict_booleans`, a service called `on` or `no` would be a boolean.
     let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true, reject_unsupported_tags: true };
     let documents: Vec<Node> =
         serde_saphyr::from_multiple_with_options(text, options).map_err(|error| syntax_error(text, &error))?;
@@ -47,15 +46,15 @@ pub(super) fn parse(text: &str) -> Result<Vec<Node>, Mistake> {
         _ => vec![document],
     });
     let entries: Vec<Node> = entries.collect();
-    let mut mistake = None;
+    let mut error = None;
     for entry in &entries {
         entry.visit("", &mut |key, line, text, is_key| {
-            if mistake.is_none() && is_key {
-                mistake = look_alike(text).map(|(cause, hint)| Mistake { line, key: key.to_owned(), cause, hint });
+            if error.is_none() && is_key {
+                error = look_alike(text).map(|(cause, hint)| FileError { line, key: key.to_owned(), cause, hint });
             }
         });
     }
-    mistake.map_or(Ok(entries), Err)
+    error.map_or(Ok(entries), Err)
 }
 
 impl Node {
@@ -70,7 +69,7 @@ impl Node {
         }
     }
 
-    /// Line of the key with this path, or of what is nearest to it.
+    /// The line of the key with this path, or of its nearest ancestor.
     pub(super) fn line_of(&self, path: &str) -> u32 {
         let mut nearest = (0, self.line);
         self.visit("", &mut |key, line, _, _| {
@@ -171,32 +170,32 @@ impl<'de> Visitor<'de> for ContentVisitor {
     }
 }
 
-/// A character that looks like an ordinary one, or is invisible.
+/// Cause and hint for a character that is invisible or looks like an ASCII one.
 pub(super) fn look_alike(text: &str) -> Option<(String, String)> {
     let (character, (name, instead)) = text.chars().find_map(|one| Some((one, suggest::look_alike(one)?)))?;
     Some((format!("{name} (U+{:04X})", u32::from(character)), format!("write {instead} in its place")))
 }
 
-/// The cause of a syntax error. The parser only knows what it expected, often a line later.
-fn syntax_error(text: &str, error: &serde_saphyr::Error) -> Mistake {
+/// Finds the cause of a syntax error. The parser only reports what it expected, often a line later.
+fn syntax_error(text: &str, error: &serde_saphyr::Error) -> FileError {
     let found = error.location().and_then(|location| u32::try_from(location.line()).ok()).unwrap_or(0);
     let lines: Vec<&str> = text.lines().collect();
     let at = |line: u32| Some((line, lines.get(usize::try_from(line).ok()?.checked_sub(1)?)?));
     let numbered = (1..).zip(&lines).filter(|(_, line)| is_pasted(line));
     let suspects = [found, found.saturating_sub(1)].into_iter().filter_map(at).chain(numbered);
     let explained = suspects.into_iter().find_map(|(line, text)| Some((line, explain(text)?)));
-    let (line, (cause, hint)) = explained.unwrap_or_else(|| (found, (plain_words(error), String::new())));
-    Mistake { line, key: String::new(), cause, hint }
+    let (line, (cause, hint)) = explained.unwrap_or_else(|| (found, (parser_message(error), String::new())));
+    FileError { line, key: String::new(), cause, hint }
 }
 
 /// The parser's message without the position, which may be in a list of several documents.
-fn plain_words(error: &serde_saphyr::Error) -> String {
+fn parser_message(error: &serde_saphyr::Error) -> String {
     let text = error.to_string();
     let end = [" at line ", ", set "].iter().filter_map(|end| text.find(end)).min();
     text[..end.unwrap_or(text.len())].trim_end_matches([':', ' ']).to_owned()
 }
 
-/// Does the line contain what belongs to a web page or a chat?
+/// Whether the line has artifacts of pasting from a web page or a chat.
 fn is_pasted(line: &str) -> bool {
     let code = line.split(" #").next().unwrap_or_default();
     !code.starts_with('#') && (code.trim_start().starts_with("```") || look_alike(code).is_some())
@@ -233,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_know_their_lines() {
+    fn values_have_line_numbers() {
         let text = "# first\nspec:\n  rules:\n    - from: [{ service: web }]\n      to:\n        - ports: [\n            80,\n            \"81\" ]\n---\n- a: 1\n- b: [on, 0x10]\n";
         let documents = parse(text).unwrap();
         let values: Vec<Value> = documents.iter().map(Node::to_value).collect();

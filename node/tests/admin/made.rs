@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling::admin::{
-    CallsReport, CheckReport, DismissError, DocumentsPart, DocumentsReport, EndpointReport, GroupKeyReport,
+    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, GroupKeyReport,
     IdentityReport, KeyringError, KeyringReport, MemberReport, MembersReport, RefusedDocument, ReloadError,
-    ReloadReport, RemoteAnswer, RemoteError, RemoteNonce, RemoteRequest, RenewalError, RouteStatReport,
+    ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RouteStatReport,
     SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
 };
 use starling_proto::{NodeId, ServiceName};
@@ -117,11 +117,13 @@ impl Source for Made {
         CallsReport { since: Timestamp::UNIX_EPOCH, incomplete: false, calls: Vec::new() }
     }
 
-    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteAnswer, RemoteError> {
+    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
         match &*request.signature {
-            "" => Ok(RemoteAnswer::Nonce(RemoteNonce { nonce: "AAAA".to_owned(), node: NodeId::from_bytes([1; 16]) })),
+            "" => {
+                Ok(RemoteResponse::Nonce(RemoteNonce { nonce: "AAAA".to_owned(), node: NodeId::from_bytes([1; 16]) }))
+            }
             _ if member == "b" => {
-                Ok(RemoteAnswer::Body(200, r#"{"since":"2026-12-24T18:00:00Z","incomplete":true,"calls":[]}"#.into()))
+                Ok(RemoteResponse::Body(200, r#"{"since":"2026-12-24T18:00:00Z","incomplete":true,"calls":[]}"#.into()))
             }
             _ => Err(RemoteError::Refused { node: member.to_owned(), reason: "this key may not read here".to_owned() }),
         }
@@ -176,12 +178,12 @@ impl Source for Made {
         report(json!([{ "state": "ok", "check": "loop", "found": "turns" }, ready]))
     }
 
-    async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, DismissError> {
+    async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, ForceLeaveError> {
         let Some(mut report) = self.members().into_iter().find(|known| known.name == member) else {
-            return Err(DismissError::Unknown(member.to_owned()));
+            return Err(ForceLeaveError::Unknown(member.to_owned()));
         };
         if report.state == "alive" {
-            return Err(DismissError::Up { name: report.name, state: report.state });
+            return Err(ForceLeaveError::Up { name: report.name, state: report.state });
         }
         self.dismissed.lock().push((report.name.clone(), prune));
         "left".clone_into(&mut report.state);

@@ -160,7 +160,7 @@ async fn what_is_not_known_is_not_found() {
     for verb in ["endpoints", "why"] {
         let (code, error) = said(&served.cli(&[verb, "nowhere"]).await);
         assert_eq!(code, Some(4));
-        assert_eq!(error, "error: nobody offers 'nowhere'\n  hint: `starling services` lists what is offered\n");
+        assert_eq!(error, "error: no node offers 'nowhere'\n  hint: `starling services` lists all services\n");
     }
 }
 
@@ -212,7 +212,7 @@ async fn a_member_that_is_down_can_be_dismissed_and_no_other() {
     assert_eq!(*served.node.dismissed.lock(), [("web-2".to_owned(), false), ("web-2".to_owned(), true)]);
     let (code, error) = said(&served.cli(&["force-leave", "web-1"]).await);
     assert_eq!(code, Some(5), "as docs/reference/cli.md says of an agent that refuses");
-    assert!(error.contains("web-1 is alive: only members that are down can be dismissed"), "{error}");
+    assert!(error.contains("web-1 is alive: only members that are down can be removed"), "{error}");
     for unknown in ["nobody", "../members", "a b"] {
         let (code, error) = said(&served.cli(&["force-leave", unknown]).await);
         assert_eq!(code, Some(4), "{error}");

@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling::admin::{
-    CallsReport, CheckReport, DismissError, DocumentsPart, DocumentsReport, EndpointReport, GroupKeyReport,
+    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, GroupKeyReport,
     HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, MemberReport, MembersReport,
-    RefusedDocument, ReloadError, ReloadReport, RemoteAnswer, RemoteError, RemoteNonce, RemoteRequest, RenewalError,
+    RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
     RouteStatReport, SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
 };
 use starling_proto::mesh::v1::KeyringState;
@@ -105,12 +105,12 @@ impl Source for Agent {
         self.read(|mesh, this| Self::seen_by(&mesh.hosts[this]))
     }
 
-    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteAnswer, RemoteError> {
+    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
         self.read(|mesh, this| {
             let named = mesh.peers(this).find(|host| host.name == member);
             let host = named.ok_or_else(|| RemoteError::Unknown(member.to_owned()))?;
             if request.signature.is_empty() {
-                return Ok(RemoteAnswer::Nonce(RemoteNonce { nonce: "AAAA".to_owned(), node: host.id }));
+                return Ok(RemoteResponse::Nonce(RemoteNonce { nonce: "AAAA".to_owned(), node: host.id }));
             }
             let spec = &host.store.mesh().unwrap().spec;
             let administrators = spec.administrators.iter().map(|one| one.key).chain([spec.owner]);
@@ -118,7 +118,7 @@ impl Source for Agent {
             if !reader.is_some_and(|key| spec.may_read(key, &request.path)) {
                 return Err(RemoteError::Refused { node: member.to_owned(), reason: "no right".to_owned() });
             }
-            Ok(RemoteAnswer::Body(200, serde_json::to_vec(&Self::seen_by(host)).unwrap().into()))
+            Ok(RemoteResponse::Body(200, serde_json::to_vec(&Self::seen_by(host)).unwrap().into()))
         })
     }
 
@@ -220,7 +220,7 @@ impl Source for Agent {
         unreachable!("{UNUSED}")
     }
 
-    async fn force_leave(&self, _: &str, _: bool) -> Result<MemberReport, DismissError> {
+    async fn force_leave(&self, _: &str, _: bool) -> Result<MemberReport, ForceLeaveError> {
         unreachable!("{UNUSED}")
     }
 

@@ -60,11 +60,11 @@ async fn admin_api_and_requests_are_served_while_the_gossip_thread_is_blocked() 
     let (unblock, blocked) = std::sync::mpsc::channel::<()>();
     node.runtime.spawn(async move { blocked.recv().ok() });
     eventually("it stands still", || node.source.live().is_err()).await;
-    let Err(ClientError::Refused { status, complaint }) = client.status().await else { panic!("an answer") };
+    let Err(ClientError::Refused { status, response }) = client.status().await else { panic!("an answer") };
     assert_eq!(status.as_u16(), 503);
-    assert!(complaint.error.contains("the node is not live: the gossip loop has stood still for"), "{complaint:?}");
+    assert!(response.error.contains("the node is not live: the gossip loop has been blocked for"), "{response:?}");
     let live = admin_get(&node, "/live").await;
-    assert!(live.starts_with("HTTP/1.1 503") && live.contains("the gossip loop has stood still for"), "{live}");
+    assert!(live.starts_with("HTTP/1.1 503") && live.contains("the gossip loop has been blocked for"), "{live}");
     let metrics = admin_get(&node, "/metrics").await;
     assert!(metrics.contains("\nstarling_gossip_stalled 1\n") && metrics.contains("starling_members"), "{metrics}");
     assert_eq!(call(node.way("web"), get("/")).await.status, 200);

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use starling::keyring::{Standing, Step};
+use starling::keyring::{SignedStatement, Step};
 use starling_gossip::StatementError;
 use starling_membership::ChangeKeysError;
 use starling_proto::mesh::v1;
@@ -13,7 +13,7 @@ use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, meet
 /// The three steps of a rotation, each signed on what the one before left.
 fn rotation(fleet: &Fleet) -> [v1::KeyringState; 3] {
     let administrator = Administrator::open(&fleet.path("ca")).unwrap();
-    let mut standing = Standing::find(&administrator, None).unwrap();
+    let mut standing = SignedStatement::find(&administrator, None).unwrap();
     [Step::Install, Step::Use(None), Step::Remove(None)].map(|step| {
         standing = standing.step(&administrator, step).unwrap();
         standing.state(&administrator).unwrap()

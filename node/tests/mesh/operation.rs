@@ -135,8 +135,8 @@ async fn a_blocked_gossip_loop_is_noticed_and_so_is_its_return() {
     let other = Arc::new(Heartbeat::new(Instant::now()));
     other.end();
     let watchdog = Watchdog::start(a.membership.heartbeat(), other).unwrap();
-    let before = watchdog.turns();
-    eventually("it turns", || watchdog.turns() > before + 1).await;
+    let before = watchdog.iterations();
+    eventually("it turns", || watchdog.iterations() > before + 1).await;
     assert_eq!((watchdog.stalled(), watchdog.counts().stalls), (None, 0));
     let (unblock, blocked) = std::sync::mpsc::channel::<()>();
     a.runtime.spawn(async move { blocked.recv().ok() });

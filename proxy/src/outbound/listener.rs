@@ -9,6 +9,7 @@ use std::time::Duration;
 use socket2::{Domain, Socket, Type};
 use starling_host::{capture, dial, fd_limit, loopback};
 use starling_telemetry::rejected::Rejected;
+use starling_transport::drain::DrainWatch;
 use starling_transport::{Activity, Admission, Place};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -49,6 +50,30 @@ pub(crate) async fn accept<F>(
         Err(error) => return tracing::error!(%error, "a listener cannot be used"),
     };
     let mut drain = context.state.drain.clone();
+    while let Some((stream, peer)) = next_connection(&listener, &mut drain).await {
+        dial::keep_alive(&stream, peer.ip());
+        let client = peer.ip().to_canonical();
+        // Without a free place, further connections wait in the backlog. This one was accepted already, so it
+        // is served even while the node drains.
+        let place = if let Some(place) = clients.try_enter(client) {
+            Some(place)
+        } else {
+            fd_limit::on_full();
+            tokio::select! {
+                biased;
+                place = clients.enter(client) => Some(place),
+                () = drain.closing() => None,
+            }
+        };
+        let activity = place.as_ref().map(|place| place.activity().clone()).unwrap_or_default();
+        activity.busy();
+        serve_at(place, &context, serve_connection(Arc::clone(&context), stream, activity));
+    }
+}
+
+/// Accepts the next connection, and retries after errors. Returns `None` when the node closes its listeners: later
+/// connections wait for the next agent, if a service manager keeps the socket.
+pub async fn next_connection(listener: &TcpListener, drain: &mut DrainWatch) -> Option<(TcpStream, SocketAddr)> {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -56,29 +81,13 @@ pub(crate) async fn accept<F>(
                 if drain.reopened().await {
                     continue;
                 }
-                return;
+                return None;
             }
         };
         match accepted {
             Ok((stream, peer)) => {
                 let _ = stream.set_nodelay(true);
-                dial::keep_alive(&stream, peer.ip());
-                let client = peer.ip().to_canonical();
-                // Without a free place, further connections wait in the backlog. This one was accepted already, so it
-                // is served even while the node drains.
-                let place = if let Some(place) = clients.try_enter(client) {
-                    Some(place)
-                } else {
-                    fd_limit::on_full();
-                    tokio::select! {
-                        biased;
-                        place = clients.enter(client) => Some(place),
-                        () = drain.closing() => None,
-                    }
-                };
-                let activity = place.as_ref().map(|place| place.activity().clone()).unwrap_or_default();
-                activity.busy();
-                serve_at(place, &context, serve_connection(Arc::clone(&context), stream, activity));
+                return Some((stream, peer));
             }
             Err(error) => {
                 fd_limit::on_accept_error(&error);

@@ -1,0 +1,459 @@
+//! The admin API of a running node, and its thread.
+//!
+//! Reports are built on that thread, so they never delay gossip or DNS. Checks, renewals and reloads open connections
+//! and listeners, so they run on the main thread.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+
+use async_trait::async_trait;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
+use prost::Message as _;
+use starling_admin::{
+    CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError,
+    GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, MemberReport, MembersReport, NodeReport,
+    RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteReader, RemoteRequest,
+    RemoteResponse, RenewalError, RouteStatReport, SeenCertificateReport, Server, ServiceReport, ServiceTotals, Source,
+    StatusReport, TokenReport, WhyReport,
+};
+use starling_gossip::{State as MemberState, View};
+use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
+use starling_proto::ServiceName;
+use starling_proto::mesh::v1;
+use starling_routing::Cluster;
+use starling_telemetry::{RECENT_SECONDS, RecentCall, RouteStats, SpanExporter};
+use tokio::runtime::Handle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::check::Checker;
+use crate::identity::IdentityManager;
+use crate::reload::Reloader;
+use crate::state::State;
+use crate::{certificates, node_metrics, reports};
+
+/// Maximum time for which a watch of the member list waits for a change.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct AdminApi {
+    state: Arc<State>,
+    identity: Arc<IdentityManager>,
+    checker: Arc<Checker>,
+    reloader: Arc<Reloader>,
+    main_thread: Handle,
+}
+
+impl AdminApi {
+    /// Call it on the main thread.
+    pub(crate) fn new(
+        state: &Arc<State>,
+        identity: &Arc<IdentityManager>,
+        checker: Arc<Checker>,
+        reloader: &Arc<Reloader>,
+    ) -> Self {
+        let (state, identity, reloader) = (Arc::clone(state), Arc::clone(identity), Arc::clone(reloader));
+        Self { state, identity, checker, reloader, main_thread: Handle::current() }
+    }
+
+    /// Returns `None` if the node has stopped.
+    async fn on_main_thread<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        self.main_thread.spawn(task).await.ok()
+    }
+
+    /// Lets administrators on other nodes read this API while the node runs.
+    pub(crate) fn remote_reader(self: &Arc<Self>) -> AdminReader {
+        let api = Arc::downgrade(self);
+        Arc::new(move |path| {
+            let reader = api.upgrade().map(|api| RemoteReader::new(api));
+            Box::pin(async move {
+                match reader {
+                    Some(reader) => reader.read(&path).await,
+                    None => (503, Bytes::new()),
+                }
+            })
+        })
+    }
+}
+
+#[async_trait]
+impl Source for AdminApi {
+    fn status(&self) -> StatusReport {
+        let (view, config) = (self.state.membership.view().load_full(), self.state.config.load());
+        let clusters = self.state.proxy.clusters.load();
+        let this = view.members.get(&view.this);
+        StatusReport {
+            node: NodeReport {
+                name: config.node.name.clone(),
+                id: self.state.membership.id(),
+                address: config.mesh.address().quic(),
+                gossip_port: config.mesh.gossip_port,
+                zone: config.node.zone.clone(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+            },
+            mesh: self.state.proxy.identity.load().trust_domain().to_string(),
+            generation: this.map(|member| member.generation).unwrap_or_default(),
+            uptime: self.state.started.elapsed().as_secs(),
+            not_ready: None,
+            members: count_members(&view),
+            services: ServiceTotals {
+                offered: config.services.iter().map(|service| service.name.clone()).collect(),
+                known: clusters.iter().count(),
+                endpoints: clusters.iter().map(|cluster| cluster.len()).sum(),
+            },
+            shards: config.node.shards.get(),
+            ways: self.state.listener_reports(),
+            gossip: self.state.with_status(node_metrics::gossip_counters).unwrap_or_default(),
+            hop: node_metrics::hop_report(&self.state.tls),
+            quic: node_metrics::quic_refusals(&self.state.tls),
+            rejected: self.state.with_status(node_metrics::rejections).unwrap_or_default(),
+            certificate_expires: reports::timestamp_of(self.state.proxy.identity.load().not_after()),
+        }
+    }
+
+    fn members(&self) -> Vec<MemberReport> {
+        let view = self.state.membership.view().load_full();
+        let mut members: Vec<MemberReport> = view
+            .members
+            .values()
+            .map(|member| MemberReport {
+                name: member.name.clone(),
+                id: member.id,
+                address: member.address.quic(),
+                zone: member.zone.to_string(),
+                state: member.state.to_string(),
+                generation: member.generation,
+                since: wall_time(member.since),
+                version: member.version.clone(),
+                load: load_report(&member.load),
+                flaky: member.flapping,
+                this: member.id == view.this,
+                certificate: reports::certificate(&self.state, member),
+            })
+            .collect();
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+
+    async fn members_after(&self, after: Option<u64>) -> MembersReport {
+        let mut versions = self.state.watch_members();
+        let newer = versions.wait_for(|version| after != Some(*version));
+        // After a timeout, the client gets the unchanged list and repeats the request.
+        let _ = tokio::time::timeout(WATCH_TIMEOUT, newer).await;
+        let version = *versions.borrow();
+        MembersReport { version, members: self.members() }
+    }
+
+    fn services(&self) -> Vec<ServiceReport> {
+        let now = Instant::now();
+        let clusters = self.state.proxy.clusters.load();
+        let report = |cluster: &Arc<Cluster>| {
+            let first = cluster.entries().first()?.endpoint();
+            Some(ServiceReport {
+                name: cluster.service().clone(),
+                vip: self.state.proxy.vips.address_of(cluster.service()).map(Into::into),
+                port: first.port,
+                protocol: first.protocol,
+                endpoints: cluster.len(),
+                usable: cluster
+                    .explain(now)
+                    .into_iter()
+                    .map(|one| reports::endpoint(&self.state, one))
+                    .filter(|one| one.chosen)
+                    .count(),
+            })
+        };
+        clusters.iter().filter_map(report).collect()
+    }
+
+    fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
+        let now = Instant::now();
+        let clusters = self.state.proxy.clusters.load();
+        let cluster = clusters.cluster(service)?;
+        let mut reports: Vec<EndpointReport> =
+            cluster.explain(now).into_iter().map(|explanation| reports::endpoint(&self.state, explanation)).collect();
+        reports.sort_by(|a, b| a.node.cmp(&b.node));
+        Some(reports)
+    }
+
+    fn why(&self, service: &ServiceName) -> Option<WhyReport> {
+        let now = Instant::now();
+        let clusters = self.state.proxy.clusters.load();
+        let cluster = clusters.cluster(service)?;
+        Some(WhyReport {
+            service: service.clone(),
+            settings: reports::route_settings(cluster, &self.state.proxy.defaults.load()),
+            requests: cluster.budget().requests(now),
+            retries_left: cluster.budget().remaining(now),
+            panics: cluster.is_in_panic_mode(),
+            endpoints: self.endpoints(service)?,
+        })
+    }
+
+    fn routes(&self) -> Vec<RouteStatReport> {
+        let report = |stats: RouteStats| RouteStatReport {
+            direction: stats.direction.as_str().to_owned(),
+            src: stats.src,
+            dst: stats.dst,
+            requests: stats.requests,
+            success: (stats.requests > 0).then(|| 1.0 - stats.failed as f64 / stats.requests as f64),
+            rps: stats.last_10s.rps,
+            p50: stats.last_60s.p50,
+            p99: stats.last_60s.p99,
+            retries: stats.retries,
+            connections: stats.connections,
+            open_connections: stats.open_connections,
+            recent: RecentReport {
+                seconds: RECENT_SECONDS,
+                requests: stats.recent.requests,
+                success: stats.recent.success(),
+                retries: stats.recent.retries,
+                connections: stats.recent.connections,
+            },
+        };
+        self.state.proxy.telemetry.stats().into_iter().map(report).collect()
+    }
+
+    fn calls(&self) -> CallsReport {
+        let now = SystemTime::now();
+        let (calls, incomplete) = self.state.proxy.telemetry.recent_calls(now);
+        let at = |time: SystemTime| Timestamp::try_from(time).unwrap_or_default();
+        let report = |call: RecentCall| CallReport {
+            dst: call.dst,
+            src: call.src,
+            method: call.method.map(|method| method.to_string()),
+            path: call.path,
+            last: at(call.last),
+        };
+        let recorded = self.state.started.elapsed().min(Duration::from_hours(1));
+        let mut calls: Vec<CallReport> = calls.into_iter().map(report).collect();
+        calls.sort();
+        CallsReport { since: at(now - recorded), incomplete, calls }
+    }
+
+    async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
+        let view = self.state.membership.view().load_full();
+        let is_named = |name: &str, id: String| name == member || id == member;
+        let found = view.members.values().filter(|one| one.state.is_up());
+        let found = found.into_iter().find(|one| one.id != view.this && is_named(&one.name, one.id.to_string()));
+        let Some(found) = found else { return Err(RemoteError::Unknown(member.to_owned())) };
+        let refused = |reason: String| RemoteError::Refused { node: found.name.clone(), reason };
+        let bytes =
+            |text: &str| BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|error| refused(error.to_string()));
+        let read = v1::RemoteRead {
+            path: request.path,
+            nonce: bytes(&request.nonce)?,
+            key: bytes(&request.key)?,
+            signature: bytes(&request.signature)?,
+        };
+        let response =
+            self.state.membership.read_remote(found.address.quic(), read).await.map_err(|error| match error {
+                RemoteReadError::Refused(reason) => refused(reason),
+                RemoteReadError::Unreachable(reason) => RemoteError::Unreachable { node: found.name.clone(), reason },
+            })?;
+        if response.nonce.is_empty() {
+            return Ok(RemoteResponse::Body(u16::try_from(response.status).unwrap_or(502), response.body));
+        }
+        Ok(RemoteResponse::Nonce(RemoteNonce { nonce: BASE64_STANDARD.encode(&response.nonce), node: found.id }))
+    }
+
+    fn metrics(&self) -> String {
+        let view = self.state.membership.view().load_full();
+        self.state.proxy.telemetry.with(|| {
+            for (state, count) in count_members(&view) {
+                metrics::gauge!("starling_members", "state" => state).set(count as f64);
+            }
+            self.state.with_status(node_metrics::publish_gossip);
+            node_metrics::publish_watchdog(&self.state.watchdog);
+            metrics::gauge!("starling_ready").set(f64::from(u8::from(self.state.is_ready().is_ok())));
+            metrics::gauge!("starling_clock_offset_seconds").set(self.state.clock.seconds());
+            for (reason, value) in node_metrics::quic_refusals(&self.state.tls) {
+                metrics::counter!("starling_quic_refused_total", "reason" => reason).absolute(value);
+            }
+            node_metrics::publish_connections(&self.state.tls);
+            node_metrics::publish_services(&self.state.proxy);
+            certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
+            node_metrics::publish_documents(&self.state);
+        });
+        self.state.proxy.telemetry.render()
+    }
+
+    async fn check(&self) -> Vec<CheckReport> {
+        let checker = Arc::clone(&self.checker);
+        let checked = self.on_main_thread(async move { checker.check().await }).await;
+        checked.unwrap_or_else(|| vec![CheckReport::failed("loop", "the node is stopping", "see the agent's log")])
+    }
+
+    async fn keyring(&self) -> Result<KeyringReport, KeyringError> {
+        let keys = self.state.membership.keys().await.map_err(|_| KeyringError::Stopped)?;
+        let (view, identity) = (self.state.membership.view().load(), self.state.proxy.identity.load());
+        Ok(reports::keyring(&keys, &view, identity.trust_domain().as_str()))
+    }
+
+    async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, KeyringError> {
+        let keyring = self.state.membership.group_keys().await.map_err(|_| KeyringError::Stopped)?;
+        let report = |epoch, key: &[u8]| GroupKeyReport { epoch, key: starling_admin::hex::encode(key) };
+        if keyring.keys.is_empty() {
+            let keys = self.state.proxy.identity.load().group_keys();
+            return Ok(keys.iter().map(|(epoch, key)| report(*epoch, key)).collect());
+        }
+        Ok(keyring.keys.iter().map(|key| report(key.epoch, &key.key)).collect())
+    }
+
+    async fn change_keyring(&self, state: Bytes) -> Result<KeyringReport, KeyringError> {
+        let state = v1::KeyringState::decode(state).ok().filter(|state| state.signed.is_some());
+        let changed = self.state.membership.change_keys(state.ok_or(KeyringError::Malformed)?).await;
+        changed.map_err(|error| match error {
+            ChangeKeysError::Refused(error) => KeyringError::Refused(error),
+            ChangeKeysError::Stale(revision) => KeyringError::Stale(revision),
+            ChangeKeysError::Membership(_) => KeyringError::Stopped,
+        })?;
+        self.keyring().await
+    }
+
+    fn identity(&self) -> IdentityReport {
+        reports::identity(&self.state, &self.identity)
+    }
+
+    async fn renew(&self) -> Result<IdentityReport, RenewalError> {
+        let identity = Arc::clone(&self.identity);
+        let renewed = self.on_main_thread(async move { identity.renew_certificate().await }).await;
+        match renewed {
+            Some(Ok(())) => Ok(self.identity()),
+            Some(Err(error)) => Err(RenewalError(error.to_string())),
+            None => Err(RenewalError("the node is stopping".to_owned())),
+        }
+    }
+
+    async fn tokens(&self) -> Vec<TokenReport> {
+        reports::tokens(self.state.membership.token_uses().await)
+    }
+
+    fn documents(&self, part: DocumentsPart) -> DocumentsReport {
+        reports::documents(&self.state, part)
+    }
+
+    fn seen_certificates(&self) -> Vec<SeenCertificateReport> {
+        reports::seen_certificates(&self.state)
+    }
+
+    async fn add_documents(&self, text: &str, part: DocumentsPart) -> Result<DocumentsReport, RefusedDocument> {
+        let documents = self.state.membership.documents();
+        let (parsed, errors) = starling_documents::parse(text, documents.load().domain());
+        if let Some((line, error)) = errors.into_iter().next() {
+            return Err(RefusedDocument { document: format!("line {line}"), reason: error.to_string() });
+        }
+        let signed = parsed.iter().map(|document| document.signed().clone()).collect();
+        let mut policies = self.state.proxy.local_services.policy_changes();
+        policies.mark_unchanged();
+        let merged = documents.merge(signed).await;
+        if merged.changed {
+            // An error means that the node is stopping.
+            let _ = policies.changed().await;
+        }
+        match merged.refused.into_iter().next() {
+            None => Ok(self.documents(part)),
+            Some((name, error)) => {
+                let document = name.map_or_else(|| "a document".to_owned(), |name| name.to_string());
+                Err(RefusedDocument { document, reason: error.to_string() })
+            }
+        }
+    }
+
+    async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, ForceLeaveError> {
+        let known = self.members();
+
+        let view = self.state.membership.view().load_full();
+        let named = || view.members.values().filter(|known| known.name == member || known.id.to_string() == member);
+        let up = named().find(|known| known.state.is_up());
+        let mut gone = named().filter(|known| !known.state.is_up());
+        let node = match (gone.next(), gone.count(), up) {
+            (Some(one), 0, _) => one.id,
+            (Some(_), others, _) => {
+                return Err(ForceLeaveError::Ambiguous { name: member.to_owned(), count: others + 1 });
+            }
+            (None, _, Some(up)) => {
+                return Err(ForceLeaveError::Up { name: up.name.clone(), state: up.state.to_string() });
+            }
+            (None, _, None) => return Err(ForceLeaveError::Unknown(member.to_owned())),
+        };
+        let reason = format!("force-leave on {}", self.state.config.load().node.name);
+        self.state.membership.force_leave(node, prune, &reason).await.map_err(|_| ForceLeaveError::Stopped)?;
+
+        let found = self.members().into_iter().chain(known).find(|report| report.id == node);
+        found.ok_or_else(|| ForceLeaveError::Unknown(member.to_owned()))
+    }
+
+    async fn reload(&self) -> Result<ReloadReport, ReloadError> {
+        let reloader = Arc::clone(&self.reloader);
+        let reloaded = self.on_main_thread(async move { reloader.reload().await }).await;
+        reloaded.unwrap_or(Err(ReloadError::Stopped))
+    }
+
+    fn live(&self) -> Result<(), String> {
+        self.state.is_live()
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        self.state.is_ready()
+    }
+}
+
+fn wall_time(at: Instant) -> Timestamp {
+    let ago = SignedDuration::try_from(at.elapsed()).unwrap_or(SignedDuration::ZERO);
+    Timestamp::now().checked_sub(ago).unwrap_or(Timestamp::UNIX_EPOCH)
+}
+
+fn count_members(view: &View) -> BTreeMap<String, usize> {
+    let states = [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+    let count = |state| view.members.values().filter(|member| member.state == state).count();
+    states.into_iter().map(|state| (state.to_string(), count(state))).collect()
+}
+
+fn load_report(load: &v1::LoadSummary) -> LoadReport {
+    let v1::LoadSummary { in_flight, cpu_permille, overload, unhealthy } = *load;
+    LoadReport { in_flight, cpu_permille, overload, unhealthy }
+}
+
+/// Dropping it stops the thread.
+pub(crate) struct AdminThread {
+    stop: DropGuard,
+    thread: JoinHandle<()>,
+}
+
+impl AdminThread {
+    /// Serves the admin API until `stop`. `background` runs on the same thread.
+    pub(crate) fn start(
+        server: Server,
+        source: Arc<dyn Source>,
+        exporter: Option<SpanExporter>,
+        background: impl Future<Output = ()> + Send + 'static,
+        stop: CancellationToken,
+    ) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let until = stop.clone();
+        let serve = async move {
+            tokio::spawn(background);
+            if let Some(exporter) = exporter {
+                tokio::spawn(exporter.run());
+            }
+            if let Err(error) = server.serve(source, until).await {
+                tracing::error!(%error, "the admin API has stopped");
+            }
+        };
+        let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || runtime.block_on(serve))?;
+        Ok(Self { stop: stop.drop_guard(), thread })
+    }
+
+    /// Waits up to a second for open requests.
+    pub(crate) async fn stop(self) {
+        let Self { stop, thread } = self;
+        drop(stop);
+        // A panic of the thread was already logged.
+        let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+    }
+}

@@ -1,0 +1,286 @@
+//! `starling check`: collects facts about the node and the mesh. [`rules`] turns them into results.
+
+mod connectivity;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_admin::{CheckReport, CheckState};
+use starling_gossip::{State as MemberState, View};
+use starling_host::{capture, fd_limit};
+use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
+use starling_proxy::inbound::Resolver;
+use starling_routing::{CircuitBreakerState, Cluster, Explanation, Trip};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::identity::IdentityManager;
+use crate::state::State;
+use crate::{certificates, node_metrics, reports};
+use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
+
+/// Enough to find a problem, and few enough for an overloaded mesh.
+const MAX_PROBED_MEMBERS: usize = 32;
+/// Small, so that an idle mesh stays quiet. All members are probed over some hours.
+const MAX_PERIODIC_PROBED_MEMBERS: usize = 2;
+/// Interval of the periodic check, which feeds the metrics.
+const CHECK_INTERVAL: Duration = Duration::from_mins(5);
+/// Gives the members time to join.
+const FIRST_CHECK_DELAY: Duration = Duration::from_mins(1);
+
+/// Runs the checks, on request and periodically.
+pub(crate) struct Checker {
+    state: Arc<State>,
+    identity: Arc<IdentityManager>,
+    /// Names of the checks that have a gauge.
+    published: parking_lot::Mutex<BTreeSet<String>>,
+    /// Allows one requested check at a time, because it probes other nodes.
+    running: tokio::sync::Mutex<()>,
+}
+
+impl Checker {
+    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>) -> Self {
+        let (state, identity) = (Arc::clone(state), Arc::clone(identity));
+        Self { state, identity, published: parking_lot::Mutex::default(), running: tokio::sync::Mutex::default() }
+    }
+
+    pub(crate) async fn check(&self) -> Vec<CheckReport> {
+        let _checking = self.running.lock().await;
+        let reports = self.check_with(MAX_PROBED_MEMBERS).await;
+        self.publish_check(&reports);
+        reports
+    }
+
+    async fn check_with(&self, max_members: usize) -> Vec<CheckReport> {
+        let (connectivity, refusing, unavailable, captured) = tokio::join!(
+            self.connectivity(max_members),
+            self.refusing_services(),
+            self.unavailable(),
+            self.state.capture.check(self.state.listener_reports())
+        );
+        let connectivity = match connectivity {
+            Ok(connectivity) => connectivity,
+            Err(error) => return vec![CheckReport::failed("loop", error.to_string(), "see the agent's log")],
+        };
+        let view = self.state.membership.view().load_full();
+        let of_state = |state| view.members.values().filter(move |member| member.state == state);
+        let is_up = |name: &String| view.members.values().any(|member| member.name == *name && member.state.is_up());
+        let up_by_tcp = node_metrics::tcp_only_nodes(&self.state.tls).into_iter().filter(is_up).collect();
+        let classical = self.state.tls.peers_without_post_quantum();
+        let classical = classical.iter().map(|peer| peer.node().to_owned()).filter(is_up).collect();
+        let join_attempts = self.join_attempts(&view);
+        let down = of_state(MemberState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
+        let facts = Facts {
+            live: self.state.is_live(),
+            ready: self.state.is_ready(),
+            faults: self.state.recent_faults(),
+            certificates: certificates::in_use(&self.state, &self.identity),
+            members: MemberCounts {
+                listed: view.members.len(),
+                up: self.state.others_up(),
+                down: of_state(MemberState::Down).map(|member| member.name.clone()).collect(),
+            },
+            diagnostics: self.state.membership.diagnostics(),
+            alone: self.state.is_alone(),
+            untrusted: UntrustedNode::find(&join_attempts, &down),
+            join_attempts,
+            unavailable,
+            known: self.state.proxy.clusters.load().iter().count(),
+            offered: self.state.proxy.local_services.all().len(),
+            refusing,
+            non_http_services: self.state.proxy.non_http_clients.names(),
+            fd_limit: fd_limit::reached_limit(),
+            gossip: self.state.config.load().mesh.address().gossip(),
+            by_tcp: up_by_tcp,
+            classical,
+            access_log: self.state.proxy.telemetry.access_log_failure(),
+            connectivity,
+        };
+        let mut reports = rules::evaluate(&facts);
+        reports.extend(captured);
+        let store = self.state.membership.documents().load();
+        let mut tokens = reports::tokens(self.state.membership.known_token_uses().await);
+        // Duplicate uses of an expired token were already reported.
+        tokens.retain(|one| one.expires > jiff::Timestamp::now());
+        let (policies, lost) = (self.state.proxy.local_services.policies(), self.state.membership.documents().lost());
+        let is_relevant = |name: &_| self.state.is_relevant(&store, name);
+        reports.extend(rules::documents((&store, &lost), is_relevant, &policies, &tokens));
+        reports.extend(self.policy_bypasses());
+        reports.extend(self.unblocked_ports());
+        reports
+    }
+
+    /// Programs that other hosts can reach directly, which bypasses their policies. Not a warning: an external firewall
+    /// may block the ports.
+    fn policy_bypasses(&self) -> Option<CheckReport> {
+        let (config, policies) = (self.state.config.load(), self.state.proxy.local_services.policies());
+        let has_policy = |service: &&starling_config::Service| policies.for_service(&service.name).is_some();
+        let mut services = config.services.iter().filter(has_policy).peekable();
+        services.peek()?;
+        let open = starling_host::sock_diag::open_ports();
+        let exposed = |service: &&starling_config::Service| {
+            let port = service.address.port();
+            open.contains(&port) && !capture::is_shut(port)
+        };
+        let exposed: Vec<_> = services.filter(exposed).collect();
+        let named = exposed.iter().map(|service| format!("{} (port {})", service.name, service.address.port()));
+        let found = format!("other hosts may reach {} around its policies", rules::list(&named.collect::<Vec<_>>()));
+        let ports =
+            exposed.iter().fold(String::new(), |all, service| format!("{all} --shut {}", service.address.port()));
+        let command = self.state.capture.install_command();
+        let hint = format!("let the program listen on 127.0.0.1, or close the port: `{command}{ports}`");
+        (!exposed.is_empty()).then(|| CheckReport::new("policies", CheckState::Ok, found, hint))
+    }
+
+    /// Ports of `capture.shut` that are open, because the rules are missing.
+    fn unblocked_ports(&self) -> Option<CheckReport> {
+        let config = self.state.config.load();
+        let open = config.capture.shut.iter().filter(|port| !capture::is_shut(**port));
+        let open: Vec<String> = open.map(ToString::to_string).collect();
+        let found = format!("capture.shut is not in effect for port {}", rules::list(&open));
+        (!open.is_empty()).then(|| CheckReport::warning("capture", found, self.state.capture.install_command()))
+    }
+
+    /// Probes again if the first members came up during the probe.
+    async fn connectivity(&self, max_members: usize) -> Result<ConnectivityReport, MembershipError> {
+        let first = self.state.membership.probe_members(max_members).await?;
+        if first.up == 0 && self.state.others_up() > 0 {
+            self.state.membership.probe_members(max_members).await
+        } else {
+            Ok(first)
+        }
+    }
+
+    /// Keeps the `starling_check` gauges current. Runs until `stop`.
+    pub(crate) async fn run_periodically(self: Arc<Self>, stop: CancellationToken) {
+        let mut delay = FIRST_CHECK_DELAY;
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(delay) => {}
+            }
+            delay = CHECK_INTERVAL;
+            let reports = self.check_with(MAX_PERIODIC_PROBED_MEMBERS).await;
+            self.publish_check(&reports);
+        }
+    }
+
+    /// Publishes the worst result of each check.
+    fn publish_check(&self, reports: &[CheckReport]) {
+        let mut worst: BTreeMap<&str, CheckState> = BTreeMap::new();
+        for CheckReport { check, state, .. } in reports {
+            let known = worst.entry(check).or_insert(*state);
+            *known = (*known).max(*state);
+        }
+        let mut published = self.published.lock();
+        // Some checks only report failures. Reset their gauge when they report nothing.
+        let gone: Vec<String> = published.iter().filter(|check| !worst.contains_key(&***check)).cloned().collect();
+        self.state.proxy.telemetry.with(|| {
+            for (check, state) in worst.iter().map(|(check, state)| ((*check).to_owned(), *state)) {
+                metrics::gauge!("starling_check", "check" => check).set(f64::from(state as u8));
+            }
+            for check in gone {
+                metrics::gauge!("starling_check", "check" => check).set(0.0);
+            }
+        });
+        published.extend(worst.into_keys().map(str::to_owned));
+    }
+
+    /// The last join attempt at each seed, without those that the member list explains: a member that is down does not
+    /// respond, and one that is up has admitted this node.
+    fn join_attempts(&self, view: &View) -> Vec<JoinAttempt> {
+        let states: BTreeMap<SocketAddr, bool> =
+            view.members.values().map(|member| (member.address.quic(), member.state.is_up())).collect();
+        let mut join_attempts = self.state.membership.join_attempts();
+        if !self.state.is_alone() {
+            join_attempts.retain(|attempt| {
+                let up = attempt.address.and_then(|address| states.get(&address));
+                match attempt.outcome {
+                    JoinOutcome::Admitted => true,
+                    JoinOutcome::Refused(_) | JoinOutcome::Untrusted(_) => up != Some(&true),
+                    JoinOutcome::Unreachable(_) => up.is_none(),
+                }
+            });
+        }
+        join_attempts
+    }
+
+    /// Local services whose program refuses connections, with their addresses.
+    async fn refusing_services(&self) -> Vec<String> {
+        let mut connects = JoinSet::new();
+        let resolver = Arc::<Resolver>::default();
+        for instance in self.state.proxy.local_services.all() {
+            let resolver = Arc::clone(&resolver);
+            connects.spawn(async move {
+                let connected = instance.application.connect(&resolver).await;
+                connected.is_err().then(|| format!("{} at {}", instance.service, instance.application))
+            });
+        }
+        let mut refusing: Vec<String> = connects.join_all().await.into_iter().flatten().collect();
+        refusing.sort_unstable();
+        refusing
+    }
+
+    /// Services whose endpoints are all unusable, or whose nodes are all down.
+    async fn unavailable(&self) -> Vec<UnavailableService> {
+        let now = Instant::now();
+        let clusters = self.state.proxy.clusters.load_full();
+        let mut unavailable: Vec<UnavailableService> =
+            clusters.iter().filter_map(|cluster| self.explain(cluster, now)).collect();
+        for (service, nodes) in self.state.membership.unavailable_services().await.unwrap_or_default() {
+            if clusters.cluster(&service).is_none() {
+                unavailable.push(UnavailableService {
+                    service,
+                    reason: format!("its nodes are down: {}", rules::list(&nodes)),
+                });
+            }
+        }
+        for service in self.state.proxy.expected.load().iter() {
+            let known =
+                clusters.cluster(service).is_some() || unavailable.iter().any(|known| known.service == *service);
+            if !known {
+                let reason = "no node offers it, though a listener or an ingress leads to it".to_owned();
+                unavailable.push(UnavailableService { service: service.clone(), reason });
+            }
+        }
+        unavailable.sort_by(|a, b| a.service.cmp(&b.service));
+        unavailable.dedup_by(|a, b| a.service == b.service);
+        unavailable
+    }
+
+    fn explain(&self, cluster: &Cluster, now: Instant) -> Option<UnavailableService> {
+        let endpoints = cluster.explain(now);
+        // `None` if any endpoint is usable.
+        let reasons: Option<Vec<String>> = endpoints
+            .into_iter()
+            .map(|one| {
+                let failures = failures(&one);
+                let endpoint = reports::endpoint(&self.state, one);
+                match failures {
+                    Some(failures) => Some(format!("{} {failures}", endpoint.node)),
+                    None => (!endpoint.chosen).then(|| format!("{} is {}", endpoint.node, endpoint.state)),
+                }
+            })
+            .collect();
+        let reasons = reasons.filter(|reasons| !reasons.is_empty())?;
+        Some(UnavailableService { service: cluster.service().clone(), reason: rules::list(&reasons) })
+    }
+}
+
+/// Describes the failures of an endpoint whose circuit breaker is open, or was until the last request. Such an endpoint
+/// still gets requests if most endpoints of its service fail.
+fn failures(Explanation { endpoint, stats, .. }: &Explanation) -> Option<String> {
+    let is_failing = match stats.breaker {
+        CircuitBreakerState::Closed => false,
+        CircuitBreakerState::Open(_) => true,
+        CircuitBreakerState::HalfOpen(_) => stats.recent.failed > 0,
+    };
+    let Trip { failed, observed } = stats.recent;
+    (is_failing && endpoint.healthy && !endpoint.draining).then(|| match stats.consecutive_failures {
+        0 | 1 => format!("failed {failed} of {observed} requests"),
+        count => format!("failed {count} requests in a row"),
+    })
+}

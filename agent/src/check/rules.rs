@@ -1,0 +1,657 @@
+//! The results and hints of `starling check`, as functions of the collected facts.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use starling_admin::{CheckReport, CheckState, TokenReport};
+use starling_documents::{DocumentName, MeshDocument, Store};
+use starling_membership::{ConnectivityReport, Diagnostic, DiagnosticKind, JoinAttempt, JoinOutcome, LostVersion};
+use starling_policy::Policies;
+use starling_proto::{NodeId, ServiceName};
+use starling_transport::{Refusal, RefusedCertificate};
+
+use super::connectivity;
+use crate::certificates::{Certificate, Finding};
+use crate::state::Faults;
+
+const DUPLICATE_KEY_HINT: &str =
+    "issue each node its own identity with `starling ca issue --name NAME`, and stop the node with the copied key";
+const UNREACHABLE_SEED_HINT: &str = "is that agent running, and is UDP to its mesh.quic_port (7947) open? The first node of a mesh is alone until the next one starts";
+
+/// Input of the checks.
+pub(super) struct Facts {
+    pub(super) live: Result<(), String>,
+    pub(super) ready: Result<(), String>,
+    /// Faults of the last ten minutes.
+    pub(super) faults: Faults,
+    pub(super) certificates: Vec<Certificate>,
+    pub(super) members: MemberCounts,
+    pub(super) diagnostics: Vec<Diagnostic>,
+    /// The node has other seeds than itself, and no other member is up.
+    pub(super) alone: bool,
+    pub(super) join_attempts: Vec<JoinAttempt>,
+    /// Nodes whose certificates this node refuses.
+    pub(super) untrusted: Vec<UntrustedNode>,
+    pub(super) unavailable: Vec<UnavailableService>,
+    /// Number of services in the mesh.
+    pub(super) known: usize,
+    /// Number of local services.
+    pub(super) offered: usize,
+    /// Local services whose program refuses connections.
+    pub(super) refusing: Vec<String>,
+    /// HTTP services whose clients send another protocol.
+    pub(super) non_http_services: Vec<String>,
+    /// The limit of open files, if it was reached recently.
+    pub(super) fd_limit: Option<u64>,
+    /// Gossip address of this node.
+    pub(super) gossip: SocketAddr,
+    /// Names of the members that are reached over TCP only.
+    pub(super) by_tcp: Vec<String>,
+    /// Names of the members whose connections use X25519 alone.
+    pub(super) classical: Vec<String>,
+    /// Why the access log cannot be written.
+    pub(super) access_log: Option<String>,
+    pub(super) connectivity: ConnectivityReport,
+}
+
+pub(super) struct MemberCounts {
+    pub(super) listed: usize,
+    /// Other members that are up now; the probes may have started earlier.
+    pub(super) up: usize,
+    pub(super) down: Vec<String>,
+}
+
+/// Returns one or more results for each check.
+pub(super) fn evaluate(facts: &Facts) -> Vec<CheckReport> {
+    let mut reports = vec![gossip_loop(facts), ready(facts)];
+    reports.extend(certificates(&facts.certificates, SystemTime::now()));
+    reports.extend([disk(facts), queues(facts)]);
+    reports.extend(diagnostics(facts));
+    reports.extend(seeds(&facts.join_attempts, facts.alone));
+    reports.extend(facts.untrusted.iter().map(|node| node.report(facts.alone)));
+    reports.extend(members(facts));
+    reports.push(services(facts));
+    reports.push(endpoints(&facts.unavailable, facts.known));
+    reports.extend(protocol(facts));
+    reports.extend(files(facts));
+    reports.extend(capture(facts));
+    reports.extend(access_log(facts));
+    reports.extend(carrier(facts));
+    reports.push(key_exchange(facts));
+    reports.extend(connectivity::evaluate(&facts.connectivity, facts.gossip, facts.members.up));
+    let names_fail = reports.iter().any(|report| report.check == "names" && report.state == CheckState::Failed);
+    reports.retain(|report| !names_fail || report.check != "names" || report.state != CheckState::Ok);
+    reports
+}
+
+fn gossip_loop(facts: &Facts) -> CheckReport {
+    let Faults { stalls, stalled_ms, pauses, .. } = facts.faults;
+    let hint = "the main thread is blocked, or the host is overloaded: see the agent's log";
+    match &facts.live {
+        Err(reason) => CheckReport::failed("loop", reason, hint),
+        Ok(()) if stalls > 0 => {
+            let seconds = Duration::from_millis(stalled_ms).as_secs_f64();
+            let found = format!("running; was blocked {stalls} times in the last 10 minutes, {seconds:.1} s in total");
+            CheckReport::warning("loop", found, hint)
+        }
+        Ok(()) if pauses > 0 => {
+            let found =
+                format!("running; the process was paused {pauses} times for over a second in the last 10 minutes");
+            CheckReport::warning("loop", found, "the host was suspended, or gives the agent too little CPU time")
+        }
+        Ok(()) => CheckReport::ok("loop", "running"),
+    }
+}
+
+fn ready(facts: &Facts) -> CheckReport {
+    match &facts.ready {
+        Ok(()) => CheckReport::ok("ready", "yes"),
+        Err(reason) => CheckReport::failed("ready", reason, "`starling status` shows details"),
+    }
+}
+
+/// One result for each certificate that expires soon or is invalid; otherwise one for all.
+fn certificates(all: &[Certificate], now: SystemTime) -> Vec<CheckReport> {
+    let findings = all.iter().filter_map(|certificate| certificate.finding(now));
+    let reports: Vec<_> = findings
+        .map(|Finding { is_invalid, message, hint }| {
+            let state = if is_invalid { CheckState::Failed } else { CheckState::Warning };
+            CheckReport::new("certificate", state, message, hint)
+        })
+        .collect();
+    if !reports.is_empty() {
+        return reports;
+    }
+    let first = all.iter().filter_map(|certificate| certificate.file.not_after.duration_since(now).ok()).min();
+    vec![CheckReport::ok("certificate", format!("valid for {} days", first.unwrap_or_default().as_secs() / 86_400))]
+}
+
+fn disk(facts: &Facts) -> CheckReport {
+    match facts.faults.writes_failed {
+        0 => CheckReport::ok("disk", "node.data_dir is writable"),
+        count => {
+            let found = format!("{count} writes to node.data_dir failed in the last 10 minutes");
+            CheckReport::failed("disk", found, "is it full, or read-only? the agent's log names the file")
+        }
+    }
+}
+
+fn queues(facts: &Facts) -> CheckReport {
+    let lost = [
+        ("commands", facts.faults.commands_dropped),
+        ("dials", facts.faults.dials_dropped),
+        ("datagrams", facts.faults.datagrams_dropped),
+    ];
+    let lost: Vec<String> =
+        lost.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}")).collect();
+    if lost.is_empty() {
+        return CheckReport::ok("queues", "nothing was dropped in the last 10 minutes");
+    }
+    let found = format!("dropped in the last 10 minutes because a queue was full: {}", lost.join(", "));
+    let hint = "the host is or was overloaded; watch starling_gossip_*_dropped_total";
+    CheckReport::warning("queues", found, hint)
+}
+
+fn diagnostics(facts: &Facts) -> Vec<CheckReport> {
+    let of_names = |kind| matches!(kind, DiagnosticKind::DuplicateName | DiagnosticKind::DuplicateKey);
+    let duplicate_key = connectivity::duplicate_key(&facts.connectivity);
+    // The current probe replaces earlier diagnostics.
+    let recent = facts
+        .diagnostics
+        .iter()
+        .filter(|diagnostic| duplicate_key.is_none() || diagnostic.kind != DiagnosticKind::DuplicateKey);
+    let mut reports: Vec<CheckReport> = recent.map(diagnostic).collect();
+    if let Some(found) = duplicate_key {
+        reports.insert(0, CheckReport::failed("names", found, DUPLICATE_KEY_HINT));
+    } else if !facts.diagnostics.iter().any(|diagnostic| of_names(diagnostic.kind)) {
+        reports.insert(0, CheckReport::ok("names", "no two nodes with one name or one key were seen"));
+    }
+    reports
+}
+
+fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
+    let (check, state, hint) = match diagnostic.kind {
+        DiagnosticKind::DuplicateName => {
+            ("names", CheckState::Failed, "issue each node a unique name: `starling ca issue --name NAME`")
+        }
+        DiagnosticKind::DuplicateKey => ("names", CheckState::Failed, DUPLICATE_KEY_HINT),
+        DiagnosticKind::MemberLimit => ("members", CheckState::Failed, "start no more nodes, or make a second mesh"),
+        DiagnosticKind::GenerationTooLow => (
+            "clock",
+            CheckState::Warning,
+            "was the clock set back, or node.data_dir lost? run a time service such as chrony",
+        ),
+        DiagnosticKind::ProtocolViolation => {
+            ("members", CheckState::Failed, "stop that node and inspect it: its key or its host may be compromised")
+        }
+        DiagnosticKind::JoinRefused => ("joins", CheckState::Warning, "inspect that node"),
+    };
+    let found = match diagnostic.count {
+        1 => diagnostic.text.clone(),
+        count => format!("{} ({count} times)", diagnostic.text),
+    };
+    CheckReport::new(check, state, found, hint)
+}
+
+/// Members that are down because of their certificates are reported separately.
+fn members(facts: &Facts) -> Option<CheckReport> {
+    let MemberCounts { listed, down, .. } = &facts.members;
+    if down.is_empty() {
+        return Some(CheckReport::ok("members", format!("{listed} listed, none down")));
+    }
+    let is_untrusted = |name: &String| facts.untrusted.iter().any(|node| node.member.as_ref() == Some(name));
+    let down: Vec<String> = down.iter().filter(|name| !is_untrusted(name)).cloned().collect();
+    if down.is_empty() {
+        return None;
+    }
+    let found = format!("{} of {listed} down: {}", down.len(), list(&down));
+    let hint = "start their agents; `starling force-leave NAME` for one that will not come back";
+    Some(CheckReport::warning("members", found, hint))
+}
+
+fn services(facts: &Facts) -> CheckReport {
+    let Facts { offered, refusing, .. } = facts;
+    if *offered == 0 {
+        return CheckReport::ok("services", "this node offers none");
+    }
+    if refusing.is_empty() {
+        return CheckReport::ok("services", format!("{offered} of {offered} offered here accept connections"));
+    }
+    let found = format!("{} of {offered} offered here refuse connections: {}", refusing.len(), list(refusing));
+    CheckReport::warning("services", found, "start the program behind it, or correct service.address")
+}
+
+fn protocol(facts: &Facts) -> Option<CheckReport> {
+    let found = format!("clients here do not speak HTTP to {}", list(&facts.non_http_services));
+    let hint =
+        "if the program does not speak HTTP, write protocol = \"tcp\" in its [[service]], on each host that offers it";
+    (!facts.non_http_services.is_empty()).then(|| CheckReport::warning("protocol", found, hint))
+}
+
+fn files(facts: &Facts) -> Option<CheckReport> {
+    let limit = facts.fd_limit?;
+    let found = format!("connections had to wait or were dropped: the agent may open {limit} files");
+    let hint = "raise LimitNOFILE= in its unit, or `ulimit -n`; or close idle connections of local programs";
+    Some(CheckReport::warning("files", found, hint))
+}
+
+/// Reports failures only: most hosts capture nothing except virtual IPs.
+fn capture(facts: &Facts) -> Option<CheckReport> {
+    let found = format!("the redirect looped {} of this node's own connections back to it", facts.faults.looped);
+    let hint = "run `starling capture install` again with --agent-user USER, the user that the agent runs as, or give the agent CAP_NET_ADMIN";
+    (facts.faults.looped > 0).then(|| CheckReport::failed("capture", found, hint))
+}
+
+/// Only a warning: requests are still served.
+fn access_log(facts: &Facts) -> Option<CheckReport> {
+    let hint = "is the disk full, or the file read-only? logging resumes once it is writable";
+    let found = facts.access_log.as_ref()?;
+    Some(CheckReport::warning("access-log", found, hint))
+}
+
+/// Only a warning: TCP works, but costs more CPU, and gossip needs UDP anyway.
+fn carrier(facts: &Facts) -> Option<CheckReport> {
+    let restarts =
+        |name: &String| facts.connectivity.members.iter().any(|member| member.restarts && member.name == *name);
+    let by_tcp: Vec<String> = facts.by_tcp.iter().filter(|name| !restarts(name)).cloned().collect();
+    let found = format!("{} members are reached over TCP only: {}", by_tcp.len(), list(&by_tcp));
+    let hint = "allow UDP to their mesh.quic_port, on both hosts and between them; QUIC is retried automatically";
+    (!by_tcp.is_empty()).then(|| CheckReport::warning("carrier", found, hint))
+}
+
+/// Older versions prefer a classical key exchange. It works, so it is no warning.
+fn key_exchange(facts: &Facts) -> CheckReport {
+    const METHOD: &str = "X25519MLKEM768, which withstands quantum computers";
+    if facts.classical.is_empty() {
+        return CheckReport::ok("handshake", METHOD);
+    }
+    let found = format!("{METHOD}; X25519 on connections of older versions: {}", list(&facts.classical));
+    CheckReport::new(
+        "handshake",
+        CheckState::Ok,
+        found,
+        "upgrade them, then replace the group key: `starling keyring rotate`",
+    )
+}
+
+/// Checks the last join attempt at each seed. `alone`: the node has seeds, and no other member is up.
+fn seeds(join_attempts: &[JoinAttempt], alone: bool) -> Vec<CheckReport> {
+    let mut reports: Vec<CheckReport> =
+        join_attempts.iter().filter_map(|attempt| seed_result(attempt, alone)).collect();
+    let is_untrusted = |attempt: &JoinAttempt| matches!(attempt.outcome, JoinOutcome::Untrusted(_));
+    if reports.is_empty() && alone && !join_attempts.iter().any(is_untrusted) {
+        // No attempt has finished yet, or all seeds were reached and then lost.
+        let found = "no seed responds and no other member is up: this node is alone";
+        reports.push(CheckReport::failed("seeds", found, UNREACHABLE_SEED_HINT));
+    }
+    if let Some(first) = reports.first_mut().filter(|_| alone) {
+        first.found.push_str("; this node is alone");
+    }
+    if reports.is_empty() {
+        reports.push(CheckReport::ok("seeds", "none refuses this node"));
+    }
+    reports
+}
+
+fn seed_result(attempt: &JoinAttempt, alone: bool) -> Option<CheckReport> {
+    let JoinAttempt { seed, address, outcome, .. } = attempt;
+    let at = address.map(|address| address.to_string()).filter(|address| address != seed);
+    let seed = at.map_or_else(|| seed.clone(), |at| format!("{seed} ({at})"));
+    match outcome {
+        // Untrusted certificates are reported separately.
+        JoinOutcome::Admitted | JoinOutcome::Untrusted(_) => None,
+        JoinOutcome::Refused(reason) => {
+            // Use the same check name as the other node does.
+            let is_key = reason.contains("two nodes with one key");
+            let is_name = is_key || reason.contains("two nodes with one name");
+            let hint = if reason.contains("Expired") {
+                "renew the certificate of this node: `starling ca issue --force`, then `starling reload`"
+            } else if is_key {
+                "restore gossip.key of this node, or issue a new identity: `starling ca issue --name NAME` into an empty directory"
+            } else if is_name {
+                "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
+            } else if reason.contains("member_limit") {
+                "start no more nodes, or make a second mesh"
+            } else {
+                "were both identities made by the same `starling ca init`? is mesh.seeds right?"
+            };
+            let check = if is_name { "names" } else { "seeds" };
+            // If others are up, this node has joined anyway.
+            let state = if is_name || alone { CheckState::Failed } else { CheckState::Warning };
+            Some(CheckReport::new(check, state, format!("{seed} refuses this node: {reason}"), hint))
+        }
+        JoinOutcome::Unreachable(reason) => {
+            // If others are up, this node needs the seed only after a network partition.
+            let state = if alone { CheckState::Failed } else { CheckState::Warning };
+            Some(CheckReport::new("seeds", state, format!("{seed} does not respond: {reason}"), UNREACHABLE_SEED_HINT))
+        }
+    }
+}
+
+/// A node that responded with a certificate that this node refuses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UntrustedNode {
+    /// Its name, if it is a member.
+    member: Option<String>,
+    /// Its address, or else the seed.
+    at: String,
+    refused: RefusedCertificate,
+}
+
+impl UntrustedNode {
+    /// Lists each node once, even if several seeds resolve to it. `down`: names of down members by QUIC address.
+    pub(super) fn find(join_attempts: &[JoinAttempt], down: &BTreeMap<SocketAddr, String>) -> Vec<Self> {
+        let mut found = BTreeMap::new();
+        for JoinAttempt { seed, address, outcome, .. } in join_attempts {
+            if let JoinOutcome::Untrusted(refused) = outcome {
+                let member = address.and_then(|address| down.get(&address)).cloned();
+                let at = address.map_or_else(|| seed.clone(), |address| address.to_string());
+                found.entry(at.clone()).or_insert(Self { member, at, refused: refused.clone() });
+            }
+        }
+        found.into_values().collect()
+    }
+
+    fn report(&self, alone: bool) -> CheckReport {
+        let Self { member, at, refused } = self;
+        let node = member.as_ref().map_or_else(|| at.clone(), |name| format!("{name} ({at})"));
+        let renew = "renew it: `starling ca issue --force`, then `starling reload` on that host";
+        let (state, found, hint) = match refused.reason {
+            Refusal::Expired => {
+                let hint = format!("{renew}; if it is valid, set the clock of this host");
+                (CheckState::Warning, format!("the certificate of {node} has expired"), hint)
+            }
+            Refusal::NotYetValid => {
+                let hint = "set the clocks of both hosts: run a time service such as chrony on every host".to_owned();
+                (CheckState::Warning, format!("the certificate of {node} is not valid yet"), hint)
+            }
+            Refusal::UnknownIssuer | Refusal::WrongTrustDomain => {
+                let state = if alone { CheckState::Failed } else { CheckState::Warning };
+                let hint = "were both identities made by the same `starling ca init`? is mesh.seeds right?".to_owned();
+                (state, format!("{node} has the certificate of another mesh"), hint)
+            }
+            _ => {
+                let found = format!("the certificate of {node} cannot be used: {}", refused.detail);
+                (CheckState::Warning, found, renew.to_owned())
+            }
+        };
+        let (check, end) = if member.is_some() { ("members", ", so that it counts as down") } else { ("seeds", "") };
+        CheckReport::new(check, state, found + end, hint)
+    }
+}
+
+/// A service that requests of this node cannot reach, and why.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UnavailableService {
+    pub(super) service: ServiceName,
+    pub(super) reason: String,
+}
+
+/// Only a warning, because the cause may be on other nodes.
+fn endpoints(unavailable: &[UnavailableService], known: usize) -> CheckReport {
+    if unavailable.is_empty() {
+        return CheckReport::ok("endpoints", format!("each of {known} services has a usable endpoint"));
+    }
+    let names: Vec<String> = unavailable.iter().map(|one| format!("{} ({})", one.service, one.reason)).collect();
+    let found = format!("services without a usable endpoint: {}", list(&names));
+    let hint = "`starling why SERVICE` shows details; start the program or the agent on the nodes that are named, or see the program's log";
+    CheckReport::warning("endpoints", found, hint)
+}
+
+/// Checks for conflicting or unreadable documents, and for tokens that several hosts used. `is_relevant` selects the
+/// documents whose conflicts matter.
+pub(super) fn documents(
+    (store, lost): (&Store, &[LostVersion]),
+    is_relevant: impl Fn(&DocumentName) -> bool,
+    policies: &Policies,
+    tokens: &[TokenReport],
+) -> Vec<CheckReport> {
+    let lost = lost.iter().filter(|one| is_relevant(&one.name));
+    let lost: Vec<String> = lost.map(|one| format!("{} (revision {})", one.name, one.revision)).collect();
+    let mesh = (store.mesh_conflicts() > 0).then(|| MeshDocument::name().to_string());
+    let conflicts = store.conflicts().map(|found| found.document.name());
+    let conflicts = conflicts.filter(|name| is_relevant(name)).map(ToString::to_string);
+    let conflicts: Vec<String> = mesh.into_iter().chain(conflicts).collect();
+    let unread =
+        policies.unreadable().map(|(policy, problem)| format!("{}/{}: {problem}", policy.namespace, policy.name));
+    let unread: Vec<String> = unread.collect();
+    let mut used: BTreeMap<NodeId, Vec<&TokenReport>> = BTreeMap::new();
+    for token in tokens {
+        used.entry(token.token).or_default().push(token);
+    }
+    // Nodes of one token have distinct names, unless two enrollers admitted both during a network partition.
+    let twice = used
+        .values()
+        .filter(|uses| uses.windows(2).any(|pair| pair[0].node == pair[1].node && pair[0].id != pair[1].id));
+    let twice: Vec<String> = twice
+        .map(|uses| {
+            let ids: Vec<_> = uses.iter().map(|one| one.id.to_string()).collect();
+            format!("{} (ids {})", uses[0].node, ids.join(", "))
+        })
+        .collect();
+    let line = |check: &str, state, what: &str, names: &[String], hint: &str| {
+        (!names.is_empty()).then(|| CheckReport::new(check, state, format!("{what} {}", list(names)), hint))
+    };
+    let conflict_hint = "`starling get KIND -o yaml` shows the version in effect; apply the correct one. For the Mesh document, any `starling admin` command resolves the conflict";
+    let unread_hint =
+        "upgrade this host, or apply a corrected policy: until then it denies all requests that the policy might match";
+    let lost_hint = "another version was signed at the same time; apply yours again if it is still correct";
+    let lines = [
+        line("documents", CheckState::Warning, "administrators contradict each other about", &conflicts, conflict_hint),
+        line("documents", CheckState::Warning, "lost to another version of the same key:", &lost, lost_hint),
+        line("documents", CheckState::Failed, "this version cannot read all of", &unread, unread_hint),
+        line(
+            "tokens",
+            CheckState::Failed,
+            "two hosts joined with one token:",
+            &twice,
+            "revoke the wrong one: `starling revoke ID`",
+        ),
+    ];
+    lines.into_iter().flatten().collect()
+}
+
+/// Joins the first five names, and counts the rest.
+pub(super) fn list(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(SHOWN) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use starling_transport::edge::CertificateFile;
+
+    use super::*;
+    use crate::certificates::Kind;
+
+    fn certificate(left: Duration) -> Certificate {
+        let (not_before, not_after) = (SystemTime::UNIX_EPOCH, SystemTime::now() + left);
+        Certificate::new(Kind::Node, CertificateFile { path: "node.crt".into(), not_before, not_after })
+    }
+
+    fn facts() -> Facts {
+        Facts {
+            live: Ok(()),
+            ready: Ok(()),
+            faults: Faults::default(),
+            certificates: vec![certificate(Duration::from_hours(90 * 24))],
+            members: MemberCounts { listed: 3, up: 0, down: Vec::new() },
+            diagnostics: Vec::new(),
+            alone: false,
+            join_attempts: Vec::new(),
+            untrusted: Vec::new(),
+            unavailable: Vec::new(),
+            known: 2,
+            offered: 2,
+            refusing: Vec::new(),
+            non_http_services: Vec::new(),
+            fd_limit: None,
+            gossip: SocketAddr::from(([10, 0, 0, 1], 7946)),
+            by_tcp: Vec::new(),
+            classical: Vec::new(),
+            access_log: None,
+            connectivity: ConnectivityReport {
+                own: connectivity::tests::own(5, 7947),
+                keys: Vec::new(),
+                up: 0,
+                members: Vec::new(),
+            },
+        }
+    }
+
+    #[test]
+    fn healthy_node_passes_all_checks_without_hints() {
+        let reports = evaluate(&facts());
+        assert!(reports.iter().all(|report| report.state == CheckState::Ok && report.hint.is_empty()), "{reports:?}");
+        for check in ["loop", "ready", "certificate", "disk", "queues", "names", "members", "gossip", "clock", "keys"] {
+            assert!(reports.iter().any(|report| report.check == check), "{check}: {reports:?}");
+        }
+    }
+
+    /// Injects a fault.
+    type Fault = fn(&mut Facts);
+
+    #[test]
+    fn each_fault_is_reported_with_a_hint() {
+        let diagnostic = |kind, text: &str| Diagnostic { kind, text: text.to_owned(), count: 3, last: Instant::now() };
+        let cases: [(&str, CheckState, &str, Fault); 16] = [
+            ("seeds", CheckState::Failed, "this node is alone", |facts| facts.alone = true),
+            ("capture", CheckState::Failed, "looped 3 of", |facts| facts.faults.looped = 3),
+            ("loop", CheckState::Failed, "blocked", |facts| facts.live = Err("it is blocked".to_owned())),
+            ("loop", CheckState::Warning, "2 times in the last 10 minutes, 3.5 s", |facts| {
+                facts.faults = Faults { stalls: 2, stalled_ms: 3_500, ..Faults::default() };
+            }),
+            ("loop", CheckState::Warning, "1 times", |facts| facts.faults.pauses = 1),
+            ("ready", CheckState::Failed, "no seed", |facts| facts.ready = Err("no seed has answered".to_owned())),
+            ("certificate", CheckState::Failed, "has expired", |facts| {
+                facts.certificates = vec![certificate(Duration::ZERO)];
+            }),
+            ("certificate", CheckState::Warning, "node.crt ends in 12 days", |facts| {
+                facts.certificates.push(certificate(Duration::from_hours(12 * 24 + 1)));
+            }),
+            ("disk", CheckState::Failed, "4 writes", |facts| facts.faults.writes_failed = 4),
+            ("access-log", CheckState::Warning, "No space left on device", |facts| {
+                facts.access_log = Some("/var/log/access.log: No space left on device".to_owned());
+            }),
+            ("queues", CheckState::Warning, "5 commands", |facts| facts.faults.commands_dropped = 5),
+            ("quic", CheckState::Failed, "none of the 2 other members was probed", |facts| facts.members.up = 2),
+            ("services", CheckState::Warning, "1 of 2 offered here refuse connections: web at", |facts| {
+                facts.refusing.push("web at 127.0.0.1:8080".to_owned());
+            }),
+            ("carrier", CheckState::Warning, "1 members are reached over TCP only: web-3", |facts| {
+                facts.by_tcp.push("web-3".to_owned());
+            }),
+            ("handshake", CheckState::Ok, "X25519 on connections of older versions: web-3", |facts| {
+                facts.classical.push("web-3".to_owned());
+            }),
+            ("members", CheckState::Warning, "1 of 3 down: web-3", |facts| {
+                facts.members.down.push("web-3".to_owned());
+            }),
+        ];
+        let assert_reported = |facts: &Facts, check: &str, state, text: &str| {
+            let reports = evaluate(facts);
+            let matches =
+                |report: &&CheckReport| report.check == check && report.state == state && report.found.contains(text);
+            let found = reports.iter().find(matches);
+            assert!(found.is_some_and(|report| !report.hint.is_empty()), "{check} {text}: {reports:#?}");
+        };
+        for (check, state, text, inject) in cases {
+            let mut facts = facts();
+            inject(&mut facts);
+            assert_reported(&facts, check, state, text);
+        }
+        for (kind, check, state) in [
+            (DiagnosticKind::DuplicateName, "names", CheckState::Failed),
+            (DiagnosticKind::DuplicateKey, "names", CheckState::Failed),
+            (DiagnosticKind::MemberLimit, "members", CheckState::Failed),
+            (DiagnosticKind::GenerationTooLow, "clock", CheckState::Warning),
+            (DiagnosticKind::JoinRefused, "joins", CheckState::Warning),
+            (DiagnosticKind::ProtocolViolation, "members", CheckState::Failed),
+        ] {
+            let facts = Facts { diagnostics: vec![diagnostic(kind, "it is so")], ..facts() };
+            assert_reported(&facts, check, state, "it is so (3 times)");
+        }
+    }
+
+    fn attempt(port: u16, outcome: JoinOutcome) -> JoinAttempt {
+        let address = std::net::SocketAddr::from(([10, 0, 0, 1], port));
+        JoinAttempt { seed: address.to_string(), address: Some(address), outcome, at: Instant::now() }
+    }
+
+    #[test]
+    fn each_refusing_or_unreachable_seed_is_reported_with_its_reason() {
+        let admitted = attempt(1, JoinOutcome::Admitted);
+        let unreachable = attempt(2, JoinOutcome::Unreachable("no response within 1000 ms".to_owned()));
+        let refused = attempt(3, JoinOutcome::Refused("two nodes with one name: b".to_owned()));
+        let states = |join_attempts: &[JoinAttempt], alone| {
+            seeds(join_attempts, alone).iter().map(|line| (line.state, line.found.clone())).collect::<Vec<_>>()
+        };
+        assert_eq!(states(std::slice::from_ref(&admitted), false)[0].0, CheckState::Ok);
+        assert_eq!(states(&[], true)[0].0, CheckState::Failed);
+        let lines = states(&[admitted, unreachable.clone(), refused], false);
+        assert_eq!(lines.len(), 2);
+        assert_eq!(lines[0].0, CheckState::Warning);
+        assert!(lines[0].1.starts_with("10.0.0.1:2 does not respond: no response"), "{lines:?}");
+        assert_eq!(lines[1].0, CheckState::Failed);
+        assert!(lines[1].1.contains("refuses this node: two nodes with one name"), "{lines:?}");
+        assert!(states(&[unreachable], true)[0].1.ends_with("this node is alone"));
+        let expired = attempt(3, JoinOutcome::Refused("invalid peer certificate: Expired".to_owned()));
+        assert_eq!(states(std::slice::from_ref(&expired), true)[0].0, CheckState::Failed);
+        assert_eq!(states(std::slice::from_ref(&expired), false)[0].0, CheckState::Warning);
+        assert!(seeds(&[expired], false)[0].hint.starts_with("renew the certificate of this node"));
+    }
+
+    #[test]
+    fn node_with_expired_certificate_is_reported_once_with_a_hint() {
+        let at = SocketAddr::from(([10, 0, 0, 2], 7947));
+        let refused = |reason| RefusedCertificate { reason, detail: "it is so".to_owned() };
+        let attempt =
+            |seed: &str, outcome| JoinAttempt { seed: seed.to_owned(), address: Some(at), outcome, at: Instant::now() };
+        let lines = |reason, down: &BTreeMap<SocketAddr, String>| {
+            let outcome = JoinOutcome::Untrusted(refused(reason));
+            let join_attempts = [attempt("dns:seeds:7947", outcome.clone()), attempt("10.0.0.2:7947", outcome)];
+            UntrustedNode::find(&join_attempts, down).iter().map(|node| node.report(true)).collect::<Vec<_>>()
+        };
+        let ended = lines(Refusal::Expired, &BTreeMap::from([(at, "b".to_owned())]));
+        let [line] = &ended[..] else { panic!("{ended:?}") };
+        assert_eq!((line.check.as_str(), line.state), ("members", CheckState::Warning));
+        assert_eq!(line.found, "the certificate of b (10.0.0.2:7947) has expired, so that it counts as down");
+        assert!(line.hint.contains("starling ca issue --force"), "{line:?}");
+        let other_mesh = &lines(Refusal::UnknownIssuer, &BTreeMap::new())[0];
+        assert_eq!((other_mesh.check.as_str(), other_mesh.state), ("seeds", CheckState::Failed));
+        assert_eq!(other_mesh.found, "10.0.0.2:7947 has the certificate of another mesh");
+        assert!(other_mesh.hint.contains("starling ca init"), "{other_mesh:?}");
+    }
+
+    #[test]
+    fn services_without_a_usable_endpoint_are_named_with_the_reason() {
+        assert_eq!(endpoints(&[], 3).state, CheckState::Ok);
+        let orders = UnavailableService { service: "orders".parse().unwrap(), reason: "b is unhealthy".to_owned() };
+        let line = endpoints(&[orders], 3);
+        assert_eq!(line.state, CheckState::Warning);
+        assert_eq!(line.found, "services without a usable endpoint: orders (b is unhealthy)");
+    }
+
+    #[test]
+    fn token_used_by_two_hosts_is_reported_with_both_ids() {
+        let store = Store::new("demo.example".parse().unwrap(), Vec::new(), None);
+        let one = |token: u8, node: &str, id: u8| TokenReport {
+            token: NodeId::from_bytes([token; 16]),
+            node: node.to_owned(),
+            id: NodeId::from_bytes([id; 16]),
+            expires: jiff::Timestamp::MAX,
+            signer: String::new(),
+        };
+        let check = |tokens: &[TokenReport]| documents((&store, &[]), |_| true, &Policies::default(), tokens);
+        assert!(check(&[one(1, "web-1", 1), one(1, "web-2", 2), one(2, "web-1", 3)]).is_empty());
+        let found = check(&[one(1, "web-1", 1), one(1, "web-1", 2)]);
+        assert!(found.len() == 1 && found[0].found.contains("web-1 (ids 0101"), "{found:?}");
+    }
+}

@@ -1,0 +1,276 @@
+//! Starts the data plane: the state of the proxy, and the shard threads that serve requests. Returns their free memory
+//! to the system after a burst.
+
+use std::fs;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use starling_config::{Config, Egress, Service};
+use starling_gossip::{Member, State, View};
+use starling_host::dns::VirtualIpTable;
+use starling_host::fd_limit;
+use starling_membership::{EnrollmentServer, Membership};
+use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName};
+use starling_proxy::inbound::{Application, EndpointSettings, LocalInstance, LocalServices};
+use starling_proxy::outbound::{Attestor, PassthroughCounts};
+use starling_proxy::shard::{
+    self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
+};
+use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState};
+use starling_routing::Clusters;
+use starling_telemetry::Telemetry;
+use starling_transport::edge::EdgeClient;
+use starling_transport::{ConnectionPool, IdentityStore, Incoming, Limits, Tls, drain};
+use tokio::sync::mpsc::{self, Sender};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::bind::BoundSockets;
+
+const MAX_QUEUED_UDP_SOCKETS: usize = 1024;
+/// A reload waits if a shard's queue is full.
+const MAX_QUEUED_LISTENERS: usize = 64;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Growth of the resident memory that justifies another release.
+const MIN_GROWTH_KB: u64 = 32 << 10;
+
+/// The shard threads, and the channels to them.
+#[derive(Default)]
+pub(crate) struct Shards {
+    pub(crate) threads: Vec<JoinHandle<()>>,
+    pub(crate) pools: Vec<ConnectionPool>,
+    /// Channels for connections that were accepted on virtual IPs.
+    pub(crate) vip_senders: Vec<Sender<VipConnection>>,
+    /// Channels for new UDP sockets.
+    pub(crate) udp_senders: Vec<Sender<UdpSocketConfig>>,
+    /// Channels for listeners that a reload adds.
+    pub(crate) listener_senders: Vec<Sender<BoundListener>>,
+}
+
+impl Shards {
+    /// Starts one thread per shard.
+    pub(crate) fn start(
+        config: &Config,
+        bound: &mut BoundSockets,
+        proxy: &Arc<ProxyState>,
+        tls: &Tls,
+        (membership, enrollment): (&Membership, &Arc<EnrollmentServer>),
+        stop: &CancellationToken,
+    ) -> Result<Self, ShardError> {
+        let mut started = Self::default();
+        let directory = follow_directory(membership.subscribe());
+        let max_connections = fd_limit::connections_per_shard(config.node.shards.get());
+        for (index, sockets) in bound.take_shards().into_iter().enumerate() {
+            let (vip_sender, vips) = mpsc::channel(fd_limit::max_waiting(config.node.shards.get()));
+            started.vip_senders.push(vip_sender);
+            let (udp_sender, new_udp) = mpsc::channel(MAX_QUEUED_UDP_SOCKETS);
+            started.udp_senders.push(udp_sender);
+            let (listener, new_listeners) = mpsc::channel(MAX_QUEUED_LISTENERS);
+            started.listener_senders.push(listener);
+            let (thread, pool) = shard::start(ShardConfig {
+                index,
+                max_connections,
+                state: Arc::clone(proxy),
+                tls: tls.clone(),
+                limits: Limits { mode: config.mesh.carriers, ..Limits::default() },
+                quic: sockets.quic,
+                local: config.mesh.bind,
+                listeners: sockets.listeners,
+                new_listeners,
+                vips,
+                udp: sockets.udp,
+                new_udp,
+                directory: directory.clone(),
+                events: events(membership, enrollment),
+                stop: stop.clone(),
+            })?;
+            started.threads.push(thread);
+            started.pools.push(pool);
+        }
+        Ok(started)
+    }
+}
+
+/// Callbacks from the shards to the membership.
+fn events(membership: &Membership, enrollment: &Arc<EnrollmentServer>) -> MembershipEvents {
+    let (control, connections, enrollment) = (membership.clone(), membership.clone(), Arc::clone(enrollment));
+    MembershipEvents {
+        on_connection: Box::new(move |incoming| match incoming {
+            Incoming::Control(connection) | Incoming::Data(connection) => control.serve_control(connection),
+            Incoming::Enroll(connection) => enrollment.serve(connection),
+        }),
+        on_link: Box::new(move |node, is_up| connections.on_data_connection(node, is_up)),
+    }
+}
+
+/// Converts each membership view into the directory of the proxy. Ignores views that only change the load of members.
+fn follow_directory(mut views: watch::Receiver<Arc<View>>) -> watch::Receiver<Arc<ServiceDirectory>> {
+    let mut view = Arc::clone(&views.borrow_and_update());
+    let (sender, directory) = watch::channel(Arc::new(directory(&view)));
+    tokio::spawn(async move {
+        while views.changed().await.is_ok() {
+            let newer = Arc::clone(&views.borrow_and_update());
+            if newer.has_other_members(&view) || !Arc::ptr_eq(&newer.services, &view.services) {
+                sender.send_replace(Arc::new(self::directory(&newer)));
+            }
+            view = newer;
+        }
+    });
+    directory
+}
+
+fn directory(view: &View) -> ServiceDirectory {
+    let node = |member: &Member| NodeStatus {
+        spiffe: member.spiffe.clone(),
+        generation: member.generation,
+        liveness: match member.state {
+            State::Alive => Liveness::Up,
+            State::Suspect => Liveness::Suspect,
+            State::Down | State::Left => Liveness::Down,
+        },
+    };
+    ServiceDirectory {
+        nodes: view.members.iter().map(|(id, member)| (*id, node(member))).collect(),
+        services: Arc::clone(&view.services),
+    }
+}
+
+pub(crate) fn proxy_state(
+    config: &Config,
+    egresses: Vec<(Egress, Option<EdgeClient>)>,
+    identity: &IdentityStore,
+    membership: &Membership,
+    vips: &Arc<VirtualIpTable>,
+    telemetry: &Arc<Telemetry>,
+    drain: drain::DrainWatch,
+) -> ProxyState {
+    let services = config.services.iter().map(service_instance);
+    let outside = egresses.into_iter().map(|(egress, tls)| egress_instance(&egress, tls));
+    let passthrough_counts = Arc::new(PassthroughCounts::default());
+    telemetry.on_render({
+        let passthrough_counts = Arc::clone(&passthrough_counts);
+        move || passthrough_counts.publish()
+    });
+    let clusters = Clusters::new(Instant::now()).in_zone(&config.node.zone).with_routes(config.routes.clone());
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    ProxyState {
+        identity: identity.clone(),
+        attestor: ArcSwap::from_pointee(Attestor::new(config)),
+        unknown: ArcSwap::from_pointee(config.capture.unknown),
+        passthrough_counts,
+        suffix: config.dns.suffix.clone(),
+        defaults: ArcSwap::from_pointee(config.defaults.clone()),
+        limits: ArcSwap::from_pointee(config.limits.clone()),
+        local_services: LocalServices::new(services.chain(outside)),
+        start_gate: Arc::default(),
+        gone: parking_lot::Mutex::default(),
+        context_propagation: Arc::default(),
+        expected: ArcSwap::from_pointee(expected_services(config)),
+        clusters: ArcSwap::from_pointee(clusters.rebuild(&membership.view().load().services, Instant::now())),
+        services: watch::Sender::default(),
+        started: Instant::now(),
+        vips: Arc::clone(vips),
+        telemetry: Arc::clone(telemetry),
+        drain,
+        downstream_retries: DownstreamRetries::default(),
+        handovers: Arc::default(),
+        bulk_predictor: Arc::default(),
+        non_http_clients: NonHttpClients::default(),
+        // Only needs to differ between starts.
+        epoch: u32::try_from(now.as_secs() & u64::from(u32::MAX)).unwrap_or(0),
+    }
+}
+
+/// The instance behind a `[[service]]`.
+pub(crate) fn service_instance(service: &Service) -> LocalInstance {
+    let application = Application::local(service.address);
+    let mut instance = LocalInstance::new(service.name.clone(), 0, application, service.protocol, service.port);
+    instance.labels.clone_from(&service.labels);
+    if let Some(split_by) = &service.split_by {
+        instance.labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
+    }
+    instance = instance.with_limit(service.limit);
+    instance.health.clone_from(&service.health);
+    instance.settings = EndpointSettings { weight: service.weight, tier: service.tier, route: service.route.clone() };
+    instance
+}
+
+/// The host behind an `[[egress]]`.
+pub(crate) fn egress_instance(egress: &Egress, tls: Option<EdgeClient>) -> LocalInstance {
+    let application = Application::external(&egress.address.host, egress.address.port, tls, &egress.authority());
+    let mut instance = LocalInstance::new(egress.name.clone(), 0, application, egress.protocol, egress.port);
+    instance = instance.with_limit(egress.limit);
+    instance.settings = EndpointSettings { weight: egress.weight, tier: egress.tier, route: egress.route.clone() };
+    instance
+}
+
+/// The services that listeners and ingresses lead to.
+pub(crate) fn expected_services(config: &Config) -> Vec<ServiceName> {
+    let of_listeners = config.listeners.iter().map(|listener| listener.service.clone());
+    let of_ingresses = config.ingresses.iter();
+    let of_ingresses =
+        of_ingresses.flat_map(|ingress| ingress.routes.iter().map(|route| &route.service).chain(&ingress.service));
+    of_listeners.chain(of_ingresses.cloned()).collect()
+}
+
+/// Decides when to release memory. A release locks the heaps, so it must be rare and wait for the end of a burst.
+#[derive(Debug, Default)]
+struct ReleaseSchedule {
+    /// Minimum resident memory since the last release, in kB.
+    least: Option<u64>,
+    last: u64,
+}
+
+impl ReleaseSchedule {
+    fn is_due(&mut self, resident: u64) -> bool {
+        let least = self.least.map_or(resident, |least| least.min(resident));
+        let has_settled = resident <= self.last;
+        (self.least, self.last) = (Some(least), resident);
+        has_settled && resident > least + MIN_GROWTH_KB
+    }
+
+    fn on_released(&mut self, resident: u64) {
+        (self.least, self.last) = (Some(resident), resident);
+    }
+}
+
+/// Returns free memory to the system after a burst, such as many slow clients. Runs until `stop`.
+pub(crate) async fn release_free_memory(stop: CancellationToken) {
+    let mut schedule = ReleaseSchedule::default();
+    while stop.run_until_cancelled(tokio::time::sleep(MEMORY_CHECK_INTERVAL)).await.is_some() {
+        let Some(resident) = resident_kb() else { return };
+        if schedule.is_due(resident) {
+            let _ = tokio::task::spawn_blocking(starling_host::memory::release_free_memory).await;
+            let after = resident_kb().unwrap_or(resident);
+            tracing::debug!(before = resident, after, "returned free memory to the system, in kB");
+            schedule.on_released(after);
+        }
+    }
+}
+
+/// `VmRSS`, in kB.
+fn resident_kb() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.trim().strip_suffix(" kB")?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_released_once_after_a_burst() {
+        let mut schedule = ReleaseSchedule::default();
+        let due: Vec<_> = [20, 21, 300, 500, 500].map(|mib| schedule.is_due(mib << 10)).into();
+        assert_eq!(due, [false, false, false, false, true]);
+        schedule.on_released(400 << 10);
+        // The rest is in use.
+        assert!(![400, 410, 410, 405].into_iter().any(|mib| schedule.is_due(mib << 10)));
+        // Usage drops, and another burst follows.
+        assert!(![50, 50, 100].into_iter().any(|mib| schedule.is_due(mib << 10)));
+        assert!(schedule.is_due(100 << 10));
+    }
+}

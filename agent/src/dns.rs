@@ -1,0 +1,226 @@
+//! The DNS servers for the programs of this host and of each captured network namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
+
+use starling_admin::ListenerReport;
+use starling_config::{Config, ConfigError, Listen, Listener, Loaded};
+use starling_host::capture::{self, Registrar};
+use starling_host::dns::{
+    DnsCounts, DnsServer, LeadsIntoMesh, ListenerRequest, OnDemandListeners, RebindingGuard, Upstreams, VirtualIpTable,
+    Zone,
+};
+use starling_host::fd_store::FdStore;
+use starling_host::listen_hint::listen_hint;
+use starling_proto::Protocol;
+use starling_proxy::shard::{UdpSocketConfig, VipConnection};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::bind::BoundSockets;
+use crate::listeners::{BOUND, problem};
+use crate::state::State;
+use crate::traffic_capture::{self, RESOLV_CONF};
+use crate::vips::Vips;
+
+const DNS_PORT: u16 = 53;
+/// Time from the first response of a member until the services of all members are known.
+const CATALOG_SYNC_TIME: Duration = Duration::from_secs(1);
+
+/// DNS servers that are bound and not running yet.
+pub(crate) struct DnsServers {
+    servers: Vec<DnsServer>,
+    on_demand: Arc<OnDemandListeners>,
+    requests: mpsc::Receiver<ListenerRequest>,
+    /// Whether queries for all DNS servers of the host are redirected here.
+    intercepts: Arc<AtomicBool>,
+    /// Listeners on virtual IPs, inherited from the previous process.
+    inherited: BTreeMap<SocketAddrV4, TcpListener>,
+    /// `dns.listen` is off.
+    is_off: bool,
+    /// The server for this host's programs is bound; with `has_ipv6` also on `::1`.
+    is_bound: bool,
+    has_ipv6: bool,
+    /// Domains outside the mesh that may resolve to virtual IPs.
+    private_domains: Vec<String>,
+    /// The `starling capture install` command for this agent.
+    install: String,
+}
+
+impl DnsServers {
+    pub(crate) async fn bind(
+        bound: &mut BoundSockets,
+        loaded: &Loaded,
+        vips: &Arc<VirtualIpTable>,
+    ) -> Result<Self, ConfigError> {
+        let (on_demand, requests) = OnDemandListeners::new();
+        let intercepts = Arc::default();
+        let mut dns = Self {
+            servers: Vec::new(),
+            on_demand,
+            requests,
+            intercepts,
+            inherited: bound.inherited_fds.take_virtual_ip_listeners(bound.vip_range),
+            is_off: false,
+            is_bound: false,
+            has_ipv6: false,
+            private_domains: loaded.config.dns.private_domains.clone(),
+            install: traffic_capture::install_command(loaded),
+        };
+        let Some(Listen { address, explicit }) = loaded.config.dns.listen else {
+            return Ok(Self { is_off: true, ..dns });
+        };
+        let key = loaded.key("dns.listen");
+        let zone = Zone::try_new(&loaded.config.dns.suffix, Arc::clone(vips))
+            .map_err(|error| problem(&loaded.key("dns.suffix"), error.to_string(), "leave it out for \"mesh\""))?;
+        vips.set_complete(false);
+        if address.port() == DNS_PORT {
+            vips.assume_uses(SystemTime::now());
+        }
+        for namespace in &mut bound.namespaces {
+            for (tcp, udp) in std::mem::take(&mut namespace.dns) {
+                let upstreams = Upstreams::of_host(Path::new(RESOLV_CONF), bound.vip_range);
+                let server = DnsServer::of_sockets(tcp, udp, zone.clone(), upstreams);
+                let path = namespace.netns.path().display();
+                dns.servers.push(server.map_err(|error| problem(&key, format!("within '{path}': {error}"), ""))?);
+            }
+        }
+        let report = |state: String| ListenerReport { name: "dns.listen".to_owned(), address, state };
+        let mut ports = BTreeSet::new();
+        match dns.bind_server(bound, address, &zone).await {
+            Ok(server) => {
+                bound.reports.push(report(BOUND.to_owned()));
+                dns.servers.push(server);
+                ports.insert(address.port());
+            }
+            Err(error) if explicit => {
+                let cause = format!("cannot listen on {address}: {error}");
+                return Err(problem(&key, cause, listen_hint(address, &error)));
+            }
+            Err(error) => {
+                tracing::warn!(%address, %error, "dns.listen is disabled: its default address is not available");
+                bound.reports.push(report(error.to_string()));
+            }
+        }
+        if address.is_ipv4() {
+            // Like connections, queries are redirected to a port that no unprivileged program can bind.
+            let reserved = capture::reserved_port(address.port(), capture::DNS_PORT);
+            if !ports.contains(&reserved) {
+                let server = dns.bind_server(bound, (Ipv4Addr::LOCALHOST, reserved).into(), &zone).await;
+                ports.extend(server.is_ok().then_some(reserved));
+                dns.servers.extend(server);
+            }
+            // Queries for an IPv6 server are redirected to `::1`, if the host has IPv6.
+            for port in &ports {
+                let ipv6 = dns.bind_server(bound, (Ipv6Addr::LOCALHOST, *port).into(), &zone).await;
+                dns.has_ipv6 = ipv6.is_ok();
+                dns.servers.extend(ipv6);
+            }
+            register_ports(bound, &loaded.config, ports.contains(&reserved), ports.contains(&address.port()));
+        }
+        dns.is_bound = !ports.is_empty();
+        Ok(dns)
+    }
+
+    async fn bind_server(
+        &self,
+        bound: &mut BoundSockets,
+        address: SocketAddr,
+        zone: &Zone,
+    ) -> std::io::Result<DnsServer> {
+        let upstreams = Upstreams::system(Path::new(RESOLV_CONF), bound.vip_range).with_redirect_flag(&self.intercepts);
+        let zone = zone.clone();
+        let server =
+            match (bound.inherited_fds.take_listeners(address).pop(), bound.inherited_fds.take_udp_socket(address)) {
+                (Some(tcp), Some(udp)) => DnsServer::of_sockets(tcp, udp, zone, upstreams),
+                other => {
+                    // A single inherited socket had another purpose, and would block the address.
+                    drop(other);
+                    DnsServer::bind(address, zone, upstreams).await
+                }
+            }?;
+        let (tcp, udp) = server.sockets();
+        FdStore::keep(iter::once((address, tcp)));
+        FdStore::keep(iter::once((address, udp)));
+        Ok(server.with_openings(Arc::clone(&self.on_demand)))
+    }
+
+    /// Starts the DNS servers and the listeners on virtual IPs.
+    pub(crate) fn serve(
+        self,
+        state: &Arc<State>,
+        tcp: Vec<mpsc::Sender<VipConnection>>,
+        udp: Vec<mpsc::Sender<UdpSocketConfig>>,
+        stop: &CancellationToken,
+    ) {
+        let (proxy, status) = (&state.proxy, &state.capture);
+        status.set_install_command(self.install);
+        let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
+        tokio::spawn(
+            Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited).serve(self.requests),
+        );
+        tokio::spawn(mark_complete(Arc::clone(state)));
+        tokio::spawn(Arc::clone(status).monitor_lookups());
+        if self.is_bound {
+            tokio::spawn(Arc::clone(status).intercept_dns(self.intercepts, self.has_ipv6));
+        }
+        let counts: Vec<_> = self.servers.iter().map(DnsServer::counts).collect();
+        // A weak reference avoids a cycle: the state owns the telemetry.
+        let state = Arc::downgrade(state);
+        proxy.telemetry.with(traffic_capture::describe_capture_metrics);
+        proxy.telemetry.on_render(move || {
+            DnsCounts::publish(&counts.iter().map(|counts| &**counts));
+            if let Some(state) = state.upgrade() {
+                state.capture.publish(&state.listener_reports());
+            }
+        });
+        for server in self.servers {
+            tokio::spawn(server.with_guard(Arc::clone(&guard)).run(stop.clone()));
+        }
+    }
+}
+
+/// Until the node has joined, an unknown name may still be a service.
+async fn mark_complete(state: Arc<State>) {
+    state.ready().await;
+    if state.has_other_seeds() {
+        tokio::time::sleep(CATALOG_SYNC_TIME).await;
+    }
+    state.proxy.vips.set_complete(true);
+}
+
+/// Tests whether a local address leads into the mesh: a virtual IP, or the address of a `[[listener]]`.
+fn leads_into_mesh(state: &Arc<State>) -> LeadsIntoMesh {
+    let (range, state) = (state.proxy.vips.range(), Arc::downgrade(state));
+    Box::new(move |address| {
+        let is_listener = |listener: &Listener| {
+            let ip = listener.address.ip();
+            !matches!(listener.protocol, Some(Protocol::Tcp | Protocol::Udp)) && (ip == address || ip.is_unspecified())
+        };
+        matches!(address, IpAddr::V4(address) if range.contains(address))
+            || (address.is_loopback()
+                && state.upgrade().is_some_and(|state| state.config.load().listeners.iter().any(is_listener)))
+    })
+}
+
+/// Redirects traffic to the configured ports where the reserved ports are not available.
+fn register_ports(bound: &BoundSockets, config: &Config, has_reserved_dns: bool, has_configured_dns: bool) {
+    let Some(listen) = config.capture.listen.map(|listen| listen.address) else { return };
+    let mut registrars = Vec::new();
+    if !(has_reserved_dns && bound.captures_reserved) && has_configured_dns && bound.is_bound(listen) {
+        registrars.push(Registrar::open(bound.vip_range));
+    }
+    for namespace in bound.namespaces.iter().filter(|namespace| !namespace.is_reserved) {
+        let range = bound.vip_range;
+        registrars.push(namespace.netns.run(move || Registrar::open(range)).and_then(|registrar| registrar));
+    }
+    let registrars: Vec<_> = registrars.into_iter().flatten().collect();
+    if !registrars.is_empty() {
+        tokio::spawn(traffic_capture::keep_configured_ports(registrars, listen.port()));
+    }
+}

@@ -1,0 +1,177 @@
+//! Health checks of the local programs behind this node's services.
+//!
+//! Refused connections show that a program is down. Configured checks detect more failures, and sooner. Each change is
+//! published to the mesh.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_config::Probe;
+use starling_membership::{Membership, MembershipError};
+use starling_proto::{CHECK_FAILS_LABEL, Protocol};
+use starling_proxy::ProxyState;
+use starling_proxy::inbound::health_check::{self, HealthCheckError};
+use starling_proxy::inbound::{LocalInstance, Resolver};
+use starling_routing::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Interval of reading the count of refused connections. Peers should learn of a failure within a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+struct WatchedInstance {
+    instance: Arc<LocalInstance>,
+    health: HealthChecker,
+    /// Why the last check failed; empty if it passed.
+    reason: String,
+    /// The program reported in the last check that it is unhealthy.
+    responds: bool,
+}
+
+struct CheckResult {
+    /// The result is ignored if a reload has replaced the instance.
+    instance: Arc<LocalInstance>,
+    number: u32,
+    result: Result<(), HealthCheckError>,
+}
+
+/// Watches all local instances, including those that a reload adds. Runs until `stop`, or until the membership ends.
+pub(crate) async fn watch(proxy: Arc<ProxyState>, membership: Membership, stop: CancellationToken) {
+    let mut next_poll = Instant::now();
+    let mut changes = proxy.local_services.subscribe();
+    let mut watched = WatchedInstance::update_all(&proxy, Vec::new(), next_poll);
+    let resolver = Arc::<Resolver>::default();
+    // At most one check of each instance at a time.
+    let mut checks: JoinSet<CheckResult> = JoinSet::new();
+    loop {
+        let mut steps = Vec::new();
+        let due = watched.iter().filter_map(|one| one.health.poll_timeout()).fold(next_poll, Instant::min);
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = changes.changed() => watched = WatchedInstance::update_all(&proxy, watched, Instant::now()),
+            Some(Ok(CheckResult { instance, number, result })) = checks.join_next() => {
+                if let Some(index) = watched.iter().position(|one| Arc::ptr_eq(&one.instance, &instance)) {
+                    steps.push((index, watched[index].on_checked(number, result)));
+                }
+            }
+            // Without instances, no timer is needed.
+            () = tokio::time::sleep_until(due.into()), if !watched.is_empty() => {
+                let now = Instant::now();
+                next_poll = now + POLL_INTERVAL;
+                for (index, one) in watched.iter_mut().enumerate() {
+                    steps.extend(one.poll(now).map(|step| (index, step)));
+                }
+            }
+        }
+        for (index, step) in steps {
+            match step {
+                HealthAction::Idle => {}
+                HealthAction::Check(number) => {
+                    checks.spawn(check(Arc::clone(&watched[index].instance), number, Arc::clone(&resolver)));
+                }
+                HealthAction::Publish(is_healthy) => {
+                    if watched[index].publish(&membership, is_healthy, proxy.drain.is_started()).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl WatchedInstance {
+    /// Returns the current instances. Unchanged ones keep their state from `before`.
+    fn update_all(proxy: &ProxyState, mut before: Vec<Self>, now: Instant) -> Vec<Self> {
+        let mut known = |instance: &Arc<LocalInstance>| {
+            let index = before.iter().position(|one| Arc::ptr_eq(&one.instance, instance))?;
+            Some(before.swap_remove(index))
+        };
+        proxy
+            .local_services
+            .all()
+            .iter()
+            .map(|instance| known(instance).unwrap_or_else(|| Self::new(instance, now)))
+            .collect()
+    }
+
+    fn new(instance: &Arc<LocalInstance>, now: Instant) -> Self {
+        let policy = instance.health.as_ref().map_or(HealthCheckPolicy::PASSIVE, |health| HealthCheckPolicy {
+            active: true,
+            interval: health.interval,
+            timeout: health.timeout,
+            healthy_after: health.healthy,
+            unhealthy_after: health.unhealthy,
+        });
+        Self {
+            instance: Arc::clone(instance),
+            health: HealthChecker::new(policy, now),
+            reason: String::new(),
+            responds: false,
+        }
+    }
+
+    fn poll(&mut self, now: Instant) -> [HealthAction; 2] {
+        let refused = self.health.handle_refused(self.instance.refused_connections(), now);
+        [refused, self.health.handle_tick(&mut rand::rng(), now)]
+    }
+
+    fn on_checked(&mut self, number: u32, result: Result<(), HealthCheckError>) -> HealthAction {
+        let outcome = match &result {
+            Ok(()) => CheckOutcome::Passed,
+            Err(HealthCheckError::TimedOut(_)) => CheckOutcome::TimedOut,
+            Err(HealthCheckError::Failed(_) | HealthCheckError::Unhealthy(_)) => CheckOutcome::Failed,
+        };
+        self.responds = matches!(result, Err(HealthCheckError::Unhealthy(_)));
+        self.reason = result.err().map_or_else(String::new, |reason| reason.to_string());
+        self.health.handle_result(number, outcome, &mut rand::rng(), Instant::now())
+    }
+
+    async fn publish(
+        &self,
+        membership: &Membership,
+        is_healthy: bool,
+        is_draining: bool,
+    ) -> Result<(), MembershipError> {
+        let (service, address) = (&self.instance.service, &self.instance.application);
+        if is_healthy {
+            tracing::info!(%service, %address, "the program behind a service serves again");
+        } else {
+            let reason = if self.reason.is_empty() { "it accepts no connections" } else { &self.reason };
+            tracing::warn!(%service, %address, reason, "the program behind a service does not serve");
+        }
+        membership.set_health(service, self.instance.number, is_healthy).await?;
+        self.publish_response(membership, is_healthy, is_draining).await
+    }
+
+    /// Publishes whether an unhealthy program responds: if the checks of most endpoints fail, callers use those that do.
+    async fn publish_response(
+        &self,
+        membership: &Membership,
+        is_healthy: bool,
+        is_draining: bool,
+    ) -> Result<(), MembershipError> {
+        if self.instance.health.is_none() || is_draining {
+            return Ok(());
+        }
+        let view = membership.view().load_full();
+        let zone = view.members.get(&view.this).map_or_else(Arc::default, |member| Arc::clone(&member.zone));
+        let mut record = self.instance.record(&zone, false);
+        record.healthy = is_healthy;
+        if !is_healthy && self.responds {
+            record.labels.insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned());
+        }
+        membership.register(record).await
+    }
+}
+
+async fn check(instance: Arc<LocalInstance>, number: u32, resolver: Arc<Resolver>) -> CheckResult {
+    let passive = HealthCheckPolicy::PASSIVE.timeout;
+    let (probe, timeout) =
+        instance.health.as_ref().map_or((Probe::Tcp, passive), |health| (health.probe(), health.timeout));
+    let result = if instance.health.is_none() && instance.protocol == Protocol::Udp {
+        health_check::check_udp(&instance.application).await
+    } else {
+        health_check::check(&probe, &instance.application, instance.protocol, &resolver, timeout).await
+    };
+    CheckResult { instance, number, result }
+}

@@ -1,0 +1,341 @@
+//! The running agent. [`Node`] binds all sockets, starts the membership and the proxy, connects the two, and stops
+//! them.
+
+mod admin_api;
+mod bind;
+mod certificates;
+mod check;
+mod data_plane;
+mod dns;
+mod health;
+mod identity;
+mod listeners;
+mod node_metrics;
+mod reload;
+mod reports;
+mod state;
+mod traffic_capture;
+mod updates;
+mod vips;
+pub mod watchdog;
+
+pub use certificates::certificate_warnings;
+pub use listeners::check_tls_files;
+pub use reload::{ConfigSource, ReadConfig};
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use starling_config::{Config, ConfigError, Loaded};
+use starling_host::dns::VirtualIpTable;
+use starling_membership::{
+    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError, PodRules,
+};
+use starling_proxy::ProxyState;
+use starling_proxy::shard::ShardError;
+use starling_telemetry::{SpanExporter, Telemetry, TelemetryError};
+use starling_transport::drain::{self, DrainSignal};
+use starling_transport::{Identity, IdentityFiles, IdentityStore, Tls};
+use tokio_util::sync::CancellationToken;
+
+use admin_api::{AdminApi, AdminThread};
+use bind::BoundSockets;
+use check::Checker;
+use data_plane::Shards;
+use dns::DnsServers;
+use identity::IdentityManager;
+use listeners::Listeners;
+use reload::Reloader;
+use state::{ClockOffset, OwnAddress, State};
+use traffic_capture::Redirects;
+use watchdog::Watchdog;
+
+/// Time for responses in transit to reach peers before their connections close.
+const FLUSH_TIME: Duration = Duration::from_millis(50);
+/// Maximum time for the shards to close their connections to peers.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+const STOP_REASON: &str = "this node stops";
+
+/// A running node.
+pub struct Node {
+    state: Arc<State>,
+    address: OwnAddress,
+    identity: Arc<IdentityManager>,
+    reloader: Arc<Reloader>,
+    admin_api: Arc<AdminApi>,
+    admin: AdminThread,
+    redirects: Arc<Redirects>,
+    drain: DrainSignal,
+    shards: Vec<JoinHandle<()>>,
+    stop_shards: CancellationToken,
+    /// Stops all background tasks except gossip.
+    stop: CancellationToken,
+}
+
+impl Node {
+    /// Binds all configured addresses, starts the shards and joins the mesh. Call it on a single-threaded runtime that
+    /// serves no requests: the membership runs there.
+    ///
+    /// # Errors
+    /// If a configured address or file is not available. Nothing runs then.
+    pub async fn start(loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
+        let config = loaded.config.clone();
+        let identity = IdentityStore::new(identity);
+        let tls = Tls::with_store(&identity).map_err(|error| StartError::System(error.to_string()))?;
+        let mut bound = BoundSockets::bind(loaded)?;
+        let (telemetry, exporter) = open_telemetry(loaded)?;
+        let vips = Arc::new(VirtualIpTable::open(bound.vip_range, config.node.data_dir.join("vips.json")));
+        let dns = DnsServers::bind(&mut bound, loaded, &vips).await?;
+        // Close unused inherited sockets.
+        drop(std::mem::take(&mut bound.inherited_fds));
+        // Join last, so that peers never see a failed start.
+        let membership = Membership::start(membership_config(&config, &identity, &tls)).await;
+        let membership = membership.map_err(|error| membership_error(loaded, error))?;
+        let (drain, watch) = drain::channel();
+        let egresses = listeners::egresses(loaded)?;
+        let proxy = data_plane::proxy_state(&config, egresses, &identity, &membership, &vips, &telemetry, watch);
+        let proxy = Arc::new(proxy);
+        let policies = updates::start_policies(&proxy, &membership).await;
+        let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
+        let clock = Arc::<ClockOffset>::default();
+        let enrollment = enrollment_server(&config, &identity, &membership, &clock);
+        let shards = Shards::start(&config, &mut bound, &proxy, &tls, (&membership, &enrollment), &stop_shards)?;
+        for instance in proxy.local_services.all() {
+            membership.register(instance.record(&config.node.zone, false)).await?;
+        }
+        tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone()));
+        tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
+        tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
+        tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone()));
+        tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), stop.clone()));
+        tokio::spawn(Arc::clone(&vips).keep_persisted());
+        tokio::spawn(data_plane::release_free_memory(stop.clone()));
+        let redirects = Redirects::new(&bound, &config);
+        tokio::spawn(Arc::clone(&redirects).keep_active());
+        let watchdog = start_watchdog(&membership, &stop)?;
+        let listeners = Listeners::new(bound.listeners, shards.listener_senders, shards.udp_senders.clone());
+        telemetry.with(node_metrics::describe);
+        let (listening, monitors) = ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock)));
+        let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
+        let identity = Arc::new(IdentityManager::new(&state));
+        let reloader = Arc::new(Reloader::new(&state, &identity, listeners));
+        let checker = Arc::new(Checker::new(&state, &identity));
+        tokio::spawn(updates::open_start_gate(proxy, membership.clone(), policies, state.has_other_seeds()));
+        tokio::spawn(clock.measure(membership.clone(), stop.clone()));
+        tokio::spawn(Arc::clone(&enrollment).record_absences(stop.clone()));
+        tokio::spawn(enrollment.keep_uses_equal());
+        tokio::spawn(Arc::clone(&identity).run(stop.clone()));
+        tokio::spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
+        dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
+        tokio::spawn(Arc::clone(&checker).run_periodically(stop.clone()));
+        let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader));
+        membership.serve_admin(admin_api.remote_reader());
+        let keep_current = Arc::clone(&state).keep_current(stop.clone());
+        let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, keep_current, stop.clone());
+        let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
+        let (address, shards) = (OwnAddress::new(loaded), shards.threads);
+        Ok(Self { state, address, identity, reloader, admin_api, admin, redirects, drain, shards, stop_shards, stop })
+    }
+
+    /// Members, services and gossip counters.
+    pub fn membership(&self) -> &Membership {
+        &self.state.membership
+    }
+
+    /// The admin API, for calls within the process.
+    pub fn source(&self) -> Arc<dyn starling_admin::Source> {
+        Arc::clone(&self.admin_api) as _
+    }
+
+    /// Waits until the node is ready.
+    pub async fn ready(&self) {
+        self.state.ready().await;
+    }
+
+    /// Waits until the host has lost the address of this node, and returns its new address. The node must then restart.
+    pub fn moved(&self) -> impl Future<Output = IpAddr> + use<> {
+        self.address.clone().changed()
+    }
+
+    /// Whether the node has other seeds than itself, and no other member is up.
+    pub fn is_alone(&self) -> bool {
+        self.state.is_alone()
+    }
+
+    /// Sets how a reload reads the configuration. Without it, a reload only reopens the access log.
+    pub fn reload_with(&self, source: ConfigSource) {
+        self.reloader.set_source(source);
+    }
+
+    /// Writes the identity that the node started with, in the background. Until then it overrides the files on disk.
+    pub fn write_identity(&self, files: IdentityFiles) {
+        let identity = Arc::clone(&self.identity);
+        tokio::spawn(async move { identity.write_files(files).await });
+    }
+
+    /// Reloads the configuration in the background, and logs the result.
+    pub fn reload(&self) {
+        let reloader = Arc::clone(&self.reloader);
+        tokio::spawn(async move { reloader.reload().await });
+    }
+
+    /// Asks peers to prefer other nodes, finishes open requests and leaves the mesh. The node serves until then: it may
+    /// be the only instance of a service, and a new process may replace it at once (decision 32).
+    ///
+    /// # Errors
+    /// If requests were aborted after the drain timeout.
+    pub async fn stop(self) -> Result<(), Unfinished> {
+        let (State { membership, proxy, capture, .. }, drain) = (&*self.state, self.drain);
+        let timeout = proxy.defaults.load().drain_timeout;
+        let deadline = tokio::time::Instant::now() + timeout;
+        let _ = membership.go_away(STOP_REASON).await;
+        drain.start();
+        let mut finished = drain.settle(deadline).await;
+        if !is_only_instance(proxy, membership) {
+            let _ = membership.leave(STOP_REASON).await;
+        }
+        // End the redirects before the listeners close, so that new connections reach their original destination.
+        self.redirects.end();
+        capture.end();
+        while finished && !drain.close().await {
+            finished = drain.settle(deadline).await && tokio::time::Instant::now() < deadline;
+        }
+        drain.end();
+        tokio::time::sleep(FLUSH_TIME).await;
+        self.stop_shards.cancel();
+        let shards = self.shards;
+        let joining = tokio::task::spawn_blocking(move || shards.into_iter().for_each(|shard| drop(shard.join())));
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, joining).await;
+        self.stop.cancel();
+        self.admin.stop().await;
+        if finished { Ok(()) } else { Err(Unfinished(timeout)) }
+    }
+}
+
+/// Why a node did not start. No part of it runs then.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The configuration is invalid, or names something that is not available.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// Membership did not start.
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    /// A shard did not start.
+    #[error(transparent)]
+    Shard(#[from] ShardError),
+    /// Another error of the system.
+    #[error("{0}")]
+    System(String),
+}
+
+/// Requests were aborted at the drain timeout.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("requests that were still open after {0:?} were cut (defaults.drain_timeout)")]
+pub struct Unfinished(Duration);
+
+fn enrollment_server(
+    config: &Config,
+    identity: &IdentityStore,
+    membership: &Membership,
+    clock: &Arc<ClockOffset>,
+) -> Arc<EnrollmentServer> {
+    let clock = Arc::clone(clock);
+    let pods = config.identity.pods.as_ref().map(|pods| PodRules {
+        issuer: pods.issuer.clone(),
+        jwks: pods.jwks.clone(),
+        accounts: pods.accounts.iter().map(|account| (account.name.clone(), account.services.clone())).collect(),
+    });
+    let config = EnrollmentConfig {
+        identity: identity.clone(),
+        identity_dir: config.identity.dir.clone(),
+        data_dir: config.node.data_dir.clone(),
+        renew_grace: config.identity.renew_grace,
+        pods,
+        clock_offset: Box::new(move || clock.certain_seconds()),
+    };
+    EnrollmentServer::new(config, membership)
+}
+
+/// Watches the gossip loop and the main thread that runs it.
+fn start_watchdog(membership: &Membership, stop: &CancellationToken) -> Result<Watchdog, StartError> {
+    let thread = Arc::new(Heartbeat::new(Instant::now()));
+    tokio::spawn(watchdog::send_heartbeats(Arc::clone(&thread), stop.clone()));
+    let started = Watchdog::start(membership.heartbeat(), thread);
+    started.map_err(|error| StartError::System(format!("the watchdog: {error}")))
+}
+
+fn membership_config(config: &Config, identity: &IdentityStore, tls: &Tls) -> MembershipConfig {
+    MembershipConfig {
+        identity: identity.clone(),
+        tls: tls.clone(),
+        advertise: config.mesh.address(),
+        bind: config.mesh.bind,
+        seeds: config.mesh.seeds.clone(),
+        data_dir: config.node.data_dir.clone(),
+        zone: config.node.zone.clone(),
+        shards: u32::try_from(config.node.shards.get()).unwrap_or(u32::MAX),
+        member_limit: MembershipConfig::MEMBER_LIMIT,
+        carriers: config.mesh.carriers,
+        timings: starling_membership::Timings::default(),
+    }
+}
+
+/// Adds the configuration key and a hint to a bind error.
+fn membership_error(loaded: &Loaded, error: MembershipError) -> StartError {
+    let MembershipError::Bind { address, source } = &error else { return error.into() };
+    let cause = format!("cannot listen on UDP {address}: {source}");
+    listeners::problem(&loaded.key("mesh.gossip_port"), cause, gossip_port_hint(source.kind(), address.port())).into()
+}
+
+fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
+    match error {
+        ErrorKind::AddrInUse => format!(
+            "`ss -uapn 'sport = :{port}'` names the program; Docker Swarm and Serf use 7946 as well. Set mesh.gossip_port to a free port"
+        ),
+        _ => "mesh.bind must be an address of this host".to_owned(),
+    }
+}
+
+fn open_telemetry(loaded: &Loaded) -> Result<(Arc<Telemetry>, Option<SpanExporter>), StartError> {
+    let Config { node, log, telemetry, .. } = &loaded.config;
+    let opened = Telemetry::try_new(&node.name, log.access.as_ref(), telemetry, Instant::now());
+    let (telemetry, exporter) = opened.map_err(|error| {
+        let (key, hint) = match &error {
+            TelemetryError::AccessLog(_) => ("log.access", "choose a path that the agent may write to"),
+            TelemetryError::Collector(_) => ("telemetry.otlp", "write http://host:4318"),
+            TelemetryError::Metrics(_) => return StartError::System(error.to_string()),
+        };
+        listeners::problem(&loaded.key(key), error.to_string(), hint).into()
+    })?;
+    Ok((Arc::new(telemetry), exporter))
+}
+
+/// Whether this node is the only usable instance of a service. It then does not announce that it leaves: peers would
+/// forget the service, and fail requests that the next process could serve a moment later. Without a next process,
+/// peers find the node down and treat it as left.
+fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
+    let (clusters, this) = (proxy.clusters.load(), membership.id());
+    proxy.local_services.all().iter().any(|instance| {
+        let entries = clusters.cluster(&instance.service).map_or(&[][..], |cluster| cluster.entries());
+        !entries
+            .iter()
+            .map(starling_routing::Entry::endpoint)
+            .any(|other| other.key.node != this && other.healthy && !other.draining)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_for_taken_gossip_port_names_docker_swarm_and_key() {
+        let hint = gossip_port_hint(ErrorKind::AddrInUse, 7946);
+        assert!(["Docker Swarm", "mesh.gossip_port", "sport = :7946"].iter().all(|part| hint.contains(part)), "{hint}");
+        assert!(gossip_port_hint(ErrorKind::AddrNotAvailable, 7946).contains("mesh.bind"));
+    }
+}

@@ -1,0 +1,272 @@
+//! Applies a changed configuration to the running node. A configuration with an error changes nothing.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use starling_admin::{ChangeReport, ReloadError, ReloadReport};
+use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded};
+use starling_membership::MembershipError;
+use starling_proto::ServiceName;
+use starling_proxy::inbound::LocalInstance;
+use starling_proxy::outbound::Attestor;
+use starling_telemetry::AccessLog;
+use starling_transport::edge::EdgeClient;
+use starling_transport::{Identity, IdentityFiles};
+use tracing::level_filters::LevelFilter;
+
+use crate::identity::IdentityManager;
+use crate::listeners::{self, ListenerSpec, Listeners};
+use crate::state::State;
+use crate::{certificates, data_plane};
+
+/// A removed or replaced instance serves callers with an outdated view for this long.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
+/// thousands of endpoints.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reloads the configuration.
+pub(crate) struct Reloader {
+    state: Arc<State>,
+    identity: Arc<IdentityManager>,
+    /// Locked for a whole reload, so that only one runs at a time.
+    listeners: tokio::sync::Mutex<Listeners>,
+    source: OnceLock<Arc<ConfigSource>>,
+}
+
+impl Reloader {
+    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>, listeners: Listeners) -> Self {
+        let (state, identity) = (Arc::clone(state), Arc::clone(identity));
+        Self { state, identity, listeners: listeners.into(), source: OnceLock::new() }
+    }
+
+    pub(crate) fn set_source(&self, source: ConfigSource) {
+        let _ = self.source.set(Arc::new(source));
+    }
+
+    /// Reads and applies the configuration, and logs the result. Always reopens the access log, for log rotation.
+    pub(crate) async fn reload(&self) -> Result<ReloadReport, ReloadError> {
+        self.state.proxy.telemetry.reopen();
+        let outcome = self.read_and_apply().await;
+        match &outcome {
+            Ok(report) => {
+                let changes: Vec<_> = report.changes.iter().map(ToString::to_string).collect();
+                let changes = if changes.is_empty() { "nothing changed".to_owned() } else { changes.join(", ") };
+                tracing::info!("configuration reloaded: {changes}");
+                if !report.restart.is_empty() {
+                    tracing::warn!("these keys changed and need a restart of the agent: {}", report.restart.join(", "));
+                }
+            }
+            Err(error) => tracing::error!("configuration not reloaded, the one in use stays: {error}"),
+        }
+        outcome
+    }
+
+    async fn read_and_apply(&self) -> Result<ReloadReport, ReloadError> {
+        let mut open = self.listeners.lock().await;
+        if self.state.proxy.drain.is_started() {
+            return Err(ReloadError::Stopped);
+        }
+        let source = self.source.get().map(Arc::clone).ok_or(ReloadError::NoFile)?;
+        let reading = {
+            let (source, unwritten) = (Arc::clone(&source), self.identity.unwritten_files());
+            tokio::task::spawn_blocking(move || ReloadInput::read(&source, &unwritten)).await
+        };
+        let read = reading.map_err(refused)?.map_err(refused)?;
+        let ReloadInput { mut loaded, identity, egresses, specs } = read;
+        let current = self.state.config.load_full();
+        if let Some(file) = loaded.emptied_file(&current) {
+            let reason = format!("{}: is empty, which would remove all services: was the disk full?", file.display());
+            return Err(ReloadError::Refused(reason));
+        }
+        let KeyChanges { applied, restart } = loaded.config.keep_restart_keys(&current);
+        self.identity.check_identity(&identity).await.map_err(|error| {
+            refused(listeners::problem(&loaded.key("identity.dir"), error.to_string(), error.hint()))
+        })?;
+        let log = open_access_log(&current, &loaded).map_err(refused)?;
+        let listening = open.prepare(specs).map_err(refused)?;
+
+        // From here on, an error means that the node is stopping.
+        let config = Arc::new(loaded.config);
+        let mut changes = self.identity.replace_identity(identity).await?;
+        self.apply_settings(&current, &config, &*source.set_log_level);
+        if config.log.access != current.log.access {
+            self.state.proxy.telemetry.replace_access_log(log);
+        }
+        if config.mesh.seeds != current.mesh.seeds {
+            self.state.membership.replace_seeds(config.mesh.seeds.clone()).await.map_err(stopped)?;
+        }
+        changes.extend(applied.into_iter().map(|key| ChangeReport::new("changed", key)));
+        changes.extend(self.apply_routes(&current, &config));
+        changes.extend(self.apply_services(&current, &config, egresses).await?);
+        let mut reports = self.state.listener_reports();
+        changes.extend(open.apply(listening, &mut reports).await);
+        self.state.set_listener_reports(reports);
+        self.state.ingresses.store(Arc::new(open.certificates()));
+        self.state.config.store(Arc::clone(&config));
+        self.wait_until_applied(&current, &config).await?;
+        let warnings = loaded.warnings.iter().map(ToString::to_string).collect();
+        Ok(ReloadReport { changes, restart, warnings })
+    }
+
+    fn apply_settings(&self, current: &Config, config: &Config, set_log_level: &dyn Fn(LevelFilter)) {
+        let proxy = &self.state.proxy;
+        proxy.defaults.store(Arc::new(config.defaults.clone()));
+        proxy.limits.store(Arc::new(config.limits.clone()));
+        proxy.unknown.store(Arc::new(config.capture.unknown));
+        proxy.expected.store(Arc::new(data_plane::expected_services(config)));
+        if config.services != current.services {
+            proxy.attestor.store(Arc::new(Attestor::new(config)));
+        }
+        if config.log.level != current.log.level {
+            set_log_level(config.log.level);
+        }
+        for pool in &self.state.pools {
+            pool.set_connect_timeout(config.defaults.connect_timeout);
+        }
+    }
+
+    fn apply_routes(&self, current: &Config, config: &Config) -> Vec<ChangeReport> {
+        if config.routes == current.routes {
+            return Vec::new();
+        }
+        let services = Arc::clone(&self.state.proxy.services.borrow());
+        self.state.proxy.clusters.rcu(|clusters| clusters.reroute(config.routes.clone(), &services, Instant::now()));
+        let all: BTreeSet<_> = current.routes.keys().chain(config.routes.keys()).collect();
+        let compared =
+            all.into_iter().map(|service| (service, current.routes.get(service), config.routes.get(service)));
+        let changed = compared.filter(|(_, before, after)| before != after);
+        let describe = |(service, before, after): (&ServiceName, Option<_>, Option<_>)| {
+            let action = match (before, after) {
+                (None, _) => "added",
+                (_, None) => "removed",
+                _ => "changed",
+            };
+            ChangeReport::new(action, format!("route {service}"))
+        };
+        changed.map(describe).collect()
+    }
+
+    /// Registers new and changed services, and withdraws removed ones. Open requests continue.
+    async fn apply_services(
+        &self,
+        current: &Config,
+        config: &Config,
+        egresses: Vec<(Egress, Option<EdgeClient>)>,
+    ) -> Result<Vec<ChangeReport>, ReloadError> {
+        let (before, after) = (offered(current), offered(config));
+        let mut changes = Vec::new();
+        for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
+            // Withdraw first, so that callers switch before requests are refused here.
+            self.state.membership.withdraw(name, 0).await.map_err(stopped)?;
+            self.forget_later(self.state.proxy.local_services.remove(name, 0));
+            changes.push(ChangeReport::new("removed", format!("{kind} {name}")));
+        }
+        let action =
+            |name: &ServiceName| if before.iter().any(|(other, _)| *other == name) { "changed" } else { "added" };
+        for service in config.services.iter().filter(|service| !current.services.contains(service)) {
+            self.add_instance(data_plane::service_instance(service)).await?;
+            changes.push(ChangeReport::new(action(&service.name), format!("service {}", service.name)));
+        }
+        for (egress, tls) in egresses {
+            if !current.egresses.contains(&egress) {
+                self.add_instance(data_plane::egress_instance(&egress, tls)).await?;
+                changes.push(ChangeReport::new(action(&egress.name), format!("egress {}", egress.name)));
+            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name, 0)
+                && let (Some(current), Some(read)) = (instance.application.tls(), tls)
+                && current.adopt(&read)
+            {
+                changes.push(ChangeReport::new("renewed", format!("roots of egress {}", egress.name)));
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn add_instance(&self, instance: LocalInstance) -> Result<(), ReloadError> {
+        let record = instance.record(&self.state.config.load().node.zone, false);
+        self.forget_later(self.state.proxy.local_services.add(instance));
+        self.state.membership.register(record).await.map_err(stopped)
+    }
+
+    fn forget_later(&self, removed: Option<Arc<LocalInstance>>) {
+        let Some(removed) = removed else { return };
+        let proxy = Arc::clone(&self.state.proxy);
+        tokio::spawn(async move {
+            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+            proxy.local_services.forget(&removed);
+        });
+    }
+
+    /// Waits until local callers see the new set of services.
+    async fn wait_until_applied(&self, current: &Config, config: &Config) -> Result<(), ReloadError> {
+        // A status request returns after the membership has processed all earlier commands.
+        self.state.membership.status().await.map_err(stopped)?;
+        let own = self.state.proxy.identity.load().spiffe().clone();
+        let mut services = self.state.proxy.services.subscribe();
+        let known = services.wait_for(|services| {
+            let is_known = |name: &ServiceName| {
+                services.get(name).is_some_and(|endpoints| endpoints.iter().any(|endpoint| endpoint.spiffe == own))
+            };
+            let (before, after) = (offered(current), offered(config));
+            let is_offered = |name: &ServiceName| after.iter().any(|(offered, _)| *offered == name);
+            before.iter().chain(&after).all(|(name, _)| is_known(name) == is_offered(name))
+        });
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, known).await;
+        Ok(())
+    }
+}
+
+/// Opens the access log if its setting has changed.
+fn open_access_log(current: &Config, loaded: &Loaded) -> Result<Option<AccessLog>, ConfigError> {
+    let access = &loaded.config.log.access;
+    let opened = access.as_ref().filter(|_| *access != current.log.access).map(AccessLog::try_open).transpose();
+    opened.map_err(|error| {
+        let what = format!("the access log: {error}");
+        listeners::problem(&loaded.key("log.access"), what, "choose a path that the agent may write to")
+    })
+}
+
+/// The offered service names, each with its configuration section.
+fn offered(config: &Config) -> Vec<(&ServiceName, &'static str)> {
+    let services = config.services.iter().map(|service| (&service.name, "service"));
+    services.chain(config.egresses.iter().map(|egress| (&egress.name, "egress"))).collect()
+}
+
+/// Reads and validates the configuration and its identity. The given files override those on disk.
+pub type ReadConfig = dyn Fn(&IdentityFiles) -> Result<(Loaded, Identity), ConfigError> + Send + Sync;
+
+/// Callbacks for a reload: reading the configuration, and applying the log level.
+pub struct ConfigSource {
+    /// Reads the configuration.
+    pub read: Box<ReadConfig>,
+    /// Changes the level of the diagnostics on stderr.
+    pub set_log_level: Box<dyn Fn(LevelFilter) + Send + Sync>,
+}
+
+/// A configuration with all files that it names.
+struct ReloadInput {
+    loaded: Loaded,
+    identity: Identity,
+    egresses: Vec<(Egress, Option<EdgeClient>)>,
+    specs: Vec<ListenerSpec>,
+}
+
+impl ReloadInput {
+    /// Blocks on file I/O.
+    fn read(source: &ConfigSource, unwritten: &IdentityFiles) -> Result<Self, ConfigError> {
+        let (mut loaded, identity) = (source.read)(unwritten)?;
+        loaded.warnings.extend(certificates::certificate_warnings(&loaded, Some(&identity)));
+        loaded.log_warnings();
+        let (egresses, specs) = (listeners::egresses(&loaded)?, listeners::configured(&loaded)?);
+        Ok(Self { loaded, identity, egresses, specs })
+    }
+}
+
+fn refused(error: impl std::fmt::Display) -> ReloadError {
+    ReloadError::Refused(error.to_string())
+}
+
+fn stopped(_: MembershipError) -> ReloadError {
+    ReloadError::Stopped
+}

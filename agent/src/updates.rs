@@ -1,0 +1,438 @@
+//! Tasks that pass updates between the membership and the proxy: services, policies, circuit breaker trips and load.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
+use starling_gossip::{BreakerEvent, Services, View};
+use starling_membership::Membership;
+use starling_policy::{AuthorizationPolicy, Policies};
+use starling_proto::mesh::v1;
+use starling_proto::{Endpoint, EndpointKey, NodeId, ServiceName};
+use starling_proxy::ProxyState;
+use starling_proxy::inbound::PolicyTrial;
+use starling_routing as routing;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
+
+/// Maximum time after the start in which requests wait for the current policies.
+const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of publishing this node's load.
+const LOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval of polling for opened circuit breakers.
+const TRIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between two log lines for the breaker of one endpoint.
+const TRIP_LOG_INTERVAL: Duration = Duration::from_mins(1);
+/// Maximum log lines in that time. A few are enough when a whole host fails.
+const MAX_LOGGED_TRIPS: usize = 20;
+/// Interval at which the services of the previous process are checked for expiry.
+const PREVIOUS_SERVICES_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time between the return of a member and that of its services.
+const MAX_CATALOG_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time between the return of the first member and that of the others. Missing members then count as left.
+const MAX_MEMBER_DELAY: Duration = Duration::from_secs(10);
+/// CPU usage at which overload starts, in thousandths.
+const OVERLOAD_THRESHOLD: u32 = 700;
+/// Smallest change of CPU usage that is published, in thousandths.
+const MIN_CPU_CHANGE: u32 = 50;
+/// Each sample has the weight 1/4, so the average follows within about four seconds.
+const CPU_SMOOTHING: u32 = 4;
+
+/// Holds requests until the policies are current, because those on disk may be outdated. The first node of a mesh
+/// serves its own programs at once, but a request from another node proves that it has peers. `in_effect`: the
+/// documents whose policies are applied.
+pub(crate) async fn open_start_gate(
+    proxy: Arc<ProxyState>,
+    membership: Membership,
+    mut in_effect: watch::Receiver<Arc<Store>>,
+    has_seeds: bool,
+) {
+    if !has_seeds && !membership.has_previous_members() {
+        proxy.start_gate.open_for_own();
+    }
+    let _ = tokio::time::timeout(POLICY_TIMEOUT, membership.documents().confirmed()).await;
+    // An error means that the node is stopping.
+    let _ = in_effect.wait_for(|store| Arc::ptr_eq(store, &membership.documents().load())).await;
+    proxy.start_gate.open();
+}
+
+/// Updates clusters and DNS names from each new view. Runs until the membership ends.
+pub(crate) async fn follow_services(proxy: Arc<ProxyState>, membership: Membership) {
+    let mut views = membership.subscribe();
+    let mut previous = PreviousServices::new(Arc::clone(membership.previous_services()));
+    drop(membership);
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let services = previous.merge(&view, Instant::now());
+        // Most views only change the load of members.
+        if !Arc::ptr_eq(&services, &proxy.services.borrow()) {
+            apply_services(&proxy, services);
+        }
+        let recheck = async {
+            if previous.is_empty() {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(PREVIOUS_SERVICES_INTERVAL).await;
+        };
+        tokio::select! {
+            changed = views.changed() => if changed.is_err() { return },
+            () = recheck => {}
+        }
+    }
+}
+
+fn apply_services(proxy: &ProxyState, services: Arc<Services>) {
+    let observed = proxy.vips.observe(services.keys(), SystemTime::now());
+    if observed.refused > 0 {
+        tracing::warn!(
+            services = observed.refused,
+            "dns.vip_range is full: services got no address; choose a larger range"
+        );
+    }
+    proxy.vips.set_services(Arc::clone(&services));
+    let now = Instant::now();
+    proxy.on_services(&services, now);
+    proxy.clusters.rcu(|clusters| clusters.rebuild(&services, now));
+    proxy.services.send_replace(services);
+}
+
+/// Rate limit for log lines about circuit breakers.
+#[derive(Debug, Default)]
+struct TripLog {
+    logged: BTreeMap<EndpointKey, Instant>,
+    /// Lines that were suppressed by the limit.
+    left_out: u64,
+}
+
+impl TripLog {
+    /// Returns `Some` if this trip is to be logged, with the number of lines suppressed before it.
+    fn take(&mut self, endpoint: &EndpointKey, now: Instant) -> Option<u64> {
+        self.logged.retain(|_, at| now.saturating_duration_since(*at) < TRIP_LOG_INTERVAL);
+        if self.logged.contains_key(endpoint) {
+            return None;
+        }
+        if self.logged.len() >= MAX_LOGGED_TRIPS {
+            self.left_out += 1;
+            return None;
+        }
+        self.logged.insert(endpoint.clone(), now);
+        Some(std::mem::take(&mut self.left_out))
+    }
+}
+
+/// Publishes the circuit breaker trips of this node, and applies those of other nodes.
+pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: Membership) {
+    let mut remote_trips = membership.breaker_events();
+    let mut log = TripLog::default();
+    let mut ticks = tokio::time::interval(TRIP_POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {
+                for (endpoint, routing::Trip { failed, observed }) in proxy.clusters.load().take_trips() {
+                    if let Some(left_out) = log.take(endpoint, Instant::now()) {
+                        let view = membership.view().load_full();
+                        let node = view.members.get(&endpoint.node).map_or("", |member| &member.name);
+                        tracing::warn!(
+                            service = %endpoint.service, node, failed, observed, left_out,
+                            "a circuit breaker opened: this node sends that endpoint no requests for a while"
+                        );
+                    }
+                    membership.on_breaker_opened(BreakerEvent { endpoint: endpoint.clone(), failed, observed });
+                }
+            }
+            event = remote_trips.recv() => match event {
+                Ok((by, BreakerEvent { endpoint, failed, observed })) => {
+                    if let Some(cluster) = proxy.clusters.load().cluster(&endpoint.service) {
+                        let counts = routing::Trip { failed, observed };
+                        let accused = cluster.on_remote_trip(&endpoint, by, counts, Instant::now());
+                        tracing::debug!(%by, service = %endpoint.service, ?accused, "a breaker opened elsewhere");
+                    }
+                }
+                // Missed events only make the local breakers open a little later.
+                Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return,
+            },
+        }
+    }
+}
+
+/// Publishes this node's load when it changes.
+pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership) {
+    let mut published = v1::LoadSummary::default();
+    let mut host = HostLoad::default();
+    let mut ticks = tokio::time::interval(LOAD_INTERVAL);
+    loop {
+        ticks.tick().await;
+        proxy.downstream_retries.remove_ended(&proxy.clusters.load(), Instant::now());
+        let cpu_permille = host.sample();
+        let load = v1::LoadSummary {
+            in_flight: proxy.local_services.in_flight(),
+            cpu_permille,
+            overload: overload(cpu_permille),
+            // The gossip engine fills this in.
+            unhealthy: 0,
+        };
+        if load != published {
+            membership.set_load(load);
+            published = load;
+        }
+    }
+}
+
+/// Applies the authorization policies of the stored documents and trials, and keeps them current. Returns the documents
+/// whose policies are in effect.
+pub(crate) async fn start_policies(proxy: &Arc<ProxyState>, membership: &Membership) -> watch::Receiver<Arc<Store>> {
+    let mut documents = membership.documents().subscribe();
+    let store = Arc::clone(&documents.borrow_and_update());
+    membership.documents().trials().update(&store).await;
+    let used = apply_policies(proxy, membership, &store);
+    log_trial_changes(&[], &used);
+    let (applied, in_effect) = watch::channel(store);
+    tokio::spawn(follow_policies(Arc::clone(proxy), membership.clone(), documents, applied, used));
+    in_effect
+}
+
+/// Applies each change. Only this host's clocks end a trial.
+async fn follow_policies(
+    proxy: Arc<ProxyState>,
+    membership: Membership,
+    mut documents: watch::Receiver<Arc<Store>>,
+    applied: watch::Sender<Arc<Store>>,
+    mut used: Vec<DocumentName>,
+) {
+    let trials = membership.documents().trials();
+    loop {
+        tokio::select! {
+            changed = documents.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let store = Arc::clone(&documents.borrow_and_update());
+                trials.update(&store).await;
+            }
+            () = trials.next_end() => {
+                if !trials.expire() {
+                    continue;
+                }
+            }
+        }
+        let store = Arc::clone(&documents.borrow());
+        let now = apply_policies(&proxy, &membership, &store);
+        log_trial_changes(&used, &now);
+        used = now;
+        applied.send_replace(store);
+    }
+}
+
+fn log_trial_changes(before: &[DocumentName], now: &[DocumentName]) {
+    for name in now.iter().filter(|name| !before.contains(name)) {
+        tracing::info!(document = %name, "a change is on trial here");
+    }
+    for name in before.iter().filter(|name| !now.contains(name)) {
+        tracing::info!(document = %name, "the trial of a change has ended here");
+    }
+}
+
+/// Returns the documents that are on trial here.
+fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) -> Vec<DocumentName> {
+    let (trials, identity) = (membership.documents().trials(), proxy.identity.load());
+    let is_used = |one: &TrialDocument| trials.is_running(one.id) && one.is_for(identity.spiffe().node());
+    let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
+    let after = Policies::of_store(&store.with_trials(is_used));
+    let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
+    let policy_trial = |one: &TrialDocument| {
+        let requests = trials.requests(one.id);
+        if one.tried.kind == MESH_KIND {
+            return PolicyTrial { concerns: None, requests };
+        }
+        let is_tried = |policy: &&AuthorizationPolicy| {
+            (&policy.namespace, &policy.name) == (&one.tried.namespace, &one.tried.name)
+        };
+        let versions = [&before, &after].into_iter().flat_map(|all| all.iter().filter(is_tried));
+        // A set with only this policy shows which services it selects.
+        let versions: Vec<_> = versions.map(|policy| Policies::default().with(policy.clone())).collect();
+        let concerns = move |service: &ServiceName| versions.iter().any(|one| one.for_service(service).is_some());
+        PolicyTrial { concerns: Some(Arc::new(concerns)), requests }
+    };
+    let policy_trials = used.iter().map(policy_trial).collect();
+    proxy.local_services.set_policies(after, policy_trials);
+    used.into_iter().map(|one| one.tried).collect()
+}
+
+/// Services that other hosts offered before this node restarted. They are used until their hosts are seen again.
+#[derive(Debug)]
+struct PreviousServices {
+    services: Arc<Services>,
+    /// When each member was seen for the first time since the start.
+    seen: BTreeMap<NodeId, Instant>,
+    /// The last result, and the services of the view that it was made from.
+    last: Option<(Arc<Services>, Arc<Services>)>,
+}
+
+impl PreviousServices {
+    const fn new(services: Arc<Services>) -> Self {
+        Self { services, seen: BTreeMap::new(), last: None }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.services.is_empty()
+    }
+
+    /// The services of the view, and those of members that have not returned yet.
+    fn merge(&mut self, view: &View, now: Instant) -> Arc<Services> {
+        if self.services.is_empty() {
+            return Arc::clone(&view.services);
+        }
+        for (node, member) in &view.members {
+            if *node != view.this {
+                let seen = self.seen.entry(*node).or_insert(now);
+                // A member that left or is down offers nothing.
+                if !member.state.is_up() {
+                    *seen = now.checked_sub(MAX_CATALOG_DELAY).unwrap_or(now);
+                }
+            }
+        }
+        let current = |endpoint: &Endpoint| {
+            view.services
+                .get(&endpoint.key.service)
+                .is_some_and(|known| known.iter().any(|one| one.key == endpoint.key))
+        };
+        let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + MAX_MEMBER_DELAY);
+        let is_missing = |endpoint: &&Endpoint| {
+            let seen = self.seen.get(&endpoint.key.node);
+            !has_mesh && !current(endpoint) && seen.is_none_or(|seen| now < *seen + MAX_CATALOG_DELAY)
+        };
+        let missing = |(name, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
+            let missing: Arc<[Endpoint]> = endpoints.iter().filter(is_missing).cloned().collect();
+            (!missing.is_empty()).then(|| (name.clone(), missing))
+        };
+        let missing: Services = self.services.iter().filter_map(missing).collect();
+        if let Some((result, from)) = &self.last
+            && missing == *self.services
+            && Arc::ptr_eq(from, &view.services)
+        {
+            return Arc::clone(result);
+        }
+        let mut services = Services::clone(&view.services);
+        for (name, endpoints) in &missing {
+            let known = services.get(name).map_or(&[][..], |known| known);
+            let all = known.iter().chain(endpoints.iter()).cloned().collect();
+            services.insert(name.clone(), all);
+        }
+        let services = if missing.is_empty() { Arc::clone(&view.services) } else { Arc::new(services) };
+        self.services = Arc::new(missing);
+        self.last = Some((Arc::clone(&services), Arc::clone(&view.services)));
+        services
+    }
+}
+
+/// CPU time of all cores since boot, in ticks (proc(5), `/proc/stat`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct CpuTicks {
+    busy: u64,
+    all: u64,
+}
+
+impl CpuTicks {
+    /// Parses `/proc/stat`. Fields 4 and 5 are idle time; fields 9 and 10 are included in the first two.
+    fn parse(text: &str) -> Option<Self> {
+        let fields = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
+        let fields: Vec<u64> = fields.take(8).map_while(|field| field.parse().ok()).collect();
+        let idle = fields.get(3)? + fields.get(4)?;
+        let all = fields.iter().sum::<u64>();
+        Some(Self { busy: all - idle, all })
+    }
+
+    fn now() -> Option<Self> {
+        Self::parse(&fs::read_to_string("/proc/stat").ok()?)
+    }
+}
+
+/// CPU usage of the host, sampled once a second.
+#[derive(Debug, Default)]
+struct HostLoad {
+    before: Option<CpuTicks>,
+    average: u32,
+    published: u32,
+}
+
+impl HostLoad {
+    /// Takes a sample, and returns the usage of all cores in thousandths, in coarse steps.
+    fn sample(&mut self) -> u32 {
+        self.feed(CpuTicks::now())
+    }
+
+    fn feed(&mut self, now: Option<CpuTicks>) -> u32 {
+        if let (Some(before), Some(now)) = (self.before, now) {
+            let all = now.all.saturating_sub(before.all).max(1);
+            let busy = now.busy.saturating_sub(before.busy).saturating_mul(1_000) / all;
+            let busy = u32::try_from(busy).unwrap_or(u32::MAX).min(1_000);
+            self.average = (self.average * (CPU_SMOOTHING - 1) + busy) / CPU_SMOOTHING;
+        }
+        self.before = now.or(self.before);
+        if self.average.abs_diff(self.published) >= MIN_CPU_CHANGE {
+            self.published = self.average;
+        }
+        self.published
+    }
+}
+
+/// Converts CPU usage in thousandths to an overload level from 0 to 100.
+const fn overload(busy: u32) -> u32 {
+    busy.saturating_sub(OVERLOAD_THRESHOLD) * 100 / (1_000 - OVERLOAD_THRESHOLD)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trip_log_is_limited_per_endpoint_and_in_total() {
+        let (mut log, start) = (TripLog::default(), Instant::now());
+        let endpoint =
+            |instance| EndpointKey { node: NodeId::from_bytes([1; 16]), service: "orders".parse().unwrap(), instance };
+        assert_eq!(log.take(&endpoint(0), start), Some(0));
+        assert_eq!(log.take(&endpoint(0), start + Duration::from_secs(59)), None);
+        let logged = (1..100).filter(|n| log.take(&endpoint(*n), start).is_some()).count();
+        assert_eq!(logged, MAX_LOGGED_TRIPS - 1);
+        assert_eq!(log.take(&endpoint(0), start + TRIP_LOG_INTERVAL), Some(80));
+    }
+
+    #[test]
+    fn first_line_of_proc_stat_is_parsed() {
+        let text = "cpu  100 5 50 800 40 3 2 0 9 9\ncpu0 1 2 3 4\n";
+        assert_eq!(CpuTicks::parse(text), Some(CpuTicks { busy: 160, all: 1_000 }));
+        for text in ["", "cpu", "cpu  1 2 3", "intr 1 2 3 4 5"] {
+            assert_eq!(CpuTicks::parse(text), None, "{text}");
+        }
+        assert!(CpuTicks::now().is_some_and(|ticks| ticks.all > ticks.busy));
+    }
+
+    #[test]
+    fn sustained_load_is_published_and_a_spike_is_not() {
+        let mut load = HostLoad::default();
+        let (mut busy, mut all) = (0, 0);
+        let mut feed = |load: &mut HostLoad, share: u64| {
+            (busy, all) = (busy + share, all + 1_000);
+            load.feed(Some(CpuTicks { busy, all }))
+        };
+        feed(&mut load, 0);
+        assert_eq!(feed(&mut load, 100), 0);
+        let published: Vec<u32> = (0..12).map(|_| feed(&mut load, 1_000)).collect();
+        assert!(published.windows(2).all(|pair| pair[0] <= pair[1]), "{published:?}");
+        assert!(published[1] < 600 && published[11] >= 900, "{published:?}");
+        let before = *published.last().unwrap();
+        assert_eq!(feed(&mut load, 950), before);
+        assert_eq!(load.feed(None), before);
+    }
+
+    #[test]
+    fn overload_starts_at_seventy_percent() {
+        for (busy, level) in [(0, 0), (700, 0), (850, 50), (940, 80), (1_000, 100)] {
+            assert_eq!(overload(busy), level, "{busy}");
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! `starling validate` and `starling reload`: check a configuration, and apply it to the running agent.
+
+use clap::Args;
+use serde::Serialize;
+use serde_json::json;
+use starling_transport::ca::{self, FileWarning};
+use starling_transport::{Identity, IdentityFiles};
+
+use super::args::{Configuration, Global};
+use super::failure::{Exit, Failure};
+use super::output::{Format, Listing, column, counted, print_document, write_stdout};
+use crate::admin::ReloadReport;
+use crate::config::{self, ConfigError, Host, Loaded, Problem, SetValue};
+
+#[derive(Debug, Args)]
+pub(super) struct ValidateArguments {
+    #[command(flatten)]
+    configuration: Configuration,
+    /// Check only the configuration, not the identity files: for a configuration of another host
+    #[arg(long)]
+    no_files: bool,
+}
+
+pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<(), Failure> {
+    let loaded = config::load(&arguments.configuration.sources(), &Host::detect());
+    let checked = loaded.and_then(|mut loaded| {
+        if !arguments.no_files {
+            check_host(&mut loaded)?;
+        }
+        Ok(loaded)
+    });
+    let is_structured = matches!(global.output, Format::Json | Format::Yaml);
+    match checked {
+        Ok(loaded) if is_structured => print_document(global.output, &summary(&loaded, arguments.no_files)),
+        Ok(loaded) => {
+            let config = &loaded.config;
+            let (services, listeners) = (config.services.len(), config.listeners.len());
+            let (services, listeners) = (counted(services, "service"), counted(listeners, "listener"));
+            write_stdout(&format!("ok: node {}, {services}, {listeners}\n", config.node.name))?;
+            // Warnings go to stderr, so that stdout stays parseable.
+            loaded.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            if global.output == Format::Name {
+                Ok(())
+            } else {
+                print_values(global.output, &loaded, arguments.no_files)
+            }
+        }
+        Err(error) if is_structured => {
+            print_document(global.output, &json!({ "valid": false, "problems": problems(error.problems()) }))?;
+            Err(Failure::new(Exit::Failed, counted(error.problems().len(), "problem"), ""))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Checks what the agent needs on this host, and reports all errors at once.
+fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
+    let identity = load_identity(loaded, &IdentityFiles::default());
+    let expiring = starling_agent::certificate_warnings(loaded, identity.as_ref().ok());
+    loaded.warnings.extend(expiring);
+    let results = [identity.map(drop), loaded.check_writable(), starling_agent::check_tls_files(loaded)];
+    ConfigError::all(results)
+}
+
+/// One value with its source.
+#[derive(Debug, Serialize)]
+struct EffectiveValue {
+    key: String,
+    value: serde_json::Value,
+    from: String,
+}
+
+const VALUES: Listing<EffectiveValue> = Listing {
+    columns: &[
+        column("KEY", |one| one.key.clone()),
+        column("VALUE", |one| unquoted(&one.value)),
+        column("FROM", |one| one.from.clone()),
+    ],
+    name: |one| one.key.clone(),
+    empty: "every value is the default",
+};
+
+/// Formats a value without JSON quotes.
+fn unquoted(value: &serde_json::Value) -> String {
+    match value {
+        serde_json::Value::String(text) => text.clone(),
+        serde_json::Value::Array(list) => list.iter().map(unquoted).collect::<Vec<_>>().join(", "),
+        serde_json::Value::Object(table) => {
+            table.iter().map(|(key, value)| format!("{key}={}", unquoted(value))).collect::<Vec<_>>().join(", ")
+        }
+        other => other.to_string(),
+    }
+}
+
+/// All values that are not defaults: configured ones, and those from this host and its certificate.
+fn values(loaded: &Loaded, no_files: bool) -> Vec<EffectiveValue> {
+    let given = loaded.values.iter().map(|SetValue { key, value }| EffectiveValue {
+        key: key.path.clone(),
+        value: value.clone(),
+        from: key.location.to_string(),
+    });
+    let is_set = |path: &str| loaded.values.iter().any(|given| given.key.path == path);
+    let config = &loaded.config;
+    let name = if no_files { "the host name" } else { "the certificate" };
+    let found = [
+        ("node.name", config.node.name.clone(), name),
+        ("mesh.advertise", config.mesh.advertise.to_string(), "the default route"),
+    ];
+    let found = found.into_iter().filter(|(key, ..)| !is_set(key)).map(|(key, value, from)| EffectiveValue {
+        key: key.to_owned(),
+        value: value.into(),
+        from: from.to_owned(),
+    });
+    found.chain(given).collect()
+}
+
+fn print_values(format: Format, loaded: &Loaded, no_files: bool) -> Result<(), Failure> {
+    for file in &loaded.files {
+        write_stdout(&format!("read: {}\n", file.display()))?;
+    }
+    write_stdout("\n")?;
+    VALUES.print(format, &values(loaded, no_files))
+}
+
+/// Loads the configured identity and checks it against the configuration. `unwritten` overrides the files on disk.
+pub(super) fn load_identity(loaded: &mut Loaded, unwritten: &IdentityFiles) -> Result<Identity, ConfigError> {
+    let dir = loaded.config.identity.dir.clone();
+    let key = loaded.key("identity.dir");
+    let warnings = ca::check_permissions(&dir).into_iter();
+    loaded.warnings.extend(
+        warnings.map(|FileWarning { path, what, hint }| key.problem(format!("{}: {what}", path.display()), hint)),
+    );
+    let identity = Identity::load_with(&dir, unwritten).map_err(|error| {
+        // If the identity exists, the error has its own hint.
+        let is_there = dir.join("node.crt").exists();
+        let hint =
+            if is_there { "" } else { "set identity.dir to a directory that `starling ca issue --out DIR` wrote" };
+        ConfigError::from(key.problem(error.to_string(), hint))
+    })?;
+    loaded.check_certificate(identity.spiffe().node(), identity.services(), identity.is_from_enroller())?;
+    loaded.check_host()?;
+    if loaded.config.mesh.seeds.is_empty() {
+        loaded.config.mesh.seeds = super::join::stored_seeds(&dir);
+    }
+    Ok(identity)
+}
+
+fn summary(loaded: &Loaded, no_files: bool) -> serde_json::Value {
+    let config = &loaded.config;
+    json!({
+        "valid": true,
+        "problems": [],
+        "node": config.node.name,
+        "address": config.mesh.address().quic(),
+        "services": config.services.iter().map(|service| &service.name).collect::<Vec<_>>(),
+        "warnings": problems(&loaded.warnings),
+        "files": loaded.files,
+        "values": values(loaded, no_files),
+    })
+}
+
+fn problems(problems: &[Problem]) -> Vec<serde_json::Value> {
+    let problem = |problem: &Problem| {
+        let Problem { location, key, cause, hint } = problem;
+        json!({ "place": location.to_string(), "key": key, "problem": cause, "hint": hint })
+    };
+    problems.iter().map(problem).collect()
+}
+
+pub(super) async fn reload(global: &Global) -> Result<(), Failure> {
+    let report = global.client().reload().await?;
+    for warning in &report.warnings {
+        eprintln!("warning: {warning}");
+    }
+    match global.output {
+        Format::Json | Format::Yaml => print_document(global.output, &report),
+        Format::Name => Ok(write_stdout(&lines(report.changes.iter().map(|change| &change.what)))?),
+        Format::Table | Format::Wide => Ok(write_stdout(&reload_text(&report))?),
+    }
+}
+
+fn lines<T: ToString>(items: impl Iterator<Item = T>) -> String {
+    items.map(|item| item.to_string() + "\n").collect()
+}
+
+fn reload_text(report: &ReloadReport) -> String {
+    let mut text = lines(report.changes.iter());
+    if !report.restart.is_empty() {
+        text += "need a restart of the agent: ";
+        text += &report.restart.join(", ");
+        text.push('\n');
+    }
+    if text.is_empty() { "nothing changed\n".to_owned() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::ChangeReport;
+
+    #[test]
+    fn reload_output_lists_changes_and_keys_that_need_a_restart() {
+        let change = |change: &str, what: &str| ChangeReport { change: change.to_owned(), what: what.to_owned() };
+        let changes = vec![change("added", "service stock"), change("changed", "log.level")];
+        let report = ReloadReport {
+            changes,
+            restart: vec!["node.shards".to_owned(), "dns.suffix".to_owned()],
+            warnings: Vec::new(),
+        };
+        let expected = "added service stock\nchanged log.level\nneed a restart of the agent: node.shards, dns.suffix\n";
+        assert_eq!(reload_text(&report), expected);
+        assert_eq!(
+            reload_text(&ReloadReport { changes: Vec::new(), restart: Vec::new(), warnings: Vec::new() }),
+            "nothing changed\n"
+        );
+    }
+}
