@@ -1,0 +1,106 @@
+//! Administrators read the admin API of other nodes. Their key signs each request, with a nonce from that node.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use starling_documents::{PublicKey, Store, read_message};
+use starling_proto::NodeId;
+use starling_proto::mesh::v1::{self, control_response};
+
+use crate::counters::Counters;
+
+/// Maximum number of nonces that wait for a request.
+const MAX_NONCES: usize = 256;
+
+/// What this node needs to respond.
+#[derive(Default)]
+pub(crate) struct RemoteReads {
+    /// Id of this node, and what responds.
+    reader: OnceLock<(NodeId, AdminReader)>,
+    nonces: Mutex<VecDeque<[u8; 32]>>,
+}
+
+impl RemoteReads {
+    fn add_nonce(&self) -> [u8; 32] {
+        let nonce = rand::random();
+        let mut nonces = self.nonces.lock();
+        if nonces.len() >= MAX_NONCES {
+            nonces.pop_front();
+        }
+        nonces.push_back(nonce);
+        nonce
+    }
+
+    /// Each nonce is accepted once.
+    fn spend(&self, nonce: &[u8]) -> bool {
+        let mut nonces = self.nonces.lock();
+        let found = nonces.iter().position(|known| known[..] == *nonce);
+        found.is_some_and(|index| nonces.remove(index).is_some())
+    }
+
+    /// Sets what responds to administrators. Only the first call counts.
+    pub(crate) fn set_reader(&self, this: NodeId, reader: AdminReader) {
+        _ = self.reader.set((this, reader));
+    }
+
+    /// Responds to an administrator at another node.
+    pub(crate) async fn respond(
+        &self,
+        read: v1::RemoteRead,
+        store: &Store,
+        counters: &Counters,
+    ) -> control_response::Kind {
+        if read.nonce.is_empty() {
+            let nonce = self.add_nonce().to_vec().into();
+            return control_response::Kind::Remote(v1::RemoteResponse { nonce, ..v1::RemoteResponse::default() });
+        }
+        let refused = |detail: &str| {
+            counters.count_rejected("remote-read", "refused");
+            control_response::Kind::Error(v1::ControlError { code: "denied".to_owned(), detail: detail.to_owned() })
+        };
+        let Some((this, reader)) = self.reader.get() else { return refused("the node starts") };
+        let Some(key) = read.key[..].try_into().ok().map(PublicKey) else { return refused("the key is invalid") };
+        let message = read_message(&read.nonce, *this, &read.path);
+        if !self.spend(&read.nonce) || !key.verify(&message, &read.signature) {
+            return refused("the signature is invalid");
+        }
+        if !store.may_read(key, &read.path) {
+            return refused("this key may not read here");
+        }
+        tracing::info!(administrator = %key, path = %read.path, "an administrator reads this node");
+        let (status, body) = reader(read.path).await;
+        control_response::Kind::Remote(v1::RemoteResponse { status: status.into(), body, nonce: Bytes::new() })
+    }
+}
+
+/// Responds to a GET request with status and body.
+pub type AdminReader = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = (u16, Bytes)> + Send>> + Send + Sync>;
+
+/// Why another node was not read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemoteReadError {
+    /// It responded, and refuses or does not know the request.
+    #[error("{0}")]
+    Refused(String),
+    /// It does not respond.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nonce_is_accepted_once_and_old_ones_are_dropped() {
+        let reads = RemoteReads::default();
+        let first = reads.add_nonce();
+        let second = reads.add_nonce();
+        assert!(reads.spend(&second) && !reads.spend(&second) && !reads.spend(&[0; 32]));
+        (0..MAX_NONCES).for_each(|_| _ = reads.add_nonce());
+        assert!(!reads.spend(&first));
+    }
+}
