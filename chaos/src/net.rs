@@ -155,7 +155,14 @@ impl Net {
         }
         let copy = self.directory().join(program.file_name().unwrap_or_default());
         if !copy.exists() {
-            fs::copy(program, &copy).unwrap_or_else(|error| panic!("{} was not copied: {error}", program.display()));
+            // Children of other threads would inherit a descriptor of this process for a moment, and a program that is
+            // open for writing cannot be run (ETXTBSY).
+            let status = std::process::Command::new("cp").arg(program).arg(&copy).status();
+            assert!(
+                status.as_ref().is_ok_and(std::process::ExitStatus::success),
+                "{} was not copied: {status:?}",
+                program.display()
+            );
         }
         copy
     }

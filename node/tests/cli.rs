@@ -80,7 +80,7 @@ fn without_an_agent_the_exit_code_is_3_with_a_hint() {
     drop(std::os::unix::net::UnixListener::bind(socket).unwrap());
     let (code, _, error) = run(&["status", "--admin", socket]);
     assert_eq!(code, 3);
-    assert!(error.contains("the socket is a leftover: nobody listens"), "{error}");
+    assert!(error.contains("the socket is stale: no process listens"), "{error}");
     for no_socket in [dir.path().to_str().unwrap(), &write(dir.path(), "plain", "")] {
         let (code, _, error) = run(&["status", "--admin", no_socket]);
         assert_eq!(code, 3);
@@ -95,7 +95,7 @@ fn unresponsive_agent_times_out_with_124() {
     let _unresponsive = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     let (code, _, error) = run(&["status", "--timeout", "50ms", "--admin", socket.to_str().unwrap()]);
     assert_eq!(code, 124);
-    assert_eq!(error, "error: the agent did not answer within 0.05 s\n  hint: give it longer with --timeout\n");
+    assert_eq!(error, "error: the agent did not respond within 0.05 s\n  hint: raise --timeout\n");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn policy_keys_outside_spec_are_refused() {
     ] {
         let file = write(dir.path(), "policy.yaml", &format!("{HEAD}{rest}"));
         let (code, _, error) = run(&["policy", "test", "-f", &file]);
-        let cause = format!("{key}: this key has no place beside spec\n  hint: {key} belongs into spec");
+        let cause = format!("{key}: this key is not allowed next to spec\n  hint: {key} belongs into spec");
         assert_eq!((code, error), (1, format!("error: {file}:{line}: {cause}\n")));
     }
 }
@@ -312,7 +312,7 @@ fn certificate_lifetime_is_above_0_and_at_most_ten_years() {
     let [ca, out] = identity(dir.path());
     let out = &format!("{out}-of-b");
     for (ttl, expected, message) in [
-        ("0d", 2, "it must be over 0"),
+        ("0d", 2, "it must be greater than 0"),
         ("soon", 2, "write a number and a unit"),
         ("3651d", 1, "at most ten years (3650d)"),
         ("99999999999999999d", 1, "at most ten years (3650d)"),

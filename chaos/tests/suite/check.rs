@@ -162,5 +162,5 @@ fn suspended_node_reports_that_it_did_not_run() {
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let found = mesh.starling(1, &["check"]).stdout;
     assert!(found.contains("the process did not run 1 times for over a second"), "{found}");
-    assert!(!found.contains("stood still"), "{found}");
+    assert!(!found.contains("was blocked"), "{found}");
 }

@@ -62,7 +62,7 @@ fn json(mesh: &MeshOfHosts, number: usize, arguments: &[&str]) -> Value {
     let mut last = None;
     wait_until(WAIT_TIMEOUT, "the loop runs", || {
         let output = mesh.starling(number, &[arguments, &["-o", "json"]].concat());
-        let runs = !output.stderr.contains("the gossip loop has stood still");
+        let runs = !output.stderr.contains("the gossip loop has been blocked");
         last = Some(output);
         runs
     });

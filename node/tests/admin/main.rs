@@ -160,7 +160,7 @@ async fn unknown_service_exits_with_4() {
     for verb in ["endpoints", "why"] {
         let (code, error) = code_and_stderr(&admin.cli(&[verb, "nowhere"]).await);
         assert_eq!(code, Some(4));
-        assert_eq!(error, "error: nobody offers 'nowhere'\n  hint: `starling services` lists what is offered\n");
+        assert_eq!(error, "error: no node offers 'nowhere'\n  hint: `starling services` lists all services\n");
     }
 }
 
@@ -211,7 +211,7 @@ async fn force_leave_removes_only_members_that_are_down() {
     assert_eq!(*admin.node.dismissed.lock(), [("web-2".to_owned(), false), ("web-2".to_owned(), true)]);
     let (code, error) = code_and_stderr(&admin.cli(&["force-leave", "web-1"]).await);
     assert_eq!(code, Some(5), "the exit code of a refusal in docs/reference/cli.md");
-    assert!(error.contains("web-1 is alive: only members that are down can be dismissed"), "{error}");
+    assert!(error.contains("web-1 is alive: only members that are down can be removed"), "{error}");
     for unknown in ["nobody", "../members", "a b"] {
         let (code, error) = code_and_stderr(&admin.cli(&["force-leave", unknown]).await);
         assert_eq!(code, Some(4), "{error}");

@@ -130,8 +130,8 @@ async fn watchdog_detects_a_blocked_gossip_loop_and_its_recovery() {
     let other = Arc::new(Heartbeat::new(Instant::now()));
     other.end();
     let watchdog = Watchdog::start(a.membership.heartbeat(), other).unwrap();
-    let before = watchdog.turns();
-    eventually("the loop runs", || watchdog.turns() > before + 1).await;
+    let before = watchdog.iterations();
+    eventually("the loop runs", || watchdog.iterations() > before + 1).await;
     assert_eq!((watchdog.stalled(), watchdog.counts().stalls), (None, 0));
     let (unblock, blocked) = std::sync::mpsc::channel::<()>();
     a.runtime.spawn(async move { blocked.recv().ok() });
