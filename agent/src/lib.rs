@@ -203,6 +203,9 @@ impl Node {
         while finished && !drain.close().await {
             finished = drain.settle(deadline).await && tokio::time::Instant::now() < deadline;
         }
+        if !finished {
+            drain.close_for_good().await;
+        }
         drain.end();
         tokio::time::sleep(FLUSH_TIME).await;
         self.stop_shards.cancel();

@@ -1,6 +1,7 @@
 """What programs notice while hosts restart, are upgraded, reboot and get another name.
 
 Each of three hosts runs an HTTP server, a Redis server, and a program that calls those of the two others ten times a second by name.
+It also calls two services that all three hosts offer.
 """
 
 from __future__ import annotations
@@ -19,13 +20,15 @@ CALLER_LOG = "/var/log/caller"
 SETTLE_S = 5.0
 
 # Calls a target ten times a second, and writes a line for each call: the time at its start, the target, and an error or "ok". HTTP calls have
-# a connection each; Redis commands share one, which is opened again after a failure, as clients do.
+# a connection each; Redis commands share one. As in redis-py and go-redis, it is opened again if it was closed while idle, or has failed.
 CALLER = """
-import socket, sys, threading, time, urllib.request
+import select, socket, sys, threading, time, urllib.request
 log = open("/var/log/caller", "a", buffering=1)
 def http(host, _):
     assert urllib.request.urlopen(f"http://http-{host}.mesh/", timeout=10).read()
 def redis(host, connection):
+    if connection and select.select([connection], [], [], 0)[0]:
+        connection = None
     connection = connection or socket.create_connection((f"redis-{host}.mesh", 6379), 10)
     connection.sendall(b"PING\\r\\n")
     response = connection.recv(100)
@@ -50,7 +53,8 @@ for host in sys.argv[1:]:
 
 def services(name: str) -> dict[str, tuple[int, int, str]]:
     """Name, port of the program, port of the callers, and protocol of each service of a host."""
-    return {f"http-{name}": (HTTP_PORT, 80, "http"), f"redis-{name}": (REDIS_PORT, 6379, "tcp")}
+    http, redis = (HTTP_PORT, 80, "http"), (REDIS_PORT, 6379, "tcp")
+    return {f"http-{name}": http, f"redis-{name}": redis, "http-all": http, "redis-all": redis}
 
 
 def configuration(name: str, seeds: list[str]) -> str:
@@ -70,7 +74,7 @@ def prepare(machine: Machine, others: list[str], directory: Path) -> None:
     units = {
         "http": f"python3 -m http.server {HTTP_PORT} --bind 127.0.0.1 --directory /srv/http",
         "redis": f"/usr/local/bin/redis-server --port {REDIS_PORT} --save ''",
-        "caller": f"python3 /root/caller.py {' '.join(others)}",
+        "caller": f"python3 /root/caller.py all {' '.join(others)}",
     }
     for unit, command in units.items():
         machine.run(f"printf '[Service]\\nExecStart=%s\\n[Install]\\nWantedBy=multi-user.target\\n' \"{command}\" >/etc/systemd/system/{unit}.service")
@@ -97,7 +101,7 @@ def settled(machines: list[Machine]) -> bool:
 def measure(machines: list[Machine], events: dict[str, Callable[[Machine], object]]) -> int:
     """Runs each event on each host in turn, and prints the failed calls of each host, by target and error.
 
-    Returns the number of those that may not fail: all but the calls from and to a host that reboots.
+    Returns the number of those that may not fail: all but the calls of a host that reboots, and those to services of that host alone.
     """
     for machine in machines:
         machine.run("systemctl start caller")
@@ -120,7 +124,7 @@ def measure(machines: list[Machine], events: dict[str, Callable[[Machine], objec
     return lost
 
 
-def target(call: str, machines: list[Machine]) -> Machine:
-    """The host that a failed call was for."""
+def target(call: str, machines: list[Machine]) -> Machine | None:
+    """The host that a failed call was for; None if all of them offer its service."""
     name = call.partition(":")[0].partition("-")[2]
-    return next(machine for machine in machines if machine.name == name)
+    return next((machine for machine in machines if machine.name == name), None)

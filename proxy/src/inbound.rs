@@ -21,7 +21,7 @@ use starling_http::{Failure, Stream};
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol, frame};
-use starling_relay::{Handover, http2_ends, record_end, relay, relay_switched, stream_ends};
+use starling_relay::{Handover, Side, http2_ends, record_end, relay, relay_switched, stream_ends};
 use starling_routing::ConcurrencyPermit;
 use starling_telemetry::ByteCounts;
 use starling_transport::drain::DrainHold;
@@ -251,7 +251,8 @@ async fn serve_tcp(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvH
     });
     record_end(
         &mut observer,
-        relay(stream_ends(local), Bytes::new(), (send, recv), handover, &counts, &inbound.drain_hold).await,
+        relay(Side::Server, stream_ends(local), Bytes::new(), (send, recv), handover, &counts, &inbound.drain_hold)
+            .await,
     );
 }
 

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use starling_config as config;
 use starling_host::dns::VirtualIpTable;
 use starling_http::bulk_prediction::BulkPredictor;
-use starling_proto::{ServiceName, Services};
+use starling_proto::{Protocol, ServiceName, Services};
 use starling_relay::Handovers;
 use starling_relay::datagrams::FlowSettings;
 use starling_routing::{Cluster, Clusters};
@@ -26,6 +26,8 @@ use crate::outbound::Attestor;
 /// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
 /// service: it may be back.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the protocol of a withdrawn service is remembered, so that its TCP clients get no HTTP error response.
+const GONE_TTL: Duration = Duration::from_hours(24);
 
 /// Time for which a service is remembered after a client that does not speak HTTP. It is logged once in this time.
 const NON_HTTP_TTL: Duration = Duration::from_hours(1);
@@ -62,8 +64,8 @@ pub struct ProxyState {
     pub services: watch::Sender<Arc<Services>>,
     /// When the node started.
     pub started: Instant,
-    /// Services that no node offers any more, and since when. The host of the last one may just restart.
-    pub gone: Mutex<BTreeMap<ServiceName, Instant>>,
+    /// Services that no node offers any more, since when, and their protocol. The host of the last one may just restart.
+    pub gone: Mutex<BTreeMap<ServiceName, (Instant, Protocol)>>,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
     /// Metrics, access log and traces.
@@ -90,16 +92,24 @@ impl ProxyState {
             return Some(cluster);
         }
         let gone = self.gone.lock().get(service).copied();
-        let until = gone.map_or(self.started, |gone| gone.max(self.started)) + UNKNOWN_TIMEOUT;
+        let until = gone.map_or(self.started, |(gone, _)| gone.max(self.started)) + UNKNOWN_TIMEOUT;
         if Instant::now() < until { Box::pin(self.wait_until_known(known, until)).await } else { None }
+    }
+
+    /// Protocol that a service declares, or did before it was withdrawn. Waits for a service that may just restart.
+    pub(crate) async fn protocol(&self, service: &ServiceName) -> Option<Protocol> {
+        let cluster = self.cluster(service).await;
+        let declared = cluster.as_ref().and_then(|cluster| cluster.entries().first());
+        declared.map(|entry| entry.endpoint().protocol).or_else(|| Some(self.gone.lock().get(service)?.1))
     }
 
     /// Remembers services that have just been withdrawn.
     pub fn on_services(&self, now: &Services, at: Instant) {
         let mut gone = self.gone.lock();
-        gone.retain(|service, since| !now.contains_key(service) && at.duration_since(*since) < UNKNOWN_TIMEOUT);
-        let before = self.services.borrow();
-        gone.extend(before.keys().filter(|service| !now.contains_key(*service)).map(|service| (service.clone(), at)));
+        gone.retain(|service, (since, _)| !now.contains_key(service) && at.duration_since(*since) < GONE_TTL);
+        for (service, endpoints) in self.services.borrow().iter().filter(|(service, _)| !now.contains_key(*service)) {
+            gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
+        }
     }
 
     /// Settings for a UDP flow that begins now.

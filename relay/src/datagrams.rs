@@ -120,7 +120,7 @@ pub async fn relay(
     let result = tokio::select! {
         result = sending => result,
         result = receiving => result,
-        never = activity.track(counts, drain_hold) => match never {},
+        () = activity.track(counts, drain_hold, None) => Ok(()),
         () = idle_timer.wait_until_idle(idle_timeout) => Ok(()),
     };
     incoming.count_dropped(telemetry);

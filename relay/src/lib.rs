@@ -10,7 +10,6 @@ mod handover;
 mod local;
 mod slow_readers;
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,6 +40,20 @@ const MAX_BYTES_PER_TURN: usize = 64 << 10;
 /// Interval without data after which a tunnel is idle. Detecting it takes up to twice as long.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time without data after a response that counts as its end.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// Interval at which an active tunnel of a draining node checks whether the node ends.
+const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The program at the local end of a relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    /// It has opened the connection.
+    Client,
+    /// It has accepted the connection.
+    Server,
+}
+
 /// Why a relay failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
@@ -50,6 +63,9 @@ pub enum RelayError {
     /// The hop stream failed.
     #[error("hop stream: {0}")]
     Hop(#[source] StreamError),
+    /// The node has reached its drain timeout.
+    #[error("this node stops")]
+    Stopping,
 }
 
 impl RelayError {
@@ -59,6 +75,7 @@ impl RelayError {
         match self {
             Self::Local(_) => ErrorCode::Cancelled,
             Self::Hop(error) => error.code(),
+            Self::Stopping => ErrorCode::Draining,
         }
     }
 }
@@ -94,18 +111,20 @@ pub async fn relay_switched(
 ) {
     let counts = Arc::<ByteCounts>::default();
     observer.on_switched(&counts);
-    record_end(&mut observer, relay(ends, early, streams, None, &counts, drain_hold).await);
+    record_end(&mut observer, relay(Side::Server, ends, early, streams, None, &counts, drain_hold).await);
 }
 
 /// Relays bytes until both directions have ended. `early` was read from the local connection before. The end of one
 /// direction is forwarded as a half-close. If one direction fails, both end: the stream is reset and the local
 /// connection aborted.
 ///
-/// `drain_hold` delays the end of the node only while bytes are transferred, not for an idle connection.
+/// `drain_hold` delays the end of the node only while bytes are transferred, not for an idle connection. If
+/// the node cannot wait any longer, the relay fails between a response and the next request.
 ///
 /// # Errors
 /// The first error.
 pub async fn relay(
+    side: Side,
     (mut source, mut sink): (impl Source, impl Sink),
     early: Bytes,
     (send, recv): (SendHalf, RecvHalf),
@@ -146,7 +165,7 @@ pub async fn relay(
         tokio::select! {
             biased;
             result = both => result,
-            never = activity.track(counts, Some(drain_hold)) => match never {},
+            () = activity.track(counts, Some(drain_hold), Some(side)) => Err(RelayError::Stopping),
             never = &mut handover_task => match never {},
         }
     };
@@ -193,7 +212,7 @@ async fn relay_to_hop(
     activity: &ActivityTracker,
 ) -> Result<(), RelayError> {
     counts.sent.fetch_add(early.len() as u64, Ordering::Relaxed);
-    activity.on_data();
+    activity.on_local_data();
     hop_sink.send(early).await.map_err(RelayError::Hop)?;
     let mut yield_counter = YieldCounter::default();
     loop {
@@ -212,7 +231,7 @@ async fn relay_to_hop(
             return hop_sink.finish().await.map_err(RelayError::Hop);
         }
         counts.sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        activity.on_data();
+        activity.on_local_data();
         yield_counter.add(bytes.len()).await;
         hop_sink.send(bytes).await.map_err(RelayError::Hop)?;
     }
@@ -237,6 +256,7 @@ async fn relay_from_hop(
             next = if has_room { hop_source.next().now_or_never() } else { None };
         }
         counts.received.fetch_add(bytes as u64, Ordering::Relaxed);
+        activity.is_last_local.store(false, Ordering::Relaxed);
         activity.on_data();
         yield_counter.add(bytes).await;
         sink.send_all(&mut buffers).await.map_err(RelayError::Local)?;
@@ -255,12 +275,19 @@ async fn relay_from_hop(
 struct ActivityTracker {
     connection: Mutex<Connection>,
     active: AtomicBool,
+    /// The last data came from the local program.
+    is_last_local: AtomicBool,
     wake: Notify,
 }
 
 impl ActivityTracker {
     fn new(connection: Connection) -> Self {
-        Self { connection: Mutex::new(connection), active: AtomicBool::new(false), wake: Notify::new() }
+        Self {
+            connection: Mutex::new(connection),
+            active: AtomicBool::new(false),
+            is_last_local: AtomicBool::new(false),
+            wake: Notify::new(),
+        }
     }
 
     fn move_to(&self, connection: &Connection) {
@@ -269,6 +296,12 @@ impl ActivityTracker {
 
     fn begin_request(&self) -> OutstandingRequest {
         self.connection.lock().begin_request()
+    }
+
+    #[inline]
+    fn on_local_data(&self) {
+        self.is_last_local.store(true, Ordering::Relaxed);
+        self.on_data();
     }
 
     /// Reports that data is, or is about to be, transferred.
@@ -280,15 +313,23 @@ impl ActivityTracker {
     }
 
     /// Counts the tunnel as a request, and `drain_hold` as work that delays the end of the node, while `counts`
-    /// increase. Never returns: poll it together with the transfer.
-    async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>) -> Infallible {
+    /// increase. Poll it together with the transfer. With a `side`, returns at the [last pause](last_pause).
+    async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>, side: Option<Side>) {
         loop {
             self.wake.notified().await;
             let _active = drain_hold.map(DrainHold::again);
             let mut last_total = counts.total();
             loop {
                 let _request = self.begin_request();
-                tokio::time::sleep(IDLE_INTERVAL).await;
+                if let Some((drain_hold, side)) = drain_hold.filter(|hold| hold.is_draining()).zip(side) {
+                    let has_responded = || self.is_last_local.load(Ordering::Relaxed) == (side == Side::Server);
+                    let pause = tokio::time::timeout(IDLE_INTERVAL, last_pause(drain_hold, counts, has_responded));
+                    if Box::pin(pause).await.is_ok() {
+                        return;
+                    }
+                } else {
+                    tokio::time::sleep(IDLE_INTERVAL).await;
+                }
                 let total = counts.total();
                 if std::mem::replace(&mut last_total, total) == total {
                     break;
@@ -296,5 +337,58 @@ impl ActivityTracker {
             }
             self.active.store(false, Ordering::Relaxed);
         }
+    }
+}
+
+/// Waits until the node ends, and then until a response has just passed. Clients of Redis and databases check a pooled
+/// connection before they use it, so they connect again without losing a request. Later in a pause, the next request may be
+/// under way already.
+async fn last_pause(drain_hold: &DrainHold, counts: &ByteCounts, has_responded: impl Fn() -> bool) {
+    while !drain_hold.is_final() {
+        tokio::time::sleep(FINAL_CHECK_INTERVAL).await;
+    }
+    let first_total = counts.total();
+    loop {
+        let total = counts.total();
+        tokio::time::sleep(MIN_PAUSE).await;
+        if total != first_total && total == counts.total() && has_responded() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use starling_transport::drain;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_tunnel_ends_just_after_a_response_of_the_last_closing_phase() {
+        let (signal, watch) = drain::channel();
+        let (hold, counts, responded_at) = (watch.hold(), ByteCounts::default(), Cell::new(None));
+        let traffic = async {
+            loop {
+                counts.sent.fetch_add(1, Ordering::Relaxed);
+                responded_at.set(None);
+                sleep(Duration::from_millis(75)).await;
+                counts.received.fetch_add(1, Ordering::Relaxed);
+                responded_at.set(Some(Instant::now()));
+                sleep(Duration::from_millis(150)).await;
+            }
+        };
+        let stopping = async {
+            sleep(Duration::from_secs(25)).await;
+            signal.close_for_good().await;
+        };
+        tokio::select! {
+            () = last_pause(&hold, &counts, || responded_at.get().is_some()) => {}
+            () = traffic => unreachable!(),
+            () = stopping => panic!("the node has ended first"),
+        }
+        assert!(hold.is_final() && responded_at.get().is_some_and(|at| at.elapsed() <= 2 * MIN_PAUSE));
     }
 }

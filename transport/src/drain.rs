@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A draining node accepts new work, since it may be the only one that offers a service. New work waits only during the
-//! closing phase, a fraction of a second. If work that began meanwhile takes longer, the node reopens.
+//! closing phase, a fraction of a second. If work that began meanwhile takes longer, the node reopens. After its
+//! drain timeout it closes for good, and busy tunnels end between a response and the next request.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -35,7 +36,7 @@ const CLOSING_MIN: Duration = Duration::from_millis(300);
 /// Maximum closing phase before the node reopens.
 const CLOSING_MAX: Duration = Duration::from_millis(800);
 /// Interval at which a draining node checks for remaining work.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Controls the drain.
 #[derive(Debug)]
@@ -61,6 +62,9 @@ struct Work {
     idle: [AtomicUsize; 2],
     /// An older idle response received data.
     stirred: AtomicBool,
+    is_started: AtomicBool,
+    /// The last closing phase has begun.
+    is_final: AtomicBool,
 }
 
 /// Work in progress: delays the end of the drain until dropped.
@@ -81,6 +85,7 @@ pub fn channel() -> (DrainSignal, DrainWatch) {
 impl DrainSignal {
     /// Starts the drain: [`DrainWatch::started`] completes.
     pub fn start(&self) {
+        self.work.is_started.store(true, Relaxed);
         self.phase.send_replace(Phase::Draining);
     }
 
@@ -100,23 +105,36 @@ impl DrainSignal {
             if now >= until {
                 return false;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Holds back new work and finishes the current work. If that takes too long, the node reopens and this returns
     /// false.
     pub async fn close(&self) -> bool {
+        let is_done = self.finish_work().await;
+        if !is_done {
+            self.phase.send_replace(Phase::Draining);
+        }
+        is_done
+    }
+
+    /// The same for a node that will end with unfinished work: short requests still finish, and it does not reopen.
+    pub async fn close_for_good(&self) {
+        self.work.is_final.store(true, Relaxed);
+        self.finish_work().await;
+    }
+
+    async fn finish_work(&self) -> bool {
         self.phase.send_replace(Phase::Closing);
         let began = Instant::now();
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let is_done = self.work.under_way.iter().all(|count| count.load(SeqCst) == 0);
             if is_done && began.elapsed() >= CLOSING_MIN {
                 return true;
             }
             if !is_done && began.elapsed() >= CLOSING_MAX {
-                self.phase.send_replace(Phase::Draining);
                 return false;
             }
         }
@@ -181,6 +199,16 @@ impl DrainHold {
     #[must_use]
     pub fn again(&self) -> Self {
         Self::new(&self.work)
+    }
+
+    /// Has the drain started?
+    pub fn is_draining(&self) -> bool {
+        self.work.is_started.load(Relaxed)
+    }
+
+    /// Will the node end within a second, whatever work remains?
+    pub fn is_final(&self) -> bool {
+        self.work.is_final.load(Relaxed)
     }
 
     /// Awaits more of a response. One without a known end (`is_endless`), such as an event stream, delays the drain
@@ -328,5 +356,16 @@ mod tests {
         assert!(signal.settle(Instant::now()).await);
         drop(released);
         assert!(!signal.close().await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_closing_phase_does_not_reopen() {
+        let (signal, watch) = channel();
+        let hold = watch.hold();
+        signal.start();
+        assert!(hold.is_draining() && !hold.is_final());
+        let began = Instant::now();
+        signal.close_for_good().await;
+        assert!(watch.is_closing() && hold.is_final() && began.elapsed() == CLOSING_MAX);
     }
 }

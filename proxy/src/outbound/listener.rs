@@ -189,12 +189,9 @@ pub(super) async fn serve_route(context: Arc<Context>, stream: TcpStream, route:
     }
 }
 
-/// Protocol that the service declares. HTTP if the service has no endpoint, since HTTP can carry an error response. Waits
-/// for a service that may just restart.
+/// Protocol of a service. HTTP if it is unknown, since HTTP can carry an error response.
 pub(super) async fn protocol_of(context: &Context, to: &Destination) -> Protocol {
-    let cluster = context.state.cluster(&to.service).await;
-    let endpoint = cluster.as_ref().and_then(|cluster| cluster.entries().first());
-    endpoint.map_or(Protocol::Http, |entry| entry.endpoint().protocol)
+    context.state.protocol(&to.service).await.unwrap_or(Protocol::Http)
 }
 
 /// Serves a connection of a client outside the mesh, after its TLS handshake if the ingress has TLS.

@@ -11,7 +11,7 @@ use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, Route, frame};
-use starling_relay::{Handover, HandoverClient, Sink, Source, http2_ends, record_end, relay, stream_ends};
+use starling_relay::{Handover, HandoverClient, Side, Sink, Source, http2_ends, record_end, relay, stream_ends};
 use starling_routing::{Cluster, DEFAULT_DEADLINE, Deadline, Outcome, Pick, RetryDecision, RetryState};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use starling_transport::drain::DrainHold;
@@ -265,7 +265,7 @@ impl Tunnel {
             return observer.on_done();
         }
         let ends = (source, sink);
-        let result = relay(ends, buffered, (send, recv), handover, &counts, &drain_hold).await;
+        let result = relay(Side::Client, ends, buffered, (send, recv), handover, &counts, &drain_hold).await;
         if let Some(code) = record_end(&mut observer, result) {
             pick.on_outcome(Outcome::from_error(code), Instant::now());
         }
