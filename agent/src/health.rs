@@ -139,7 +139,7 @@ impl WatchedInstance {
             let reason = if self.reason.is_empty() { "it accepts no connections" } else { &self.reason };
             tracing::warn!(%service, %address, reason, "the program behind a service does not serve");
         }
-        membership.set_health(service, self.instance.number, is_healthy).await?;
+        membership.set_health(service, LocalInstance::NUMBER, is_healthy).await?;
         self.publish_response(membership, is_healthy, is_draining).await
     }
 

@@ -159,8 +159,8 @@ impl Reloader {
         let mut changes = Vec::new();
         for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
             // Withdraw first, so that callers switch before requests are refused here.
-            self.state.membership.withdraw(name, 0).await.map_err(stopped)?;
-            self.forget_later(self.state.proxy.local_services.remove(name, 0));
+            self.state.membership.withdraw(name, LocalInstance::NUMBER).await.map_err(stopped)?;
+            self.forget_later(self.state.proxy.local_services.remove(name));
             changes.push(ChangeReport::new("removed", format!("{kind} {name}")));
         }
         let action =
@@ -173,7 +173,7 @@ impl Reloader {
             if !current.egresses.contains(&egress) {
                 self.add_instance(data_plane::egress_instance(&egress, tls)).await?;
                 changes.push(ChangeReport::new(action(&egress.name), format!("egress {}", egress.name)));
-            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name, 0)
+            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name)
                 && let (Some(current), Some(read)) = (instance.application.tls(), tls)
                 && current.adopt(&read)
             {

@@ -3,7 +3,6 @@
 #[cfg(feature = "bench")]
 pub mod bench;
 pub mod cli;
-pub mod demo;
 pub mod keyring;
 
 pub use starling_admin as admin;

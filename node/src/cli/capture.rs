@@ -20,7 +20,7 @@ use starling_host::capture::{
 use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
-use super::agent::{Endings, block_on};
+use super::agent::{ShutdownSignals, block_on};
 use super::args::{Configuration, Global, MainFile, path};
 use super::failure::{Exit, Failure};
 use super::output::{joined, print_result, write_stdout};
@@ -437,7 +437,7 @@ fn keep(settings: &CaptureConfig) -> Result<(), Failure> {
 }
 
 async fn renew_lease(settings: &CaptureConfig, lease: &RedirectLease) -> Result<(), Failure> {
-    let mut signals = Endings::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let mut ticks = tokio::time::interval(LEASE_RENEWAL_INTERVAL);
     loop {
         tokio::select! {

@@ -7,13 +7,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use http::Uri;
 use starling_http::http1::HTTP2_PREFACE;
-use starling_http::read_buffer;
+use starling_http::stream::read_available;
 use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
-use crate::outbound::context::Context;
-use crate::outbound::tunnel::Tunnel;
-use crate::outbound::{Caller, Destination, ListenerRoute, http1, passthrough, tcp};
+use crate::outbound::tcp::Tunnel;
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, http1, passthrough, tcp};
 
 /// Maximum time for the rest of the request line after its first bytes. After that the connection is relayed as opaque
 /// TCP, which is always correct.
@@ -46,7 +45,7 @@ pub(super) async fn serve(context: Arc<Context>, stream: TcpStream, to: Destinat
         let waiting = tunnel.is_none() && failed.is_none();
         tokio::select! {
             biased;
-            more = read_buffer::read_available(&stream) => match more {
+            more = read_available(&stream) => match more {
                 Ok(bytes) if bytes.is_empty() => break Detected::Opaque,
                 Ok(bytes) => {
                     buffered.extend_from_slice(&bytes);

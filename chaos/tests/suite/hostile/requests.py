@@ -1,4 +1,4 @@
-# Asks for a URL again and again until the file STOP is there, then tells how that went.
+# Sends requests until the file STOP exists, then prints the results as JSON.
 # requests.py HOST PORT STOP
 import http.client, json, os, sys, time
 
@@ -8,12 +8,12 @@ while not os.path.exists(stop):
     try:
         connection = http.client.HTTPConnection(host, port, timeout=60)
         connection.request("GET", "/")
-        answer = connection.getresponse()
-        answer.read()
-        if answer.status == 200:
+        response = connection.getresponse()
+        response.read()
+        if response.status == 200:
             good += 1
         else:
-            failed.append(f"{answer.status} {answer.getheader('starling-error')}")
+            failed.append(f"{response.status} {response.getheader('starling-error')}")
         connection.close()
     except OSError as error:
         failed.append(repr(error))
