@@ -159,7 +159,7 @@ impl Reloader {
         let mut changes = Vec::new();
         for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
             // Withdraw first, so that callers switch before requests are refused here.
-            self.state.membership.withdraw(name, 0).await.map_err(stopped)?;
+            self.state.membership.withdraw(name, LocalInstance::NUMBER).await.map_err(stopped)?;
             self.forget_later(self.state.proxy.local_services.remove(name));
             changes.push(ChangeReport::new("removed", format!("{kind} {name}")));
         }

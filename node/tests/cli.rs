@@ -84,7 +84,7 @@ fn without_an_agent_the_exit_code_is_3_with_a_hint() {
     for no_socket in [dir.path().to_str().unwrap(), &write(dir.path(), "plain", "")] {
         let (code, _, error) = run(&["status", "--admin", no_socket]);
         assert_eq!(code, 3);
-        assert!(error.contains(&format!("no agent answers at {no_socket}: it is no socket")), "{error}");
+        assert!(error.contains(&format!("no agent answers at {no_socket}: it is not a socket")), "{error}");
     }
 }
 

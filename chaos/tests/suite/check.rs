@@ -161,6 +161,6 @@ fn suspended_node_reports_that_it_did_not_run() {
     mesh.agent(1).cont();
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let found = mesh.starling(1, &["check"]).stdout;
-    assert!(found.contains("the process did not run 1 times for over a second"), "{found}");
+    assert!(found.contains("the process was paused 1 times for over a second"), "{found}");
     assert!(!found.contains("was blocked"), "{found}");
 }

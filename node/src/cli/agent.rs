@@ -83,7 +83,7 @@ async fn serve(
     (identity, unwritten): (Identity, IdentityFiles),
     config_source: ConfigSource,
 ) -> Result<(), Failure> {
-    let mut signals = Endings::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let mut hangup = signal(SignalKind::hangup())?;
     let node = Node::start(loaded, identity).await?;
     node.reload_with(config_source);
@@ -134,12 +134,12 @@ fn notify(state: &[NotifyState<'_>]) {
 }
 
 /// SIGTERM and SIGINT.
-pub(super) struct Endings {
+pub(super) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Endings {
+impl ShutdownSignals {
     pub(super) fn listen() -> io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }

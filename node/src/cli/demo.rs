@@ -4,7 +4,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::agent::Endings;
+use super::agent::ShutdownSignals;
 use super::failure::{Exit, Failure};
 use crate::config::{parse_duration, suggest};
 
@@ -33,10 +33,10 @@ fn seconds(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let (mut endings, mut hangup) = (Endings::listen()?, signal(SignalKind::hangup())?);
+    let (mut signals, mut hangup) = (ShutdownSignals::listen()?, signal(SignalKind::hangup())?);
     let stop = async {
         tokio::select! {
-            name = endings.next() => name,
+            name = signals.next() => name,
             _ = hangup.recv() => "SIGHUP",
         }
     };
