@@ -92,7 +92,7 @@ impl Node {
         // Close unused inherited sockets.
         drop(std::mem::take(&mut bound.inherited_fds));
         // Join last, so that peers never see a failed start.
-        let membership = Membership::start(membership_config(&config, &identity, &tls)).await;
+        let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
         let (drain, watch) = drain::channel();
         let egresses = listeners::egresses(loaded)?;

@@ -304,7 +304,7 @@ impl Redirects {
         let mut leases = Vec::new();
         let mut add = |lease: io::Result<RedirectLease>, ipv6, is_reserved| match lease {
             Ok(lease) => {
-                leases.push(Lease { redirect: lease, families: AddressFamilies { ipv4: true, ipv6 }, is_reserved })
+                leases.push(Lease { redirect: lease, families: AddressFamilies { ipv4: true, ipv6 }, is_reserved });
             }
             Err(error) => tracing::debug!(%error, "this kernel has no nftables: only virtual IPs are captured"),
         };
