@@ -147,7 +147,7 @@ impl DnsServers {
         let (tcp, udp) = server.sockets();
         FdStore::keep(iter::once((address, tcp)));
         FdStore::keep(iter::once((address, udp)));
-        Ok(server.with_openings(Arc::clone(&self.on_demand)))
+        Ok(server.with_on_demand_listeners(Arc::clone(&self.on_demand)))
     }
 
     /// Starts the DNS servers and the listeners on virtual IPs.

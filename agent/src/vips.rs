@@ -157,7 +157,7 @@ impl Vips {
             tracing::warn!("{failure}");
         }
         if self.proxy.vips.is_complete() {
-            self.listeners.disinherit();
+            self.listeners.close_inherited();
         }
         for closed in changes.closed {
             FdStore::release(closed.into());

@@ -99,8 +99,8 @@ impl Membership {
         let previous_services = Arc::new(previous_services(&others, &stored.records, &trust_domain));
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
-        let views =
-            Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members).await?;
+        let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
+        let views = Box::pin(driver).await?;
         let tokens = TokenExchange::new(&shared, token_uses);
         Ok(Self {
             inner: Arc::new(Inner { id: this, shared, views, server, tokens, previous_services, has_previous_members }),

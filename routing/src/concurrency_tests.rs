@@ -115,7 +115,9 @@ fn published_limit_is_complete() {
         let now = start + 60 * S / 50;
         let slow = now + S * 7 / 10;
         let waiting: Vec<_> = (0..18).map(|_| begin(now)).collect();
-        waiting.into_iter().for_each(|permit| permit.on_response(slow));
+        for (position, permit) in (0..).zip(waiting) {
+            permit.on_response(now + S * 3 / 10 + position * Duration::from_millis(22));
+        }
         // The second of these shows that there is a queue.
         let seen = shards(3, &Arc::new(limiter.clone()), move |_, limiter| {
             let before = limiter.limit();

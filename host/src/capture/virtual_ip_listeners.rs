@@ -97,7 +97,7 @@ impl VirtualIpListeners {
     }
 
     /// Closes unused listeners of the previous process.
-    pub fn disinherit(&mut self) {
+    pub fn close_inherited(&mut self) {
         self.inherited.clear();
     }
 

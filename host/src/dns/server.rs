@@ -90,7 +90,7 @@ impl DnsServer {
 
     /// Returns the virtual IP of a service only if it leads into the mesh.
     #[must_use]
-    pub fn with_openings(mut self, openings: Arc<OnDemandListeners>) -> Self {
+    pub fn with_on_demand_listeners(mut self, openings: Arc<OnDemandListeners>) -> Self {
         // Exclusive before the server runs.
         if let Some(handler) = Arc::get_mut(&mut self.handler) {
             handler.openings = Some(openings);
@@ -728,7 +728,7 @@ mod tests {
         let (openings, mut looked_up) = OnDemandListeners::new();
         let server = DnsServer::bind("127.0.0.1:0".parse().unwrap(), zone, Upstreams::Refuse).await.unwrap();
         let address = server.local_address().unwrap();
-        tokio::spawn(server.with_openings(Arc::clone(&openings)).run(CancellationToken::new()));
+        tokio::spawn(server.with_on_demand_listeners(Arc::clone(&openings)).run(CancellationToken::new()));
         tokio::spawn(async move {
             // Another program uses the port of `web`.
             while let Some(opening) = looked_up.recv().await {

@@ -64,7 +64,6 @@ impl World {
         Ok(output)
     }
 
-    #[allow(clippy::too_many_lines, reason = "one arm for each step")]
     fn run_step(&mut self, number: usize, step: &Step) -> Result<(), Failure> {
         self.mesh.lock().now += STEP_SECONDS;
         let Some(at) = self.member(number) else { return Ok(()) };
