@@ -57,7 +57,14 @@ fn refused(joined: &Output, reason: &str) {
 
 #[track_caller]
 fn renew(mesh: &MeshOfHosts, number: usize) {
-    mesh.starling(number, &["identity", "--renew"]).expect_success("the certificate is renewed");
+    wait_until(WAIT_TIMEOUT, "the node knows of an enroller", || {
+        let renewed = mesh.starling(number, &["identity", "--renew"]);
+        let has_document = !renewed.stderr.contains("names no Mesh document");
+        if has_document {
+            renewed.expect_success("the certificate is renewed");
+        }
+        has_document
+    });
 }
 
 #[test]
