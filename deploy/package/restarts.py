@@ -77,7 +77,10 @@ def prepare(machine: Machine, others: list[str], directory: Path) -> None:
         "caller": f"python3 /root/caller.py all {' '.join(others)}",
     }
     for unit, command in units.items():
-        machine.run(f"printf '[Service]\\nExecStart=%s\\n[Install]\\nWantedBy=multi-user.target\\n' \"{command}\" >/etc/systemd/system/{unit}.service")
+        # Programs stop after the agent, as docs/guides/install.md advises.
+        order = "" if unit == "caller" else "[Unit]\\nBefore=starling.service\\n"
+        text = f"{order}[Service]\\nExecStart=%s\\n[Install]\\nWantedBy=multi-user.target\\n"
+        machine.run(f"printf '{text}' \"{command}\" >/etc/systemd/system/{unit}.service")
     machine.run("systemctl daemon-reload && systemctl --quiet enable --now http redis && systemctl --quiet enable caller")
 
 
