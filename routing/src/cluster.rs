@@ -171,7 +171,7 @@ impl Cluster {
         self.split_by.as_ref()
     }
 
-    /// Chooses the endpoint for one attempt, by the load-balancing policy of the service ([`Balance`]):
+    /// Chooses the endpoint for one attempt, by the load-balancing policy of the service (`balance`):
     ///
     /// - `Load`: of six random endpoints, the best by their load reports (hot-cold rule of Prequal, NSDI'24): the
     ///   fastest of those that are not hot, else the one with the fewest requests in flight. With fewer than two
