@@ -213,7 +213,8 @@ async fn proxy_adds_via_decrements_max_forwards_and_removes_credentials() {
     let web = mesh.node("web-1").allow_external().offers("orders", host.address).start();
     web.wait_for_endpoints("orders", 1).await;
     let external = Backend::fixed("ok").await;
-    for (authority, host) in [("orders.mesh".to_owned(), host), (external.address.to_string(), external)] {
+    let (service, outside) = ("orders.mesh".to_owned(), external.address.to_string());
+    for (authority, host, via) in [(service, host, None), (outside, external, Some("1.1 starling"))] {
         let options = |forwards: u8| {
             let headers = format!("max-forwards: {forwards}\r\nproxy-authorization: Basic YTpi\r\nconnection: close");
             exchange(
@@ -226,6 +227,6 @@ async fn proxy_adds_via_decrements_max_forwards_and_removes_credentials() {
         let seen = host.last();
         assert_eq!(seen.head.uri, "*");
         let headers = ["via", "max-forwards", "proxy-authorization"].map(|name| seen.header(name));
-        assert_eq!(headers, [Some("1.1 starling"), Some("2"), None]);
+        assert_eq!(headers, [via, Some("2"), None]);
     }
 }

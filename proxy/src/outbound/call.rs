@@ -5,9 +5,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION, VIA};
+use http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_http::bulk_prediction::UnknownLength;
@@ -88,8 +88,7 @@ async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> P
 /// Changes the headers of a request that the proxy forwards (RFC 9110, section 7.6). Returns the response instead if the
 /// request is for the proxy itself.
 ///
-/// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent:
-/// nginx, for example, does not compress responses to requests with `Via`.
+/// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent.
 pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<ResponseBody>> {
     let is_counted = [Method::OPTIONS, Method::TRACE].contains(&parts.method);
     let forwards = parts.headers.get(MAX_FORWARDS).filter(|_| is_counted);
@@ -108,12 +107,6 @@ pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<Respon
     }
     // The credentials were for this proxy.
     parts.headers.remove(PROXY_AUTHORIZATION);
-    let via = match parts.version {
-        Version::HTTP_10 => "1.0 starling",
-        Version::HTTP_2 => "2 starling",
-        _ => "1.1 starling",
-    };
-    parts.headers.append(VIA, HeaderValue::from_static(via));
     None
 }
 

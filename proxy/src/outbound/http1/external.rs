@@ -180,6 +180,8 @@ pub(super) fn request_head(parts: &Parts, is_upgrade: bool) -> Bytes {
     {
         line(name.as_str(), value.as_bytes());
     }
+    // RFC 9110, section 7.6.3. Services of the mesh get none: nginx does not compress responses to requests with it.
+    line("via", format!("{version} starling").as_bytes());
     if let Some(coding) = parts.headers.get(header::TRANSFER_ENCODING) {
         line("transfer-encoding", coding.as_bytes());
     }
@@ -232,7 +234,7 @@ mod tests {
         let (parts, ()) = request.body(()).unwrap().into_parts();
         assert_eq!(
             request_head(&parts, false),
-            "GET /a?b=c HTTP/1.1\r\nhost: api.example:3000\r\naccept: */*\r\nconnection: close\r\n\r\n"
+            "GET /a?b=c HTTP/1.1\r\nhost: api.example:3000\r\naccept: */*\r\nvia: 1.1 starling\r\nconnection: close\r\n\r\n"
         );
         let (without_path, ()) = Request::get("http://api.example?b=c").body(()).unwrap().into_parts();
         assert!(request_head(&without_path, false).starts_with(b"GET /?b=c HTTP/1.1\r\n"));
