@@ -18,6 +18,7 @@ use http_body_util::BodyExt;
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::{Head, is_token};
+use starling_http::websocket::WEBSOCKET;
 use starling_http::{Failure, Stream, headers};
 use starling_proto::ErrorCode;
 use starling_telemetry::rejected::Rejected;
@@ -518,5 +519,8 @@ fn switch_to(parts: &Parts) -> Option<Bytes> {
     let is_single_protocol = upgrade.as_bytes().splitn(2, |byte| *byte == b'/').all(is_token);
     let is_valid =
         is_requested && is_single_protocol && parts.version == Version::HTTP_11 && parts.method != Method::CONNECT;
-    is_valid.then(|| upgrade.as_bytes().to_ascii_lowercase().into())
+    // The remote node recognizes this name in lower case only, to convert the handshake for HTTP/2.
+    let is_websocket = upgrade.as_bytes().eq_ignore_ascii_case(WEBSOCKET);
+    is_valid
+        .then(|| if is_websocket { Bytes::from_static(WEBSOCKET) } else { Bytes::copy_from_slice(upgrade.as_bytes()) })
 }

@@ -49,7 +49,7 @@ pub(super) struct HeadOptions {
 /// Marks a request that upgrades its connection.
 #[derive(Debug, Clone)]
 pub(super) struct SwitchTo {
-    /// The protocol, in lower case.
+    /// The protocol, as the client wrote it; `websocket` in lower case.
     pub(super) protocol: Bytes,
     /// The whole body of the request.
     pub(super) body: Bytes,
