@@ -114,14 +114,14 @@ fn published_limit_is_complete() {
         }
         let now = start + 60 * S / 50;
         let slow = now + S * 7 / 10;
-        let waiting: Vec<_> = (0..18).map(|_| begin(now)).collect();
-        for (position, permit) in (0..).zip(waiting) {
-            permit.on_response(now + S * 3 / 10 + position * Duration::from_millis(22));
-        }
+        // Equal latencies at all positions would be slow work instead of a queue.
+        let began = |position: u32| if position == 0 { now } else { now + (18 - position) * Duration::from_millis(24) };
+        let waiting: Vec<_> = (0..18).map(|position| begin(began(position))).collect();
+        waiting.into_iter().for_each(|permit| permit.on_response(slow));
         // The second of these shows that there is a queue.
         let seen = shards(3, &Arc::new(limiter.clone()), move |_, limiter| {
             let before = limiter.limit();
-            limiter.try_begin(Priority::High, S, now).unwrap().on_response(slow);
+            limiter.try_begin(Priority::High, S, now + S * 4 / 10).unwrap().on_response(slow);
             [before, limiter.limit()]
         });
         assert_eq!(limiter.in_flight(), 0);
