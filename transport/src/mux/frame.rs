@@ -18,8 +18,8 @@ pub(crate) const MAX_PAYLOAD: usize = RECORD - HEADER;
 const MAX_REASON: usize = 256;
 const SHORT: ProtocolViolation = ProtocolViolation("a frame is shorter than its kind");
 const NO_STREAM: StreamId = StreamId(0);
-/// Chunks from this size on are referenced instead of copied.
-const LONG: usize = 1 << 10;
+/// Minimum size of a chunk that is referenced instead of copied, in bytes.
+const MIN_REFERENCED_CHUNK: usize = 1 << 10;
 
 /// Stream id as in RFC 9000, section 2.1: bit 0 is the initiator, bit 1 is set for unidirectional streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -279,7 +279,7 @@ impl RecordBuffer {
     }
 
     pub(super) fn push(&mut self, piece: Bytes) {
-        if piece.len() < LONG {
+        if piece.len() < MIN_REFERENCED_CHUNK {
             return self.copied.extend_from_slice(&piece);
         }
         self.long_len += piece.len();
