@@ -109,8 +109,10 @@ impl Host {
         let log = self.next_file(&format!("{}.log", program.name()));
         let mut command = self.namespaces.command("env");
         program.append_to(&mut command, self.is_rootless());
-        Process::start(command.process_group(0), &program.name(), &log)
-            .unwrap_or_else(|error| panic!("{program} did not start on {self}: {error}"))
+        let process = Process::start(command.process_group(0), &program.name(), &log)
+            .unwrap_or_else(|error| panic!("{program} did not start on {self}: {error}"));
+        Namespaces::wait_for_entry(process.pid());
+        process
     }
 
     /// Starts a Python script.

@@ -10,10 +10,12 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use parking_lot::Mutex;
+use starling_launcher::wait_until;
 use tempfile::TempDir;
 
 use crate::host::Host;
@@ -23,6 +25,7 @@ const MAX_HOSTS: usize = 200;
 /// From this number of hosts on, ARP entries are static. All namespaces share the kernel's neighbour table, and packets are lost
 /// when its 1,024 dynamic entries are used up.
 const STATIC_ARP_THRESHOLD: usize = 24;
+const ENTRY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Script of the holder process. It prints `ready` and waits for the end of its input. Then it kills all processes in its network
 /// namespace, and removes the directory `$2`. It refuses to run in `$1`, the namespace of the machine.
 ///
@@ -323,6 +326,15 @@ impl Namespaces {
         }
         command.arg("--").arg(program);
         command
+    }
+
+    /// Waits until a child of [`Self::command`] is in the namespaces, or has exited. Before that, neither the holder nor
+    /// [`Self::kill_all`] would find it.
+    pub(crate) fn wait_for_entry(pid: u32) {
+        let outside = fs::read_link("/proc/self/ns/net").ok();
+        wait_until(ENTRY_TIMEOUT, "the program enters its namespaces", || {
+            fs::read_link(format!("/proc/{pid}/ns/net")).ok() != outside
+        });
     }
 
     /// Runs a batch of ip(8) commands.
