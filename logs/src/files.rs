@@ -1,0 +1,447 @@
+//! Follows the files that match a glob, through rotation and restarts.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::mem::take;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use nix::unistd::{Whence, lseek};
+use serde::{Deserialize, Serialize};
+
+use crate::access::{denied, fixed_directory, no_match_problem, open_log, read_problem};
+use crate::records::{Loss, RETENTION, Sink, unix_millis};
+use crate::split::Splitter;
+use crate::store::{Problem, checksum};
+
+const MAX_OPEN_FILES: usize = 128;
+const MAX_MATCHES: usize = 10_000;
+const READ_BYTES: usize = 32 << 10;
+/// Unread bytes of a file above which the reader skips to the end.
+const MAX_BACKLOG: u64 = 32 << 20;
+/// Skipped bytes in which lines are counted. The number in the rest is extrapolated.
+const MAX_COUNTED_BYTES: u64 = 64 << 20;
+/// Bytes at the start of a file, and before the position, that make its fingerprint.
+const FINGERPRINT_BYTES: u64 = 1024;
+/// Age of a file's last change, in milliseconds, above which it is taken as the time of the unread lines.
+const MAX_READ_DELAY: u64 = 2000;
+/// Polls without new bytes, after which a line without newline is stored and a deleted file is closed.
+const LINE_TIMEOUT_POLLS: u32 = 10;
+/// Polls without new bytes, after which the parts of a container's line are stored and a renamed file is closed.
+const IDLE_TIMEOUT_POLLS: u32 = 300;
+/// Polls for which a new file is not read while it looks like the copy of a followed one.
+const COPY_TIMEOUT_POLLS: u32 = 25;
+/// Each so many matches lengthen the interval between expansions of the glob by one poll.
+const MATCHES_PER_POLL: usize = 50;
+const COMPRESSED_EXTENSIONS: [&str; 6] = ["gz", "zst", "xz", "bz2", "lz4", "zip"];
+const COMPRESSED_MAGIC: [&[u8]; 6] =
+    [b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"\x04\x22\x4d\x18", b"PK\x03\x04"];
+
+/// The inode, and the time of creation in nanoseconds, since inodes are reused. Without that time, the device.
+type FileId = (u64, u64);
+
+fn file_id(metadata: &Metadata) -> FileId {
+    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    (metadata.ino(), created.and_then(|time| time.as_nanos().try_into().ok()).unwrap_or(metadata.dev()))
+}
+
+fn modified(metadata: &Metadata) -> u64 {
+    metadata.modified().map_or(0, unix_millis)
+}
+
+/// `None` if the file is shorter than `offset`.
+fn fingerprint(file: &File, offset: u64) -> Option<u64> {
+    let length = offset.min(FINGERPRINT_BYTES);
+    let half = usize::try_from(length).ok()?;
+    let mut bytes = vec![0; 2 * half];
+    file.read_exact_at(&mut bytes[..half], 0).ok()?;
+    file.read_exact_at(&mut bytes[half..], offset - length).ok()?;
+    Some(checksum(&bytes))
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Position {
+    path: PathBuf,
+    id: FileId,
+    offset: u64,
+    fingerprint: Option<u64>,
+    modified: u64,
+    splitter: Splitter,
+}
+
+impl Position {
+    fn new(path: PathBuf, file: &File, metadata: &Metadata, offset: u64) -> Self {
+        let (id, fingerprint) = (file_id(metadata), fingerprint(file, offset));
+        Self { path, id, offset, fingerprint, modified: modified(metadata), splitter: Splitter::default() }
+    }
+
+    fn is_unchanged(&self, metadata: &Metadata) -> bool {
+        self.offset == metadata.len() && self.modified == modified(metadata)
+    }
+
+    fn fits(&self, file: &File) -> bool {
+        self.fingerprint.is_some() && fingerprint(file, self.offset) == self.fingerprint
+    }
+
+    fn line_time(&self, now: u64) -> u64 {
+        if now.saturating_sub(self.modified) > MAX_READ_DELAY { self.modified } else { now }
+    }
+}
+
+/// An open file.
+struct Tail {
+    file: File,
+    position: Position,
+    idle_polls: u32,
+    is_matched: bool,
+}
+
+impl Tail {
+    fn new(file: File, position: Position) -> Self {
+        Self { file, position, idle_polls: 0, is_matched: false }
+    }
+
+    fn is_compressed(&self) -> bool {
+        let mut start = [0; 8];
+        self.file.read_at(&mut start, 0).is_ok() && COMPRESSED_MAGIC.iter().any(|magic| start.starts_with(magic))
+    }
+
+    fn read(&mut self, metadata: &Metadata, max_cost: usize, sink: &mut Sink<'_>) -> io::Result<()> {
+        let size = metadata.len();
+        if self.is_compressed() {
+            self.position.offset = size;
+        }
+        if let Ok(offset) = self.position.offset.try_into()
+            && let Ok(Ok(data)) = lseek(&self.file, offset, Whence::SeekData).map(u64::try_from)
+        {
+            self.position.offset = data;
+        }
+        self.position.modified = modified(metadata);
+        let result = self.skip_backlog(size, sink).and_then(|()| {
+            let position = &mut self.position;
+            let mut buffer = vec![0; READ_BYTES];
+            while sink.cost < max_cost && position.offset < size {
+                let length = self.file.read_at(&mut buffer, position.offset)?;
+                if length == 0 {
+                    break;
+                }
+                position.splitter.feed(&buffer[..length], position.line_time(sink.now), sink);
+                position.offset += length as u64;
+                sink.cost += length;
+            }
+            Ok(())
+        });
+        self.position.fingerprint = fingerprint(&self.file, self.position.offset);
+        self.idle_polls = 0;
+        sink.has_moved = true;
+        result
+    }
+
+    fn skip_backlog(&mut self, size: u64, sink: &mut Sink<'_>) -> io::Result<()> {
+        let start = self.position.offset;
+        if size.saturating_sub(start) <= MAX_BACKLOG {
+            return Ok(());
+        }
+        let mut buffer = vec![0; READ_BYTES];
+        let reads = (size - start) / READ_BYTES as u64 - 1;
+        let counted_reads = reads.min(MAX_COUNTED_BYTES / READ_BYTES as u64);
+        let mut lines = 0;
+        for index in 0..counted_reads {
+            let length = self.file.read_at(&mut buffer, start + index * READ_BYTES as u64)?;
+            lines += memchr::memchr_iter(b'\n', &buffer[..length]).count() as u64;
+        }
+        // The one more is the line in which reading continues.
+        sink.count(Loss::RateLimit, lines.saturating_mul(reads) / counted_reads + 1);
+        self.position.offset = start + reads * READ_BYTES as u64;
+        self.position.splitter = Splitter::within_line();
+        Ok(())
+    }
+}
+
+/// The saved state of a glob.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct FilePositions {
+    files: Vec<Position>,
+    /// Files created before this time start at their end. It is set if rights were missing at the first expansion.
+    skip_before: u64,
+}
+
+/// Follows the files of one glob.
+pub(crate) struct Files {
+    glob: String,
+    directory: PathBuf,
+    open: Vec<Tail>,
+    /// Files that have not changed since the start of the agent, or for an hour.
+    closed: HashMap<FileId, Position>,
+    /// Possible copies, with the poll in which each was found.
+    copies: HashMap<FileId, u32>,
+    skip_before: u64,
+    polls: u32,
+    polls_until_scan: usize,
+    is_denied: bool,
+    problem: Option<Problem>,
+}
+
+impl Files {
+    /// Without saved positions, the files that exist now start at their end.
+    pub(crate) fn new(glob: &str, saved: Option<FilePositions>, sink: &mut Sink<'_>) -> Self {
+        let is_new = saved.is_none();
+        let saved = saved.unwrap_or_default();
+        let mut files = Self {
+            glob: glob.into(),
+            directory: fixed_directory(glob),
+            open: Vec::new(),
+            closed: saved.files.into_iter().map(|position| (position.id, position)).collect(),
+            copies: HashMap::new(),
+            skip_before: if is_new { u64::MAX } else { saved.skip_before },
+            polls: 0,
+            polls_until_scan: 0,
+            is_denied: false,
+            problem: None,
+        };
+        if is_new {
+            files.scan(sink);
+            files.polls_until_scan = 0;
+            files.skip_before = if files.is_denied { sink.now } else { 0 };
+        }
+        files
+    }
+
+    pub(crate) fn positions(&self) -> FilePositions {
+        let files = self.open.iter().map(|tail| &tail.position).chain(self.closed.values()).cloned().collect();
+        FilePositions { files, skip_before: self.skip_before }
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        self.problem.clone()
+    }
+
+    pub(crate) fn poll(&mut self, sink: &mut Sink<'_>) {
+        self.polls = self.polls.wrapping_add(1);
+        if self.polls_until_scan == 0 {
+            self.scan(sink);
+        }
+        self.polls_until_scan -= 1;
+        self.check_truncation(sink);
+        let states: Vec<_> = take(&mut self.open).into_iter().map(|tail| (tail.file.metadata(), tail)).collect();
+        let is_changed = |metadata: &Metadata, tail: &Tail| !tail.position.is_unchanged(metadata);
+        let mut waiting =
+            states.iter().filter(|(state, tail)| state.as_ref().is_ok_and(|m| is_changed(m, tail))).count();
+        for (metadata, mut tail) in states {
+            let Ok(metadata) = metadata else {
+                // A stale handle of a network file system: the next expansion opens the file again.
+                self.closed.insert(tail.position.id, tail.position);
+                continue;
+            };
+            if is_changed(&metadata, &tail) {
+                let share = sink.max_cost.saturating_sub(sink.cost) / waiting;
+                waiting -= 1;
+                if let Err(error) = tail.read(&metadata, sink.cost + share.max(1), sink) {
+                    self.report(&tail.position.path, &error);
+                }
+                self.open.push(tail);
+            } else {
+                self.keep_or_close(tail, &metadata, sink);
+            }
+        }
+    }
+
+    fn keep_or_close(&mut self, mut tail: Tail, metadata: &Metadata, sink: &mut Sink<'_>) {
+        tail.idle_polls = tail.idle_polls.saturating_add(1);
+        if tail.idle_polls >= LINE_TIMEOUT_POLLS {
+            tail.position.splitter.end_line(sink);
+        }
+        let is_deleted = metadata.nlink() == 0;
+        if tail.idle_polls < if is_deleted { LINE_TIMEOUT_POLLS } else { IDLE_TIMEOUT_POLLS } {
+            return self.open.push(tail);
+        }
+        tail.position.splitter.finish(sink);
+        if is_deleted || !tail.is_matched && !self.is_denied {
+            sink.has_moved = true;
+        } else if tail.position.modified + RETENTION < sink.now {
+            self.closed.insert(tail.position.id, tail.position);
+        } else {
+            self.open.push(tail);
+        }
+    }
+
+    /// Restarts truncated files at their beginning. The unread lines are taken from the copy, if there is one.
+    fn check_truncation(&mut self, sink: &mut Sink<'_>) {
+        for index in (0..self.open.len()).rev() {
+            let tail = &mut self.open[index];
+            let Ok(metadata) = tail.file.metadata() else { continue };
+            // A second change within one tick of the clock can leave size and time as they were.
+            let is_settled = tail.position.modified + MAX_READ_DELAY < sink.now;
+            if is_settled && tail.position.is_unchanged(&metadata) || tail.position.fits(&tail.file) {
+                continue;
+            }
+            let start = Position::new(tail.position.path.clone(), &tail.file, &metadata, 0);
+            let old = std::mem::replace(&mut tail.position, start);
+            if let Some(copy) = self.find_rotated(old, sink) {
+                self.open.insert(index, copy);
+            }
+        }
+    }
+
+    /// Finds the content of `position` under another name in its directory, or counts the loss.
+    fn find_rotated(&self, mut position: Position, sink: &mut Sink<'_>) -> Option<Tail> {
+        sink.has_moved = true;
+        let stem = position.path.file_stem()?.to_str()?;
+        let entries = fs::read_dir(position.path.parent()?).into_iter().flatten().flatten().take(MAX_MATCHES);
+        let found = entries
+            .filter_map(|entry| {
+                let (path, metadata) = (entry.path(), entry.metadata().ok()?);
+                let id = file_id(&metadata);
+                let may_be_copy = position.offset > 0
+                    && entry.file_name().to_str()?.starts_with(stem)
+                    && path != position.path
+                    && modified(&metadata) >= position.modified;
+                if id != position.id && !may_be_copy || self.is_known(id) {
+                    return None;
+                }
+                let file = open_log(&path, &self.directory).ok().filter(|file| position.fits(file))?;
+                Some((path, id, file))
+            })
+            .max_by_key(|(_, id, _)| *id == position.id);
+        if let Some((path, id, file)) = found {
+            return Some(Tail::new(file, Position { path, id, ..position }));
+        }
+        position.splitter.finish(sink);
+        // The deletion of an old file is no loss.
+        if position.modified + RETENTION >= sink.now || position.path.exists() {
+            sink.count(Loss::Rotated, 1);
+        }
+        None
+    }
+
+    fn is_known(&self, id: FileId) -> bool {
+        self.closed.contains_key(&id) || self.open.iter().any(|tail| tail.position.id == id)
+    }
+
+    fn report(&mut self, path: &Path, error: &io::Error) {
+        let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+        if error.kind() != io::ErrorKind::NotFound && (self.problem.is_none() || is_denied && !self.is_denied) {
+            self.problem = Some(read_problem(path, error));
+        }
+        self.is_denied |= is_denied;
+    }
+
+    /// The matching files, oldest first.
+    fn expand(&mut self) -> Vec<(PathBuf, Metadata)> {
+        (self.problem, self.is_denied) = (None, false);
+        let mut matches = Vec::new();
+        for (index, entry) in glob::glob(&self.glob).into_iter().flatten().enumerate() {
+            if index == MAX_MATCHES {
+                let text = format!("more than {MAX_MATCHES} files match {}", self.glob);
+                self.problem = Some(Problem::new(text, "delete old files or narrow the glob"));
+                break;
+            }
+            match entry {
+                Ok(path) if COMPRESSED_EXTENSIONS.iter().any(|end| path.extension() == Some(end.as_ref())) => {}
+                Ok(path) => match fs::metadata(&path) {
+                    Ok(metadata) if metadata.is_dir() => {}
+                    Ok(metadata) => matches.push((path, metadata)),
+                    Err(error) => self.report(&path, &error),
+                },
+                Err(error) => self.report(error.path(), error.error()),
+            }
+        }
+        if matches.is_empty() && self.problem.is_none() {
+            match denied(&self.directory) {
+                Some(error) => self.report(&self.directory.clone(), &error),
+                None => self.problem = Some(no_match_problem(&self.glob)),
+            }
+        }
+        matches.sort_by_key(|(_, metadata)| metadata.modified().ok());
+        matches
+    }
+
+    fn scan(&mut self, sink: &mut Sink<'_>) {
+        let matches = self.expand();
+        self.polls_until_scan = 2 + matches.len() / MATCHES_PER_POLL;
+        let ids: HashSet<_> = matches.iter().map(|(_, metadata)| file_id(metadata)).collect();
+        self.copies.retain(|id, _| ids.contains(id));
+        if !self.is_denied {
+            let gone: Vec<_> = self.closed.extract_if(|id, _| !ids.contains(id)).collect();
+            for (_, position) in gone {
+                let tail = self.find_rotated(position, sink);
+                self.open.extend(tail);
+            }
+        }
+        // Known files come first, so that their copies are not taken for new files.
+        for (path, metadata) in &matches {
+            if let Err(error) = self.resume(path, metadata, sink.now) {
+                self.report(path, &error);
+            }
+        }
+        if matches.iter().any(|(_, metadata)| !self.is_known(file_id(metadata))) {
+            self.check_truncation(sink);
+        }
+        for (path, metadata) in &matches {
+            if !self.is_known(file_id(metadata))
+                && let Err(error) = self.adopt(path, sink)
+            {
+                self.report(path, &error);
+            }
+        }
+        for tail in &mut self.open {
+            let is_matched = ids.contains(&tail.position.id);
+            // A program writes to a renamed file until it reopens its log, so the timeout starts again.
+            if tail.is_matched && !is_matched {
+                tail.idle_polls = 0;
+            }
+            tail.is_matched = is_matched;
+        }
+    }
+
+    fn check_open_files(&self) -> io::Result<()> {
+        if self.open.len() >= MAX_OPEN_FILES {
+            return Err(io::Error::other(format!("{MAX_OPEN_FILES} files of this service are open")));
+        }
+        Ok(())
+    }
+
+    /// Opens a known file again if it has changed in the last hour.
+    fn resume(&mut self, path: &Path, metadata: &Metadata, now: u64) -> io::Result<()> {
+        let id = file_id(metadata);
+        let Some(position) = self.closed.get_mut(&id) else { return Ok(()) };
+        path.clone_into(&mut position.path);
+        if position.is_unchanged(metadata) && position.modified + RETENTION < now {
+            return Ok(());
+        }
+        self.check_open_files()?;
+        let file = open_log(path, &self.directory)?;
+        if file_id(&file.metadata()?) == id {
+            self.open.extend(self.closed.remove(&id).map(|position| Tail::new(file, position)));
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, path: &Path, sink: &mut Sink<'_>) -> io::Result<()> {
+        let file = open_log(path, &self.directory)?;
+        let metadata = file.metadata()?;
+        let (id, size) = (file_id(&metadata), metadata.len());
+        let is_old = metadata.created().map_or(modified(&metadata), unix_millis) < self.skip_before;
+        if self.is_known(id) || !is_old && size > 0 && self.may_be_copy(&file, &metadata) {
+            return Ok(());
+        }
+        let position = Position::new(path.into(), &file, &metadata, if is_old { size } else { 0 });
+        if is_old && (position.modified + RETENTION < sink.now || self.open.len() >= MAX_OPEN_FILES) {
+            self.closed.insert(id, position);
+        } else {
+            self.check_open_files()?;
+            self.open.push(Tail::new(file, position));
+        }
+        sink.has_moved = true;
+        Ok(())
+    }
+
+    /// Whether a new file repeats the start of a followed one, as it does between the two steps of `copytruncate`.
+    fn may_be_copy(&mut self, file: &File, metadata: &Metadata) -> bool {
+        let content = fingerprint(file, metadata.len());
+        self.open.iter().any(|tail| fingerprint(&tail.file, metadata.len()) == content)
+            && self.polls.wrapping_sub(*self.copies.entry(file_id(metadata)).or_insert(self.polls)) < COPY_TIMEOUT_POLLS
+    }
+}

@@ -1,0 +1,19 @@
+//! Follows the logs of a host's programs, keeps them in rotated zstd files within a budget, and searches them.
+//!
+//! All times are Unix milliseconds. All I/O blocks. Lines are stored as written and parsed only when they are searched.
+
+mod access;
+mod files;
+mod follow;
+mod journal;
+mod line;
+mod records;
+mod source;
+mod split;
+mod store;
+
+pub use follow::{Logs, LogsStatus};
+pub use line::{Level, Line, Pattern};
+pub use records::{Found, Query};
+pub use source::{ServiceLog, Source};
+pub use store::{Order, Problem, Store, StoreStatus};
