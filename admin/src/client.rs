@@ -13,6 +13,7 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
+use starling_history::{EventsReport, StatsReport};
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
@@ -27,7 +28,7 @@ use crate::report::{
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.
 const MAX_RESPONSE: usize = 8 << 20;
-/// Maximum size of a response with signed documents, in bytes: more than a mesh may have.
+/// Maximum size of a response with signed documents or all calls of the mesh, in bytes: more than a mesh may have.
 const MAX_DOCUMENTS_RESPONSE: usize = 256 << 20;
 const DOCUMENTS_PATH: &str = "/v1/documents";
 
@@ -228,7 +229,23 @@ impl Client {
         self.get(CALLS_PATH).await
     }
 
-    async fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, ClientError> {
+    /// The calls of the whole mesh in the last `seconds`.
+    pub async fn mesh_stats(&self, seconds: u64) -> Result<StatsReport, ClientError> {
+        self.get(&format!("/v1/mesh/stat?since={seconds}")).await
+    }
+
+    /// The events of the whole mesh in the last `seconds`.
+    pub async fn mesh_events(&self, seconds: u64) -> Result<EventsReport, ClientError> {
+        self.get(&format!("/v1/mesh/events?since={seconds}")).await
+    }
+
+    /// Status and body of any route of the local agent.
+    pub async fn get_raw(&self, target: &str) -> Result<(StatusCode, Bytes), ClientError> {
+        let exchange = tokio::time::timeout(self.timeout, self.exchange(Method::GET, target, Bytes::new()));
+        exchange.await.map_err(|_| ClientError::TimedOut(self.timeout))?
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, ClientError> {
         let Some((member, signer)) = &self.remote else { return self.send(Method::GET, target, Bytes::new()).await };
         if !is_plain(member) {
             return Err(unknown_member(member));
@@ -273,7 +290,8 @@ impl Client {
         })?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.unreachable(&error))?;
-        let limit = if target.starts_with(DOCUMENTS_PATH) { MAX_DOCUMENTS_RESPONSE } else { MAX_RESPONSE };
+        let is_large = [DOCUMENTS_PATH, "/v1/mesh/stat"].iter().any(|path| target.starts_with(path));
+        let limit = if is_large { MAX_DOCUMENTS_RESPONSE } else { MAX_RESPONSE };
         let request = Request::builder()
             .method(method)
             .uri(target)

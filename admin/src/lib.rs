@@ -4,31 +4,43 @@
 //! TCP on other addresses serves only `/metrics`, `/live` and `/ready`, because clients are not authenticated.
 
 mod client;
+mod dashboard;
+mod fan_out;
 pub mod hex;
 mod identity;
+mod mesh_view;
 mod remote;
 mod report;
 mod routes;
+mod search;
 mod server;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use starling_history::Span;
 use starling_proto::ServiceName;
 
 pub use client::{Client, ClientError, SharedSigner};
+pub use dashboard::dashboard_files;
 pub use identity::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
     KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
     TrialReport,
 };
+pub use mesh_view::{LIVE_SECONDS, Members, MeshView};
 pub use remote::{RemoteError, RemoteNonce, RemoteRequest, RemoteResponse};
 pub use report::{
     CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
     HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, ReloadError,
     ReloadReport, ReportedLoad, RouteStatReport, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
-pub use routes::RemoteReader;
-pub use server::{AdminError, Server};
+pub use routes::{RemoteReader, error_response, mesh_routes, require_local_host};
+pub use search::{
+    Cursors, Found, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery, search_bounds,
+};
+pub use server::{AdminError, Server, serve_routes};
 
 /// The node behind the admin API. Methods that are not `async` must not block.
 #[async_trait]
@@ -49,6 +61,12 @@ pub trait Source: Send + Sync {
     fn routes(&self) -> Vec<RouteStatReport>;
     /// Calls of the last hour.
     fn calls(&self) -> CallsReport;
+    /// The history of the whole mesh.
+    fn mesh_view(&self) -> Arc<MeshView>;
+    /// Searches the recent requests and the kept traces of this node.
+    async fn requests(&self, query: RequestsQuery) -> Found<Span>;
+    /// Searches the log lines of this node.
+    async fn logs(&self, query: LogsQuery) -> Found<LogLine>;
     /// Forwards an administrator's request to the member with this name or id.
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError>;
     /// All metrics in the text format of Prometheus, version 0.0.4.

@@ -357,7 +357,7 @@ pub struct SettingReport {
 /// Calls that the services of a node have received.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallsReport {
-    /// Start of the recording: an hour ago, or the start of the agent.
+    /// Start of the recording: an hour ago, or the start of the agent, unless it stopped cleanly before.
     pub since: Timestamp,
     /// Whether the node dropped calls for lack of space.
     pub incomplete: bool,

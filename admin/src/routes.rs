@@ -15,12 +15,16 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
+use starling_history::{HOUR, PageQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
+use crate::dashboard::dashboard_files;
 use crate::identity::{DocumentsPart, KeyringError};
+use crate::mesh_view::{LIVE_SECONDS, MeshView};
 use crate::remote::{RemoteError, RemoteRequest, RemoteResponse};
 use crate::report::{ErrorResponse, ForceLeaveError, ReloadError};
+use crate::search::{LOGS_PATH, REQUESTS_PATH};
 
 /// Maximum size of signed documents in a request, in bytes.
 const MAX_DOCUMENTS_BYTES: usize = 64 << 20;
@@ -54,12 +58,22 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/endpoints/{service}", get(endpoints))
         .route("/v1/why/{service}", get(why))
         .route("/v1/check", get(check));
+    let view = {
+        let source = Arc::clone(&source);
+        move || source.mesh_view()
+    };
+    // An administrator at another node asks the mesh from there.
+    let api = if access == Access::Remote { api } else { api.merge(mesh_routes(view)).merge(dashboard_files()) };
     // Not for local programs: policies would show them which requests are allowed.
     let for_administrators = || {
         let calls = get(|State(node): State<Node>| async move { Json(node.calls()) });
         let tokens = get(|State(node): State<Node>| async move { Json(node.tokens().await) });
         let certificates = get(|State(node): State<Node>| async move { Json(node.seen_certificates()) });
+        let requests = get(|State(node): State<Node>, Query(query)| async move { Json(node.requests(query).await) });
+        let logs = get(|State(node): State<Node>, Query(query)| async move { Json(node.logs(query).await) });
         Router::new()
+            .route(REQUESTS_PATH, requests)
+            .route(LOGS_PATH, logs)
             .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
             .route("/v1/calls", calls)
@@ -86,6 +100,28 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         Access::Public => api.layer(middleware::from_fn(deny_public)),
     };
     monitoring.merge(api).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(source)
+}
+
+/// Length of a period in seconds.
+#[derive(Debug, Deserialize)]
+struct SinceQuery {
+    since: Option<u64>,
+}
+
+/// The routes below `/v1/mesh`: what every member may know of the whole mesh.
+pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) -> Router<S> {
+    type View = State<Arc<dyn Fn() -> Arc<MeshView> + Send + Sync>>;
+    let page = |State(view): View, Query(query): Query<PageQuery>| async move {
+        ([(header::CONTENT_TYPE, "application/json")], view().page(query).await)
+    };
+    let stats = |State(view): View, Query(SinceQuery { since })| async move {
+        Json(view().mesh(since.unwrap_or(LIVE_SECONDS)).await.stats())
+    };
+    let events = |State(view): View, Query(SinceQuery { since })| async move {
+        Json(view().mesh(LIVE_SECONDS).await.events(since.unwrap_or(HOUR)))
+    };
+    let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
+    routes.route("/v1/mesh/events", get(events)).with_state(Arc::new(view))
 }
 
 /// While gossip is blocked, the view of the mesh is outdated, and nothing can be changed.
@@ -197,7 +233,7 @@ async fn reload(State(node): State<Node>) -> Response {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: / /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 
@@ -206,7 +242,7 @@ async fn not_allowed() -> Response {
 }
 
 /// Rejects other host names: a page in a local browser could reach loopback by DNS rebinding.
-async fn require_local_host(headers: HeaderMap, request: Request, next: Next) -> Response {
+pub async fn require_local_host(headers: HeaderMap, request: Request, next: Next) -> Response {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => name,
@@ -311,7 +347,8 @@ fn remote_error(error: &RemoteError) -> Response {
 
 type Node = Arc<dyn Source>;
 
-fn error_response(status: StatusCode, error: impl Into<String>, hint: impl Into<String>) -> Response {
+/// A response with an [`ErrorResponse`].
+pub fn error_response(status: StatusCode, error: impl Into<String>, hint: impl Into<String>) -> Response {
     (status, Json(ErrorResponse { error: error.into(), hint: hint.into() })).into_response()
 }
 

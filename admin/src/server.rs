@@ -156,6 +156,12 @@ impl Server {
     }
 }
 
+/// Serves other routes with the limits of the admin API, until the future is dropped.
+pub async fn serve_routes(listener: TcpListener, routes: Router) {
+    let next = || async { listener.accept().await.map(|(stream, _)| stream) };
+    accept(&TaskTracker::new(), &CancellationToken::new(), routes, next).await;
+}
+
 async fn accept<S, F>(tasks: &TaskTracker, stop: &CancellationToken, routes: Router, next: impl Fn() -> F)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -16,35 +16,42 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use prost::Message as _;
 use starling_admin::{
-    CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError,
-    GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, MemberReport, MembersReport, NodeReport,
-    RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteReader, RemoteRequest,
-    RemoteResponse, RenewalError, RouteStatReport, SeenCertificateReport, Server, ServiceReport, ServiceTotals, Source,
-    StatusReport, TokenReport, WhyReport,
+    CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found,
+    GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
+    MembersReport, MeshView, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
+    RemoteNonce, RemoteReader, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport,
+    SeenCertificateReport, Server, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport, WhyReport,
 };
 use starling_gossip::{State as MemberState, View};
+use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
 use starling_routing::Cluster;
 use starling_telemetry::{RECENT_SECONDS, RecentCall, RouteStats, SpanExporter};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, node_metrics, reports};
+use crate::{certificates, node_metrics, reports, search};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of searches in requests and logs at a time.
+const MAX_SEARCHES: usize = 2;
 
 pub(crate) struct AdminApi {
     state: Arc<State>,
     identity: Arc<IdentityManager>,
     checker: Arc<Checker>,
     reloader: Arc<Reloader>,
+    mesh_view: Arc<MeshView>,
+    /// Searches block a thread each.
+    searches: Arc<Semaphore>,
     main_thread: Handle,
 }
 
@@ -55,9 +62,22 @@ impl AdminApi {
         identity: &Arc<IdentityManager>,
         checker: Arc<Checker>,
         reloader: &Arc<Reloader>,
+        mesh_view: &Arc<MeshView>,
     ) -> Self {
         let (state, identity, reloader) = (Arc::clone(state), Arc::clone(identity), Arc::clone(reloader));
-        Self { state, identity, checker, reloader, main_thread: Handle::current() }
+        let (mesh_view, searches) = (Arc::clone(mesh_view), Arc::new(Semaphore::new(MAX_SEARCHES)));
+        Self { state, identity, checker, reloader, mesh_view, searches, main_thread: Handle::current() }
+    }
+
+    async fn search<T: Send + 'static>(&self, search: impl FnOnce(&State) -> T + Send + 'static) -> T {
+        let (state, permit) = (Arc::clone(&self.state), Arc::clone(&self.searches).acquire_owned().await);
+        let found = tokio::task::spawn_blocking(move || (search(&state), permit).0).await;
+        match found {
+            Ok(found) => found,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime shuts down, and drops this task.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// Returns `None` if the node has stopped.
@@ -201,16 +221,17 @@ impl Source for AdminApi {
             dst: stats.dst,
             requests: stats.requests,
             success: (stats.requests > 0).then(|| 1.0 - stats.failed as f64 / stats.requests as f64),
-            rps: stats.last_10s.rps,
-            p50: stats.last_60s.p50,
-            p99: stats.last_60s.p99,
+            rps: stats.rps,
+            p50: stats.p50,
+            p99: stats.p99,
             retries: stats.retries,
             connections: stats.connections,
             open_connections: stats.open_connections,
             recent: RecentReport {
                 seconds: RECENT_SECONDS,
                 requests: stats.recent.requests,
-                success: stats.recent.success(),
+                success: (stats.recent.requests > 0)
+                    .then(|| 1.0 - stats.recent.failed as f64 / stats.recent.requests as f64),
                 retries: stats.recent.retries,
                 connections: stats.recent.connections,
             },
@@ -229,10 +250,22 @@ impl Source for AdminApi {
             path: call.path,
             last: at(call.last),
         };
-        let recorded = self.state.started.elapsed().min(Duration::from_hours(1));
+        let began = SystemTime::UNIX_EPOCH + Duration::from_secs(self.state.proxy.telemetry.recent_calls_since());
         let mut calls: Vec<CallReport> = calls.into_iter().map(report).collect();
         calls.sort();
-        CallsReport { since: at(now - recorded), incomplete, calls }
+        CallsReport { since: at(began.clamp(now - Duration::from_hours(1), now)), incomplete, calls }
+    }
+
+    fn mesh_view(&self) -> Arc<MeshView> {
+        Arc::clone(&self.mesh_view)
+    }
+
+    async fn requests(&self, query: RequestsQuery) -> Found<Span> {
+        self.search(|state| search::requests(state, query)).await
+    }
+
+    async fn logs(&self, query: LogsQuery) -> Found<LogLine> {
+        self.search(move |state| search::logs(state, &query)).await
     }
 
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
@@ -278,6 +311,7 @@ impl Source for AdminApi {
             node_metrics::publish_services(&self.state.proxy);
             certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
             node_metrics::publish_documents(&self.state);
+            self.state.recorder.publish_metrics();
         });
         self.state.proxy.telemetry.render()
     }
@@ -426,7 +460,7 @@ pub(crate) struct AdminThread {
 }
 
 impl AdminThread {
-    /// Serves the admin API until `stop`. `background` runs on the same thread.
+    /// Serves the admin API until `stop`. `background` runs on the same thread, which ends after it.
     pub(crate) fn start(
         server: Server,
         source: Arc<dyn Source>,
@@ -437,15 +471,20 @@ impl AdminThread {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let until = stop.clone();
         let serve = async move {
-            tokio::spawn(background);
+            let background = tokio::spawn(background);
             if let Some(exporter) = exporter {
                 tokio::spawn(exporter.run());
             }
             if let Err(error) = server.serve(source, until).await {
                 tracing::error!(%error, "the admin API has stopped");
             }
+            let _ = background.await;
         };
-        let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || runtime.block_on(serve))?;
+        let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
+            runtime.block_on(serve);
+            // A disk that hangs must not hold up the stop.
+            runtime.shutdown_background();
+        })?;
         Ok(Self { stop: stop.drop_guard(), thread })
     }
 

@@ -16,6 +16,8 @@ use starling_routing::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChec
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::recorder::Recorder;
+
 /// Interval of reading the count of refused connections. Peers should learn of a failure within a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -26,6 +28,8 @@ struct WatchedInstance {
     reason: String,
     /// The program reported in the last check that it is unhealthy.
     responds: bool,
+    /// The last check could not connect.
+    is_refused: bool,
 }
 
 struct CheckResult {
@@ -36,7 +40,12 @@ struct CheckResult {
 }
 
 /// Watches all local instances, including those that a reload adds. Runs until `stop`, or until the membership ends.
-pub(crate) async fn watch(proxy: Arc<ProxyState>, membership: Membership, stop: CancellationToken) {
+pub(crate) async fn watch(
+    proxy: Arc<ProxyState>,
+    membership: Membership,
+    recorder: Arc<Recorder>,
+    stop: CancellationToken,
+) {
     let mut next_poll = Instant::now();
     let mut changes = proxy.local_services.subscribe();
     let mut watched = WatchedInstance::update_all(&proxy, Vec::new(), next_poll);
@@ -70,6 +79,9 @@ pub(crate) async fn watch(proxy: Arc<ProxyState>, membership: Membership, stop: 
                     checks.spawn(check(Arc::clone(&watched[index].instance), number, Arc::clone(&resolver)));
                 }
                 HealthAction::Publish(is_healthy) => {
+                    let WatchedInstance { instance, reason, is_refused, .. } = &watched[index];
+                    recorder
+                        .on_health(&instance.service, (!is_healthy).then_some(if *is_refused { "" } else { reason }));
                     if watched[index].publish(&membership, is_healthy, proxy.drain.is_started()).await.is_err() {
                         return;
                     }
@@ -107,6 +119,7 @@ impl WatchedInstance {
             health: HealthChecker::new(policy, now),
             reason: String::new(),
             responds: false,
+            is_refused: false,
         }
     }
 
@@ -122,6 +135,7 @@ impl WatchedInstance {
             Err(HealthCheckError::Failed(_) | HealthCheckError::Unhealthy(_)) => CheckOutcome::Failed,
         };
         self.responds = matches!(result, Err(HealthCheckError::Unhealthy(_)));
+        self.is_refused = matches!(&result, Err(HealthCheckError::Failed(reason)) if reason.contains("refused"));
         self.reason = result.err().map_or_else(String::new, |reason| reason.to_string());
         self.health.handle_result(number, outcome, &mut rand::rng(), Instant::now())
     }

@@ -10,9 +10,12 @@ mod dns;
 mod health;
 mod identity;
 mod listeners;
+mod mesh_history;
 mod node_metrics;
+mod recorder;
 mod reload;
 mod reports;
+mod search;
 mod state;
 mod traffic_capture;
 mod updates;
@@ -29,6 +32,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use starling_admin::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_host::dns::VirtualIpTable;
 use starling_membership::{
@@ -48,6 +52,8 @@ use data_plane::Shards;
 use dns::DnsServers;
 use identity::IdentityManager;
 use listeners::Listeners;
+use mesh_history::MeshHistory;
+use recorder::{Recorder, SteadyClock};
 use reload::Reloader;
 use state::{ClockOffset, OwnAddress, State};
 use traffic_capture::Redirects;
@@ -86,7 +92,8 @@ impl Node {
         let identity = IdentityStore::new(identity);
         let tls = Tls::with_store(&identity).map_err(|error| StartError::System(error.to_string()))?;
         let mut bound = BoundSockets::bind(loaded)?;
-        let (telemetry, exporter) = open_telemetry(loaded)?;
+        let steady_clock = SteadyClock::new();
+        let (telemetry, exporter) = open_telemetry(loaded, steady_clock)?;
         let vips = Arc::new(VirtualIpTable::open(bound.vip_range, config.node.data_dir.join("vips.json")));
         let dns = DnsServers::bind(&mut bound, loaded, &vips).await?;
         // Close unused inherited sockets.
@@ -94,6 +101,8 @@ impl Node {
         // Join last, so that peers never see a failed start.
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
+        // After the membership has locked the data directory.
+        let recorder = Recorder::open(&config, &telemetry, steady_clock).await;
         let (drain, watch) = drain::channel();
         let egresses = listeners::egresses(loaded)?;
         let proxy = data_plane::proxy_state(&config, egresses, &identity, &membership, &vips, &telemetry, watch);
@@ -109,8 +118,8 @@ impl Node {
         tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
-        tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone()));
-        tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), stop.clone()));
+        tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
+        tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));
         tokio::spawn(Arc::clone(&vips).keep_persisted());
         tokio::spawn(data_plane::release_free_memory(stop.clone()));
         let redirects = Redirects::new(&bound, &config);
@@ -118,7 +127,8 @@ impl Node {
         let watchdog = start_watchdog(&membership, &stop)?;
         let listeners = Listeners::new(bound.listeners, shards.listener_senders, shards.udp_senders.clone());
         telemetry.with(node_metrics::describe);
-        let (listening, monitors) = ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock)));
+        let (listening, monitors) =
+            ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock), Arc::clone(&recorder)));
         let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
         let identity = Arc::new(IdentityManager::new(&state));
         let reloader = Arc::new(Reloader::new(&state, &identity, listeners));
@@ -131,10 +141,15 @@ impl Node {
         tokio::spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
         dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         tokio::spawn(Arc::clone(&checker).run_periodically(stop.clone()));
-        let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader));
+        let history = MeshHistory::new(&state, &identity);
+        membership.serve_history(history.reader());
+        let mesh_view = Arc::new(MeshView::new(history));
+        let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader, &mesh_view));
         membership.serve_admin(admin_api.remote_reader());
         let keep_current = Arc::clone(&state).keep_current(stop.clone());
-        let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, keep_current, stop.clone());
+        let record = recorder.run(membership.clone(), stop.clone(), move || mesh_view.sweep());
+        let background = async { _ = tokio::join!(keep_current, record) };
+        let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);
         Ok(Self { state, address, identity, reloader, admin_api, admin, redirects, drain, shards, stop_shards, stop })
@@ -303,9 +318,9 @@ fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
     }
 }
 
-fn open_telemetry(loaded: &Loaded) -> Result<(Arc<Telemetry>, Option<SpanExporter>), StartError> {
+fn open_telemetry(loaded: &Loaded, clock: SteadyClock) -> Result<(Arc<Telemetry>, Option<SpanExporter>), StartError> {
     let Config { node, log, telemetry, .. } = &loaded.config;
-    let opened = Telemetry::try_new(&node.name, log.access.as_ref(), telemetry, Instant::now());
+    let opened = Telemetry::try_new(&node.name, log.access.as_ref(), telemetry, clock.now_ms() / 1_000);
     let (telemetry, exporter) = opened.map_err(|error| {
         let (key, hint) = match &error {
             TelemetryError::AccessLog(_) => ("log.access", "choose a path that the agent may write to"),

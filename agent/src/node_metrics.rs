@@ -282,8 +282,7 @@ mod tests {
         let now = Instant::now();
         let heartbeat = || Arc::new(Heartbeat::new(now));
         let watchdog = Watchdog::start(heartbeat(), heartbeat()).unwrap();
-        let (telemetry, _) =
-            Telemetry::try_new("web-1", None, &starling_config::Telemetry { otlp: None, sampling: 0.0 }, now).unwrap();
+        let (telemetry, _) = Telemetry::try_new("web-1", None, &starling_config::Telemetry::default(), 0).unwrap();
         telemetry.with(|| {
             describe();
             publish_gossip(&status);

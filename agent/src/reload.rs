@@ -105,6 +105,7 @@ impl Reloader {
         self.state.set_listener_reports(reports);
         self.state.ingresses.store(Arc::new(open.certificates()));
         self.state.config.store(Arc::clone(&config));
+        self.state.recorder.on_reload(&config, changes.len()).await;
         self.wait_until_applied(&current, &config).await?;
         let warnings = loaded.warnings.iter().map(ToString::to_string).collect();
         Ok(ReloadReport { changes, restart, warnings })

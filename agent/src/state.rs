@@ -21,6 +21,7 @@ use starling_transport::{ConnectionPool, Tls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::recorder::Recorder;
 use crate::traffic_capture::CaptureStatus;
 use crate::watchdog::{Watchdog, WatchdogCounts, blocked_message};
 
@@ -51,6 +52,7 @@ pub(crate) struct State {
     pub(crate) proxy: Arc<ProxyState>,
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
+    pub(crate) recorder: Arc<Recorder>,
     pub(crate) certificate_history: Arc<CertificateHistory>,
     pub(crate) pools: Vec<ConnectionPool>,
     pub(crate) tls: Tls,
@@ -79,7 +81,7 @@ impl State {
         pools: Vec<ConnectionPool>,
         tls: Tls,
         (listener_reports, ingresses): (Vec<ListenerReport>, Vec<EdgeServer>),
-        (watchdog, clock): (Watchdog, Arc<ClockOffset>),
+        (watchdog, clock, recorder): (Watchdog, Arc<ClockOffset>, Arc<Recorder>),
     ) -> Self {
         let started = Instant::now();
         Self {
@@ -88,6 +90,7 @@ impl State {
             proxy: Arc::clone(proxy),
             watchdog,
             clock,
+            recorder,
             certificate_history: Arc::new(CertificateHistory::open(&config.node.data_dir)),
             pools,
             tls,
@@ -111,8 +114,7 @@ impl State {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {
-                    self.proxy.telemetry.tick(Instant::now());
-                    // The statistics must continue while gossip is blocked.
+                    // Faults are sampled also while gossip is blocked.
                     let status = tokio::time::timeout(STATUS_INTERVAL, self.membership.status()).await;
                     if let Ok(Ok(status)) = status {
                         let latest = LatestStatus { status: Some(status), at: Instant::now() };

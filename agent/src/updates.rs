@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
 use starling_gossip::{BreakerEvent, Services, View};
+use starling_history::EventKind;
 use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
@@ -16,6 +17,8 @@ use starling_proxy::inbound::PolicyTrial;
 use starling_routing as routing;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
+
+use crate::recorder::Recorder;
 
 /// Maximum time after the start in which requests wait for the current policies.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -123,7 +126,7 @@ impl TripLog {
 }
 
 /// Publishes the circuit breaker trips of this node, and applies those of other nodes.
-pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: Membership) {
+pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: Membership, recorder: Arc<Recorder>) {
     let mut remote_trips = membership.breaker_events();
     let mut log = TripLog::default();
     let mut ticks = tokio::time::interval(TRIP_POLL_INTERVAL);
@@ -139,6 +142,9 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
                             service = %endpoint.service, node, failed, observed, left_out,
                             "a circuit breaker opened: this node sends that endpoint no requests for a while"
                         );
+                        let service = endpoint.service.to_string();
+                        let text = format!("a circuit breaker opens for {service} on host {node}");
+                        recorder.add_event(EventKind::Breaker, node, &service, text);
                     }
                     membership.on_breaker_opened(BreakerEvent { endpoint: endpoint.clone(), failed, observed });
                 }

@@ -211,7 +211,23 @@ keys! {
         otlp: Option<http::Uri> = Type::new("URL", read_url).optional("none").restart();
         /// Share of requests that are traced if the client has made no sampling decision.
         sampling: f64 = Type::new("0.0 to 1.0", read::fraction).default(0.01).restart();
+        /// Let other members read the counts, latencies and events of this node. Paths, traces and log lines always need an auditor's key.
+        share: bool = schema::boolean().default(true);
+        /// Memory for the history of the last hour and for recent requests. Pairs of services that do not fit are merged into `other`.
+        memory: u64 = Type::new("size, 2MiB to 16GiB", |raw| read::size(raw, &(2 << 20..=16 << 30))).default("32MiB").restart();
+        /// Disk space below `node.data_dir` for the history, traces and log lines of the last hour. With `"off"`, none is stored.
+        disk: u64 = Type::new("size, 8MiB to 1024GiB, or `\"off\"`", read_disk).default("256MiB").restart();
     }
+}
+
+impl Default for Telemetry {
+    fn default() -> Self {
+        Self { otlp: None, sampling: 0.01, share: true, memory: 32 << 20, disk: 256 << 20 }
+    }
+}
+
+fn read_disk(raw: &Raw) -> Read<u64> {
+    read::or_off(raw, 0, "is not a size", |raw| read::size(raw, &(8 << 20..=1 << 40)))
 }
 
 keys! {

@@ -184,6 +184,9 @@ access = "access.log"
 [telemetry]
 otlp = "http://127.0.0.1:4318"
 sampling = 1
+share = false
+memory = "8MiB"
+disk = "off"
 [limits]
 header_bytes = 8192
 header_fields = 50
@@ -265,6 +268,8 @@ drain_timeout = "1m"
                 labels: BTreeMap::from([("version".to_owned(), "v1".to_owned())]),
                 split_by: Some("caller".parse().unwrap()),
                 user: Some(User::Name("web".to_owned())),
+                log: starling_logs::Source::of_cgroup("/system.slice/web.service".as_ref()),
+                log_pattern: None,
                 cgroup: Some("/system.slice/web.service".into()),
                 weight: 100,
                 tier: 0,
@@ -280,6 +285,7 @@ drain_timeout = "1m"
         assert_eq!(config.listeners[0].protocol, Some(Protocol::Http));
         assert_eq!(config.log.access, Some(AccessLog::File(files.path("access.log"))));
         assert_eq!(config.log.level, LevelFilter::DEBUG);
+        assert_eq!((config.telemetry.share, config.telemetry.memory, config.telemetry.disk), (false, 8 << 20, 0));
         assert!((config.telemetry.sampling - 1.0).abs() < f64::EPSILON);
         assert_eq!(config.defaults.try_timeout, Duration::from_millis(250));
         assert_eq!(config.defaults.drain_timeout, Duration::from_mins(1));

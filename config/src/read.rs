@@ -116,6 +116,19 @@ pub(crate) fn integer(raw: &Raw, range: &RangeInclusive<usize>) -> Read<usize> {
     Err(invalid(found, hint))
 }
 
+/// A number of bytes, or a number with KiB, MiB or GiB.
+pub(crate) fn size(raw: &Raw, range: &RangeInclusive<u64>) -> Read<u64> {
+    let hint = format!("write a size from {}MiB to {}GiB, such as \"64MiB\"", range.start() >> 20, range.end() >> 30);
+    let bytes = match &raw.value {
+        Value::Integer(bytes) => Some(*bytes),
+        Value::Text(text) => suggest::count(text).filter(|_| !text.contains(['%', ','])),
+        _ => None,
+    };
+    let bytes = bytes.ok_or_else(|| invalid("is not a size", &hint))?;
+    let in_range = u64::try_from(bytes).ok().filter(|bytes| range.contains(bytes));
+    in_range.ok_or_else(|| invalid(format!("{bytes} bytes is out of range"), hint))
+}
+
 pub(crate) fn boolean(raw: &Raw) -> Read<bool> {
     let meant = match &raw.value {
         Value::Bool(value) => return Ok(*value),

@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd;
+use starling_logs::{Pattern, Source as LogSource};
 use starling_proto::{Protocol, Route, ServiceName, SplitBy, SplitByError};
 use starling_routing::ConcurrencyLimit;
 
@@ -47,6 +48,11 @@ keys! {
         user: Option<User> = Type::new("string or integer", read_user).optional("none");
         /// Control group (version 2) of the program, such as `/system.slice/web.service`, including all groups below it.
         cgroup: Option<PathBuf> = Type::new("string", read_cgroup).optional("none");
+        /// Log of the program: `"journal:orders.service"`, or files such as `"/var/log/orders/*.log"`; `"off"` for none. See [Logs](logs.md).
+        log: Option<LogSource> = Type::new("string", read_log)
+            .or_else("journal of the unit of `service.cgroup`", |_| Some(cgroup.as_ref()?.as_deref().and_then(LogSource::of_cgroup)));
+        /// Regular expression with the groups `trace_id`, `level` or `message`, for lines that are neither JSON nor logfmt.
+        log_pattern: Option<Pattern> = Type::new("string", |raw| text(raw)?.parse().map_err(log_problem)).optional("none");
         /// Active health check: [`[service.health]`](#servicehealth).
         health: Option<Health> = schema::table();
         /// Capacity relative to other endpoints: one with 200 gets twice the requests.
@@ -237,6 +243,14 @@ fn read_cgroup(raw: &Raw) -> Read<PathBuf> {
         return Err(invalid(format!("'{text}' is not a control group"), HINT));
     }
     Ok(path.components().collect())
+}
+
+fn read_log(raw: &Raw) -> Read<Option<LogSource>> {
+    read::or_off(raw, None, "is not a log", |raw| text(raw)?.parse().map(Some).map_err(log_problem))
+}
+
+fn log_problem(starling_logs::Problem { text, hint }: starling_logs::Problem) -> Invalid {
+    invalid(text, hint)
 }
 
 /// A gRPC service; empty for the whole server.

@@ -181,6 +181,7 @@ impl ControlServer {
             Some(control_request::Kind::RemoteRead(read)) => {
                 Some(self.remote_reads.respond(read, &peers.documents().load(), &self.counters).await)
             }
+            Some(control_request::Kind::History(query)) => Some(self.remote_reads.respond_with_history(query).await),
             Some(control_request::Kind::TokenUses(uses)) => {
                 let is_enroller = member.is_some_and(|node| peers.documents().is_enroller(node));
                 Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses).await))

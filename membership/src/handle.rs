@@ -35,7 +35,7 @@ use crate::joins::JoinAttempt;
 use crate::member_index::SharedMemberIndex;
 use crate::peers::Peers;
 use crate::previous_members::PreviousMembers;
-use crate::remote_read::{AdminReader, RemoteReadError};
+use crate::remote_read::{AdminReader, HistoryReader, RemoteReadError};
 use crate::unix_now;
 
 /// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
@@ -202,6 +202,16 @@ impl Membership {
     /// Lets administrators at other nodes read what `reader` responds.
     pub fn serve_admin(&self, reader: AdminReader) {
         self.inner.server.remote_reads().set_reader(self.inner.id, reader);
+    }
+
+    /// Lets other members query the history of this node.
+    pub fn serve_history(&self, reader: HistoryReader) {
+        self.inner.server.remote_reads().set_history(reader);
+    }
+
+    /// Sends an encoded query of the history to a member at its QUIC address. The error says why it has not responded.
+    pub async fn query_history(&self, at: SocketAddr, node: NodeId, query: Bytes) -> Result<Bytes, String> {
+        self.shared().peers.query_history(at, node, query).await
     }
 
     /// Sends the request of an administrator to a member at its QUIC address.

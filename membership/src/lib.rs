@@ -60,7 +60,7 @@ pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;
 pub use heartbeat::Heartbeat;
 pub use joins::{JoinAttempt, JoinOutcome};
-pub use remote_read::{AdminReader, RemoteReadError};
+pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
 pub use trials::Trials;
 
 /// The wall clock in milliseconds since 1970.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::RngExt;
 use starling_gossip::{ConnectedPeer, Engine};
@@ -37,6 +38,8 @@ const SLOW_DIAL_EVERY: u32 = 4;
 const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 32;
+/// The same for reads of other nodes, which ask all members at once and must not take the dials of gossip.
+const MAX_READ_DIALS: usize = 128;
 /// Maximum number of chitchat messages being sent. More wait in the queue.
 const MAX_SENDS: usize = 32;
 /// An unused connection is closed after this time.
@@ -71,6 +74,7 @@ pub(crate) struct Peers {
     runtime: Handle,
     stop: CancellationToken,
     dial_permits: Semaphore,
+    read_dial_permits: Semaphore,
     send_permits: Semaphore,
     documents: Documents,
     server: Arc<ControlServer>,
@@ -97,14 +101,16 @@ impl Peers {
             counters,
             runtime: Handle::current(),
             dial_permits: Semaphore::new(MAX_DIALS),
+            read_dial_permits: Semaphore::new(MAX_READ_DIALS),
             send_permits: Semaphore::new(MAX_SENDS),
             documents,
             server,
         }
     }
 
-    /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial.
-    async fn connection(self: &Arc<Self>, at: SocketAddr) -> Result<Connection, RequestError> {
+    /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial. `is_read`: it is for an
+    /// operator who reads other nodes.
+    async fn connection(self: &Arc<Self>, at: SocketAddr, is_read: bool) -> Result<Connection, RequestError> {
         let mut dialed = {
             let mut slots = self.slots.lock();
             let slot = slots.entry(at).or_default();
@@ -121,7 +127,7 @@ impl Peers {
                 self.rejected.begin_dial(&at, SLOW_DIAL_TIMEOUT, Instant::now()).map_err(|delay| delay.error)?;
                 let (result, dialing) = watch::channel(None);
                 slot.dialing = Some(dialing.clone());
-                self.spawn(|peers| async move { peers.dial(at, &result).await });
+                self.spawn(|peers| async move { peers.dial(at, is_read, &result).await });
                 dialing
             }
         };
@@ -131,8 +137,9 @@ impl Peers {
         }
     }
 
-    async fn dial(self: Arc<Self>, at: SocketAddr, result: &watch::Sender<Dialed>) {
-        let outcome = if let Ok(_permit) = self.dial_permits.try_acquire() {
+    async fn dial(self: Arc<Self>, at: SocketAddr, is_read: bool, result: &watch::Sender<Dialed>) {
+        let permits = if is_read { &self.read_dial_permits } else { &self.dial_permits };
+        let outcome = if let Ok(_permit) = permits.try_acquire() {
             increment(&self.counters.dials);
             let expected = self.member_index.load().expected_name_at(at).cloned();
             let failures = self.slots.lock().get(&at).map_or(0, |slot| slot.failures);
@@ -392,8 +399,9 @@ impl Peers {
         at: SocketAddr,
         kind: control_request::Kind,
     ) -> Result<(Arc<PeerIdentity>, control_response::Kind), RequestError> {
+        let is_read = matches!(kind, control_request::Kind::RemoteRead(_) | control_request::Kind::History(_));
         let request = v1::ControlRequest { kind: Some(kind) };
-        let connection = self.connection(at).await?;
+        let connection = self.connection(at, is_read).await?;
         match self.request_on(&connection, &request).await {
             Ok(response) => Ok((Arc::clone(connection.peer()), response)),
             // The peer may have restarted since the connection was last used. All requests are idempotent.
@@ -402,7 +410,7 @@ impl Peers {
                 | RequestError::CloseReason(_)
                 | RequestError::Stream(StreamError::ConnectionLost(_)),
             ) => {
-                let connection = self.connection(at).await?;
+                let connection = self.connection(at, is_read).await?;
                 let response = self.request_on(&connection, &request).await?;
                 Ok((Arc::clone(connection.peer()), response))
             }
@@ -432,7 +440,7 @@ impl Peers {
 
     /// Sends a one-way message.
     async fn push(self: &Arc<Self>, at: SocketAddr, push: &v1::ControlPush) -> Result<(), RequestError> {
-        let connection = self.connection(at).await?;
+        let connection = self.connection(at, false).await?;
         let sending = async {
             let mut send = connection.open_uni().await?;
             send.send_head(push).await?;
@@ -561,6 +569,23 @@ impl Peers {
             Ok(_) => Err(RemoteReadError::Refused(RequestError::UnexpectedResponse.to_string())),
             Err(error @ RequestError::Response(_)) => Err(RemoteReadError::Refused(error.to_string())),
             Err(error) => Err(RemoteReadError::Unreachable(error.to_string())),
+        }
+    }
+
+    /// Sends a query of the history to a member. The error says why it has not responded.
+    pub(crate) async fn query_history(
+        self: &Arc<Self>,
+        at: SocketAddr,
+        node: NodeId,
+        query: Bytes,
+    ) -> Result<Bytes, String> {
+        match self.request(at, control_request::Kind::History(query)).await {
+            Ok((peer, control_response::Kind::History(report))) if self.member_id(&peer) == Some(node) => Ok(report),
+            Ok(_) => Err(RequestError::UnexpectedResponse.to_string()),
+            Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
+                Err("its version keeps no history".to_owned())
+            }
+            Err(error) => Err(error.to_string()),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Administrators read the admin API of other nodes. Their key signs each request, with a nonce from that node.
+//! Reads by other nodes. Every member may query the history. Administrators read the admin API: their key signs each
+//! request, with a nonce from this node.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,13 +16,17 @@ use crate::counters::Counters;
 
 /// Maximum number of nonces that wait for a request.
 const MAX_NONCES: usize = 256;
+/// Reads of one route with one key are logged once in this time, since `tap` and the dashboard poll.
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// What this node needs to respond.
 #[derive(Default)]
 pub(crate) struct RemoteReads {
     /// Id of this node, and what responds.
     reader: OnceLock<(NodeId, AdminReader)>,
+    history: OnceLock<HistoryReader>,
     nonces: Mutex<VecDeque<[u8; 32]>>,
+    logged: Mutex<BTreeMap<([u8; 32], String), Instant>>,
 }
 
 impl RemoteReads {
@@ -44,6 +50,30 @@ impl RemoteReads {
     /// Sets what responds to administrators. Only the first call counts.
     pub(crate) fn set_reader(&self, this: NodeId, reader: AdminReader) {
         _ = self.reader.set((this, reader));
+    }
+
+    /// Sets what responds to queries of the history. Only the first call counts.
+    pub(crate) fn set_history(&self, reader: HistoryReader) {
+        _ = self.history.set(reader);
+    }
+
+    pub(crate) async fn respond_with_history(&self, query: Bytes) -> control_response::Kind {
+        let report = match self.history.get() {
+            Some(reader) => reader(query).await,
+            None => Err("the node starts"),
+        };
+        let error = |detail: &str| v1::ControlError { code: "unavailable".to_owned(), detail: detail.to_owned() };
+        report.map_or_else(|detail| control_response::Kind::Error(error(detail)), control_response::Kind::History)
+    }
+
+    fn log(&self, key: PublicKey, path: &str) {
+        let route = path.split('?').next().unwrap_or_default();
+        let mut logged = self.logged.lock();
+        logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
+        logged.entry((key.0, route.to_owned())).or_insert_with(|| {
+            tracing::info!(administrator = %key, %path, "an administrator reads this node");
+            Instant::now()
+        });
     }
 
     /// Responds to an administrator at another node.
@@ -70,7 +100,7 @@ impl RemoteReads {
         if !store.may_read(key, &read.path) {
             return refused("this key may not read here");
         }
-        tracing::info!(administrator = %key, path = %read.path, "an administrator reads this node");
+        self.log(key, &read.path);
         let (status, body) = reader(read.path).await;
         control_response::Kind::Remote(v1::RemoteResponse { status: status.into(), body, nonce: Bytes::new() })
     }
@@ -78,6 +108,10 @@ impl RemoteReads {
 
 /// Responds to a GET request with status and body.
 pub type AdminReader = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = (u16, Bytes)> + Send>> + Send + Sync>;
+
+/// Responds to an encoded query of the history with an encoded report, or with the reason why it cannot.
+pub type HistoryReader =
+    Arc<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, &'static str>> + Send>> + Send + Sync>;
 
 /// Why another node was not read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

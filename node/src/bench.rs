@@ -1,6 +1,6 @@
 //! Parts of the request path, for the benchmarks in `bench/`.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use http::Method;
@@ -59,7 +59,7 @@ impl Metrics {
     /// If the recorder cannot be created.
     #[must_use]
     pub fn new() -> Self {
-        let made = Telemetry::try_new("bench", None, &config::Telemetry { otlp: None, sampling: 0.0 }, Instant::now());
+        let made = Telemetry::try_new("bench", None, &config::Telemetry::default(), 0);
         let record = RequestRecord {
             direction: Direction::Outbound,
             protocol: Protocol::Http,

@@ -58,7 +58,7 @@ pub fn message<M: Message + Default>(what: &'static str, bytes: Bytes, limit: us
 
 /// A field takes at least two bytes, so short messages need no count.
 fn count(what: &'static str, bytes: &[u8]) -> Result<(), DecodeError> {
-    if bytes.len() > 2 * MAX_FIELDS && fields(bytes).nth(MAX_FIELDS).is_some() {
+    if has_more_fields(bytes, MAX_FIELDS) {
         return Err(DecodeError::TooMany { what, limit: MAX_FIELDS });
     }
     // Only mesh states are this large. They consist of messages, so no byte string is miscounted as fields.
@@ -66,6 +66,12 @@ fn count(what: &'static str, bytes: &[u8]) -> Result<(), DecodeError> {
         return Err(DecodeError::TooMany { what, limit: MAX_NESTED_FIELDS });
     }
     Ok(())
+}
+
+/// Whether an encoded message has more than `limit` fields, without those of nested messages.
+#[must_use]
+pub fn has_more_fields(bytes: &[u8], limit: usize) -> bool {
+    bytes.len() > 2 * limit && fields(bytes).nth(limit).is_some()
 }
 
 /// Payloads of the fields of an encoded message, up to the first error; empty for numbers.

@@ -1,9 +1,44 @@
-//! Counters by label: error codes, authorization decisions and datagrams.
+//! Counters of bytes, and by label: error codes, authorization decisions and datagrams.
 
+use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use starling_proto::{ErrorCode, labels};
+
+/// Bytes carried between a local connection and the mesh, readable while they are carried.
+#[derive(Debug, Default)]
+pub struct ByteCounts {
+    /// From the local connection into the mesh.
+    pub sent: AtomicU64,
+    /// From the mesh to the local connection.
+    pub received: AtomicU64,
+}
+
+impl ByteCounts {
+    /// Bytes of both directions.
+    pub fn total(&self) -> u64 {
+        self.sent.load(Relaxed) + self.received.load(Relaxed)
+    }
+}
+
+/// A request body that counts what was read of it.
+pub trait BytesRead: Send + Sync {
+    /// Bytes read so far.
+    fn bytes_read(&self) -> u64;
+}
+
+impl BytesRead for ByteCounts {
+    fn bytes_read(&self) -> u64 {
+        self.received.load(Relaxed)
+    }
+}
+
+impl fmt::Debug for dyn BytesRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes read", self.bytes_read())
+    }
+}
 
 /// The labels that have occurred, with their counts.
 pub(crate) fn occurred<L: Copy>(labels: &[L], counts: &[AtomicU64]) -> impl Iterator<Item = (L, u64)> {

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
+use starling_history::latency_histogram::{BOUNDS, Histogram, upper_edge};
 
-use super::latency_histogram::{BOUNDS, Histogram, upper_edge};
 use super::route::{RequestCount, Route};
 
 /// Time after which a time series without updates is omitted.
@@ -82,10 +82,14 @@ const HELP: &[(&str, &str)] = &[
     ("starling_gossip_values_total", "New values of the catalog."),
     ("starling_hedges_total", "Requests that a second endpoint answered before the first."),
     ("starling_hedges_turned_away_total", "Hedged requests that the second endpoint refused as overloaded."),
+    ("starling_history_bytes", "Memory and disk space that the history of the last hour uses."),
+    ("starling_history_dropped_total", "Pairs of services merged into other, and records lost, by kind."),
     ("starling_hop_connections", "Connections with other nodes, by carrier."),
     ("starling_hop_peers_by_tcp", "Nodes that are reached over TCP only."),
     ("starling_in_flight", "Requests and connections of other nodes that local services are serving."),
     ("starling_local_connections", "Open connections of local programs, by shard."),
+    ("starling_log_lines_dropped_total", "Log lines of programs that were lost or cut, by reason."),
+    ("starling_log_lines_total", "Log lines of programs that were read."),
     ("starling_members", "Members of the mesh by state."),
     ("starling_passed_connections_total", "Captured connections to hosts outside the mesh, by result."),
     ("starling_quic_refused_total", "Handshakes of other nodes that were refused, by reason."),
@@ -337,10 +341,15 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
     #[test]
     fn open_connections_and_their_bytes_are_counted() {
         let (metrics, route) = (Exposition::try_new().unwrap(), route("web", "db"));
-        route.on_open();
-        route.on_open();
-        route.on_bytes(10, 2_000);
-        route.on_close();
+        let counts = [(); 2].map(|()| Arc::<crate::ByteCounts>::default());
+        for (key, counts) in counts.iter().enumerate() {
+            route.on_start(starling_proto::Protocol::Tcp);
+            route.follow(key, crate::route::LiveBytes::Connection(Arc::clone(counts)));
+            counts.sent.store(5, std::sync::atomic::Ordering::Relaxed);
+            counts.received.store(1_000, std::sync::atomic::Ordering::Relaxed);
+        }
+        route.unfollow(0);
+        route.on_end(starling_proto::Protocol::Tcp);
         let text = metrics.render(std::slice::from_ref(&route), || {});
         for (name, value) in
             [("open_connections", 1), ("read_bytes_total", 10), ("write_bytes_total", 2_000), ("connections_total", 2)]

@@ -1,4 +1,4 @@
-//! Metrics, access log, traces, and the summary for `starling stat`.
+//! Metrics, access log and traces, and what feeds the history of the last hour.
 //!
 //! One [`Telemetry`] for each node, shared by its worker threads. Request handling passes one [`RequestRecord`] at the
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
@@ -7,52 +7,69 @@ mod access_log;
 mod context_propagation;
 mod counters;
 mod exposition;
-mod latency_histogram;
 mod observer;
 mod otlp;
 mod recent_calls;
 mod record;
 pub mod rejected;
+mod request_log;
 mod route;
 mod summary;
 mod trace;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use arc_swap::ArcSwapOption;
 use metrics::{counter, gauge};
 use metrics_exporter_prometheus::BuildError;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use starling_config as config;
-use starling_proto::{ErrorCode, ServiceName};
+use starling_history::{Frame, History, Query, Report};
+use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 use starling_routing::Outcome;
 
 use crate::rejected::Rejected;
 use counters::{ErrorCounts, occurred};
 use exposition::Exposition;
 use recent_calls::RecentCalls;
-use summary::LatencySummary;
+use request_log::Details;
 
 pub use access_log::{AccessLog, AccessLogCounts};
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
-pub use counters::{AuthorizationCounts, AuthorizationResult, DatagramTransport, DecidedBy, DroppedDatagram};
-pub use observer::{ByteCounts, BytesRead, RequestObserver};
+pub use counters::{
+    AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
+};
+pub use observer::RequestObserver;
 pub use otlp::{CollectorError, SpanExporter, SpanSender};
 pub use recent_calls::RecentCall;
 pub use record::{Peer, RequestRecord};
-pub use route::{Direction, Route, RouteKey, Routes, UNKNOWN};
-pub use summary::{MAX_WINDOW_SECONDS, RECENT_SECONDS, RouteStats, Totals, WindowStats};
+pub use request_log::{KeptTraces, RecentRequests, RequestLog};
+pub use route::{Direction, Route, RouteKey, Routes};
+pub use starling_history::UNKNOWN;
+pub use summary::{RECENT_SECONDS, RouteStats};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
+
+/// One part in this many of `telemetry.memory` holds recent requests; the rest is for the history.
+const REQUEST_LOG_DIVISOR: usize = 8;
+/// Interval at which routes learn their usual latency, in seconds.
+const USUAL_INTERVAL: u64 = 10;
 
 /// Telemetry of one node.
 pub struct Telemetry {
     exposition: Exposition,
     routes: Routes,
-    summary: Mutex<LatencySummary>,
+    history: Mutex<History>,
+    /// Unix second of the start, and of the last tick.
+    started: u64,
+    second: AtomicU64,
+    requests: RequestLog,
+    /// Attempts since the last tick that failed, with their last error.
+    failed_attempts: Mutex<BTreeMap<(ServiceName, SpiffeId), (ErrorCode, u64)>>,
     access_log: ArcSwapOption<AccessLog>,
     spans: Option<SpanSender>,
     sampler: Sampler,
@@ -61,8 +78,6 @@ pub struct Telemetry {
     refused: ErrorCounts,
     /// Rejected input of local clients, by reason.
     rejected: [AtomicU64; Rejected::ALL.len()],
-    /// Open UDP flows.
-    flows: Arc<AtomicU64>,
     /// Datagrams sent to other nodes, by transport.
     datagrams: [AtomicU64; DatagramTransport::ALL.len()],
     /// Dropped datagrams, by reason.
@@ -94,8 +109,8 @@ pub enum TelemetryError {
 }
 
 impl Telemetry {
-    /// Creates the telemetry of the node `node`. The caller must run the [`SpanExporter`], if a collector is
-    /// configured.
+    /// Creates the telemetry of the node `node` at the Unix second `now`. The caller must run the [`SpanExporter`], if a
+    /// collector is configured.
     ///
     /// # Errors
     /// If the access log can't be opened, or the collector's address is invalid.
@@ -103,15 +118,20 @@ impl Telemetry {
         node: &str,
         access_log: Option<&config::AccessLog>,
         settings: &config::Telemetry,
-        now: Instant,
+        now: u64,
     ) -> Result<(Self, Option<SpanExporter>), TelemetryError> {
         let version = env!("CARGO_PKG_VERSION");
         let exporter = settings.otlp.as_ref().map(|collector| otlp::exporter(collector, node, version)).transpose()?;
         let (spans, exporter) = exporter.unzip();
+        let memory = usize::try_from(settings.memory).unwrap_or(usize::MAX);
         let telemetry = Self {
             exposition: Exposition::try_new()?,
             routes: Routes::default(),
-            summary: Mutex::new(LatencySummary::new(now)),
+            history: Mutex::new(History::new(now, memory - memory / REQUEST_LOG_DIVISOR)),
+            started: now,
+            second: AtomicU64::new(now),
+            requests: RequestLog::new(now, memory / REQUEST_LOG_DIVISOR),
+            failed_attempts: Mutex::default(),
             access_log: ArcSwapOption::from_pointee(
                 access_log.map(AccessLog::try_open).transpose().map_err(TelemetryError::AccessLog)?,
             ),
@@ -120,31 +140,67 @@ impl Telemetry {
             version,
             refused: ErrorCounts::default(),
             rejected: std::array::from_fn(|_| AtomicU64::new(0)),
-            flows: Arc::default(),
             datagrams: std::array::from_fn(|_| AtomicU64::new(0)),
             dropped: std::array::from_fn(|_| AtomicU64::new(0)),
             hedges: AtomicU64::new(0),
             hedges_turned_away: AtomicU64::new(0),
             authorization: AuthorizationCounts::default(),
-            recent_calls: RecentCalls::default(),
+            recent_calls: RecentCalls::new(now),
             handed_over: AtomicU64::new(0),
             observers: Mutex::default(),
         };
         Ok((telemetry, exporter))
     }
 
-    /// Records a finished request or TCP connection.
+    /// Records a request or connection that ended without a [`RequestObserver`].
     pub fn on_request(&self, record: &RequestRecord) {
+        self.on_unopened(record, Details::default());
+    }
+
+    /// The same for one that `policies` denied. Every member may read their names.
+    pub fn on_denied(&self, record: &RequestRecord, policies: &str) {
+        policies.clone_into(&mut self.routes.of_record(record).denied_by.lock());
+        self.on_request(record);
+    }
+
+    fn on_unopened(&self, record: &RequestRecord, details: Details<'_>) {
         let route = self.routes.of_record(record);
+        if record.method.is_none() {
+            route.unopened.fetch_add(1, Relaxed);
+            route.set_protocol(record.protocol);
+        }
+        self.on_finished(&route, record, details);
+    }
+
+    fn on_attempt_failed(&self, service: &ServiceName, node: &SpiffeId, error: ErrorCode) {
+        // The other node counts those itself, and they come in thousands.
+        if !matches!(error, ErrorCode::Overloaded | ErrorCode::Denied) {
+            let mut failed = self.failed_attempts.lock();
+            let (last, count) = failed.entry((service.clone(), node.clone())).or_insert((error, 0));
+            (*last, *count) = (error, *count + 1);
+        }
+    }
+
+    fn on_finished(&self, route: &Route, record: &RequestRecord, details: Details<'_>) {
+        let status = status(record);
+        let mut is_failed = status >= 500;
         if let Some(method) = &record.method {
-            route.on_request(method, status(record), record.endpoint.is_some(), record.duration);
+            route.on_request(method, status, record.endpoint.is_some(), record.duration);
         }
         if let Some(error) = record.error {
             route.on_error(error);
+            is_failed |= record.method.is_none() && route.on_connection_error(error);
+            is_failed |= matches!(error, ErrorCode::Denied | ErrorCode::Refused);
+            route.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
+        }
+        if details.is_stream || details.is_retry {
+            route.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
+            route.received_retries.fetch_add(details.is_retry.into(), Relaxed);
         }
         route.on_retries(record.attempts.saturating_sub(1).into());
+        self.requests.write(route, record, is_failed, details);
         if record.direction == Direction::Inbound {
-            self.recent_calls.record(record, Arc::as_ptr(&route).addr());
+            self.recent_calls.record(record, std::ptr::from_ref(route).addr());
         }
         if let Some(spans) = &self.spans
             && record.trace.is_some_and(|hop| hop.context.is_sampled())
@@ -154,14 +210,6 @@ impl Telemetry {
         if let Some(log) = &*self.access_log.load() {
             log.write(record);
         }
-    }
-
-    /// Counts a TCP connection as open until the result is dropped.
-    #[must_use]
-    pub fn on_tcp(&self, direction: Direction, src: Option<&ServiceName>, dst: &ServiceName) -> OpenConnection {
-        let route = self.routes.route(direction, src, dst);
-        route.on_open();
-        OpenConnection { route }
     }
 
     /// Records a refused or malformed stream from another node.
@@ -194,18 +242,15 @@ impl Telemetry {
         (calls, is_incomplete)
     }
 
+    /// Since when [`Self::recent_calls`] has all calls, in Unix seconds.
+    #[must_use]
+    pub fn recent_calls_since(&self) -> u64 {
+        self.recent_calls.since()
+    }
+
     /// Records rejected input of a local client.
     pub fn on_rejected(&self, why: Rejected) {
         self.rejected[why as usize].fetch_add(1, Relaxed);
-    }
-
-    /// Counts a UDP flow as open until the result is dropped.
-    #[must_use]
-    pub fn on_flow(&self, direction: Direction, src: Option<&ServiceName>, dst: &ServiceName) -> OpenFlow {
-        self.flows.fetch_add(1, Relaxed);
-        let route = self.routes.route(direction, src, dst);
-        route.on_flow_open();
-        OpenFlow { all: Arc::clone(&self.flows), route }
     }
 
     /// Records dropped datagrams.
@@ -250,22 +295,65 @@ impl Telemetry {
         self.observers.lock().push(Box::new(observer));
     }
 
-    /// Call it once a second: it advances the windows of [`Telemetry::stats`], and more.
-    pub fn tick(&self, now: Instant) {
-        let routes = self.routes.all();
-        let mut summary = self.summary.lock();
-        summary.tick(routes.iter().map(|route| &**route), now);
-        self.routes.remove_idle(|route| summary.is_idle(route));
-        drop(summary);
+    /// Completes a second of the history. `second`: Unix time on a clock that does not jump.
+    pub fn tick(&self, second: u64) {
+        let (routes, failed) = (self.routes.all(), std::mem::take(&mut *self.failed_attempts.lock()));
+        let mut history = self.history.lock();
+        history.tick(second, routes.iter().filter_map(|route| route.sample(second)));
+        for ((service, node), (error, count)) in failed {
+            history.add_failed_attempts(&service.to_string(), node.node(), error, count);
+        }
+        if self.second.swap(second, Relaxed) / USUAL_INTERVAL != second / USUAL_INTERVAL {
+            for route in &routes {
+                route.set_usual_p99(history.usual_p99(&route.id));
+            }
+        }
+        drop(history);
+        self.routes.remove_idle(|route| route.is_idle(second));
+        self.requests.tick(second);
         self.exposition.upkeep();
         self.recent_calls.tick();
+    }
+
+    /// The last hour of this node.
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock()
+    }
+
+    /// Responds to a query of the history. `is_own`: it comes from this node.
+    pub fn report(&self, query: &Query, is_own: bool) -> Report {
+        let mut report = self.history.lock().report(query, is_own);
+        for route in self.routes.all().iter().filter(|route| route.id.inbound) {
+            if let Ok(at) = report.routes.binary_search_by(|reported| reported.id.cmp(&route.id)) {
+                report.routes[at].refused_by.clone_from(&route.denied_by.lock());
+            }
+        }
+        report
+    }
+
+    /// What is not on disk yet. `is_last`: the node stops.
+    pub fn take_unsaved(&self, is_last: bool) -> Vec<Frame> {
+        let mut frames = self.history.lock().take_unsaved(is_last);
+        frames.extend(is_last.then(|| self.recent_calls.save(self.second.load(Relaxed))));
+        frames
+    }
+
+    /// Continues an earlier run. Call it before the first tick, with the oldest frame first.
+    pub fn restore(&self, frame: Frame) {
+        self.recent_calls.restore(&frame);
+        self.history.lock().restore(frame);
+    }
+
+    /// The recent requests of this node, and the traces that it keeps.
+    pub const fn requests(&self) -> &RequestLog {
+        &self.requests
     }
 
     /// Statistics of each route, sorted by destination, then source.
     #[must_use]
     pub fn stats(&self) -> Vec<RouteStats> {
-        let summary = self.summary.lock();
-        self.routes.all().iter().map(|route| summary.stats(route)).collect()
+        let (history, uptime) = (self.history.lock(), self.second.load(Relaxed).saturating_sub(self.started));
+        self.routes.all().iter().map(|route| RouteStats::new(route, &history, uptime)).collect()
     }
 
     /// All metrics in the Prometheus text format, version 0.0.4.
@@ -317,7 +405,7 @@ impl Telemetry {
         }
         counter!("starling_hedges_turned_away_total").absolute(self.hedges_turned_away.load(Relaxed));
         counter!("starling_tcp_handovers_total").absolute(self.handed_over.load(Relaxed));
-        gauge!("starling_udp_flows").set(self.flows.load(Relaxed) as f64);
+        gauge!("starling_udp_flows").set(self.routes.all().iter().map(|route| route.open_flows()).sum::<u64>() as f64);
         for (by, count) in occurred(DatagramTransport::ALL, &self.datagrams) {
             counter!("starling_udp_sent_total", "by" => by.as_str()).absolute(count);
         }
@@ -354,63 +442,28 @@ impl fmt::Debug for Telemetry {
     }
 }
 
-/// An open UDP flow, counted until dropped.
-#[derive(Debug)]
-pub struct OpenFlow {
-    all: Arc<AtomicU64>,
-    route: Arc<Route>,
-}
-
-impl Drop for OpenFlow {
-    fn drop(&mut self) {
-        self.all.fetch_sub(1, Relaxed);
-        self.route.on_flow_close();
-    }
-}
-
-/// An open TCP connection, counted until dropped.
-#[derive(Debug)]
-pub struct OpenConnection {
-    route: Arc<Route>,
-}
-
-impl OpenConnection {
-    /// Records bytes received from and sent to the application since the last call. Call it occasionally, not for each
-    /// chunk.
-    pub fn on_bytes(&self, read: u64, written: u64) {
-        self.route.on_bytes(read, written);
-    }
-}
-
-impl Drop for OpenConnection {
-    fn drop(&mut self) {
-        self.route.on_close();
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::Instant;
 
     use starling_proto::Protocol;
 
     use super::*;
     use crate::record::testing::record;
 
-    const SETTINGS: config::Telemetry = config::Telemetry { otlp: None, sampling: 0.01 };
+    const START: u64 = 1_700_000_000;
 
     fn telemetry(log: Option<&config::AccessLog>) -> Telemetry {
-        Telemetry::try_new("node-1", log, &SETTINGS, Instant::now()).unwrap().0
+        Telemetry::try_new("node-1", log, &config::Telemetry::default(), START).unwrap().0
     }
 
     #[test]
     fn record_becomes_metrics_log_line_and_stats() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
-        let began = Instant::now();
         let telemetry = telemetry(Some(&config::AccessLog::File(path.clone())));
         telemetry.on_request(&RequestRecord { attempts: 2, ..record() });
-        telemetry.tick(began + Duration::from_secs(1));
+        telemetry.tick(START + 1);
         let text = telemetry.render();
         let labels = "{direction=\"outbound\",src=\"web\",dst=\"orders.shop\"";
         for line in [
@@ -424,7 +477,7 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line}\nis not in\n{text}");
         }
         let stats = telemetry.stats();
-        assert_eq!((stats.len(), stats[0].last_10s.requests, stats[0].retries), (1, 1, 1));
+        assert_eq!((stats.len(), stats[0].recent.requests, stats[0].retries), (1, 1, 1));
         drop(telemetry);
         assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), 1);
     }
@@ -444,27 +497,68 @@ mod tests {
         }
     }
 
+    fn report(telemetry: &Telemetry, second: u64) -> starling_history::RouteReport {
+        telemetry.tick(START + second);
+        telemetry.report(&Query { now: START + second, window: 1, series: None }, true).routes.remove(0)
+    }
+
     #[test]
-    fn connection_counts_as_open_until_dropped() {
+    fn open_connections_and_streams_have_their_bytes_of_each_second() {
+        for (protocol, is_switched) in
+            [(Protocol::Tcp, false), (Protocol::Udp, true), (Protocol::Http, true), (Protocol::Grpc, false)]
+        {
+            let (telemetry, counts) = (Arc::new(telemetry(None)), Arc::<ByteCounts>::default());
+            let method = protocol.is_http().then_some(http::Method::POST);
+            let record = RequestRecord { direction: Direction::Inbound, protocol, method, bytes_out: 0, ..record() };
+            let mut observer = RequestObserver::new(&telemetry, record, Instant::now());
+            if is_switched {
+                observer.on_switched(&counts);
+            } else {
+                observer.count_by(&counts);
+            }
+            for second in 1..=3 {
+                counts.received.fetch_add(5, Relaxed);
+                if protocol == Protocol::Grpc {
+                    observer.on_response_data(7);
+                } else {
+                    _ = counts.sent.fetch_add(7, Relaxed);
+                }
+                let route = report(&telemetry, second);
+                assert_eq!((route.open, route.window.bytes_in, route.window.bytes_out), (1, 5, 7), "{protocol}");
+            }
+            drop(observer);
+            let route = report(&telemetry, 4);
+            assert_eq!((route.open, route.window.bytes_in, route.window.bytes_out), (0, 0, 0), "{protocol}");
+            assert_eq!(telemetry.render().contains("starling_requests_total{"), protocol.is_http());
+        }
+    }
+
+    #[test]
+    fn route_that_made_room_comes_back_without_a_jump() {
         let telemetry = telemetry(None);
-        let db = "db".parse().unwrap();
-        let open = telemetry.on_tcp(Direction::Inbound, None, &db);
-        open.on_bytes(5, 7);
-        let tcp =
-            |telemetry: &Telemetry| (telemetry.stats()[0].open_connections, telemetry.routes.all()[0].tcp().read_bytes);
-        assert_eq!(tcp(&telemetry), (1, 5));
-        drop(open);
-        telemetry.on_request(&RequestRecord {
-            direction: Direction::Inbound,
-            protocol: Protocol::Tcp,
-            src: None,
-            dst: db,
-            method: None,
-            status: 0,
-            ..record()
-        });
-        assert_eq!(tcp(&telemetry), (0, 5));
-        assert!(!telemetry.render().contains("starling_requests_total{"), "a connection is no request");
+        let call = |dst: &str| telemetry.on_request(&RequestRecord { dst: dst.parse().unwrap(), ..record() });
+        (0..500).for_each(|_| call("a"));
+        (1..1_000).for_each(|n| call(&format!("pod-{n}")));
+        for second in [1, 3_601] {
+            telemetry.tick(START + second);
+        }
+        call("a");
+        let route = report(&telemetry, 3_602);
+        assert_eq!((&*route.id.pair.destination, route.window.requests, telemetry.routes.all().len()), ("a", 1, 1));
+    }
+
+    #[test]
+    fn paths_and_counts_survive_a_restart() {
+        let before = telemetry(None);
+        before.on_request(&RequestRecord { direction: Direction::Inbound, ..record() });
+        before.tick(START + 1);
+        let after = Telemetry::try_new("node-1", None, &config::Telemetry::default(), START + 5).unwrap().0;
+        before.take_unsaved(true).into_iter().for_each(|frame| after.restore(frame));
+        assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
+        assert_eq!(
+            after.report(&Query { now: START + 5, window: 300, series: None }, true).routes[0].window.requests,
+            1
+        );
     }
 
     #[test]
@@ -497,8 +591,8 @@ mod tests {
     #[tokio::test]
     async fn only_sampled_requests_become_spans() {
         let collector = Some("http://127.0.0.1:9".parse().unwrap());
-        let settings = config::Telemetry { otlp: collector, sampling: 0.0 };
-        let (telemetry, exporter) = Telemetry::try_new("node-1", None, &settings, Instant::now()).unwrap();
+        let settings = config::Telemetry { otlp: collector, sampling: 0.0, ..config::Telemetry::default() };
+        let (telemetry, exporter) = Telemetry::try_new("node-1", None, &settings, START).unwrap();
         let exporter = exporter.expect("a collector is configured");
         let mut rng = <rand::rngs::SmallRng as rand::SeedableRng>::seed_from_u64(1);
         let mut hop = |incoming| Some(Hop::of_request(incoming, telemetry.sampler(), &mut rng));
@@ -511,8 +605,12 @@ mod tests {
 
     #[test]
     fn invalid_collector_is_an_error_at_the_start() {
-        let settings = config::Telemetry { otlp: Some("https://collector:4318".parse().unwrap()), sampling: 0.0 };
-        let error = Telemetry::try_new("node-1", None, &settings, Instant::now()).unwrap_err();
+        let settings = config::Telemetry {
+            otlp: Some("https://collector:4318".parse().unwrap()),
+            sampling: 0.0,
+            ..config::Telemetry::default()
+        };
+        let error = Telemetry::try_new("node-1", None, &settings, START).unwrap_err();
         assert_eq!(
             error.to_string(),
             "the collector: 'https://collector:4318/' is not plain HTTP: write http://host:4318"

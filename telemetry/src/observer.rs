@@ -2,47 +2,26 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
 use starling_proto::{Endpoint, ErrorCode, Protocol};
 
-use crate::{Direction, Hop, OpenConnection, OpenFlow, RequestRecord, Telemetry, TraceContext};
+use crate::request_log::{Details, FailedAttempt};
+use crate::route::LiveBytes;
+use crate::{ByteCounts, BytesRead, Direction, Hop, RequestRecord, Route, Telemetry, TraceContext};
 
-/// Bytes carried between a local connection and the mesh, readable while they are carried.
-#[derive(Debug, Default)]
-pub struct ByteCounts {
-    /// From the local connection into the mesh.
-    pub sent: AtomicU64,
-    /// From the mesh to the local connection.
-    pub received: AtomicU64,
-}
-
-impl ByteCounts {
-    /// Bytes of both directions.
-    pub fn total(&self) -> u64 {
-        self.sent.load(Ordering::Relaxed) + self.received.load(Ordering::Relaxed)
-    }
-}
-
-/// A request body that counts what was read of it.
-pub trait BytesRead: Send + Sync {
-    /// Bytes read so far.
-    fn bytes_read(&self) -> u64;
-}
+/// A response that lasts this long is a stream.
+const STREAM_DURATION: Duration = Duration::from_secs(30);
 
 /// A request or connection that is not over yet. Dropped before [`Self::on_done`] or [`Self::fail`], an HTTP request counts as cancelled.
 ///
 /// It is moved often, and therefore boxed.
 pub struct RequestObserver(Box<Running>);
 
-enum Open {
-    Connection(OpenConnection),
-    Flow(#[allow(dead_code, reason = "it works by being dropped")] OpenFlow),
-}
-
+#[allow(clippy::struct_excessive_bools, reason = "independent facts of one request")]
 struct Running {
     telemetry: Arc<Telemetry>,
     started: Instant,
@@ -51,15 +30,23 @@ struct Running {
     switched: bool,
     discarded: bool,
     request_body: Option<Arc<dyn BytesRead>>,
-    open: Option<Open>,
+    /// The route in which it counts as open. An outbound request has none until its service is known to exist.
+    route: Option<Arc<Route>>,
+    /// It counts as waiting for its response.
+    is_waiting: bool,
+    /// The route reads its byte counters.
+    is_followed: bool,
+    is_retry: bool,
+    failed_attempts: Vec<FailedAttempt>,
     record: RequestRecord,
 }
 
 impl RequestObserver {
-    /// Starts with what is known of the request. TCP connections and UDP flows count as open while it lives.
+    /// Starts with what is known of the request. It counts as open while this lives.
     #[must_use]
     pub fn new(telemetry: &Arc<Telemetry>, record: RequestRecord, started: Instant) -> Self {
-        Self(Box::new(Running {
+        let is_open = record.error.is_none() && (record.direction == Direction::Inbound || !record.protocol.is_http());
+        let mut running = Box::new(Running {
             telemetry: Arc::clone(telemetry),
             started,
             ended: None,
@@ -67,9 +54,17 @@ impl RequestObserver {
             switched: false,
             discarded: false,
             request_body: None,
-            open: open(telemetry, &record),
+            route: None,
+            is_waiting: false,
+            is_followed: false,
+            is_retry: false,
+            failed_attempts: Vec::new(),
             record,
-        }))
+        });
+        if is_open {
+            running.open();
+        }
+        Self(running)
     }
 
     /// Finds the request's place in its trace from its headers, or begins a trace.
@@ -91,6 +86,24 @@ impl RequestObserver {
         let record = &mut self.0.record;
         record.attempts += 1;
         record.endpoint = Some(endpoint.spiffe.clone());
+        if self.0.route.is_none() {
+            self.0.open();
+        }
+    }
+
+    /// An attempt at this endpoint ended with an error of the mesh.
+    #[cold]
+    pub fn on_attempt_failed(&mut self, endpoint: &Endpoint, error: ErrorCode) {
+        let Running { telemetry, record, started, failed_attempts, .. } = &mut *self.0;
+        telemetry.on_attempt_failed(&record.dst, &endpoint.spiffe, error);
+        if failed_attempts.len() < starling_history::MAX_ATTEMPTS {
+            failed_attempts.push(FailedAttempt { node: endpoint.spiffe.clone(), error, ended: started.elapsed() });
+        }
+    }
+
+    /// Another node sent this request, and has sent it before, here or elsewhere.
+    pub fn mark_as_retry(&mut self) {
+        self.0.is_retry = true;
     }
 
     /// Number of attempts so far.
@@ -107,6 +120,7 @@ impl RequestObserver {
     /// The response has this status.
     pub fn on_status(&mut self, status: StatusCode) {
         self.0.record.status = status.as_u16();
+        self.0.stop_waiting();
     }
 
     /// The `grpc-status` of the response, from its headers or trailers.
@@ -117,6 +131,9 @@ impl RequestObserver {
     /// Records bytes of the response body sent to the caller.
     pub fn on_response_data(&mut self, bytes: usize) {
         self.0.record.bytes_out += bytes as u64;
+        if let Some(route) = &self.0.route {
+            route.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
     }
 
     /// Bytes of the response body sent to the caller so far.
@@ -134,6 +151,7 @@ impl RequestObserver {
     /// Takes the byte counts of the request from `counts`.
     pub fn count_by(&mut self, counts: &Arc<ByteCounts>) {
         self.0.counts = Some(Arc::clone(counts));
+        self.0.follow();
     }
 
     /// Takes the number of request bytes from `body`.
@@ -155,8 +173,8 @@ impl RequestObserver {
 
     /// The connection was upgraded to another protocol, whose bytes are counted in `counts`.
     pub fn on_switched(&mut self, counts: &Arc<ByteCounts>) {
-        self.count_by(counts);
         self.0.switched = true;
+        self.count_by(counts);
     }
 
     /// Excludes the request from metrics, access log and traces.
@@ -170,20 +188,49 @@ impl RequestObserver {
     }
 }
 
-/// TCP connections and UDP flows count as open while they are observed, unless they have failed before.
-fn open(telemetry: &Arc<Telemetry>, record: &RequestRecord) -> Option<Open> {
-    match record.protocol {
-        _ if record.error.is_some() => None,
-        Protocol::Udp => Some(Open::Flow(telemetry.on_flow(record.direction, record.src.as_ref(), &record.dst))),
-        Protocol::Tcp | Protocol::Detect => {
-            Some(Open::Connection(telemetry.on_tcp(record.direction, record.src.as_ref(), &record.dst)))
+impl Running {
+    fn open(&mut self) {
+        let RequestRecord { direction, src, dst, protocol, .. } = &self.record;
+        let route = self.telemetry.routes.route(*direction, src.as_ref(), dst);
+        route.on_start(*protocol);
+        (self.route, self.is_waiting) = (Some(route), protocol.is_http());
+        self.follow();
+    }
+
+    fn stop_waiting(&mut self) {
+        if let (true, Some(route)) = (std::mem::take(&mut self.is_waiting), &self.route) {
+            route.waiting.fetch_sub(1, Ordering::Relaxed);
         }
-        Protocol::Http | Protocol::Http2 | Protocol::Grpc => None,
+    }
+
+    /// Lets the route read the byte counters of all that may stay open for long. That takes a lock, which plain HTTP
+    /// requests are spared.
+    fn follow(&mut self) {
+        let (counts, protocol) = (self.counts.as_ref(), self.record.protocol);
+        let live = match protocol {
+            Protocol::Tcp | Protocol::Detect => counts.cloned().map(LiveBytes::Connection),
+            _ if self.switched || protocol == Protocol::Udp => counts.cloned().map(LiveBytes::Tunnel),
+            Protocol::Grpc => {
+                self.request_body.clone().or_else(|| Some(Arc::clone(counts?) as _)).map(LiveBytes::Upload)
+            }
+            _ => return,
+        };
+        if let (Some(route), Some(live)) = (&self.route, live) {
+            route.follow(self.key(), live);
+            self.is_followed = true;
+        }
+    }
+
+    /// Unique while it lives, since it is boxed.
+    fn key(&self) -> usize {
+        std::ptr::from_ref(self).addr()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
+        self.stop_waiting();
+        let key = self.key();
         let record = &mut self.record;
         record.duration = self.ended.unwrap_or_else(Instant::now).duration_since(self.started);
         if let Some(body) = &self.request_body {
@@ -196,9 +243,6 @@ impl Drop for Running {
                 (_, Direction::Outbound) => (record.bytes_in, record.bytes_out) = (sent, received),
                 (_, Direction::Inbound) => (record.bytes_in, record.bytes_out) = (received, sent),
             }
-            if let Some(Open::Connection(open)) = &self.open {
-                open.on_bytes(sent, received);
-            }
         }
         let cut = record.protocol.is_http() && self.ended.is_none() && record.error.is_none();
         if cut {
@@ -207,8 +251,24 @@ impl Drop for Running {
                 record.status = ErrorCode::Cancelled.status();
             }
         }
-        if !self.discarded {
-            self.telemetry.on_request(record);
+        if let Some(route) = &self.route {
+            route.on_end(record.protocol);
+            if self.is_followed {
+                route.unfollow(key);
+            } else if record.bytes_in > 0 {
+                route.bytes_in.fetch_add(record.bytes_in, Ordering::Relaxed);
+            }
+        }
+        if self.discarded {
+            return;
+        }
+        let is_cut_response = cut && record.status != ErrorCode::Cancelled.status();
+        let is_long_response = record.duration >= STREAM_DURATION && record.error.is_none() && record.status < 500;
+        let is_stream = self.switched || is_cut_response || is_long_response;
+        let details = Details { is_stream, is_retry: self.is_retry, failed_attempts: &self.failed_attempts };
+        match &self.route {
+            Some(route) => self.telemetry.on_finished(route, record, details),
+            None => self.telemetry.on_unopened(record, details),
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
+use starling_history::{Frame, Pair, RecentPath};
 use starling_proto::ServiceName;
 
 use crate::RequestRecord;
@@ -38,6 +39,9 @@ pub(crate) struct RecentCalls {
     missed: AtomicU64,
     /// Minute in which old groups were last removed.
     cleared: AtomicU64,
+    /// Unix second of the start of the node, and of the recording, which may have begun in an earlier run.
+    started: u64,
+    since: AtomicU64,
 }
 
 type Groups = HashMap<Group, HashMap<u64, Path>>;
@@ -70,8 +74,8 @@ pub struct RecentCall {
     pub last: SystemTime,
 }
 
-impl Default for RecentCalls {
-    fn default() -> Self {
+impl RecentCalls {
+    pub(crate) fn new(now: u64) -> Self {
         Self {
             hasher: RandomState::default(),
             recorded: [const { AtomicU64::new(0) }; SLOTS],
@@ -79,11 +83,41 @@ impl Default for RecentCalls {
             groups: Mutex::default(),
             missed: AtomicU64::new(0),
             cleared: AtomicU64::new(0),
+            started: now,
+            since: AtomicU64::new(now),
         }
     }
-}
 
-impl RecentCalls {
+    pub(crate) fn since(&self) -> u64 {
+        self.since.load(Relaxed)
+    }
+
+    /// All calls, for the next run.
+    pub(crate) fn save(&self, second: u64) -> Frame {
+        let (calls, has_more_paths) = self.all(UNIX_EPOCH + Duration::from_secs(second));
+        let path = |call: RecentCall| RecentPath {
+            pair: Pair::new(call.src.as_ref().map_or("", ServiceName::path), call.dst.path()),
+            method: call.method.map(|method| method.to_string()).unwrap_or_default(),
+            path: call.path,
+            last: minute(call.last) * 60,
+        };
+        let paths = calls.into_iter().map(path).collect();
+        Frame { second, paths, paths_since: self.since(), has_more_paths, ..Frame::default() }
+    }
+
+    /// Adds the calls of [`Self::save`]. Any later frame is of a run that crashed, whose calls are lost.
+    pub(crate) fn restore(&self, frame: &Frame) {
+        self.since.store(if frame.paths_since > 0 { frame.paths_since } else { self.started }, Relaxed);
+        if frame.has_more_paths {
+            self.missed.store(frame.second / 60, Relaxed);
+        }
+        for RecentPath { pair, method, path, last } in &frame.paths {
+            let Ok(dst) = ServiceName::from_path(&pair.destination) else { continue };
+            let group = Group { src: ServiceName::from_path(&pair.source).ok(), dst, method: method.parse().ok() };
+            self.store(group, path.as_bytes(), last / 60);
+        }
+    }
+
     /// Records a finished request or connection. `route`: a number for its services.
     pub(crate) fn record(&self, record: &RequestRecord, route: usize) {
         let mut hasher = self.hasher.build_hasher();
@@ -98,7 +132,8 @@ impl RecentCalls {
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
         let (path, minute) = (without_query(&record.target), minute(record.at));
         hasher.write_u64(minute);
-        self.once(write_path(hasher, path), || self.store(record, path, minute));
+        let group = || Group { src: record.src.clone(), dst: record.dst.clone(), method: record.method.clone() };
+        self.once(write_path(hasher, path), || self.store(group(), path, minute));
     }
 
     /// Call it once a second.
@@ -118,10 +153,9 @@ impl RecentCalls {
     }
 
     #[cold]
-    fn store(&self, record: &RequestRecord, path: &[u8], minute: u64) {
+    fn store(&self, group: Group, path: &[u8], minute: u64) {
         let Ok(text) = std::str::from_utf8(path) else { return };
         let mut groups = self.groups.lock();
-        let group = Group { src: record.src.clone(), dst: record.dst.clone(), method: record.method.clone() };
         if groups.len() >= MAX_GROUPS && !groups.contains_key(&group) && !self.remove_old(&mut groups, minute) {
             self.missed.store(minute, Relaxed);
             return;
@@ -173,8 +207,8 @@ fn minute(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60
 }
 
-fn without_query(target: &[u8]) -> &[u8] {
-    target.iter().position(|byte| *byte == b'?').map_or(target, |end| &target[..end])
+pub(crate) fn without_query(target: &[u8]) -> &[u8] {
+    memchr::memchr(b'?', target).map_or(target, |end| &target[..end])
 }
 
 /// Hashes a path. Segments that look like an id count as equal.
@@ -225,7 +259,7 @@ mod tests {
 
     #[test]
     fn similar_calls_are_kept_once_and_for_an_hour() {
-        let calls = RecentCalls::default();
+        let calls = RecentCalls::new(0);
         for path in ["/v1/items/1?a=2", "/v1/items/2", "/v2/items/1", "/v1/items/9f86d081"] {
             record(&calls, &request("web", path, 100));
         }
@@ -239,7 +273,7 @@ mod tests {
 
     #[test]
     fn call_that_goes_on_is_not_forgotten() {
-        let calls = RecentCalls::default();
+        let calls = RecentCalls::new(0);
         for minute in [100, 130] {
             record(&calls, &request("web", "/items/1", minute));
             (0..RECORD_AGAIN).for_each(|_| calls.tick());
@@ -249,7 +283,7 @@ mod tests {
 
     #[test]
     fn number_of_calls_is_limited_and_the_excess_reported() {
-        let calls = RecentCalls::default();
+        let calls = RecentCalls::new(0);
         (0..2 * MAX_PATHS)
             .for_each(|index| record(&calls, &request("web", &format!("/{}", "a".repeat(index + 1)), 100)));
         for index in 0..2 * MAX_GROUPS {

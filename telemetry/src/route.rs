@@ -1,19 +1,23 @@
 //! Counters by route (direction, caller and called service), and the table of all routes.
 
-use std::sync::atomic::AtomicU64;
+use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
 use serde::Serialize;
-use starling_proto::{ErrorCode, ServiceName};
+use starling_history::latency_histogram::Histogram;
+use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
+use starling_proto::error_code::Processed;
+use starling_proto::{ErrorCode, Protocol, ServiceName};
 
 use super::RequestRecord;
-use super::counters::{AuthorizationResult, ErrorCounts};
-use super::latency_histogram::Histogram;
+use super::counters::{AuthorizationResult, ByteCounts, BytesRead, ErrorCounts};
 
 /// Methods with a label of their own; all others are `other`, to limit the number of series.
 const METHODS: [&str; 10] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "other"];
@@ -24,8 +28,13 @@ const STATUS_CLASSES: [&str; 6] = ["0xx", "1xx", "2xx", "3xx", "4xx", "5xx"];
 /// Server errors: failures in success rates.
 const FAILED_CLASS: usize = 5;
 
-/// Label of an unknown caller.
-pub const UNKNOWN: &str = "unknown";
+/// A request is slow if it takes longer than 99 % of those of its route usually do, within these bounds.
+const MIN_SLOW: Duration = Duration::from_millis(25);
+const MAX_SLOW: Duration = Duration::from_secs(1);
+/// The same while the usual latency is unknown.
+const DEFAULT_SLOW: Duration = Duration::from_millis(250);
+/// Maximum number of failed, slow or retried requests of a route whose traces are kept, per second.
+const MAX_KEPT_TRACES: u64 = 10;
 
 /// Maximum number of separate routes. Further ones are counted together with destination `other`.
 const MAX_ROUTES: usize = 1_000;
@@ -72,6 +81,10 @@ fn status_class(status: u16) -> usize {
     usize::from(status / 100).min(FAILED_CLASS)
 }
 
+pub(crate) fn micros(time: Duration) -> u64 {
+    time.as_secs().saturating_mul(1_000_000).saturating_add(time.subsec_micros().into())
+}
+
 /// Identifies a route: source, destination and direction.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey {
@@ -91,7 +104,7 @@ impl RouteKey {
 
     /// Label of the called service.
     pub fn dst_label(&self) -> String {
-        label(self.dst.as_ref(), "other")
+        label(self.dst.as_ref(), OTHER)
     }
 }
 
@@ -99,11 +112,15 @@ fn label(service: Option<&ServiceName>, none: &str) -> String {
     service.map_or_else(|| none.to_owned(), ToString::to_string)
 }
 
-/// Counters of one route. Atomics only: a request costs three additions, without lookups, formatting or locks.
-/// Prometheus metrics are derived on each scrape.
+/// Counters of one route. A request costs some atomic additions, without formatting or locks. Prometheus metrics are
+/// derived on each scrape, and the history once a second.
 #[derive(Debug)]
 pub struct Route {
     pub(crate) key: RouteKey,
+    /// The key with names as text.
+    pub(crate) id: RouteId,
+    /// Protocol of the last call, as its place in [`Protocol::ALL`].
+    protocol: AtomicU8,
     /// By method, status class, and whether it used a connection between nodes (0: this node responded itself).
     requests: [[[AtomicU64; 2]; STATUS_CLASSES.len()]; METHODS.len()],
     pub(crate) latency: Histogram,
@@ -116,8 +133,78 @@ pub struct Route {
     open_connections: AtomicU64,
     flows: AtomicU64,
     open_flows: AtomicU64,
-    read_bytes: AtomicU64,
-    write_bytes: AtomicU64,
+    open_requests: AtomicU64,
+    /// Requests without the head of their response.
+    pub(crate) waiting: AtomicU64,
+    /// Bytes of HTTP requests and responses, except those in `open_bytes`.
+    pub(crate) bytes_in: AtomicU64,
+    pub(crate) bytes_out: AtomicU64,
+    open_bytes: Mutex<OpenBytes>,
+    /// Received attempts that were not the first of their request.
+    pub(crate) received_retries: AtomicU64,
+    /// Requests that the client cancelled before their response.
+    pub(crate) cancelled: AtomicU64,
+    /// Requests whose duration says nothing about the service: streams and upgraded connections.
+    pub(crate) streams: AtomicU64,
+    /// Connections and flows that were refused before they counted as opened.
+    pub(crate) unopened: AtomicU64,
+    failed_connections: AtomicU64,
+    /// In microseconds.
+    slow_after: AtomicU64,
+    /// Requests of this second that asked for their trace to be kept.
+    kept_traces: AtomicU64,
+    /// The policies that denied the last denied call.
+    pub(crate) denied_by: Mutex<String>,
+    sampled: Mutex<Sampled>,
+}
+
+/// Byte counters of something that may stay open for hours, which are read while it is open.
+#[derive(Debug)]
+pub(crate) enum LiveBytes {
+    /// An opaque TCP connection.
+    Connection(Arc<ByteCounts>),
+    /// A UDP flow, or an upgraded HTTP connection.
+    Tunnel(Arc<ByteCounts>),
+    /// The request body of a gRPC call.
+    Upload(Arc<dyn BytesRead>),
+}
+
+/// The counters of all that is open, and the sums of what was.
+#[derive(Debug, Default)]
+struct OpenBytes {
+    open: HashMap<usize, LiveBytes, RandomState>,
+    closed: Bytes,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Bytes {
+    /// From and to local programs, over TCP connections.
+    tcp: (u64, u64),
+    /// The same for tunnels.
+    tunnels: (u64, u64),
+    uploads: u64,
+}
+
+impl Bytes {
+    fn add(&mut self, live: &LiveBytes) {
+        let (sum, counts) = match live {
+            LiveBytes::Connection(counts) => (&mut self.tcp, counts),
+            LiveBytes::Tunnel(counts) => (&mut self.tunnels, counts),
+            LiveBytes::Upload(body) => return self.uploads += body.bytes_read(),
+        };
+        *sum = (sum.0 + counts.sent.load(Relaxed), sum.1 + counts.received.load(Relaxed));
+    }
+}
+
+/// The counters at the last sample.
+#[derive(Debug, Default)]
+struct Sampled {
+    totals: Counts,
+    streams: u64,
+    /// A sum that changes with any traffic.
+    checksum: u64,
+    /// Last second with traffic.
+    second: u64,
 }
 
 /// One request counter and its labels.
@@ -140,8 +227,11 @@ pub(crate) struct TcpCount {
 
 impl Route {
     pub(crate) fn new(key: RouteKey) -> Self {
+        let pair = Pair { source: key.src_label(), destination: key.dst_label() };
         Self {
+            id: RouteId { pair, inbound: key.direction == Direction::Inbound },
             key,
+            protocol: AtomicU8::new(0),
             requests: Default::default(),
             latency: Histogram::default(),
             errors: ErrorCounts::default(),
@@ -151,8 +241,20 @@ impl Route {
             open_connections: AtomicU64::new(0),
             flows: AtomicU64::new(0),
             open_flows: AtomicU64::new(0),
-            read_bytes: AtomicU64::new(0),
-            write_bytes: AtomicU64::new(0),
+            open_requests: AtomicU64::new(0),
+            waiting: AtomicU64::new(0),
+            bytes_in: AtomicU64::new(0),
+            bytes_out: AtomicU64::new(0),
+            open_bytes: Mutex::default(),
+            received_retries: AtomicU64::new(0),
+            cancelled: AtomicU64::new(0),
+            streams: AtomicU64::new(0),
+            unopened: AtomicU64::new(0),
+            failed_connections: AtomicU64::new(0),
+            slow_after: AtomicU64::new(micros(DEFAULT_SLOW)),
+            kept_traces: AtomicU64::new(0),
+            denied_by: Mutex::default(),
+            sampled: Mutex::default(),
         }
     }
 
@@ -188,24 +290,135 @@ impl Route {
         counts.filter(|(_, count)| *count > 0)
     }
 
-    /// Records an opened TCP connection.
-    pub fn on_open(&self) {
-        self.connections.fetch_add(1, Relaxed);
-        self.open_connections.fetch_add(1, Relaxed);
+    /// Counts a request, connection or flow as open until [`Self::on_end`].
+    pub(crate) fn on_start(&self, protocol: Protocol) {
+        match protocol {
+            Protocol::Http | Protocol::Http2 | Protocol::Grpc => &self.waiting,
+            Protocol::Tcp | Protocol::Detect => &self.connections,
+            Protocol::Udp => &self.flows,
+        }
+        .fetch_add(1, Relaxed);
+        self.open_gauge(protocol).fetch_add(1, Relaxed);
+        self.set_protocol(protocol);
     }
 
-    /// Records a closed TCP connection.
-    pub fn on_close(&self) {
-        self.open_connections.fetch_sub(1, Relaxed);
+    pub(crate) fn on_end(&self, protocol: Protocol) {
+        self.open_gauge(protocol).fetch_sub(1, Relaxed);
     }
 
-    pub(crate) fn on_flow_open(&self) {
-        self.flows.fetch_add(1, Relaxed);
-        self.open_flows.fetch_add(1, Relaxed);
+    const fn open_gauge(&self, protocol: Protocol) -> &AtomicU64 {
+        match protocol {
+            Protocol::Http | Protocol::Http2 | Protocol::Grpc => &self.open_requests,
+            Protocol::Tcp | Protocol::Detect => &self.open_connections,
+            Protocol::Udp => &self.open_flows,
+        }
     }
 
-    pub(crate) fn on_flow_close(&self) {
-        self.open_flows.fetch_sub(1, Relaxed);
+    pub(crate) fn set_protocol(&self, protocol: Protocol) {
+        self.protocol.store(protocol as u8, Relaxed);
+    }
+
+    /// Records the error of a connection or flow. Returns whether it counts as failed: it reached no program.
+    pub(crate) fn on_connection_error(&self, error: ErrorCode) -> bool {
+        let is_failure =
+            error.status() >= 500 && (error.processed() == Processed::No || error == ErrorCode::TryTimeout);
+        self.failed_connections.fetch_add(is_failure.into(), Relaxed);
+        is_failure
+    }
+
+    /// Reads these counters from now on, until [`Self::unfollow`] with the same key.
+    pub(crate) fn follow(&self, key: usize, live: LiveBytes) {
+        self.open_bytes.lock().open.insert(key, live);
+    }
+
+    pub(crate) fn unfollow(&self, key: usize) {
+        let OpenBytes { open, closed } = &mut *self.open_bytes.lock();
+        open.remove(&key).iter().for_each(|live| closed.add(live));
+    }
+
+    fn bytes(&self) -> Bytes {
+        let OpenBytes { open, closed } = &mut *self.open_bytes.lock();
+        if open.len() < open.capacity() / 8 {
+            open.shrink_to_fit();
+        }
+        let mut sum = *closed;
+        for live in open.values() {
+            sum.add(live);
+        }
+        sum
+    }
+
+    /// Whether a request of this many microseconds is slower than nearly all of this route.
+    pub(crate) fn is_slow(&self, micros: u64) -> bool {
+        micros > self.slow_after.load(Relaxed)
+    }
+
+    pub(crate) fn set_usual_p99(&self, usual: Option<Duration>) {
+        self.slow_after.store(micros(usual.map_or(DEFAULT_SLOW, |usual| usual.clamp(MIN_SLOW, MAX_SLOW))), Relaxed);
+    }
+
+    /// Whether one more trace may be kept in this second.
+    pub(crate) fn may_keep_trace(&self) -> bool {
+        self.kept_traces.fetch_add(1, Relaxed) < MAX_KEPT_TRACES
+    }
+
+    /// The traffic since the last sample; `None` if there was none and nothing is open.
+    pub(crate) fn sample(&self, second: u64) -> Option<Sample<'_>> {
+        let (bytes, open) = (self.bytes(), self.open_connections() + self.open_requests.load(Relaxed));
+        let Bytes { tcp, tunnels, uploads } = bytes;
+        let rare = [&self.unopened, &self.failed_connections].map(|count| count.load(Relaxed));
+        let parts = [self.latency.sum_nanos(), self.connections(), tcp.0, tcp.1, tunnels.0, tunnels.1, uploads];
+        let checksum = parts.into_iter().chain(rare).fold(1, u64::wrapping_add);
+        let mut sampled = self.sampled.lock();
+        if checksum == sampled.checksum && open == 0 {
+            return None;
+        }
+        self.kept_traces.store(0, Relaxed);
+        let (totals, streams) = (self.counts(bytes), self.streams.load(Relaxed));
+        let before = std::mem::replace(&mut *sampled, Sampled { totals, streams, checksum, second });
+        Some(Sample {
+            id: &self.id,
+            protocol: Protocol::ALL[usize::from(self.protocol.load(Relaxed))],
+            counts: sampled.totals.since(&before.totals),
+            streams: streams - before.streams,
+            open,
+            waiting: self.waiting.load(Relaxed),
+        })
+    }
+
+    /// The traffic that the next sample will have.
+    pub(crate) fn unsampled(&self) -> Counts {
+        let sampled = self.sampled.lock();
+        self.counts(self.bytes()).since(&sampled.totals)
+    }
+
+    /// Whether it has had no traffic for an hour, and may make room for another route.
+    pub(crate) fn is_idle(&self, second: u64) -> bool {
+        let sampled = self.sampled.lock();
+        sampled.checksum != 0 && sampled.second + HOUR <= second
+    }
+
+    fn counts(&self, Bytes { tcp, tunnels, uploads }: Bytes) -> Counts {
+        let (requests, failed) = self.totals();
+        let (read, written) = (tcp.0 + tunnels.0, tcp.1 + tunnels.1);
+        let (from_client, to_client) = if self.id.inbound { (written, read) } else { (read, written) };
+        Counts {
+            requests,
+            failed,
+            retries: self.retries() + self.received_retries.load(Relaxed),
+            connections: self.connections() + self.unopened.load(Relaxed),
+            failed_connections: self.failed_connections.load(Relaxed),
+            cancelled: self.cancelled.load(Relaxed),
+            slow: 0,
+            bytes_in: from_client + uploads + self.bytes_in.load(Relaxed),
+            bytes_out: to_client + self.bytes_out.load(Relaxed),
+            errors: Counts::pairs(self.errors.met().map(|(code, count)| (code.number().into(), count))),
+            latency: Counts::pairs((0..).zip(self.latency.counts())),
+        }
+    }
+
+    pub(crate) fn open_flows(&self) -> u64 {
+        self.open_flows.load(Relaxed)
     }
 
     /// TCP connections and UDP flows since the start.
@@ -218,22 +431,17 @@ impl Route {
         self.open_connections.load(Relaxed) + self.open_flows.load(Relaxed)
     }
 
-    /// Records bytes of a TCP connection, received from and sent to the application.
-    pub fn on_bytes(&self, read: u64, written: u64) {
-        self.read_bytes.fetch_add(read, Relaxed);
-        self.write_bytes.fetch_add(written, Relaxed);
-    }
-
     pub(crate) fn retries(&self) -> u64 {
         self.retries.load(Relaxed)
     }
 
     pub(crate) fn tcp(&self) -> TcpCount {
+        let (read_bytes, write_bytes) = self.bytes().tcp;
         TcpCount {
             connections: self.connections.load(Relaxed),
             open: self.open_connections.load(Relaxed),
-            read_bytes: self.read_bytes.load(Relaxed),
-            write_bytes: self.write_bytes.load(Relaxed),
+            read_bytes,
+            write_bytes,
         }
     }
 
@@ -385,6 +593,21 @@ mod tests {
         route.on_request(&Method::GET, 200, true, Duration::ZERO);
         let tls: Vec<_> = route.requests().map(|counter| (counter.status_class, counter.tls)).collect();
         assert_eq!(tls, [("2xx", true), ("5xx", false)]);
+    }
+
+    #[test]
+    fn route_is_idle_after_an_hour_without_requests_or_connections() {
+        let route = route();
+        let is_idle_at = |second: u64| {
+            drop(route.sample(second));
+            route.is_idle(second)
+        };
+        assert!(!route.is_idle(10 * HOUR), "a new route waits for its first sample");
+        assert_eq!([1, 3_600, 3_601].map(is_idle_at), [false, false, true]);
+        route.on_start(Protocol::Udp);
+        assert_eq!([3_602, 8_000].map(is_idle_at), [false, false]);
+        route.on_end(Protocol::Udp);
+        assert_eq!([8_001, 11_600].map(is_idle_at), [false, true]);
     }
 
     fn service(name: &str) -> ServiceName {

@@ -1,5 +1,6 @@
 //! A [`Source`] with fixed reports.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use async_trait::async_trait;
@@ -9,11 +10,12 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling::admin::{
-    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, GroupKeyReport,
-    IdentityReport, KeyringError, KeyringReport, MemberReport, MembersReport, RefusedDocument, ReloadError,
-    ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RouteStatReport,
-    SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
+    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
+    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, Members, MembersReport, MeshView,
+    RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
+    RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
 };
+use starling_history::{Catalog, Span};
 use starling_proto::{NodeId, ServiceName};
 use tokio::sync::Notify;
 
@@ -50,8 +52,42 @@ pub(crate) fn routes() -> Value {
     }])
 }
 
+fn nothing<T: DeserializeOwned>() -> Found<T> {
+    report(json!({ "now": Timestamp::UNIX_EPOCH, "items": [], "cursor": "", "incomplete": false, "missed": 0 }))
+}
+
+/// A mesh without members.
+struct NoMembers;
+
+#[async_trait]
+impl Members for NoMembers {
+    fn now(&self) -> u64 {
+        0
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog::default()
+    }
+
+    async fn query(&self, node: &str, _: Bytes) -> Result<Bytes, String> {
+        Err(format!("{node} is no member"))
+    }
+}
+
 #[async_trait]
 impl Source for FakeNode {
+    fn mesh_view(&self) -> Arc<MeshView> {
+        Arc::new(MeshView::new(Arc::new(NoMembers)))
+    }
+
+    async fn requests(&self, _: RequestsQuery) -> Found<Span> {
+        nothing()
+    }
+
+    async fn logs(&self, _: LogsQuery) -> Found<LogLine> {
+        nothing()
+    }
+
     fn status(&self) -> StatusReport {
         report(json!({
             "node": {

@@ -11,11 +11,13 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling::admin::{
-    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, GroupKeyReport,
-    HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, MemberReport, MembersReport,
-    RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
-    RouteStatReport, SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
+    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
+    HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport,
+    MembersReport, MeshView, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest,
+    RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, Source,
+    StatusReport, TokenReport, WhyReport,
 };
+use starling_history::Span;
 use starling_proto::mesh::v1::KeyringState;
 use starling_proto::{NodeId, ServiceName};
 
@@ -61,6 +63,18 @@ impl Agent {
 
 #[async_trait]
 impl Source for Agent {
+    fn mesh_view(&self) -> Arc<MeshView> {
+        unreachable!("no administrator's command reads it")
+    }
+
+    async fn requests(&self, _: RequestsQuery) -> Found<Span> {
+        unreachable!("no administrator's command reads it")
+    }
+
+    async fn logs(&self, _: LogsQuery) -> Found<LogLine> {
+        unreachable!("no administrator's command reads it")
+    }
+
     fn members(&self) -> Vec<MemberReport> {
         self.read(|mesh, this| {
             let up = mesh.peers(this).map(|host| member(host, "alive", false));

@@ -117,7 +117,12 @@ impl<'s> Stream<'s> {
                 self.instance.service.clone(),
             )
         };
-        telemetry.on_request(&record);
+        let policies = match &decision.reason {
+            Reason::Rule(rule) => format!("AuthorizationPolicy {}", rule.document),
+            Reason::NoRule(documents) => format!("AuthorizationPolicy {documents}"),
+            Reason::Default => "the default policy of the mesh".to_owned(),
+        };
+        telemetry.on_denied(&record, &policies);
     }
 }
 

@@ -58,7 +58,11 @@ impl InboundRequest {
             policy: self.audited.clone(),
             ..RequestRecord::new(Direction::Inbound, protocol, source, destination)
         };
-        RequestObserver::new(&self.context.state.telemetry, record, self.started)
+        let mut observer = RequestObserver::new(&self.context.state.telemetry, record, self.started);
+        if self.head.attempt > 0 {
+            observer.mark_as_retry();
+        }
+        observer
     }
 
     /// Applies the concurrency limit of the instance.

@@ -422,7 +422,10 @@ impl OutboundRequest<'_> {
         let (context, endpoint) = (self.context, Arc::clone(pick.endpoint()));
         let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
-        let error = |failure| AttemptError { endpoint: endpoint.key.clone(), failure };
+        let error = |failure: Failure| {
+            self.observer.lock().on_attempt_failed(&endpoint, failure.code);
+            AttemptError { endpoint: endpoint.key.clone(), failure }
+        };
         let primary = match select::connect(context, connect_timeout, &endpoint).await {
             Ok(primary) => primary,
             Err(failure) => {

@@ -117,6 +117,7 @@ async fn open_with_retries(
             Err(failure) => failure,
         };
         pick.finish(Outcome::from_error(failure.code), Instant::now());
+        observer.on_attempt_failed(&endpoint, failure.code);
         // The application received no data that it could process twice.
         let failed = starling_routing::FailedAttempt {
             endpoint: &endpoint.key,

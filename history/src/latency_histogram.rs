@@ -1,3 +1,5 @@
+//! Latency buckets. Their numbers are stored on disk and sent to other nodes, so they never change.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -7,10 +9,10 @@ const PER_DECADE: usize = 32;
 const DECADES: [u64; 7] = [10_000, 100_000, 1_000_000, 10_000_000, 100_000_000, 1_000_000_000, 10_000_000_000];
 const LOWEST_DECADE: u32 = 4;
 /// Includes one bucket below the range and one above it.
-pub(crate) const BUCKETS: usize = DECADES.len() * PER_DECADE + 2;
+pub const BUCKETS: usize = DECADES.len() * PER_DECADE + 2;
 
 /// Bucket bounds for Prometheus, in microseconds. Each is also a bound of our buckets, so the counts are exact.
-pub(crate) const BOUNDS: [u32; 16] = [
+pub const BOUNDS: [u32; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     5_000_000, 10_000_000,
 ];
@@ -18,7 +20,7 @@ pub(crate) const BOUNDS: [u32; 16] = [
 /// Latency histogram from 10 us to 100 s, with buckets at most an eighth wide. Atomics only: a request costs two
 /// additions.
 #[derive(Debug)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
     sum_nanos: AtomicU64,
 }
@@ -30,24 +32,28 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    pub(crate) fn record(&self, latency: Duration) {
+    /// Adds a sample.
+    #[inline]
+    pub fn record(&self, latency: Duration) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(nanos)].fetch_add(1, Relaxed);
         self.sum_nanos.fetch_add(nanos, Relaxed);
     }
 
     /// Sum of all latencies in nanoseconds; changes with every sample.
-    pub(crate) fn sum_nanos(&self) -> u64 {
+    pub fn sum_nanos(&self) -> u64 {
         self.sum_nanos.load(Relaxed)
     }
 
-    pub(crate) fn counts(&self) -> [u64; BUCKETS] {
+    /// Number of samples in each bucket.
+    pub fn counts(&self) -> [u64; BUCKETS] {
         std::array::from_fn(|at| self.buckets[at].load(Relaxed))
     }
 }
 
 /// Bucket of a latency. Upper bounds are inclusive, as in Prometheus.
-fn bucket(nanos: u64) -> usize {
+#[inline]
+pub(crate) fn bucket(nanos: u64) -> usize {
     let below = nanos.saturating_sub(1).max(1);
     let Some(decade) = below.ilog10().checked_sub(LOWEST_DECADE) else { return 0 };
     let decade = decade as usize;
@@ -64,7 +70,7 @@ fn bucket(nanos: u64) -> usize {
 }
 
 /// Upper bound of a bucket in nanoseconds; 100 s for the last one.
-pub(crate) fn upper_edge(bucket: usize) -> u64 {
+pub fn upper_edge(bucket: usize) -> u64 {
     let Some(at) = bucket.checked_sub(1) else { return DECADES[0] };
     let within = at % PER_DECADE + 1;
     let Some(unit) = DECADES.get(at / PER_DECADE) else { return 100_000_000_000 };
@@ -76,26 +82,12 @@ pub(crate) fn upper_edge(bucket: usize) -> u64 {
     twentieths * unit / 20
 }
 
-/// Quantile `q` (0 to 1) of these counts: the upper bound of its bucket, so at most an eighth too high. `None` without
-/// samples.
-pub(crate) fn quantile(counts: &[u64; BUCKETS], q: f64) -> Option<Duration> {
-    let total: u64 = counts.iter().sum();
-    // Counts stay far below 2^52.
-    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-    let rank = ((total as f64 * q).ceil() as u64).max(1);
-    let mut seen = 0;
-    let at = counts.iter().position(|count| {
-        seen += count;
-        seen >= rank
-    })?;
-    Some(Duration::from_nanos(upper_edge(at)))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::Counts;
 
     #[test]
     fn buckets_are_contiguous() {
@@ -123,13 +115,13 @@ mod tests {
     fn quantiles_are_at_most_an_eighth_too_high() {
         let histogram = Histogram::default();
         (1..=1_000).for_each(|n| histogram.record(Duration::from_micros(100 * n)));
-        let counts = histogram.counts();
+        let counts = Counts { latency: Counts::pairs((0..).zip(histogram.counts())), ..Counts::default() };
         for (q, micros) in [(0.5, 50_000.0), (0.99, 99_000.0), (0.001, 100.0), (1.0, 100_000.0)] {
-            let got = quantile(&counts, q).unwrap().as_secs_f64() * 1e6;
+            let got = counts.quantile(q).unwrap().as_secs_f64() * 1e6;
             assert!((micros..micros * 1.126).contains(&got), "p{q}: {got} us");
         }
         assert_eq!(histogram.sum_nanos(), 50_050_000_000);
-        assert_eq!(quantile(&[0; BUCKETS], 0.5), None);
+        assert_eq!(Counts::default().quantile(0.5), None);
     }
 
     proptest! {

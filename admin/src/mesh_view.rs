@@ -1,0 +1,225 @@
+//! The history of the whole mesh, as any member may see it: asks all members, merges their reports, and shares the result.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use starling_history::{Catalog, HOUR, Mesh, Missing, PageQuery, Query, Report, Response, Selection, SeriesQuery};
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+
+use crate::fan_out::FanOut;
+
+/// Time that members have to respond, so that a command ends within 2 s.
+const DEADLINE: Duration = Duration::from_millis(1_800);
+/// Maximum number of members that are asked at a time.
+const MAX_CONCURRENT: usize = 64;
+/// Time for which a result serves all who ask.
+const RESULT_TTL: Duration = Duration::from_secs(2);
+/// In a large mesh, dashboards share a result for this long for each member, so that their cost does not grow with it.
+const PAGE_TTL_PER_MEMBER: Duration = Duration::from_millis(20);
+/// Series have whole buckets only, and do not change.
+const SERIES_TTL: Duration = Duration::from_secs(10);
+/// Maximum number of results of each kind that are kept.
+const MAX_RESULTS: usize = 32;
+/// Period of the figures of the dashboard, and the default of the commands, in seconds.
+pub const LIVE_SECONDS: u64 = 30;
+
+/// The members of a mesh, as one of them reaches them.
+#[async_trait]
+pub trait Members: Send + Sync {
+    /// The wall clock, in Unix seconds.
+    fn now(&self) -> u64;
+    /// Members and services.
+    fn catalog(&self) -> Catalog;
+    /// Sends an encoded [`Query`] to a member, which may be this node. The error says why it has not responded.
+    async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String>;
+}
+
+/// The history of the whole mesh. Nothing is asked while nobody looks.
+pub struct MeshView {
+    members: Arc<dyn Members>,
+    fan_out: FanOut,
+    meshes: Cache<u64, Arc<Mesh>>,
+    series: Cache<Vec<u8>, Arc<Vec<Response>>>,
+    /// With the time of the mesh that each shows.
+    pages: Cache<(PageQuery, u64), Bytes>,
+    page_ttl: Mutex<Duration>,
+}
+
+impl MeshView {
+    /// A view without any result yet.
+    pub fn new(members: Arc<dyn Members>) -> Self {
+        Self {
+            members,
+            fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT),
+            meshes: Cache::default(),
+            series: Cache::default(),
+            pages: Cache::default(),
+            page_ttl: Mutex::new(RESULT_TTL),
+        }
+    }
+
+    /// The mesh, with the traffic of the last `seconds`, at most an hour.
+    pub async fn mesh(&self, seconds: u64) -> Arc<Mesh> {
+        let seconds = seconds.clamp(1, HOUR);
+        self.meshes.get(seconds, RESULT_TTL, self.ask_all(seconds)).await
+    }
+
+    /// The JSON of a view of the dashboard.
+    pub async fn page(&self, query: PageQuery) -> Bytes {
+        let ttl = *self.page_ttl.lock();
+        let mesh = self.meshes.get(LIVE_SECONDS, ttl, self.ask_all(LIVE_SECONDS)).await;
+        let build = async {
+            let selection = Selection::new(&mesh, &query);
+            let [total, rows] = selection
+                .series_queries()
+                .map(|(query, nodes)| self.series(query, nodes.into_iter().map(str::to_owned).collect()));
+            let (total, rows) = tokio::join!(total, rows);
+            let page = selection.page(total.iter().chain(rows.iter()));
+            serde_json::to_vec(&page).expect("keys are strings").into()
+        };
+        self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
+    }
+
+    /// Frees old results. Call it every few seconds.
+    pub fn sweep(&self) {
+        let ttl = *self.page_ttl.lock();
+        self.meshes.sweep(ttl);
+        self.series.sweep(SERIES_TTL);
+        self.pages.sweep(ttl);
+    }
+
+    async fn ask_all(&self, window: u64) -> Arc<Mesh> {
+        let catalog = self.members.catalog();
+        self.fan_out.retain(|node| catalog.members.contains_key(node));
+        *self.page_ttl.lock() = RESULT_TTL.max(PAGE_TTL_PER_MEMBER * u32::try_from(catalog.members.len()).unwrap_or(0));
+        let of_state = |states: &'static [&str]| {
+            catalog.members.iter().filter(|(_, member)| states.contains(&&*member.state)).map(|(name, _)| name.clone())
+        };
+        let (responses, mut missing) = self.ask(of_state(&["alive", "suspect"]).collect(), window, None).await;
+        missing.extend(of_state(&["down"]).map(|node| Missing { node, reason: "it is down".to_owned() }));
+        Arc::new(Mesh::new(catalog, self.members.now(), window, responses, missing))
+    }
+
+    async fn series(&self, query: SeriesQuery, nodes: Vec<String>) -> Arc<Vec<Response>> {
+        let key = query.encode_to_vec();
+        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, 0, Some(query)).await.0) }).await
+    }
+
+    async fn ask(&self, nodes: Vec<String>, window: u64, series: Option<SeriesQuery>) -> (Vec<Response>, Vec<Missing>) {
+        let query = Bytes::from(Query { now: self.members.now(), window, series }.encode_to_vec());
+        let ask = |node: &str| {
+            let (members, node, query) = (Arc::clone(&self.members), node.to_owned(), query.clone());
+            async move {
+                match Report::parse(members.query(&node, query).await?) {
+                    Some(report) if report.is_withheld => Err("it has telemetry.share = false".to_owned()),
+                    report => report.ok_or_else(|| "its report is malformed".to_owned()),
+                }
+            }
+        };
+        let (responses, missing) = self.fan_out.run(nodes, ask).await;
+        (responses.into_iter().map(|(node, report, elapsed)| Response { node, report, elapsed }).collect(), missing)
+    }
+}
+
+/// Results with the time at which each was complete. Callers that ask for the same key share one computation.
+struct Cache<K, V>(Mutex<BTreeMap<K, Slot<V>>>);
+
+type Slot<V> = Arc<OnceCell<(Instant, V)>>;
+
+impl<K, V> Default for Cache<K, V> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord, V: Clone> Cache<K, V> {
+    async fn get(&self, key: K, ttl: Duration, compute: impl Future<Output = V>) -> V {
+        let slot = {
+            let mut slots = self.0.lock();
+            if slots.len() >= MAX_RESULTS && !slots.contains_key(&key) {
+                slots.pop_first();
+            }
+            let slot = slots.entry(key).or_default();
+            if slot.get().is_some_and(|(at, _)| at.elapsed() >= ttl) {
+                *slot = Slot::default();
+            }
+            Arc::clone(slot)
+        };
+        let timed = || async {
+            let value = compute.await;
+            (Instant::now(), value)
+        };
+        slot.get_or_init(timed).await.1.clone()
+    }
+
+    fn sweep(&self, ttl: Duration) {
+        let is_used = |slot: &Slot<V>| slot.get().map_or(Arc::strong_count(slot) > 1, |(at, _)| at.elapsed() < ttl);
+        self.0.lock().retain(|_, slot| is_used(slot));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use starling_history::Member;
+
+    use super::*;
+
+    /// Members that behave as their names say.
+    #[derive(Default)]
+    struct Named {
+        queries: AtomicUsize,
+    }
+
+    #[async_trait]
+    impl Members for Named {
+        fn now(&self) -> u64 {
+            1_800_000_000
+        }
+
+        fn catalog(&self) -> Catalog {
+            let member = |name: &str| {
+                let state = if ["down", "left"].contains(&name) { name } else { "alive" };
+                (name.to_owned(), Member { state: state.to_owned(), ..Member::default() })
+            };
+            Catalog { members: ["fine", "down", "left", "private", "garbage"].map(member).into(), ..Catalog::default() }
+        }
+
+        async fn query(&self, node: &str, _: Bytes) -> Result<Bytes, String> {
+            self.queries.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            let report = Report { is_withheld: node == "private", ..Report::default() };
+            Ok(if node == "garbage" { vec![0xff] } else { report.encode_to_vec() }.into())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_members_are_named_with_the_reason() {
+        let missing = MeshView::new(Arc::<Named>::default()).mesh(30).await.stats().missing;
+        let missing: Vec<_> = missing.iter().map(|Missing { node, reason }| format!("{node}: {reason}")).collect();
+        assert_eq!(
+            missing,
+            ["down: it is down", "garbage: its report is malformed", "private: it has telemetry.share = false"]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_who_ask_within_two_seconds_share_one_query() {
+        let members = Arc::<Named>::default();
+        let view = MeshView::new(Arc::clone(&members) as _);
+        tokio::join!(view.mesh(LIVE_SECONDS), view.page(PageQuery::default()), view.page(PageQuery::default()));
+        tokio::time::sleep(RESULT_TTL / 2).await;
+        view.mesh(LIVE_SECONDS).await;
+        assert_eq!(members.queries.load(Ordering::Relaxed), 3);
+        tokio::time::sleep(RESULT_TTL / 2).await;
+        view.mesh(LIVE_SECONDS).await;
+        assert_eq!(members.queries.load(Ordering::Relaxed), 6);
+    }
+}

@@ -1,0 +1,299 @@
+//! Searches in the requests and log lines of nodes. They contain paths and text of programs, so only the admin socket of
+//! the same host serves them, and other hosts need the key of an auditor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use starling_history::{HOUR, Missing, Span, SpanKind, StatusPattern};
+use starling_logs::Level;
+use starling_proto::ServiceName;
+use tokio::time::Instant;
+
+use crate::client::{Client, ClientError, SharedSigner};
+use crate::fan_out::FanOut;
+use crate::report::ErrorResponse;
+
+pub(crate) const REQUESTS_PATH: &str = "/v1/requests";
+pub(crate) const LOGS_PATH: &str = "/v1/logs";
+/// Maximum number of requests or lines in the response of one node.
+pub const MAX_FOUND: usize = 5_000;
+/// A node searches for up to a second, and each read takes two round trips.
+const DEADLINE: Duration = Duration::from_secs(4);
+/// Each read takes one of the 64 connections of the admin socket.
+const MAX_CONCURRENT: usize = 48;
+/// Time for which the list of members is reused.
+const MEMBERS_TTL: Duration = Duration::from_secs(5);
+/// The times of a node are moved if its clock differs by more than this, beside the time of the request.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// The query string of `GET /v1/requests`. All conditions must hold.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestsQuery {
+    /// Called service.
+    pub service: Option<ServiceName>,
+    /// Calling service.
+    pub from: Option<ServiceName>,
+    /// HTTP method.
+    pub method: Option<String>,
+    /// The whole path; `*` stands for any text.
+    pub path: Option<String>,
+    /// HTTP status.
+    pub status: Option<StatusPattern>,
+    /// Trace id.
+    pub trace: Option<String>,
+    /// Failed or slow.
+    pub kind: Option<SpanKind>,
+    /// Text in a service, the request, the result or the trace id.
+    pub grep: Option<String>,
+    /// Maximum age in seconds; an hour by default.
+    pub since: Option<u64>,
+    /// The cursor of an earlier response: only what came after it.
+    pub after: Option<String>,
+    /// Maximum number of results, the newest; 200 by default.
+    pub limit: Option<usize>,
+}
+
+/// The query string of `GET /v1/logs`. All conditions must hold.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogsQuery {
+    /// The service.
+    pub service: Option<ServiceName>,
+    /// Plain text, in any case.
+    pub grep: Option<String>,
+    /// Trace id.
+    pub trace: Option<String>,
+    /// Minimum level.
+    pub level: Option<Level>,
+    /// Only lines of this kind.
+    pub only: Option<LogKind>,
+    /// Of access log lines, only those of failed, slow and retried requests.
+    pub notable: bool,
+    /// Maximum age in seconds; an hour by default.
+    pub since: Option<u64>,
+    /// The cursor of an earlier response: only what came after it.
+    pub after: Option<String>,
+    /// Maximum number of results, the newest; 200 by default.
+    pub limit: Option<usize>,
+}
+
+/// Maximum age in seconds and number of results of a query.
+pub fn search_bounds(since: Option<u64>, limit: Option<usize>) -> (u64, usize) {
+    (since.unwrap_or(HOUR).min(HOUR), limit.unwrap_or(200).min(MAX_FOUND))
+}
+
+/// Origin of a log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogKind {
+    /// The program wrote it.
+    Program,
+    /// The agent recorded a request.
+    Access,
+}
+
+/// One line of `starling logs`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogLine {
+    /// When it was written.
+    pub time: Timestamp,
+    /// The host.
+    pub node: String,
+    /// The service.
+    pub service: String,
+    /// Its origin.
+    pub kind: LogKind,
+    /// Its severity.
+    pub level: Level,
+    /// May contain control characters and HTML.
+    pub text: String,
+    /// Trace id of its request.
+    pub trace_id: Option<String>,
+}
+
+/// The result of a search on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Found<T> {
+    /// Clock of the node.
+    pub now: Timestamp,
+    /// Oldest first.
+    pub items: Vec<T>,
+    /// For `after` of the next query.
+    pub cursor: String,
+    /// A limit of number or time was reached: there may be older results.
+    pub incomplete: bool,
+    /// With `after`: requests or lines that the reader was too slow for.
+    pub missed: u64,
+    /// Why lines may be missing, such as a log that the agent may not read.
+    #[serde(default)]
+    pub problems: Vec<ErrorResponse>,
+}
+
+/// The result of a search on all nodes.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct MeshFound<T> {
+    /// Oldest first.
+    pub items: Vec<T>,
+    /// Nodes that were searched.
+    pub nodes: BTreeSet<String>,
+    /// Members that were not.
+    pub missing: Vec<Missing>,
+    /// Number of members that were not asked, for lack of a key.
+    pub need_key: usize,
+    /// There may be older results.
+    pub incomplete: bool,
+    /// Requests or lines that the reader was too slow for.
+    pub missed: u64,
+    /// Why lines may be missing; each names its host.
+    pub problems: Vec<ErrorResponse>,
+}
+
+/// Where a reader that follows stands on each node.
+#[derive(Debug, Default)]
+pub struct Cursors(BTreeMap<String, String>);
+
+/// Searches this host, and with a key all other members through the local agent.
+pub struct MeshSearch {
+    client: Client,
+    key: Option<SharedSigner>,
+    fan_out: FanOut,
+    members: Mutex<Option<(Instant, Arc<MemberNames>)>>,
+}
+
+#[derive(Debug, Default)]
+struct MemberNames {
+    this: String,
+    up: Vec<String>,
+    down: Vec<String>,
+}
+
+impl MeshSearch {
+    /// `client`: of the local agent. `key`: of an auditor or the owner.
+    pub fn new(client: Client, key: Option<SharedSigner>) -> Self {
+        Self { client, key, fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT), members: Mutex::default() }
+    }
+
+    /// Finds requests, on all nodes or `only` one. With `cursors`, each call continues after the one before.
+    ///
+    /// The times of a search for one trace stay as each node has them: the waterfall corrects them more exactly.
+    pub async fn requests(
+        &self,
+        query: &RequestsQuery,
+        only: Option<&str>,
+        cursors: Option<&mut Cursors>,
+    ) -> Result<MeshFound<Span>, ClientError> {
+        let target = |after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
+        let limit = cursors.is_none().then(|| search_bounds(None, query.limit).1);
+        self.search(target, only, cursors, (limit, query.trace.is_none()), |span: &mut Span| &mut span.time).await
+    }
+
+    /// The same for log lines.
+    pub async fn logs(
+        &self,
+        query: &LogsQuery,
+        only: Option<&str>,
+        cursors: Option<&mut Cursors>,
+    ) -> Result<MeshFound<LogLine>, ClientError> {
+        let target = |after| path(LOGS_PATH, &LogsQuery { after, ..query.clone() });
+        let limit = cursors.is_none().then(|| search_bounds(None, query.limit).1);
+        self.search(target, only, cursors, (limit, true), |line: &mut LogLine| &mut line.time).await
+    }
+
+    async fn search<T: DeserializeOwned + Send + 'static>(
+        &self,
+        target: impl Fn(Option<String>) -> String,
+        only: Option<&str>,
+        mut cursors: Option<&mut Cursors>,
+        (limit, corrects_clocks): (Option<usize>, bool),
+        time: fn(&mut T) -> &mut Timestamp,
+    ) -> Result<MeshFound<T>, ClientError> {
+        let members = self.members().await?;
+        let is_meant = |node: &&String| only.is_none_or(|only| only == *node);
+        let (asked, locked): (Vec<_>, Vec<_>) =
+            members.up.iter().filter(is_meant).cloned().partition(|node| self.key.is_some() || *node == members.this);
+        let ask = |node: &str| {
+            let client = match &self.key {
+                Some(key) if node != members.this => self.client.clone().at(node, Arc::clone(key)),
+                _ => self.client.clone(),
+            };
+            let target = target(cursors.as_ref().and_then(|cursors| cursors.0.get(node).cloned()));
+            let prefix = format!("{node}: ");
+            async move {
+                let found: Found<T> = client.get(&target).await.map_err(|error| reason(error, &prefix))?;
+                Ok((found, Timestamp::now()))
+            }
+        };
+        let (responses, mut missing) = self.fan_out.run(asked, ask).await;
+        let down = members.down.iter().filter(is_meant).filter(|_| self.key.is_some());
+        missing.extend(down.map(|node| Missing { node: node.clone(), reason: "it is down".to_owned() }));
+        missing.sort();
+        let (items, nodes, problems) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut all =
+            MeshFound { items, nodes, missing, need_key: locked.len(), incomplete: false, missed: 0, problems };
+        let mut timed = Vec::new();
+        for (node, (found, received), elapsed) in responses {
+            let offset = Some(received.duration_since(found.now));
+            let offset = offset.filter(|offset| corrects_clocks && offset.unsigned_abs() > CLOCK_TOLERANCE + elapsed);
+            for mut item in found.items {
+                let time = time(&mut item);
+                *time = time.checked_add(offset.unwrap_or(SignedDuration::ZERO)).unwrap_or(*time);
+                timed.push((*time, item));
+            }
+            all.incomplete |= found.incomplete;
+            all.missed = all.missed.saturating_add(found.missed);
+            let named = |ErrorResponse { error, hint }| ErrorResponse { error: format!("host {node}: {error}"), hint };
+            all.problems.extend(found.problems.into_iter().map(named));
+            if let Some(cursors) = &mut cursors {
+                cursors.0.insert(node.clone(), found.cursor);
+            }
+            all.nodes.insert(node);
+        }
+        timed.sort_by_key(|(time, _)| *time);
+        let excess = limit.map_or(0, |limit| timed.len().saturating_sub(limit));
+        all.incomplete |= excess > 0;
+        all.items = timed.into_iter().skip(excess).map(|(_, item)| item).collect();
+        Ok(all)
+    }
+
+    async fn members(&self) -> Result<Arc<MemberNames>, ClientError> {
+        if let Some((_, members)) = self.members.lock().as_ref().filter(|(at, _)| at.elapsed() < MEMBERS_TTL) {
+            return Ok(Arc::clone(members));
+        }
+        let mut names = MemberNames::default();
+        for member in self.client.members().await? {
+            if member.this {
+                names.this.clone_from(&member.name);
+            }
+            match &*member.state {
+                "alive" | "suspect" => names.up.push(member.name),
+                "down" => names.down.push(member.name),
+                _ => {}
+            }
+        }
+        names.down.retain(|node| !names.up.contains(node));
+        let names = Arc::new(names);
+        *self.members.lock() = Some((Instant::now(), Arc::clone(&names)));
+        Ok(names)
+    }
+}
+
+fn path(route: &str, query: &impl Serialize) -> String {
+    format!("{route}?{}", serde_urlencoded::to_string(query).expect("a query is flat"))
+}
+
+/// Why a node was not searched, without its name.
+fn reason(error: ClientError, prefix: &str) -> String {
+    match error {
+        ClientError::NotFound(response) if response.error.starts_with("nothing is at") => {
+            "its version keeps no history".to_owned()
+        }
+        ClientError::Refused { response, .. } => response.error.trim_start_matches(prefix).to_owned(),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,167 @@
+//! This node's part in queries of the whole mesh: its own report, and what it knows of members and services.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use prost::Message as _;
+use starling_admin::Members;
+use starling_config::Config;
+use starling_history::{Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, Service, UNKNOWN};
+use starling_membership::HistoryReader;
+use starling_routing::{CircuitBreakerState, Entry};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use crate::identity::IdentityManager;
+use crate::recorder::wall_ms;
+use crate::state::State;
+
+/// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
+const MAX_QUERIES: usize = 6;
+/// The report warns of a certificate that ends within this many seconds, and that no enroller will renew.
+const CERTIFICATE_WARNING: u64 = 2 * 86_400;
+
+/// Builds this node's reports, and reaches the other members.
+#[derive(Clone)]
+pub(crate) struct MeshHistory {
+    state: Arc<State>,
+    identity: Arc<IdentityManager>,
+}
+
+impl MeshHistory {
+    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>) -> Arc<Self> {
+        Arc::new(Self { state: Arc::clone(state), identity: Arc::clone(identity) })
+    }
+
+    /// Responds to other members while the node runs.
+    pub(crate) fn reader(self: &Arc<Self>) -> HistoryReader {
+        let (this, permits) = (Arc::downgrade(self), Arc::new(Semaphore::new(MAX_QUERIES)));
+        Arc::new(move |query| {
+            let (this, permit) = (this.upgrade(), Arc::clone(&permits).try_acquire_owned());
+            Box::pin(async move {
+                let _permit = permit.map_err(|_| "it serves too many queries")?;
+                this.ok_or("it stops")?.respond(query, false).await
+            })
+        })
+    }
+
+    async fn respond(&self, query: Bytes, is_own: bool) -> Result<Bytes, &'static str> {
+        let this = self.clone();
+        let report = move || Query::parse(query).map(|query| this.report(&query, is_own).encode_to_vec().into());
+        spawn_blocking(report).await.ok().flatten().ok_or("the query is malformed")
+    }
+
+    fn report(&self, query: &Query, is_own: bool) -> Report {
+        let (config, proxy) = (self.state.config.load(), &self.state.proxy);
+        if !is_own && !config.telemetry.share {
+            return Report { is_withheld: true, ..Report::default() };
+        }
+        let mut report = proxy.telemetry.report(query, is_own);
+        if query.series.is_some() {
+            return report;
+        }
+        report.routes.iter_mut().for_each(|route| mark_edges(route, &config));
+        let instances = proxy.local_services.all().into_iter().map(|instance| Instance {
+            service: instance.service.to_string(),
+            address: instance.application.to_string(),
+            in_flight: instance.limiter.in_flight(),
+            limit: instance.limiter.limit(),
+            check_failure: self.state.recorder.check_failure(&instance.service),
+        });
+        Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
+    }
+
+    fn certificate_problem(&self) -> String {
+        let identity = crate::reports::identity(&self.state, &self.identity);
+        let ends_soon = identity.not_after.as_second() < (wall_ms() / 1_000 + CERTIFICATE_WARNING).cast_signed();
+        match (identity.problem, identity.renews) {
+            (Some(_), _) if ends_soon => {
+                "its renewal fails; `starling identity` on that host gives the reason".to_owned()
+            }
+            (None, None) if ends_soon => "the mesh has no enroller that renews it".to_owned(),
+            _ => String::new(),
+        }
+    }
+}
+
+/// Marks the calls that enter the mesh by an ingress, or leave it by an egress.
+fn mark_edges(route: &mut RouteReport, config: &Config) {
+    let pair = &route.id.pair;
+    if route.id.inbound {
+        route.is_plaintext =
+            config.egresses.iter().any(|egress| !egress.tls && egress.name.to_string() == pair.destination);
+        return;
+    }
+    for ingress in &config.ingresses {
+        let mut services = ingress.service.iter().chain(ingress.routes.iter().map(|route| &route.service));
+        let source = ingress.source.as_ref().map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
+        if source == pair.source && services.any(|service| service.to_string() == pair.destination) {
+            route.is_ingress = true;
+            route.is_plaintext |= ingress.tls.is_empty();
+        }
+    }
+}
+
+#[async_trait]
+impl Members for MeshHistory {
+    fn now(&self) -> u64 {
+        wall_ms() / 1_000
+    }
+
+    fn catalog(&self) -> Catalog {
+        let (view, proxy, now) = (self.state.membership.view().load_full(), &self.state.proxy, self.now());
+        let members = view.by_name().into_values().map(|member| {
+            let own = (member.id == view.this).then(|| self.state.own_certificate());
+            let report = Member {
+                zone: member.zone.to_string(),
+                state: member.state.to_string(),
+                since: now.saturating_sub(member.since.elapsed().as_secs()),
+                address: member.address.quic().ip().to_string(),
+                version: member.version.clone(),
+                load: f64::from(member.load.cpu_permille) / 1e3,
+                certificate: own
+                    .as_ref()
+                    .or(member.certificate.as_ref())
+                    .map_or(0, |certificate| certificate.not_after),
+                flapping: member.flapping,
+            };
+            (member.name.clone(), report)
+        });
+        let (clusters, instant) = (proxy.clusters.load(), Instant::now());
+        let services = view.services.iter().filter_map(|(name, endpoints)| {
+            let cluster = clusters.cluster(name)?;
+            let is_open =
+                |entry: &&Entry| matches!(cluster.snapshot(entry, instant).breaker, CircuitBreakerState::Open(_));
+            let ejected: Vec<_> =
+                cluster.entries().iter().filter(is_open).map(|entry| entry.endpoint().key.node).collect();
+            let states = endpoints.iter().map(|endpoint| {
+                let state = match endpoint {
+                    _ if !endpoint.healthy => Endpoint::Unhealthy,
+                    _ if endpoint.draining => Endpoint::Draining,
+                    _ if ejected.contains(&endpoint.key.node) => Endpoint::Ejected,
+                    _ => Endpoint::Ready,
+                };
+                (endpoint.spiffe.node().to_owned(), state)
+            });
+            let (protocol, port) = endpoints.first().map(|first| (first.protocol.to_string(), first.port))?;
+            Some((name.to_string(), Service { protocol, port, endpoints: states.collect() }))
+        });
+        Catalog {
+            mesh: proxy.identity.load().trust_domain().to_string(),
+            node: self.state.config.load().node.name.clone(),
+            members: members.collect(),
+            services: services.collect(),
+        }
+    }
+
+    async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
+        let view = self.state.membership.view().load_full();
+        match view.members.values().find(|member| member.name == node && member.state.is_up()) {
+            Some(member) if member.id == view.this => self.respond(query, true).await.map_err(str::to_owned),
+            Some(member) => self.state.membership.query_history(member.address.quic(), member.id, query).await,
+            None => Err("it is down".to_owned()),
+        }
+    }
+}

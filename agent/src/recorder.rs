@@ -1,0 +1,302 @@
+//! Records the last hour of this node: advances the history once a second, notes events, and keeps both on disk, with the
+//! kept traces and the logs of programs.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use metrics::{counter, gauge};
+use parking_lot::Mutex;
+use prost::Message as _;
+use starling_admin::CheckReport;
+use starling_config::Config;
+use starling_documents::{DocumentName, Hash};
+use starling_gossip::{Member, State as MemberState, View};
+use starling_history::{Event, EventKind, Frame, HOUR};
+use starling_logs::{Logs, Order, ServiceLog, Store};
+use starling_membership::Membership;
+use starling_proto::ServiceName;
+use starling_telemetry::Telemetry;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio_util::sync::CancellationToken;
+
+/// Eighths of `telemetry.disk` for the history, traces and log lines.
+const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
+/// Interval of writes to the disk, in seconds. A crash loses up to twice as much.
+const SAVE_INTERVAL: u64 = 10;
+/// Ticks are in the middle of a second, so that no jitter moves one into another second.
+const TICK_OFFSET_MS: u64 = 500;
+/// Maximum time that a stop waits for the disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// With more changed documents at once, one event gives their number.
+const MAX_DOCUMENT_EVENTS: usize = 10;
+
+/// The recording of this node.
+pub(crate) struct Recorder {
+    node: String,
+    clock: SteadyClock,
+    telemetry: Arc<Telemetry>,
+    history: Store,
+    pub(crate) traces: Store,
+    pub(crate) logs: Logs,
+    /// Why the health check of a service fails.
+    check_failures: Mutex<BTreeMap<ServiceName, String>>,
+}
+
+/// Unix time that starts with the wall clock, and does not follow its jumps.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SteadyClock {
+    start: Instant,
+    start_ms: u64,
+}
+
+impl SteadyClock {
+    pub(crate) fn new() -> Self {
+        Self { start: Instant::now(), start_ms: wall_ms() }
+    }
+
+    pub(crate) fn now_ms(self) -> u64 {
+        self.start_ms + u64::try_from(self.start.elapsed().as_millis()).unwrap_or(0)
+    }
+
+    /// Moves the times of a frame to the wall clock, on which the next run starts.
+    fn to_wall(self, frame: &mut Frame) {
+        let offset = (wall_ms().cast_signed() - self.now_ms().cast_signed()) / 1_000;
+        frame.second = frame.second.saturating_add_signed(offset);
+        frame.events.iter_mut().for_each(|event| event.at = event.at.saturating_add_signed(offset * 1_000));
+    }
+}
+
+/// The wall clock, in Unix milliseconds.
+pub(crate) fn wall_ms() -> u64 {
+    u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Recorder {
+    /// Opens the files below `node.data_dir`, and continues the history that they have. Damaged ones are set aside.
+    pub(crate) async fn open(config: &Config, telemetry: &Arc<Telemetry>, clock: SteadyClock) -> Arc<Self> {
+        let (config, telemetry) = (config.clone(), Arc::clone(telemetry));
+        let open = move || {
+            let directory = config.node.data_dir.join("history");
+            let [history, traces, logs] = DISK_EIGHTHS.map(|eighths| config.telemetry.disk / 8 * eighths);
+            let recorder = Self {
+                node: config.node.name.clone(),
+                clock,
+                history: Store::open(&directory.join("counts"), history),
+                traces: Store::open(&directory.join("traces"), traces),
+                logs: Logs::new(&directory.join("logs"), logs, None),
+                telemetry,
+                check_failures: Mutex::default(),
+            };
+            recorder.restore();
+            recorder.logs.set_services(service_logs(&config));
+            Arc::new(recorder)
+        };
+        let recorder = spawn_blocking(open).await.expect("opening does not panic");
+        let text = format!("agent {} starts on host {}", env!("CARGO_PKG_VERSION"), recorder.node);
+        recorder.add_event(EventKind::Start, &recorder.node, "", text);
+        recorder
+    }
+
+    /// Advances the history once a second until `stop`, and then saves it. Calls `each_tick` after each.
+    pub(crate) async fn run(self: Arc<Self>, membership: Membership, stop: CancellationToken, each_tick: impl Fn()) {
+        let mut watcher = MeshWatcher::new(&membership);
+        let mut saving: Option<JoinHandle<()>> = None;
+        loop {
+            let delay = Duration::from_millis(1_000 - (self.clock.now_ms() + TICK_OFFSET_MS) % 1_000);
+            let is_last = stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none();
+            let second = self.clock.now_ms() / 1_000;
+            watcher.record_changes(&membership, &self);
+            self.telemetry.tick(second);
+            each_tick();
+            let this = Arc::clone(&self);
+            if is_last {
+                self.add_event(EventKind::Stop, &self.node, "", format!("agent stops on host {}", self.node));
+                let saved = async {
+                    if let Some(saving) = saving {
+                        let _ = saving.await;
+                    }
+                    spawn_blocking(move || this.save(true)).await
+                };
+                let _ = tokio::time::timeout(STOP_TIMEOUT, saved).await;
+                return;
+            }
+            // A disk that hangs delays no tick.
+            if second.is_multiple_of(SAVE_INTERVAL) && saving.as_ref().is_none_or(JoinHandle::is_finished) {
+                saving = Some(spawn_blocking(move || this.save(false)));
+            }
+        }
+    }
+
+    /// `node` and `services`: what the event is about.
+    pub(crate) fn add_event(&self, kind: EventKind, node: &str, services: &str, text: String) {
+        self.telemetry.history().add_event(Event::new(self.clock.now_ms(), kind, node, services, text));
+    }
+
+    /// A local program serves again (`None`), or no longer; an empty reason means that it accepts no connections.
+    pub(crate) fn on_health(&self, service: &ServiceName, failure: Option<&str>) {
+        let (kind, state) = match failure {
+            None => (EventKind::Healthy, "serves again".to_owned()),
+            Some("") => (EventKind::Unhealthy, "accepts no connections".to_owned()),
+            Some(reason) => (EventKind::Unhealthy, format!("fails its health check ({reason})")),
+        };
+        match failure {
+            Some(reason) => self.check_failures.lock().insert(service.clone(), reason.to_owned()),
+            None => self.check_failures.lock().remove(service),
+        };
+        self.add_event(kind, &self.node, &service.to_string(), format!("{service} on host {} {state}", self.node));
+    }
+
+    pub(crate) fn check_failure(&self, service: &ServiceName) -> String {
+        self.check_failures.lock().get(service).cloned().unwrap_or_default()
+    }
+
+    /// Follows the logs that a new configuration names. `changes`: what else it has changed.
+    pub(crate) async fn on_reload(self: &Arc<Self>, config: &Config, changes: usize) {
+        if changes > 0 {
+            let text = format!("host {} applies a changed configuration", self.node);
+            self.add_event(EventKind::Reload, &self.node, "", text);
+        }
+        let (this, logs) = (Arc::clone(self), service_logs(config));
+        let _ = spawn_blocking(move || this.logs.set_services(logs)).await;
+    }
+
+    /// Logs that cannot be read, and files that cannot be written or were damaged.
+    pub(crate) fn check(&self) -> Vec<CheckReport> {
+        let logs = self.logs.status();
+        let stores =
+            [self.history.status(), self.traces.status(), logs.store].into_iter().filter_map(|store| store.problem);
+        let of_services = logs.problems.into_iter().map(|(service, problem)| {
+            CheckReport::warning("logs", format!("{service}: {}", problem.text), problem.hint)
+        });
+        of_services.chain(stores.map(|problem| CheckReport::warning("history", problem.text, problem.hint))).collect()
+    }
+
+    /// Call it within [`Telemetry::with`].
+    pub(crate) fn publish_metrics(&self) {
+        let (logs, (ring_bytes, not_kept)) = (self.logs.status(), self.telemetry.requests().usage());
+        let (memory, (merged, events)) = {
+            let history = self.telemetry.history();
+            (history.memory() + ring_bytes, history.losses())
+        };
+        let [history, traces] = [self.history.status(), self.traces.status()];
+        gauge!("starling_history_bytes", "place" => "memory").set(memory as f64);
+        gauge!("starling_history_bytes", "place" => "disk")
+            .set((history.bytes + traces.bytes + logs.store.bytes) as f64);
+        let lost = |store: &starling_logs::StoreStatus| store.evicted_records + store.unwritten_records;
+        for (kind, count) in
+            [("pairs", merged), ("events", events), ("counts", lost(&history)), ("requests", not_kept + lost(&traces))]
+        {
+            counter!("starling_history_dropped_total", "kind" => kind).absolute(count);
+        }
+        counter!("starling_log_lines_total").absolute(logs.lines);
+        let stored = [("disk_budget", logs.store.evicted_records), ("write_failed", logs.store.unwritten_records)];
+        for (reason, count) in logs.dropped.into_iter().chain(stored) {
+            counter!("starling_log_lines_dropped_total", "reason" => reason.replace('_', "-")).absolute(count);
+        }
+    }
+
+    fn restore(&self) {
+        self.history.read(wall_ms().saturating_sub(HOUR * 1_000)..=u64::MAX, Order::OldestFirst, |mut block| {
+            while !block.is_empty()
+                && let Ok(frame) = Frame::decode_length_delimited(&mut block)
+            {
+                self.telemetry.restore(frame);
+            }
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// Blocks. An idle node writes nothing.
+    fn save(&self, is_last: bool) {
+        let (mut frames, kept, now) =
+            (self.telemetry.take_unsaved(is_last), self.telemetry.requests().take_kept(is_last), wall_ms());
+        let mut block = Vec::new();
+        for frame in &mut frames {
+            self.clock.to_wall(frame);
+            frame.encode_length_delimited(&mut block).expect("a vector grows");
+        }
+        for (store, count, block) in
+            [(&self.history, frames.len() as u64, &block), (&self.traces, kept.count, &kept.records)]
+        {
+            if count > 0 {
+                store.append(now..=now, count, block);
+            }
+            store.expire(now.saturating_sub(HOUR * 1_000));
+        }
+    }
+}
+
+fn service_logs(config: &Config) -> Vec<ServiceLog> {
+    let log = |service: &starling_config::Service| {
+        Some(ServiceLog {
+            service: service.name.to_string(),
+            source: service.log.clone()?,
+            pattern: service.log_pattern.clone(),
+        })
+    };
+    config.services.iter().filter_map(log).collect()
+}
+
+/// Turns changes of members and documents into events.
+struct MeshWatcher {
+    view: Arc<View>,
+    documents_hash: u64,
+    documents: BTreeMap<DocumentName, Hash>,
+}
+
+impl MeshWatcher {
+    fn new(membership: &Membership) -> Self {
+        let mut watcher = Self { view: membership.view().load_full(), documents_hash: 0, documents: BTreeMap::new() };
+        watcher.changed_documents(membership);
+        watcher
+    }
+
+    fn record_changes(&mut self, membership: &Membership, recorder: &Recorder) {
+        let before = std::mem::replace(&mut self.view, membership.view().load_full());
+        for member in self.view.members.values().filter(|_| before.version != self.view.version) {
+            let (name, Some(was)) = (&member.name, before.members.get(&member.id).map(|one| one.state)) else {
+                continue;
+            };
+            let (kind, text) = match member.state {
+                MemberState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
+                MemberState::Left if was != MemberState::Left => (EventKind::MemberLeft, "leaves the mesh"),
+                state if state.is_up() && was == MemberState::Down => (EventKind::MemberUp, "is back"),
+                _ => continue,
+            };
+            recorder.add_event(kind, name, &services_of(&before, member), format!("host {name} {text}"));
+        }
+        match self.changed_documents(membership) {
+            texts if texts.len() > MAX_DOCUMENT_EVENTS => {
+                recorder.add_event(EventKind::Policy, "", "", format!("{} documents change", texts.len()));
+            }
+            texts => texts.into_iter().for_each(|text| recorder.add_event(EventKind::Policy, "", "", text)),
+        }
+    }
+
+    /// Every member may read events, so they name a document without its content.
+    fn changed_documents(&mut self, membership: &Membership) -> Vec<String> {
+        let store = membership.documents().load();
+        if std::mem::replace(&mut self.documents_hash, store.hash()) == store.hash() {
+            return Vec::new();
+        }
+        let (before, mut texts) = (std::mem::take(&mut self.documents), Vec::new());
+        let all =
+            store.mesh().map(|mesh| &mesh.document).into_iter().chain(store.effective_all().map(|one| one.document));
+        for document in all.filter(|document| document.body().is_some()) {
+            self.documents.insert(document.name().clone(), document.hash());
+            if before.get(document.name()) != Some(&document.hash()) {
+                texts.push(format!("{} changes to revision {}", document.name(), document.revision()));
+            }
+        }
+        let deleted = before.keys().filter(|name| !self.documents.contains_key(name));
+        texts.extend(deleted.map(|name| format!("{name} is deleted")));
+        texts
+    }
+}
+
+fn services_of(view: &View, member: &Member) -> String {
+    let offered = view.services.iter().filter(|(_, endpoints)| endpoints.iter().any(|one| one.key.node == member.id));
+    offered.map(|(service, _)| service.to_string()).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,238 @@
+//! The traffic of a route in a period.
+
+use std::time::Duration;
+
+use starling_proto::ErrorCode;
+
+use crate::latency_histogram::{bucket, upper_edge};
+
+/// Error numbers and latency buckets are below this. Higher keys of other nodes are ignored.
+const MAX_KEY: u64 = 256;
+
+/// The traffic of a route in a period. Sums saturate, since other nodes may send any number.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Counts {
+    /// Finished HTTP requests.
+    #[prost(uint64, tag = "1")]
+    pub requests: u64,
+    /// Requests with status 5xx.
+    #[prost(uint64, tag = "2")]
+    pub failed: u64,
+    /// Attempts beyond the first: sent (outbound) or received (inbound).
+    #[prost(uint64, tag = "3")]
+    pub retries: u64,
+    /// New TCP connections and UDP flows.
+    #[prost(uint64, tag = "4")]
+    pub connections: u64,
+    /// Connections and flows that reached no program, except those that a policy refused.
+    #[prost(uint64, tag = "5")]
+    pub failed_connections: u64,
+    /// Requests that the client cancelled before the response began.
+    #[prost(uint64, tag = "6")]
+    pub cancelled: u64,
+    /// Requests that took much longer than usual for the route.
+    #[prost(uint64, tag = "7")]
+    pub slow: u64,
+    /// Bytes from the client.
+    #[prost(uint64, tag = "8")]
+    pub bytes_in: u64,
+    /// Bytes to the client.
+    #[prost(uint64, tag = "9")]
+    pub bytes_out: u64,
+    /// Errors of the mesh, as sorted pairs of [`ErrorCode::number`] and count.
+    #[prost(uint64, repeated, tag = "10")]
+    pub errors: Vec<u64>,
+    /// Latency histogram, as sorted pairs of bucket and count.
+    #[prost(uint64, repeated, tag = "11")]
+    pub latency: Vec<u64>,
+}
+
+impl Counts {
+    /// The format of [`Self::errors`] and [`Self::latency`].
+    pub fn pairs(counts: impl IntoIterator<Item = (u64, u64)>) -> Vec<u64> {
+        let mut pairs = Vec::new();
+        for (key, count) in counts {
+            add_pair(&mut pairs, key, count);
+        }
+        pairs
+    }
+
+    /// Adds another period, route or node.
+    pub fn add(&mut self, other: &Self) {
+        for (own, other) in self.numbers_mut().into_iter().zip(other.numbers()) {
+            *own = own.saturating_add(other);
+        }
+        pairs(&other.errors).for_each(|(key, count)| add_pair(&mut self.errors, key, count));
+        self.add_latency(other);
+    }
+
+    pub(crate) fn add_latency(&mut self, other: &Self) {
+        pairs(&other.latency).for_each(|(key, count)| add_pair(&mut self.latency, key, count));
+    }
+
+    /// The increase of running totals.
+    #[must_use]
+    pub fn since(&self, before: &Self) -> Self {
+        let increase = |now: &[u64], before: &[u64]| {
+            Self::pairs(pairs(now).map(|(key, count)| (key, count.saturating_sub(count_of(before, key)))))
+        };
+        let (errors, latency) = (increase(&self.errors, &before.errors), increase(&self.latency, &before.latency));
+        let mut since = Self { errors, latency, ..Self::default() };
+        for ((since, now), before) in since.numbers_mut().into_iter().zip(self.numbers()).zip(before.numbers()) {
+            *since = now.saturating_sub(before);
+        }
+        since
+    }
+
+    /// Whether nothing happened.
+    pub fn is_empty(&self) -> bool {
+        self.numbers() == [0; 9] && self.errors.is_empty() && self.latency.is_empty()
+    }
+
+    /// Requests, connections and flows.
+    pub const fn calls(&self) -> u64 {
+        self.requests.saturating_add(self.connections)
+    }
+
+    /// Calls that failed. Those that a policy refused are not among them.
+    pub const fn failures(&self) -> u64 {
+        self.failed.saturating_add(self.failed_connections)
+    }
+
+    /// Share of the calls that failed, 0 to 1.
+    pub fn failure_share(&self) -> f64 {
+        self.failures() as f64 / self.calls().max(self.failures()).max(1) as f64
+    }
+
+    /// Calls that a policy refused, or whose caller could not prove its name.
+    pub fn refused(&self) -> u64 {
+        self.error(ErrorCode::Denied).saturating_add(self.error(ErrorCode::Refused))
+    }
+
+    /// Number of errors with this code.
+    pub fn error(&self, code: ErrorCode) -> u64 {
+        count_of(&self.errors, code.number().into())
+    }
+
+    /// Errors of the mesh that occurred.
+    pub fn errors(&self) -> impl Iterator<Item = (ErrorCode, u64)> {
+        pairs(&self.errors).filter_map(|(number, count)| Some((ErrorCode::from_number(number)?, count)))
+    }
+
+    /// Errors of the mesh that count as failures.
+    pub(crate) fn mesh_failures(&self) -> impl Iterator<Item = (ErrorCode, u64)> {
+        self.errors().filter(|(code, _)| code.status() >= 500)
+    }
+
+    /// Responses of the program with status 5xx.
+    pub(crate) fn program_failures(&self) -> u64 {
+        self.mesh_failures().fold(self.failed, |left, (_, count)| left.saturating_sub(count))
+    }
+
+    /// Number of latency samples.
+    pub(crate) fn samples(&self) -> u64 {
+        self.slower_than(Duration::ZERO).saturating_add(count_of(&self.latency, 0))
+    }
+
+    /// Number of samples in higher buckets than that of `latency`.
+    pub(crate) fn slower_than(&self, latency: Duration) -> u64 {
+        let limit = bucket(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX)) as u64;
+        pairs(&self.latency).filter(|(key, _)| *key > limit).fold(0, |sum, (_, count)| sum.saturating_add(count))
+    }
+
+    /// Quantile `q` (0 to 1) of the latency: the upper bound of its bucket, so at most an eighth too high. `None` without
+    /// samples.
+    pub fn quantile(&self, q: f64) -> Option<Duration> {
+        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+        let rank = ((self.samples() as f64 * q).ceil() as u64).max(1);
+        let mut seen = 0u64;
+        let (key, _) = pairs(&self.latency).find(|(_, count)| {
+            seen = seen.saturating_add(*count);
+            seen >= rank
+        })?;
+        Some(Duration::from_nanos(upper_edge(usize::try_from(key).ok()?)))
+    }
+
+    const fn numbers(&self) -> [u64; 9] {
+        let Self { requests, failed, retries, connections, failed_connections, cancelled, slow, .. } = *self;
+        [requests, failed, retries, connections, failed_connections, cancelled, slow, self.bytes_in, self.bytes_out]
+    }
+
+    const fn numbers_mut(&mut self) -> [&mut u64; 9] {
+        let Self {
+            requests,
+            failed,
+            retries,
+            connections,
+            failed_connections,
+            cancelled,
+            slow,
+            bytes_in,
+            bytes_out,
+            ..
+        } = self;
+        [requests, failed, retries, connections, failed_connections, cancelled, slow, bytes_in, bytes_out]
+    }
+}
+
+fn pairs(pairs: &[u64]) -> impl Iterator<Item = (u64, u64)> {
+    pairs.as_chunks().0.iter().map(|[key, count]| (*key, *count)).filter(|(key, _)| *key < MAX_KEY)
+}
+
+fn count_of(pairs: &[u64], key: u64) -> u64 {
+    let pairs = pairs.as_chunks::<2>().0;
+    pairs.binary_search_by_key(&key, |pair| pair[0]).map_or(0, |at| pairs[at][1])
+}
+
+fn add_pair(pairs: &mut Vec<u64>, key: u64, count: u64) {
+    if count == 0 {
+        return;
+    }
+    match pairs.as_chunks::<2>().0.binary_search_by_key(&key, |pair| pair[0]) {
+        Ok(at) => pairs[2 * at + 1] = pairs[2 * at + 1].saturating_add(count),
+        Err(at) => {
+            pairs.insert(2 * at, count);
+            pairs.insert(2 * at, key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{errors, requests};
+
+    #[test]
+    fn percentiles_come_from_the_merged_histogram() {
+        let mut merged = requests(990, 1);
+        merged.add(&requests(10, 500));
+        let millis = |q| merged.quantile(q).unwrap().as_millis();
+        assert_eq!([0.5, 0.99, 0.991].map(millis), [1, 1, 500]);
+        assert_eq!(merged.slower_than(Duration::from_millis(1)), 10);
+    }
+
+    #[test]
+    fn increase_of_totals_is_what_was_added() {
+        let (before, mut added) = (requests(5, 1), requests(3, 20));
+        added.add(&errors(2, ErrorCode::NoEndpoint));
+        let mut now = before.clone();
+        now.add(&added);
+        assert_eq!(now.since(&before), added);
+        assert!(before.since(&now).is_empty(), "counters that begin again at 0 give no negative value");
+    }
+
+    proptest! {
+        #[test]
+        fn any_numbers_of_another_node_are_safe(
+            numbers in prop::collection::vec(prop_oneof![0u64..300, Just(u64::MAX)], 0..900),
+        ) {
+            let other = Counts { requests: u64::MAX, errors: numbers.clone(), latency: numbers, ..Counts::default() };
+            let mut sum = requests(1, 1);
+            (0..2).for_each(|_| sum.add(&other));
+            prop_assert!(sum.latency.len() as u64 <= 2 * MAX_KEY);
+            let _ = (sum.quantile(0.99), other.quantile(0.5), sum.program_failures(), sum.failure_share(), sum.refused());
+        }
+    }
+}

@@ -1,0 +1,819 @@
+//! Finds what is wrong in the mesh, since when, and why.
+//!
+//! An *effect* is what callers notice: failures, refusals, slow responses. A *fault* is something wrong with an endpoint.
+//! Each service has at most one problem: its effect, with the fault that fits the errors. A service that fails because one
+//! that it calls fails ranks below that one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+use starling_proto::ErrorCode;
+
+use crate::Counts;
+use crate::mesh::{Call, Endpoint, Member, Mesh, Program, Service, Traffic};
+use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
+use crate::node_history::RECENT;
+
+/// Shares of failed calls from which a service is degraded, and failing.
+pub(crate) const DEGRADED_SHARE: f64 = 0.001;
+pub(crate) const FAILING_SHARE: f64 = 0.01;
+/// Members that went down within this many seconds count as one outage.
+const OUTAGE_SECONDS: u64 = 15;
+/// A fault may have caused an overload if it began at most this many seconds before.
+const OVERLOAD_DELAY: u64 = 120;
+/// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
+const PARTITION_SECONDS: u64 = 3;
+/// Failures that are over stay in the list for this long, in seconds.
+const ENDED_SECONDS: u64 = 900;
+/// Maximum number of names in a sentence, and of steps of a problem.
+const MAX_NAMES: usize = 3;
+const MAX_STEPS: usize = 6;
+/// Maximum length of a call chain along which causes are followed.
+const MAX_DEPTH: usize = 16;
+
+/// Something that needs attention. Its headline is "{subject} {effect} since {since}: {cause}".
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Problem {
+    /// How bad it is.
+    pub severity: Severity,
+    /// Kind of the cause.
+    pub kind: Cause,
+    /// The service that it concerns.
+    pub service: Option<String>,
+    /// Such as `orders`, or `host c`.
+    pub subject: String,
+    /// Such as `fails 3 % of requests`.
+    pub effect: String,
+    /// Start, in Unix seconds.
+    pub since: u64,
+    /// Such as `host c does not respond`.
+    pub cause: String,
+    /// From cause to effect.
+    pub steps: Vec<Step>,
+    /// Link to the view with the details.
+    pub to: String,
+    /// The called service whose problem causes this one.
+    #[serde(skip)]
+    dependency: Option<String>,
+}
+
+/// How bad a problem is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// It is over.
+    Ok,
+    /// Few calls fail, they are slow, or the mesh hides a fault.
+    Degraded,
+    /// A policy refuses calls.
+    Refused,
+    /// At least 1 % of the calls fail.
+    Failing,
+}
+
+/// Kinds of causes. Those that explain more come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// The certificate of a host has expired.
+    CertificateExpired,
+    /// Hosts do not reach each other.
+    Partition,
+    /// A host does not respond.
+    HostDown,
+    /// A program accepts no connections.
+    ProgramStopped,
+    /// A program accepts requests, and sends no responses.
+    ProgramHangs,
+    /// A program fails its health check.
+    HealthCheck,
+    /// A program is at its concurrency limit.
+    Overload,
+    /// A policy refuses the calls.
+    Policy,
+    /// A program responds with status 5xx.
+    ProgramErrors,
+    /// A program responds slowly.
+    ProgramSlow,
+    /// An error of the mesh without a known fault, or time that passes between the hosts.
+    Mesh,
+    /// A service that it calls has a problem.
+    Dependency,
+    /// A certificate ends soon.
+    CertificateEnds,
+    /// The failures are over.
+    Ended,
+}
+
+impl Cause {
+    /// Whether an endpoint with this fault serves nothing.
+    pub(crate) fn is_loss(self) -> bool {
+        self <= Self::HealthCheck
+    }
+}
+
+/// A link in the chain from cause to effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Step {
+    /// Unix seconds.
+    pub at: u64,
+    /// What happened.
+    pub text: String,
+    /// Link to the view with the details.
+    pub to: String,
+}
+
+impl Problem {
+    /// One line for the terminal; `None` if the problem is over.
+    pub fn headline(&self) -> Option<String> {
+        (self.severity > Severity::Ok).then(|| format!("{} {}: {}", self.subject, self.effect, self.cause))
+    }
+}
+
+/// Something wrong with an endpoint, or the explanation of an effect.
+#[derive(Debug, Clone)]
+pub(crate) struct Fault {
+    pub(crate) kind: Cause,
+    pub(crate) at: u64,
+    /// A clause about the service, such as `its program on host b accepts no connections`.
+    pub(crate) text: String,
+    to: String,
+    dependency: Option<String>,
+}
+
+impl Fault {
+    const fn new(kind: Cause, at: u64, text: String, to: String) -> Self {
+        Self { kind, at, text, to, dependency: None }
+    }
+
+    fn step(&self) -> Step {
+        Step { at: self.at, text: self.text.clone(), to: self.to.clone() }
+    }
+}
+
+/// All problems of the mesh, worst first.
+pub(crate) fn diagnose(mesh: &Mesh) -> Vec<Problem> {
+    let diagnosis = Diagnosis::new(mesh);
+    let services = mesh.catalog.services.iter().filter_map(|(name, service)| diagnosis.of_service(name, service));
+    let refusals = mesh.calls.iter().filter_map(|(pair, call)| refusal(pair, call));
+    let mut problems: Vec<Problem> = services.chain(refusals).collect();
+    problems.extend(diagnosis.of_members());
+    rank(mesh, problems)
+}
+
+/// The mesh, with the indexes that the rules need.
+pub(crate) struct Diagnosis<'m> {
+    mesh: &'m Mesh,
+    /// The calls of each service to others.
+    calls_from: BTreeMap<&'m str, Vec<(&'m str, &'m Call)>>,
+    /// Failed attempts by service and node of the endpoint, with the calling node.
+    attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
+    /// When each program last became unhealthy, by service and node.
+    unhealthy_since: BTreeMap<(&'m str, &'m str), u64>,
+    /// Why each member that is down does not respond.
+    outages: BTreeMap<&'m str, Fault>,
+}
+
+impl<'m> Diagnosis<'m> {
+    pub(crate) fn new(mesh: &'m Mesh) -> Self {
+        let (mut calls_from, mut attempts) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        for (pair, call) in &mesh.calls {
+            calls_from.entry(&*pair.source).or_default().push((&*pair.destination, call));
+        }
+        for (caller, state) in &mesh.nodes {
+            for failed in &state.attempts {
+                attempts.entry((&*failed.service, &*failed.node)).or_default().push((&**caller, failed));
+            }
+        }
+        let unhealthy = mesh.events.iter().filter(|event| event.is(EventKind::Unhealthy));
+        let unhealthy_since = unhealthy.map(|event| ((&*event.services, &*event.node), event.at / 1_000)).collect();
+        let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
+        let outages = down.iter().map(|(node, member)| (&***node, outage(mesh, node, member, &down))).collect();
+        Self { mesh, calls_from, attempts, unhealthy_since, outages }
+    }
+
+    /// What is wrong with one endpoint.
+    pub(crate) fn of_endpoint(&self, service: &str, node: &str, state: Endpoint) -> Option<Fault> {
+        if let Some(outage) = self.outages.get(node) {
+            return Some(outage.clone());
+        }
+        let program = self.mesh.program(service, node);
+        let in_program = |kind, at, text: &str| {
+            Fault::new(
+                kind,
+                at,
+                format!("its program on host {node} {text}"),
+                format!("#/logs?service={service}&node={node}"),
+            )
+        };
+        if let Some(since) = program.and_then(|program| program.hangs_since) {
+            return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
+        }
+        if state == Endpoint::Unhealthy {
+            // Without an event it has been so for over an hour, as the replicas of a leader are.
+            let since = *self.unhealthy_since.get(&(service, node))?;
+            return Some(match program.map_or("", |program| &program.instance.check_failure) {
+                "" => in_program(Cause::ProgramStopped, since, "accepts no connections"),
+                reason => in_program(Cause::HealthCheck, since, &format!("fails its health check ({reason})")),
+            });
+        }
+        if let Some(fault) = self.unreachable(service, node) {
+            return Some(fault);
+        }
+        let Program { instance, traffic, .. } = program?;
+        let failing = active(traffic.failing);
+        match (failing, main_error(&traffic.recent)) {
+            (Some(run), Some(ErrorCode::UpstreamConnect)) => {
+                Some(in_program(Cause::ProgramStopped, run.first, "accepts no connections"))
+            }
+            (Some(run), Some(ErrorCode::Overloaded)) => {
+                let limit = if instance.limit > 0 { format!(" of {} requests", instance.limit) } else { String::new() };
+                let text = format!("host {node} is at its limit{limit} and rejects the rest");
+                Some(Fault::new(Cause::Overload, run.first, text, format!("#/traces?q={service}")))
+            }
+            (Some(run), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamProtocol)) if is_failing(traffic) => {
+                Some(in_program(Cause::ProgramErrors, run.first, "closes connections without a valid response"))
+            }
+            (Some(run), None) if is_failing(traffic) => {
+                Some(in_program(Cause::ProgramErrors, run.first, "responds with errors"))
+            }
+            _ => slow_since(traffic).map(|since| in_program(Cause::ProgramSlow, since, "responds slowly")),
+        }
+    }
+
+    /// Callers cannot connect to a node that gossip has not declared down.
+    fn unreachable(&self, service: &str, node: &str) -> Option<Fault> {
+        use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
+        let is_link = |failed: &FailedAttempts| {
+            let code = ErrorCode::from_number(failed.error.into());
+            matches!(code, Some(ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent))
+        };
+        let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
+        let (at, to) = (failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now), member_link(node));
+        if !self.mesh.nodes.contains_key(node) {
+            return Some(Fault::new(Cause::HostDown, at, format!("host {node} does not respond"), to));
+        }
+        let callers = hosts(failed.iter().map(|(caller, _)| *caller));
+        let text = format!("{callers} cannot reach host {node} (network partition)");
+        let lasts = failed.iter().any(|(_, one)| one.run.last.saturating_sub(one.run.first) >= PARTITION_SECONDS);
+        lasts.then(|| Fault::new(Cause::Partition, at, text, to))
+    }
+
+    fn of_service(&self, name: &str, service: &Service) -> Option<Problem> {
+        let faults = service.endpoints.iter().filter_map(|(node, state)| self.of_endpoint(name, node, *state));
+        let mut faults: Vec<Fault> = faults.collect();
+        faults.sort_by_key(|fault| (fault.kind, fault.at));
+        let idle = Traffic::default();
+        let traffic = self.mesh.traffic.get(name).unwrap_or(&idle);
+        let (all, lost) = (service.endpoints.len(), faults.iter().filter(|fault| fault.kind.is_loss()).count());
+        let calls = if traffic.window.connections > traffic.window.requests { "connections" } else { "requests" };
+
+        let (severity, effect, since, cause) = if let Some(run) =
+            active(traffic.failing).filter(|_| is_failing(traffic))
+        {
+            let share = current(traffic, run, self.mesh.now).failure_share();
+            let severity = if share >= FAILING_SHARE { Severity::Failing } else { Severity::Degraded };
+            let cause = self.cause_of_failures(name, service, traffic, run.first, &faults);
+            (severity, format!("fails {} of {calls}", percent(share)), run.first, cause)
+        } else if lost > 0 && lost == all {
+            (Severity::Failing, "has no endpoint left".to_owned(), faults[0].at, faults[0].clone())
+        } else if let Some(since) = slow_since(traffic) {
+            let (now, usual) =
+                (traffic.recent.quantile(0.95).unwrap_or_default(), Duration::from_micros(traffic.usual_p95));
+            let between = || {
+                let text = "the time passes between the hosts or in retries, not in its program".to_owned();
+                Fault::new(Cause::Mesh, since, text, format!("#/traces?q={name}"))
+            };
+            let cause = self.dependency(name, since).or_else(|| faults.first().cloned()).unwrap_or_else(between);
+            (Severity::Degraded, format!("is slow (p95 {}, usually {})", latency(now), latency(usual)), since, cause)
+        } else if let Some(fault) = faults.first() {
+            let effect = match fault.kind {
+                Cause::Overload => "has an overloaded endpoint".to_owned(),
+                Cause::ProgramErrors => "has a failing endpoint".to_owned(),
+                Cause::ProgramSlow => "has a slow endpoint".to_owned(),
+                _ => format!("has {} of {all} endpoints left", all - lost),
+            };
+            let dependency = self.dependency(name, fault.at).filter(|_| fault.kind >= Cause::ProgramErrors);
+            (Severity::Degraded, effect, fault.at, dependency.unwrap_or_else(|| fault.clone()))
+        } else {
+            let run = traffic.failing.filter(|run| run.last + ENDED_SECONDS > self.mesh.now && !run.is_active)?;
+            let text = format!("none has failed for {}", duration(self.mesh.now - run.last));
+            let effect = format!("failed {} of its {calls}", run.calls);
+            (Severity::Ok, effect, run.first, Fault::new(Cause::Ended, run.last, text, format!("#/traces?q={name}")))
+        };
+
+        let to = service_link(name);
+        let mut steps = vec![cause.step()];
+        let mut add = |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, to: to.clone() });
+        if cause.kind.is_loss() && lost < all && !effect.starts_with("has") {
+            add(cause.at, format!("{name} has {} of {all} endpoints left", all - lost));
+        }
+        if let Some(overload) = faults.iter().find(|fault| fault.kind == Cause::Overload && cause.kind != fault.kind) {
+            add(overload.at, overload.text.clone());
+        }
+        add(since, format!("{name} {effect}"));
+        if effect.starts_with("has") && lost < all && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
+            add(since, format!("other endpoints serve all {calls}"));
+        }
+        let Fault { kind, text, dependency, .. } = cause;
+        let (service, subject) = (Some(name.to_owned()), name.to_owned());
+        Some(Problem { severity, kind, service, subject, effect, since, cause: text, steps, to, dependency })
+    }
+
+    /// Of the faults, only those count that can lead to the errors that callers get.
+    fn cause_of_failures(
+        &self,
+        name: &str,
+        service: &Service,
+        traffic: &Traffic,
+        since: u64,
+        faults: &[Fault],
+    ) -> Fault {
+        let find = |fits: &dyn Fn(&Fault) -> bool| faults.iter().find(|fault| fits(fault)).cloned();
+        let plain = |kind, text: &str| Fault::new(kind, since, text.to_owned(), format!("#/traces?q={name}"));
+        match main_error(&traffic.recent) {
+            None => self.dependency(name, since).unwrap_or_else(|| {
+                let failing = service.endpoints.keys().filter(|node| {
+                    self.mesh.program(name, node).is_some_and(|program| program.traffic.recent.program_failures() > 0)
+                });
+                let place = Some(hosts(failing.map(|node| &**node))).filter(|hosts| !hosts.is_empty());
+                let text = format!(
+                    "its program{} responds with errors",
+                    place.map_or_else(String::new, |at| format!(" on {at}"))
+                );
+                Fault::new(Cause::ProgramErrors, since, text, format!("#/logs?service={name}"))
+            }),
+            Some(ErrorCode::Overloaded) => find(&|fault| fault.kind.is_loss() && fault.at + OVERLOAD_DELAY >= since)
+                .or_else(|| self.dependency(name, since))
+                .or_else(|| find(&|fault| fault.kind == Cause::Overload))
+                .unwrap_or_else(|| plain(Cause::Overload, "its endpoints are at their limits")),
+            Some(ErrorCode::Deadline | ErrorCode::TryTimeout) => find(&|fault| fault.kind.is_loss())
+                .or_else(|| self.dependency(name, since))
+                .or_else(|| find(&|_| true))
+                .unwrap_or_else(|| plain(Cause::ProgramSlow, "its responses come after the timeout")),
+            Some(code) => find(&|_| true).unwrap_or_else(|| match code {
+                ErrorCode::NoSuchService if service.endpoints.is_empty() => plain(Cause::Mesh, "no host offers it"),
+                code => plain(Cause::Mesh, &format!("callers get the error {code}")),
+            }),
+        }
+    }
+
+    /// A service that `name` calls, and whose trouble explains that of `name`: failures before slowness.
+    fn dependency(&self, name: &str, since: u64) -> Option<Fault> {
+        let trouble = |(called, call): &(&str, &Call)| {
+            let (traffic, endpoints) =
+                (&call.traffic, self.mesh.catalog.services.get(*called).map(|one| &one.endpoints));
+            let hangs = |node: &String| self.mesh.program(called, node)?.hangs_since.filter(|_| traffic.open > 0);
+            let (rank, at, text) = if let Some(run) = active(traffic.failing).filter(|_| is_failing(traffic)) {
+                (0, run.first, "which fails")
+            } else if let Some(run) = active(traffic.refused) {
+                (1, run.first, "and a policy refuses that")
+            } else if let Some(at) = endpoints.and_then(|endpoints| endpoints.keys().find_map(hangs)) {
+                (2, at, "which does not respond")
+            } else {
+                (3, slow_since(traffic)?, "which is slow")
+            };
+            let fault = Fault::new(Cause::Dependency, at, format!("it calls {called}, {text}"), service_link(called));
+            Some((rank, at.abs_diff(since), Fault { dependency: Some((*called).to_owned()), ..fault }))
+        };
+        let others = self.calls_from.get(name)?.iter().filter(|(called, _)| *called != name);
+        others.filter_map(trouble).min_by_key(|(rank, distance, _)| (*rank, *distance)).map(|(.., fault)| fault)
+    }
+
+    /// Hosts that are down and have no endpoint to be named with, and certificates.
+    fn of_members(&self) -> Vec<Problem> {
+        let problem = |node: &str, effect: &str, fault: Fault| Problem {
+            severity: Severity::Degraded,
+            kind: fault.kind,
+            service: None,
+            subject: format!("host {node}"),
+            effect: effect.to_owned(),
+            since: fault.at,
+            steps: vec![fault.step()],
+            cause: fault.text,
+            to: fault.to,
+            dependency: None,
+        };
+        let mut unnamed = self.outages.clone();
+        for node in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {
+            unnamed.remove(&**node);
+        }
+        let down = unnamed.into_iter().map(|(node, fault)| problem(node, "is down", fault));
+        let ending = self.mesh.nodes.iter().filter(|(_, state)| !state.certificate_problem.is_empty());
+        let ending = ending.map(|(node, state)| {
+            let end = self.mesh.catalog.members.get(node).map_or(0, |member| member.certificate);
+            let (kind, effect) = match end.checked_sub(self.mesh.now) {
+                Some(left) => (Cause::CertificateEnds, format!("has a certificate that ends in {}", duration(left))),
+                None => (Cause::CertificateExpired, "has no valid certificate".to_owned()),
+            };
+            let at = end.min(self.mesh.now);
+            problem(node, &effect, Fault::new(kind, at, state.certificate_problem.clone(), member_link(node)))
+        });
+        down.chain(ending).collect()
+    }
+}
+
+/// Why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
+fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Fault {
+    let (this, members) = (&*mesh.catalog.node, &mesh.catalog.members);
+    let has_expired =
+        |one: &Member| one.certificate > 0 && one.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
+    let expired = [this, node].into_iter().find(|name| members.get(*name).is_some_and(has_expired));
+    let together: Vec<_> =
+        down.iter().filter(|(_, other)| other.since.abs_diff(member.since) <= OUTAGE_SECONDS).collect();
+    let is_alone = || members.iter().all(|(name, other)| name == this || other.is_down() || other.state == "left");
+    let is_zone = || {
+        let mut zone = members.values().filter(|other| other.zone == member.zone && other.state != "left");
+        !member.zone.is_empty()
+            && zone.all(Member::is_down)
+            && together.iter().all(|(_, other)| other.zone == member.zone)
+    };
+    let (kind, text) = match expired {
+        Some(name) => (Cause::CertificateExpired, format!("the certificate of host {name} has expired")),
+        None if together.len() < 2 => (Cause::HostDown, format!("host {node} does not respond")),
+        None if is_alone() => (Cause::Partition, format!("host {this} reaches no other member (network partition)")),
+        None if is_zone() => {
+            (Cause::Partition, format!("zone {} does not respond (network partition or outage)", member.zone))
+        }
+        None => {
+            let hosts = hosts(together.iter().map(|(name, _)| &***name));
+            (Cause::Partition, format!("{hosts} do not respond (network partition or outage)"))
+        }
+    };
+    Fault::new(kind, member.since, text, member_link(expired.unwrap_or(node)))
+}
+
+fn refusal(pair: &Pair, call: &Call) -> Option<Problem> {
+    let (run, recent) = (active(call.traffic.refused)?, &call.traffic.recent);
+    let Pair { source, destination } = pair;
+    let cause = match &*call.refused_by {
+        _ if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) => {
+            "the certificate of its host does not name it".to_owned()
+        }
+        "" => "an authorization policy refuses it".to_owned(),
+        policy => format!("refused by {policy}"),
+    };
+    let subject = if source == UNKNOWN { "an unknown caller" } else { source }.to_owned();
+    let effect = format!("cannot call {destination}");
+    let step = |text: String, to: String| Step { at: run.first, text, to };
+    let steps = vec![
+        step(cause.clone(), "#/policy".to_owned()),
+        step(format!("{} calls of {subject} are refused", run.calls), service_link(destination)),
+    ];
+    (recent.refused() > 0).then(|| Problem {
+        severity: Severity::Refused,
+        kind: Cause::Policy,
+        service: Some(destination.clone()),
+        subject,
+        effect,
+        since: run.first,
+        cause,
+        steps,
+        to: "#/policy".to_owned(),
+        dependency: None,
+    })
+}
+
+/// A cause ranks as high as its worst consequence, which becomes one of its steps.
+fn rank(mesh: &Mesh, mut problems: Vec<Problem>) -> Vec<Problem> {
+    let mut worst: BTreeMap<String, usize> = BTreeMap::new();
+    for (index, problem) in problems.iter().enumerate() {
+        if let Some(known) = problem.service.clone().map(|service| worst.entry(service).or_insert(index))
+            && problem.severity > problems[*known].severity
+        {
+            *known = index;
+        }
+    }
+    let mut ranks: Vec<Severity> = problems.iter().map(|problem| problem.severity).collect();
+    let mut consequences = Vec::new();
+    for (index, problem) in problems.iter().enumerate() {
+        let cause_of = |index: &usize| worst.get(problems[*index].dependency.as_ref()?).copied();
+        let causes = std::iter::successors(cause_of(&index), cause_of).take(MAX_DEPTH);
+        for (depth, cause) in causes.take_while(|cause| *cause != index).enumerate() {
+            ranks[cause] = ranks[cause].max(problem.severity);
+            let text = format!("{} {}", problem.subject, problem.effect);
+            consequences.push((depth, cause, Step { at: problem.since, text, to: problem.to.clone() }));
+        }
+    }
+    consequences.sort_by_key(|(depth, ..)| *depth);
+    for (_, cause, step) in consequences {
+        let steps = &mut problems[cause].steps;
+        if steps.len() < MAX_STEPS {
+            steps.push(Step { at: step.at.max(steps.last().map_or(0, |last| last.at)), ..step });
+        }
+    }
+    let mut ranked: Vec<_> = ranks.into_iter().zip(problems).collect();
+    ranked.sort_by_cached_key(|(rank, problem)| {
+        let recent =
+            problem.service.as_ref().and_then(|service| mesh.traffic.get(service)).map(|traffic| &traffic.recent);
+        let weight = recent.map(|recent| (recent.failures(), recent.calls()));
+        // A program's own errors may come from a call that the mesh cannot assign to it.
+        let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
+        (std::cmp::Reverse(*rank), tier, std::cmp::Reverse(weight))
+    });
+    ranked.into_iter().map(|(_, problem)| problem).collect()
+}
+
+fn active(run: Option<Run>) -> Option<Run> {
+    run.filter(|run| run.is_active)
+}
+
+/// A single failure among successes is no problem.
+fn is_failing(traffic: &Traffic) -> bool {
+    let Traffic { recent, window, .. } = traffic;
+    recent.failure_share() >= DEGRADED_SHARE && (window.failures() >= 2 || window.failures() >= window.calls())
+}
+
+/// The counts that describe a run best: the window, unless the run began within it.
+const fn current(traffic: &Traffic, run: Run, now: u64) -> &Counts {
+    if run.first + 3 * RECENT > now { &traffic.recent } else { &traffic.window }
+}
+
+/// Since when at least a fifth of the requests have been slow.
+fn slow_since(traffic: &Traffic) -> Option<u64> {
+    let Counts { slow, requests, .. } = traffic.recent;
+    active(traffic.slow).filter(|_| slow >= 3 && slow.saturating_mul(5) >= requests).map(|run| run.first)
+}
+
+/// The most frequent error of the mesh; `None` if the program itself fails more requests.
+fn main_error(counts: &Counts) -> Option<ErrorCode> {
+    let (code, count) = counts.mesh_failures().max_by_key(|(_, count)| *count)?;
+    (count >= counts.program_failures()).then_some(code)
+}
+
+fn service_link(service: &str) -> String {
+    format!("#/service/{service}")
+}
+
+fn member_link(node: &str) -> String {
+    format!("#/members?q={node}")
+}
+
+/// `host a`, `hosts a, b, c and 2 more`; empty without names.
+fn hosts<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let names: Vec<_> = names.collect();
+    match names.len() {
+        0 => String::new(),
+        1 => format!("host {}", names[0]),
+        2..=MAX_NAMES => format!("hosts {}", names.join(", ")),
+        count => format!("hosts {} and {} more", names[..MAX_NAMES].join(", "), count - MAX_NAMES),
+    }
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.*} %", usize::from(share < 0.0995), share * 100.0)
+}
+
+fn latency(time: Duration) -> String {
+    match time.as_secs_f64() {
+        seconds if seconds >= 1.0 => format!("{seconds:.1} s"),
+        seconds => format!("{:.*} ms", usize::from(seconds < 0.01), seconds * 1e3),
+    }
+}
+
+fn duration(seconds: u64) -> String {
+    match seconds {
+        ..90 => format!("{seconds} s"),
+        90..5_400 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3_600),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Simulation, errors, requests};
+
+    /// `front` on a calls `orders` on b and c, which calls `db` on d. It has run for a minute without a fault.
+    fn shop() -> Simulation {
+        let mut mesh = Simulation::new(&[("a", &["front"]), ("b", &["orders"]), ("c", &["orders"]), ("d", &["db"])]);
+        mesh.run(60, healthy);
+        assert_eq!(mesh.merged().problems, []);
+        mesh
+    }
+
+    fn healthy(mesh: &mut Simulation) {
+        mesh.call("a", UNKNOWN, "a", "front", &requests(20, 9));
+        for node in ["b", "c"] {
+            mesh.call("a", "front", node, "orders", &requests(10, 5));
+            mesh.call(node, "orders", "d", "db", &requests(10, 2));
+        }
+    }
+
+    fn only_b(mesh: &mut Simulation) {
+        mesh.call("a", "front", "b", "orders", &requests(20, 5));
+    }
+
+    fn program_errors(count: u64) -> Counts {
+        Counts { failed: count, ..requests(count, 1) }
+    }
+
+    /// Runs the fault for 10 s and checks the headline. After `repair`, it must be gone within 4 s and stay so.
+    #[track_caller]
+    fn check(
+        mut mesh: Simulation,
+        fault: impl FnMut(&mut Simulation),
+        (kind, headline): (Cause, &str),
+        repair: impl FnOnce(&mut Simulation),
+    ) -> Problem {
+        let start = mesh.now;
+        mesh.run(10, fault);
+        let problem = mesh.merged().problems.remove(0);
+        assert_eq!((problem.kind, problem.headline().as_deref()), (kind, Some(headline)));
+        assert!((start..=start + 1).contains(&problem.since), "since {} s", problem.since - start);
+        assert!(problem.steps.is_sorted_by_key(|step| step.at), "{:?}", problem.steps);
+        repair(&mut mesh);
+        mesh.run(3, healthy);
+        for second in 4..60 {
+            mesh.run(1, healthy);
+            assert_eq!(mesh.merged().stats().headline, None, "{second} s after the end");
+        }
+        problem
+    }
+
+    #[test]
+    fn crash_of_a_host_is_named_although_no_request_fails() {
+        let mut mesh = shop();
+        mesh.set_down("c");
+        let expected = (Cause::HostDown, "orders has 1 of 2 endpoints left: host c does not respond");
+        let problem = check(mesh, only_b, expected, |mesh| mesh.set_alive("c", &["orders"]));
+        assert_eq!(problem.steps.last().unwrap().text, "other endpoints serve all requests");
+    }
+
+    #[test]
+    fn overload_after_a_crash_has_the_crash_as_its_cause() {
+        let mut mesh = shop();
+        mesh.set_down("c");
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("a", "front", "b", "orders", &requests(97, 5));
+            mesh.call("a", "front", "b", "orders", &errors(3, ErrorCode::Overloaded));
+        };
+        let expected = (Cause::HostDown, "orders fails 3.0 % of requests: host c does not respond");
+        let problem = check(mesh, fault, expected, |mesh| mesh.set_alive("c", &["orders"]));
+        let steps: Vec<_> = problem.steps.iter().map(|step| &*step.text).collect();
+        let overload = "host b is at its limit of 24 requests and rejects the rest";
+        assert_eq!(steps[..3], ["host c does not respond", "orders has 1 of 2 endpoints left", overload]);
+    }
+
+    #[test]
+    fn overload_names_the_host_and_its_limit() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("b", "orders", "d", "db", &requests(50, 2));
+            mesh.call("b", "orders", "d", "db", &errors(50, ErrorCode::Overloaded));
+        };
+        let headline = "db fails 50 % of requests: host d is at its limit of 24 requests and rejects the rest";
+        check(shop(), fault, (Cause::Overload, headline), |_| ());
+    }
+
+    #[test]
+    fn program_that_hangs_is_named_although_no_request_ends() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.route("b", "orders", "db", false).1 = 7;
+            mesh.route("d", "orders", "db", true).1 = 7;
+        };
+        let headline = "db has no endpoint left: its program on host d accepts requests but does not respond";
+        check(shop(), fault, (Cause::ProgramHangs, headline), |_| ());
+    }
+
+    #[test]
+    fn long_polls_are_no_hang() {
+        let mut mesh = shop();
+        for _ in 0..10 {
+            mesh.run(20, |mesh| mesh.route("d", "poller", "db", true).1 = 9);
+            assert_eq!(mesh.merged().problems, []);
+            mesh.run(1, |mesh| mesh.call("b", "poller", "d", "db", &requests(9, 20_000)));
+        }
+    }
+
+    #[test]
+    fn slow_program_ranks_above_the_services_that_wait_for_it() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("a", UNKNOWN, "a", "front", &requests(20, 400));
+            mesh.call("a", "front", "b", "orders", &requests(20, 400));
+            mesh.call("b", "orders", "d", "db", &requests(20, 400));
+        };
+        let headline = "db is slow (p95 400 ms, usually 2.0 ms): its program on host d responds slowly";
+        let problem = check(shop(), fault, (Cause::ProgramSlow, headline), |_| ());
+        let last: Vec<_> = problem.steps[2..].iter().map(|step| &*step.to).collect();
+        assert_eq!(last, ["#/service/orders", "#/service/front"]);
+    }
+
+    #[test]
+    fn slow_network_is_not_blamed_on_the_program() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.sent("b", "orders", "db", requests(20, 400));
+            mesh.received("d", "orders", "db", requests(20, 2));
+        };
+        let headline = "db is slow (p95 400 ms, usually 2.0 ms): the time passes between the hosts or in retries, not in its program";
+        check(shop(), fault, (Cause::Mesh, headline), |_| ());
+    }
+
+    #[test]
+    fn errors_at_once_are_traced_to_the_last_service_of_the_chain() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("a", UNKNOWN, "a", "front", &program_errors(90));
+            mesh.call("a", "front", "b", "orders", &program_errors(40));
+            mesh.call("b", "orders", "d", "db", &program_errors(20));
+        };
+        let headline = "db fails 100 % of requests: its program on host d responds with errors";
+        check(shop(), fault, (Cause::ProgramErrors, headline), |_| ());
+    }
+
+    #[test]
+    fn errors_of_a_program_are_not_blamed_on_a_host_that_is_down() {
+        let mut mesh = shop();
+        mesh.set_down("c");
+        mesh.run(30, only_b);
+        let fault = |mesh: &mut Simulation| mesh.call("a", "front", "b", "orders", &program_errors(20));
+        let headline = "orders fails 100 % of requests: its program on host b responds with errors";
+        check(mesh, fault, (Cause::ProgramErrors, headline), |mesh| mesh.set_alive("c", &["orders"]));
+    }
+
+    #[test]
+    fn hosts_that_are_lost_together_are_a_partition() {
+        let mut mesh = shop();
+        for node in ["c", "d"] {
+            mesh.set_down(node);
+        }
+        let fault = |mesh: &mut Simulation| mesh.sent("b", "orders", "db", errors(20, ErrorCode::NoSuchService));
+        let headline = "db fails 100 % of requests: hosts c, d do not respond (network partition or outage)";
+        check(mesh, fault, (Cause::Partition, headline), |mesh| {
+            mesh.set_alive("c", &["orders"]);
+            mesh.set_alive("d", &["db"]);
+        });
+    }
+
+    #[test]
+    fn host_that_is_cut_off_says_so() {
+        let mut mesh = shop();
+        for node in ["b", "c", "d"] {
+            mesh.set_down(node);
+        }
+        assert_eq!(mesh.merged().problems[0].cause, "host a reaches no other member (network partition)");
+    }
+
+    #[test]
+    fn partition_between_two_hosts_that_both_respond_is_named() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.sent("b", "orders", "db", errors(10, ErrorCode::ConnectTimeout));
+            mesh.call("c", "orders", "d", "db", &requests(10, 2));
+            mesh.histories.get_mut("b").unwrap().add_failed_attempts("db", "d", ErrorCode::ConnectTimeout, 10);
+        };
+        let headline = "db fails 50 % of requests: host b cannot reach host d (network partition)";
+        check(shop(), fault, (Cause::Partition, headline), |_| ());
+    }
+
+    #[test]
+    fn expired_certificate_is_told_from_a_crash() {
+        let mut mesh = shop();
+        mesh.catalog.members.get_mut("c").unwrap().certificate = mesh.now;
+        mesh.set_down("c");
+        let headline = "orders has 1 of 2 endpoints left: the certificate of host c has expired";
+        check(mesh, only_b, (Cause::CertificateExpired, headline), |mesh| mesh.set_alive("c", &["orders"]));
+    }
+
+    #[test]
+    fn refusal_ranks_above_the_failures_that_follow_from_it() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("a", "front", "b", "orders", &program_errors(20));
+            mesh.call("b", "orders", "d", "db", &errors(20, ErrorCode::Denied));
+        };
+        let headline = "orders cannot call db: an authorization policy refuses it";
+        check(shop(), fault, (Cause::Policy, headline), |_| ());
+    }
+
+    #[test]
+    fn stopped_program_is_named_with_its_host() {
+        let mut mesh = shop();
+        mesh.set_endpoint("orders", "c", Endpoint::Unhealthy);
+        mesh.event("c", EventKind::Unhealthy, "c", "orders");
+        let headline = "orders has 1 of 2 endpoints left: its program on host c accepts no connections";
+        check(mesh, only_b, (Cause::ProgramStopped, headline), |mesh| {
+            mesh.set_endpoint("orders", "c", Endpoint::Ready);
+        });
+    }
+
+    #[test]
+    fn single_failure_is_no_headline_and_stays_in_the_list() {
+        let mut mesh = shop();
+        mesh.run(1, |mesh| mesh.call("a", "front", "b", "orders", &program_errors(1)));
+        assert_eq!(mesh.merged().stats().headline, None);
+        mesh.run(30, healthy);
+        let problem = mesh.merged().problems.remove(0);
+        assert_eq!((&*problem.effect, &*problem.cause), ("failed 1 of its requests", "none has failed for 30 s"));
+    }
+
+    #[test]
+    fn services_that_call_each_other_end_the_search() {
+        let mut mesh = shop();
+        mesh.run(5, |mesh| {
+            mesh.call("b", "orders", "d", "db", &program_errors(20));
+            mesh.call("d", "db", "b", "orders", &program_errors(20));
+        });
+        assert_eq!(
+            mesh.merged().problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(),
+            [Cause::Dependency; 2]
+        );
+    }
+}

@@ -1,0 +1,33 @@
+//! The last hour of a node and of its mesh. No I/O and no clock: times are parameters.
+//!
+//! Each node feeds its [`History`] once a second. Any node sends a [`Query`] to all members, and merges their
+//! [`Report`]s into a [`Mesh`], from which it derives statistics, [`Problem`]s and the [`Page`]s of the dashboard.
+//! [`Span`]s are single requests, of which a [`Trace`] is made.
+
+mod counts;
+mod diagnosis;
+pub mod latency_histogram;
+mod mesh;
+mod message;
+mod node_history;
+mod page;
+mod periods;
+mod span;
+#[cfg(test)]
+mod testing;
+mod waterfall;
+
+pub use counts::Counts;
+pub use diagnosis::{Cause, Problem, Severity, Step};
+pub use mesh::{
+    CallStats, Catalog, Endpoint, EventReport, EventsReport, Member, Mesh, Missing, Response, Service, StatsReport,
+    TrafficStats,
+};
+pub use message::{
+    Event, EventKind, FailedAttempts, Frame, Instance, OTHER, Pair, Query, RecentPath, Report, RouteId, RouteReport,
+    Run, Series, SeriesQuery, UNKNOWN,
+};
+pub use node_history::{HOUR, History, Sample};
+pub use page::{Page, PageQuery, Selection, View};
+pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
+pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

@@ -1,0 +1,568 @@
+//! The reports of all members, merged: calls by pair of services, endpoints and events.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::Counts;
+use crate::diagnosis::{Problem, diagnose};
+use crate::message::{Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, UNKNOWN};
+
+/// Maximum number of events of the mesh: the newest.
+const MAX_EVENTS: usize = 5_000;
+/// Openings of circuit breakers for one endpoint within this time are one event, in milliseconds.
+const BREAKER_EVENT_INTERVAL: u64 = 60_000;
+
+/// What a node knows of the mesh by gossip.
+#[derive(Debug, Clone, Default)]
+pub struct Catalog {
+    /// Trust domain.
+    pub mesh: String,
+    /// Name of this node.
+    pub node: String,
+    /// Members by name.
+    pub members: BTreeMap<String, Member>,
+    /// Services by name.
+    pub services: BTreeMap<String, Service>,
+}
+
+/// A member of the mesh.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Member {
+    /// Zone; empty if unset.
+    pub zone: String,
+    /// `alive`, `suspect`, `down` or `left`.
+    pub state: String,
+    /// When this node saw it enter that state, in Unix seconds.
+    pub since: u64,
+    /// IP address.
+    pub address: String,
+    /// Software version.
+    pub version: String,
+    /// CPU usage of its host, 0 to 1.
+    pub load: f64,
+    /// End of its certificate in Unix seconds; 0 if unknown.
+    pub certificate: u64,
+    /// It fails and returns again and again.
+    pub flapping: bool,
+}
+
+impl Member {
+    pub(crate) fn is_down(&self) -> bool {
+        self.state == "down"
+    }
+}
+
+/// A service of the catalog.
+#[derive(Debug, Clone, Default)]
+pub struct Service {
+    /// Its protocol.
+    pub protocol: String,
+    /// Port that clients use.
+    pub port: u16,
+    /// Its endpoints by node.
+    pub endpoints: BTreeMap<String, Endpoint>,
+}
+
+/// An endpoint, as this node sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Endpoint {
+    /// It can get requests.
+    Ready,
+    /// Its program fails the health check, or accepts no connections.
+    Unhealthy,
+    /// Its node drains.
+    Draining,
+    /// The circuit breaker of this node is open.
+    Ejected,
+    /// Its node is down.
+    Down,
+}
+
+/// The report of a member.
+#[derive(Debug, Clone)]
+pub struct Response {
+    /// Name of the member.
+    pub node: String,
+    /// Its report.
+    pub report: Report,
+    /// Time from the query to the response.
+    pub elapsed: Duration,
+}
+
+/// A member whose data is not part of a result.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Missing {
+    /// Name of the member.
+    pub node: String,
+    /// Why it is missing.
+    pub reason: String,
+}
+
+/// The state of the whole mesh at one moment.
+#[derive(Debug)]
+pub struct Mesh {
+    pub(crate) catalog: Catalog,
+    pub(crate) now: u64,
+    /// Seconds that the windows cover.
+    pub(crate) seconds: u64,
+    pub(crate) calls: BTreeMap<Pair, Call>,
+    /// All calls of each service.
+    pub(crate) traffic: BTreeMap<String, Traffic>,
+    pub(crate) nodes: BTreeMap<String, NodeState>,
+    /// Oldest first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) missing: Vec<Missing>,
+    /// Some caller may not have reported its calls.
+    pub(crate) is_partial: bool,
+    /// Worst first.
+    pub(crate) problems: Vec<Problem>,
+}
+
+/// Traffic with its symptoms.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Traffic {
+    pub(crate) recent: Counts,
+    pub(crate) window: Counts,
+    pub(crate) open: u64,
+    pub(crate) last: u64,
+    pub(crate) failing: Option<Run>,
+    pub(crate) refused: Option<Run>,
+    pub(crate) slow: Option<Run>,
+    /// In microseconds: the highest of its routes.
+    pub(crate) usual_p95: u64,
+}
+
+/// The calls of one service to another.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Call {
+    pub(crate) traffic: Traffic,
+    pub(crate) protocol: String,
+    pub(crate) refused_by: String,
+    pub(crate) is_ingress: bool,
+    pub(crate) is_plaintext: bool,
+    /// Nodes that sent the calls.
+    pub(crate) callers: BTreeSet<String>,
+    /// Nodes that received them.
+    pub(crate) servers: BTreeSet<String>,
+}
+
+/// What a member has reported about itself.
+#[derive(Debug, Default)]
+pub(crate) struct NodeState {
+    pub(crate) elapsed: Duration,
+    pub(crate) certificate_problem: String,
+    /// By service.
+    pub(crate) programs: BTreeMap<String, Program>,
+    pub(crate) attempts: Vec<FailedAttempts>,
+}
+
+/// A program, as its own node sees it.
+#[derive(Debug, Default)]
+pub(crate) struct Program {
+    pub(crate) instance: Instance,
+    /// All attempts that it received.
+    pub(crate) traffic: Traffic,
+    pub(crate) hangs_since: Option<u64>,
+}
+
+impl Mesh {
+    /// Merges the responses to a query with this `window`, at the Unix second `now`.
+    pub fn new(catalog: Catalog, now: u64, window: u64, responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
+        missing.sort();
+        let recorded = responses.iter().map(|response| response.report.recorded).max().unwrap_or(0);
+        let mut mesh = Self {
+            is_partial: responses.len() < catalog.members.len(),
+            catalog,
+            now,
+            seconds: window.min(recorded).max(1),
+            calls: BTreeMap::new(),
+            traffic: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            events: Vec::new(),
+            missing,
+            problems: Vec::new(),
+        };
+        let mut received: BTreeMap<Pair, Traffic> = BTreeMap::new();
+        for response in responses {
+            mesh.add_response(response, &mut received);
+        }
+        for (pair, call) in &mut mesh.calls {
+            if let Some(received) = received.remove(pair).filter(|_| mesh.is_partial) {
+                call.traffic.complete(received, call.callers.is_empty());
+            }
+            mesh.traffic.entry(pair.destination.clone()).or_default().add(&call.traffic);
+        }
+        mesh.order_events();
+        mesh.add_lost_endpoints();
+        mesh.problems = diagnose(&mesh);
+        mesh
+    }
+
+    /// Its moment, in Unix seconds.
+    pub const fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// What needs attention, worst first.
+    pub fn problems(&self) -> &[Problem] {
+        &self.problems
+    }
+
+    /// The calls with traffic in the window.
+    pub fn stats(&self) -> StatsReport {
+        let has_traffic = |call: &Call| !call.traffic.window.is_empty() || call.traffic.open > 0;
+        let calls = self.calls.iter().filter(|(_, call)| has_traffic(call));
+        StatsReport {
+            seconds: self.seconds,
+            calls: calls.map(|(pair, call)| self.call_stats(pair, call)).collect(),
+            headline: self.problems.first().and_then(Problem::headline),
+            missing: self.missing.clone(),
+        }
+    }
+
+    /// The events of the last `seconds`, oldest first.
+    pub fn events(&self, seconds: u64) -> EventsReport {
+        let recent = self.events.iter().filter(|event| event.at / 1_000 >= self.now.saturating_sub(seconds));
+        EventsReport { events: recent.map(EventReport::from).collect(), missing: self.missing.clone() }
+    }
+
+    pub(crate) fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
+        let domain = &self.catalog.mesh;
+        let identity = match pair.source.split_once('.').unwrap_or((&pair.source, "default")) {
+            _ if pair.source == UNKNOWN => {
+                let nodes = call.callers.iter().take(3).map(|node| format!("spiffe://{domain}/node/{node}"));
+                nodes.collect::<Vec<_>>().join(", ") + if call.callers.len() > 3 { ", ..." } else { "" }
+            }
+            (name, namespace) => format!("spiffe://{domain}/ns/{namespace}/svc/{name}"),
+        };
+        CallStats {
+            source: pair.source.clone(),
+            destination: pair.destination.clone(),
+            protocol: call.protocol.clone(),
+            identity,
+            encrypted: !call.is_plaintext,
+            ingress: call.is_ingress,
+            refused_by: call.refused_by.clone(),
+            traffic: call.traffic.stats(self.seconds),
+        }
+    }
+
+    /// The calls of a service by others.
+    pub(crate) fn calls_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = (&'a Pair, &'a Call)> {
+        self.calls.range(Pair::new("", service)..).take_while(move |(pair, _)| pair.destination == service)
+    }
+
+    pub(crate) fn program(&self, service: &str, node: &str) -> Option<&Program> {
+        self.nodes.get(node)?.programs.get(service)
+    }
+
+    fn add_response(&mut self, Response { node, report, elapsed }: Response, received: &mut BTreeMap<Pair, Traffic>) {
+        let Report { routes, instances, events, attempts, certificate_problem, .. } = report;
+        let mut state = NodeState { elapsed, certificate_problem, attempts, ..NodeState::default() };
+        for instance in instances {
+            state.programs.insert(instance.service.clone(), Program { instance, ..Program::default() });
+        }
+        for mut route in routes {
+            let traffic = Traffic::take(&mut route, self.now);
+            let RouteReport { id, protocol, refused_by, hangs_since, .. } = route;
+            let call = self.calls.entry(id.pair.clone()).or_default();
+            call.is_ingress |= route.is_ingress;
+            call.is_plaintext |= route.is_plaintext;
+            if call.protocol.is_empty() || !id.inbound {
+                call.protocol = protocol;
+            }
+            if !refused_by.is_empty() {
+                call.refused_by = refused_by;
+            }
+            if !id.inbound {
+                call.callers.insert(node.clone());
+                call.traffic.add(&traffic);
+                continue;
+            }
+            call.servers.insert(node.clone());
+            if let Some(program) = state.programs.get_mut(&id.pair.destination) {
+                program.traffic.add(&traffic);
+                program.hangs_since =
+                    program.hangs_since.or(Some(hangs_since.min(self.now)).filter(|since| *since > 0));
+            }
+            received.entry(id.pair).or_default().add(&traffic);
+        }
+        // A node speaks only for itself; members and documents are taken from this node's own record.
+        let is_own = node == self.catalog.node;
+        self.events.extend(events.into_iter().filter(|event| is_own || !event.is_seen_by_all()));
+        self.nodes.insert(node, state);
+    }
+
+    fn order_events(&mut self) {
+        self.events.sort_by_key(|event| event.at);
+        let mut opened = BTreeMap::new();
+        self.events.retain(|event| {
+            if !event.is(EventKind::Breaker) {
+                return true;
+            }
+            let next = opened.entry((event.services.clone(), event.node.clone())).or_insert(0);
+            let is_new = event.at >= *next;
+            if is_new {
+                *next = event.at.saturating_add(BREAKER_EVENT_INTERVAL);
+            }
+            is_new
+        });
+        self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
+    }
+
+    /// The catalog has neither the endpoints of members that are down, nor services without any endpoint.
+    fn add_lost_endpoints(&mut self) {
+        let Catalog { members, services, .. } = &mut self.catalog;
+        for (pair, call) in self.calls.iter().filter(|(pair, _)| pair.destination != OTHER) {
+            if !services.contains_key(&pair.destination) {
+                services.insert(
+                    pair.destination.clone(),
+                    Service { protocol: call.protocol.clone(), ..Service::default() },
+                );
+            }
+        }
+        let is_down = |event: &&Event| members.get(&event.node).is_some_and(Member::is_down);
+        for event in self.events.iter().filter(|event| event.is(EventKind::MemberDown)).filter(is_down) {
+            for service in event.services.split_whitespace() {
+                services.entry(service.to_owned()).or_default().endpoints.insert(event.node.clone(), Endpoint::Down);
+            }
+        }
+    }
+}
+
+impl Traffic {
+    fn take(route: &mut RouteReport, now: u64) -> Self {
+        let past = |run: Option<Run>| run.map(|run| Run { first: run.first.min(now), last: run.last.min(now), ..run });
+        Self {
+            recent: std::mem::take(&mut route.recent),
+            window: std::mem::take(&mut route.window),
+            open: route.open,
+            last: route.last.min(now),
+            failing: past(route.failing),
+            refused: past(route.refused),
+            slow: past(route.slow),
+            usual_p95: route.usual_p95,
+        }
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.recent.add(&other.recent);
+        self.window.add(&other.window);
+        self.open = self.open.saturating_add(other.open);
+        self.last = self.last.max(other.last);
+        self.usual_p95 = self.usual_p95.max(other.usual_p95);
+        Run::merge(&mut self.failing, other.failing);
+        Run::merge(&mut self.refused, other.refused);
+        Run::merge(&mut self.slow, other.slow);
+    }
+
+    /// Adds the calls of nodes that did not report, from what the called nodes have received.
+    fn complete(&mut self, received: Self, has_no_caller: bool) {
+        let (recent, window) = (count_once(&self.recent, &received.recent), count_once(&self.window, &received.window));
+        let (open, last) = (self.open.max(received.open), self.last.max(received.last));
+        let symptoms = if has_no_caller { received } else { std::mem::take(self) };
+        *self = Self { recent, window, open, last, ..symptoms };
+    }
+
+    pub(crate) fn stats(&self, seconds: u64) -> TrafficStats {
+        let (counts, seconds) = (&self.window, seconds as f64);
+        let latency = |q| counts.quantile(q).map(|latency| latency.as_secs_f64());
+        TrafficStats {
+            requests: counts.requests,
+            connections: counts.connections,
+            open: self.open,
+            failed: counts.failures(),
+            refused: counts.refused(),
+            retries: counts.retries,
+            success: (counts.calls() > 0).then(|| 1.0 - counts.failure_share()),
+            rate: counts.calls() as f64 / seconds,
+            bytes_per_second: (counts.bytes_in as f64 + counts.bytes_out as f64) / seconds,
+            p50: latency(0.5),
+            p95: latency(0.95),
+            p99: latency(0.99),
+            errors: counts.errors().map(|(code, count)| (code.as_str().to_owned(), count)).collect(),
+        }
+    }
+}
+
+/// The calls of a pair if some callers may be missing. Callers know the result after retries, so their figures count.
+/// The called nodes only add the first attempts that no caller has reported.
+pub(crate) fn count_once(sent: &Counts, received: &Counts) -> Counts {
+    let first = |attempts: u64| attempts.saturating_sub(received.retries);
+    let (requests, connections) = (first(received.requests), first(received.connections));
+    if sent.is_empty() {
+        let (failed, failed_connections) = (first(received.failed), first(received.failed_connections));
+        return Counts { requests, failed, connections, failed_connections, ..received.clone() };
+    }
+    Counts { requests: requests.max(sent.requests), connections: connections.max(sent.connections), ..sent.clone() }
+}
+
+/// `starling stat --mesh`, `top` and `edges`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct StatsReport {
+    /// Length of the period, in seconds.
+    pub seconds: u64,
+    /// Sorted by destination, then source.
+    pub calls: Vec<CallStats>,
+    /// The worst problem now.
+    pub headline: Option<String>,
+    /// Members that are not included.
+    pub missing: Vec<Missing>,
+}
+
+/// The calls of one service to another, on all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct CallStats {
+    /// Calling service, or `unknown`.
+    pub source: String,
+    /// Called service.
+    pub destination: String,
+    /// Protocol of the last call.
+    pub protocol: String,
+    /// What the caller has proved: its service, or else its nodes.
+    pub identity: String,
+    /// False if an ingress or egress without TLS carries the calls. Between nodes there is always mutual TLS.
+    pub encrypted: bool,
+    /// The callers are clients of an ingress.
+    pub ingress: bool,
+    /// The policies that refused the last refused call.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub refused_by: String,
+    /// The figures.
+    #[serde(flatten)]
+    pub traffic: TrafficStats,
+}
+
+/// Figures of a period. A request counts once, with the result that its client got.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct TrafficStats {
+    /// Finished HTTP requests.
+    pub requests: u64,
+    /// New TCP connections and UDP flows.
+    pub connections: u64,
+    /// Requests, connections and flows that are open now.
+    pub open: u64,
+    /// Responses with status 5xx, and connections that reached no program.
+    pub failed: u64,
+    /// Calls that a policy refused.
+    pub refused: u64,
+    /// Attempts beyond the first.
+    pub retries: u64,
+    /// Share of the calls that did not fail, 0 to 1; missing without calls.
+    pub success: Option<f64>,
+    /// Requests and new connections per second.
+    pub rate: f64,
+    /// Bytes of both directions per second.
+    pub bytes_per_second: f64,
+    /// Median latency in seconds; missing without requests.
+    pub p50: Option<f64>,
+    /// 95th percentile of the latency in seconds.
+    pub p95: Option<f64>,
+    /// 99th percentile of the latency in seconds.
+    pub p99: Option<f64>,
+    /// Errors of the mesh by code.
+    pub errors: BTreeMap<String, u64>,
+}
+
+/// `starling events`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventsReport {
+    /// Oldest first.
+    pub events: Vec<EventReport>,
+    /// Members whose own events are not included.
+    pub missing: Vec<Missing>,
+}
+
+/// One line of `starling events`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventReport {
+    /// On the clock of the node that was asked.
+    pub time: Timestamp,
+    /// Such as `member-down`.
+    pub kind: String,
+    /// The node that it is about; empty if none.
+    pub node: String,
+    /// The services that it is about.
+    pub services: Vec<String>,
+    /// Description.
+    pub text: String,
+}
+
+impl From<&Event> for EventReport {
+    fn from(event: &Event) -> Self {
+        Self {
+            time: Timestamp::from_millisecond(event.at.cast_signed()).unwrap_or_default(),
+            kind: event.kind.clone(),
+            node: event.node.clone(),
+            services: event.services.split_whitespace().map(str::to_owned).collect(),
+            text: event.text.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::ErrorCode;
+
+    use super::*;
+    use crate::testing::{Simulation, errors, requests};
+
+    /// `web` on a sends 10 requests to `orders` on b, of which 2 succeed only at the second attempt.
+    fn retried() -> Simulation {
+        let mut mesh = Simulation::new(&[("a", &["web"]), ("b", &["orders"])]);
+        mesh.run(1, |mesh| {
+            mesh.sent("a", "web", "orders", Counts { retries: 2, ..requests(10, 5) });
+            mesh.received("b", "web", "orders", Counts { retries: 2, ..requests(10, 5) });
+            mesh.received("b", "web", "orders", errors(2, ErrorCode::Overloaded));
+        });
+        mesh
+    }
+
+    #[test]
+    fn request_counts_once_whichever_of_its_nodes_responds() {
+        for silent in [&[][..], &["a"], &["b"]] {
+            let mut mesh = retried();
+            mesh.silent = silent.iter().map(|node| (*node).to_owned()).collect();
+            let stats = mesh.merged().stats();
+            let [call] = &stats.calls[..] else { panic!("{stats:?}") };
+            assert_eq!((call.traffic.requests, call.traffic.failed, call.traffic.retries), (10, 0, 2), "{silent:?}");
+            assert_eq!(stats.missing.iter().map(|missing| &*missing.node).collect::<Vec<_>>(), silent);
+        }
+    }
+
+    #[test]
+    fn calls_of_a_missing_caller_are_added_to_those_of_the_others() {
+        let mut mesh = Simulation::new(&[("a", &["web"]), ("b", &["orders"]), ("c", &["web"])]);
+        mesh.run(1, |mesh| {
+            for node in ["a", "c"] {
+                mesh.call(node, "web", "b", "orders", &requests(7, 5));
+            }
+        });
+        mesh.silent.insert("c".to_owned());
+        assert_eq!(mesh.merged().stats().calls[0].traffic.requests, 14);
+    }
+
+    #[test]
+    fn percentiles_are_those_of_all_nodes_together() {
+        let mut mesh = Simulation::new(&[("a", &["web"]), ("b", &["orders"]), ("c", &["web"])]);
+        mesh.run(1, |mesh| {
+            mesh.call("a", "web", "b", "orders", &requests(995, 2));
+            mesh.call("c", "web", "b", "orders", &requests(5, 900));
+        });
+        let call = &mesh.merged().stats().calls[0];
+        assert_eq!((call.traffic.p50, call.traffic.p99), (Some(0.002), Some(0.002)));
+        assert_eq!(call.identity, "spiffe://shop.example/ns/default/svc/web");
+    }
+
+    #[test]
+    fn breaker_that_opens_on_many_nodes_is_one_event() {
+        let mut mesh = Simulation::new(&[("a", &[]), ("b", &["orders"]), ("c", &[])]);
+        for node in ["a", "c"] {
+            mesh.event(node, EventKind::Breaker, "b", "orders");
+        }
+        assert_eq!(mesh.merged().events(60).events.len(), 1);
+    }
+}

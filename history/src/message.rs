@@ -1,0 +1,417 @@
+//! Protobuf messages of the history: between nodes, and on disk. Fields are only ever added.
+//!
+//! Times are Unix seconds unless stated. Those of a [`Report`] are on the clock of the node that sent the [`Query`].
+//! Every member may read a report, so it holds no path, trace or log line.
+
+use bytes::Bytes;
+use prost::Message;
+use starling_proto::decode::has_more_fields;
+use starling_proto::labels;
+
+use crate::Counts;
+
+/// Name of a caller that is not known.
+pub const UNKNOWN: &str = "unknown";
+/// Destination of all routes that exceed a limit.
+pub const OTHER: &str = "other";
+/// In a [`Pair`]: all callers, or all destinations.
+pub(crate) const ALL: &str = "*";
+
+/// Maximum size of a report, in bytes.
+const MAX_REPORT_BYTES: usize = 6 << 20;
+/// Maximum number of routes, instances, events and series in a report together.
+const MAX_REPORT_FIELDS: usize = 16_384;
+/// Maximum number of pairs in a query.
+pub(crate) const MAX_PAIRS: usize = 400;
+const MAX_QUERY_BYTES: usize = 128 << 10;
+/// A run without a hit for this long is over, in seconds.
+const MAX_QUIET_SECONDS: u64 = 10;
+/// Hits further apart than this never belong to one run, in seconds.
+const MAX_RUN_GAP: u64 = 60;
+
+/// A request for the history of a node.
+#[derive(Clone, PartialEq, Message)]
+pub struct Query {
+    /// Clock of the sender.
+    #[prost(uint64, tag = "1")]
+    pub now: u64,
+    /// Length of [`RouteReport::window`], in seconds.
+    #[prost(uint64, tag = "2")]
+    pub window: u64,
+    /// If set, the report has only these series.
+    #[prost(message, optional, tag = "3")]
+    pub series: Option<SeriesQuery>,
+}
+
+impl Query {
+    /// Decodes the query of another node; `None` if it is malformed or too large.
+    pub fn parse(bytes: Bytes) -> Option<Self> {
+        (bytes.len() <= MAX_QUERY_BYTES).then(|| Self::decode(bytes).ok())?
+    }
+}
+
+/// A request for counts over time.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SeriesQuery {
+    /// Start of the first point; a multiple of 10.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// Seconds of each point; a multiple of 10.
+    #[prost(uint64, tag = "2")]
+    pub step: u64,
+    /// Number of points.
+    #[prost(uint64, tag = "3")]
+    pub points: u64,
+    /// One series for each pair and direction.
+    #[prost(message, repeated, tag = "4")]
+    pub pairs: Vec<Pair>,
+}
+
+/// A caller and the service that it calls.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Pair {
+    /// Called service.
+    #[prost(string, tag = "1")]
+    pub destination: String,
+    /// Calling service.
+    #[prost(string, tag = "2")]
+    pub source: String,
+}
+
+impl Pair {
+    /// Calls of `source` to `destination`.
+    pub fn new(source: &str, destination: &str) -> Self {
+        Self { destination: destination.to_owned(), source: source.to_owned() }
+    }
+}
+
+/// The calls of a pair through one node, in one direction.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct RouteId {
+    /// The services.
+    #[prost(message, required, tag = "1")]
+    pub pair: Pair,
+    /// Received for a local program; otherwise sent for one.
+    #[prost(bool, tag = "2")]
+    pub inbound: bool,
+}
+
+/// The response to a [`Query`].
+#[derive(Clone, PartialEq, Message)]
+pub struct Report {
+    /// Routes with traffic in the last hour.
+    #[prost(message, repeated, tag = "1")]
+    pub routes: Vec<RouteReport>,
+    /// Programs of the node.
+    #[prost(message, repeated, tag = "2")]
+    pub instances: Vec<Instance>,
+    /// Recent events that only this node knows.
+    #[prost(message, repeated, tag = "3")]
+    pub events: Vec<Event>,
+    /// Endpoints at which attempts of this node fail now.
+    #[prost(message, repeated, tag = "4")]
+    pub attempts: Vec<FailedAttempts>,
+    /// The requested series that have traffic.
+    #[prost(message, repeated, tag = "5")]
+    pub series: Vec<Series>,
+    /// Length of the recorded history, in seconds.
+    #[prost(uint64, tag = "6")]
+    pub recorded: u64,
+    /// Why the certificate of the node needs attention; empty if it does not.
+    #[prost(string, tag = "7")]
+    pub certificate_problem: String,
+    /// The node has `telemetry.share = false`, and the report is empty.
+    #[prost(bool, tag = "8")]
+    pub is_withheld: bool,
+}
+
+impl Report {
+    /// Decodes the report of another node; `None` if it is malformed or too large.
+    pub fn parse(bytes: Bytes) -> Option<Self> {
+        let is_bounded = bytes.len() <= MAX_REPORT_BYTES && !has_more_fields(&bytes, MAX_REPORT_FIELDS);
+        is_bounded.then(|| Self::decode(bytes).ok())?
+    }
+}
+
+/// The state of one route.
+#[derive(Clone, PartialEq, Message)]
+pub struct RouteReport {
+    /// The route.
+    #[prost(message, required, tag = "1")]
+    pub id: RouteId,
+    /// Protocol of its last call.
+    #[prost(string, tag = "2")]
+    pub protocol: String,
+    /// The last 10 s.
+    #[prost(message, required, tag = "3")]
+    pub recent: Counts,
+    /// The period of [`Query::window`].
+    #[prost(message, required, tag = "4")]
+    pub window: Counts,
+    /// Requests, connections and flows that are open now.
+    #[prost(uint64, tag = "5")]
+    pub open: u64,
+    /// Time of the last traffic.
+    #[prost(uint64, tag = "6")]
+    pub last: u64,
+    /// The latest run of failures.
+    #[prost(message, optional, tag = "7")]
+    pub failing: Option<Run>,
+    /// The latest run of refusals.
+    #[prost(message, optional, tag = "8")]
+    pub refused: Option<Run>,
+    /// The latest run of slow requests.
+    #[prost(message, optional, tag = "9")]
+    pub slow: Option<Run>,
+    /// Start of the time in which the local program has left all requests without a response; 0 if it responds.
+    #[prost(uint64, tag = "10")]
+    pub hangs_since: u64,
+    /// Usual 95th percentile of the latency in microseconds; 0 if unknown.
+    #[prost(uint64, tag = "11")]
+    pub usual_p95: u64,
+    /// The policies that refused the last refused call.
+    #[prost(string, tag = "12")]
+    pub refused_by: String,
+    /// The callers are clients of an ingress.
+    #[prost(bool, tag = "13")]
+    pub is_ingress: bool,
+    /// An ingress or egress without TLS carries the calls.
+    #[prost(bool, tag = "14")]
+    pub is_plaintext: bool,
+}
+
+/// Seconds with a symptom, such as failures, that follow each other closely.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Run {
+    /// First second with the symptom.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    /// Last such second.
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    /// Number of such seconds.
+    #[prost(uint64, tag = "3")]
+    pub hits: u64,
+    /// Number of calls with the symptom.
+    #[prost(uint64, tag = "4")]
+    pub calls: u64,
+    /// Whether it went on at the time of the report.
+    #[prost(bool, tag = "5")]
+    pub is_active: bool,
+}
+
+impl Run {
+    /// Records `calls` with the symptom. A gap that is long for this run begins a new one.
+    pub(crate) fn hit(&mut self, second: u64, calls: u64) {
+        let max_gap =
+            if self.hits < 3 { MAX_RUN_GAP } else { (5 * self.mean_gap()).clamp(MAX_QUIET_SECONDS, MAX_RUN_GAP) };
+        if self.hits == 0 || second.saturating_sub(self.last) > max_gap {
+            *self = Self { first: second, ..Self::default() };
+        }
+        self.hits += u64::from(second != self.last);
+        self.last = second;
+        self.calls = self.calls.saturating_add(calls);
+    }
+
+    /// A symptom of every second is over after 3 s without it, a rarer one later.
+    pub(crate) fn goes_on(&self, now: u64) -> bool {
+        self.hits > 0 && now.saturating_sub(self.last) < (3 * self.mean_gap()).clamp(3, MAX_QUIET_SECONDS)
+    }
+
+    fn mean_gap(&self) -> u64 {
+        self.last.saturating_sub(self.first).div_ceil(self.hits.saturating_sub(1).max(1))
+    }
+
+    /// Combines the runs of two routes or nodes. An active run replaces one that is over.
+    pub(crate) fn merge(into: &mut Option<Self>, other: Option<Self>) {
+        let (Some(own), Some(other)) = (*into, other) else { return *into = into.or(other) };
+        let overlaps = own.first <= other.last && other.first <= own.last;
+        *into = Some(if own.is_active == other.is_active && (own.is_active || overlaps) {
+            let (first, last) = (own.first.min(other.first), own.last.max(other.last));
+            Self { first, last, hits: own.hits.max(other.hits), calls: own.calls.saturating_add(other.calls), ..own }
+        } else {
+            std::cmp::max_by_key(own, other, |run| (run.is_active, run.last))
+        });
+    }
+}
+
+/// A program that a node offers.
+#[derive(Clone, PartialEq, Message)]
+pub struct Instance {
+    /// Its service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// Address of the program.
+    #[prost(string, tag = "2")]
+    pub address: String,
+    /// Requests in flight.
+    #[prost(uint32, tag = "3")]
+    pub in_flight: u32,
+    /// Concurrency limit; 0: none.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    /// Why its health check fails; empty if it passes, or if the program accepts no connections.
+    #[prost(string, tag = "5")]
+    pub check_failure: String,
+}
+
+/// Attempts of a node that failed at one endpoint, whether or not a retry succeeded.
+#[derive(Clone, PartialEq, Message)]
+pub struct FailedAttempts {
+    /// Called service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// Node of the endpoint.
+    #[prost(string, tag = "2")]
+    pub node: String,
+    /// Number of the last error code.
+    #[prost(uint32, tag = "3")]
+    pub error: u32,
+    /// When they failed.
+    #[prost(message, required, tag = "4")]
+    pub run: Run,
+}
+
+/// Counts over time.
+#[derive(Clone, PartialEq, Message)]
+pub struct Series {
+    /// The requested pair, and the direction.
+    #[prost(message, required, tag = "1")]
+    pub id: RouteId,
+    /// Counts by point number, in the format of `periods.rs`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub points: Bytes,
+}
+
+labels! {
+    /// Kind of an [`Event`].
+    pub enum EventKind {
+        /// The agent started.
+        Start = "start",
+        /// The agent stopped.
+        Stop = "stop",
+        /// The agent applied a changed configuration.
+        Reload = "reload",
+        /// A program no longer serves.
+        Unhealthy = "unhealthy",
+        /// A program serves again.
+        Healthy = "healthy",
+        /// A circuit breaker opened.
+        Breaker = "breaker",
+        /// A member is down.
+        MemberDown = "member-down",
+        /// A member that was down is back.
+        MemberUp = "member-up",
+        /// A member left.
+        MemberLeft = "member-left",
+        /// A signed document changed.
+        Policy = "policy",
+    }
+}
+
+/// Something that happened on a node or in the mesh.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Event {
+    /// Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    /// An [`EventKind`], or a kind of a later version.
+    #[prost(string, tag = "2")]
+    pub kind: String,
+    /// The node that it is about; empty if none.
+    #[prost(string, tag = "3")]
+    pub node: String,
+    /// The services that it is about, separated by spaces.
+    #[prost(string, tag = "4")]
+    pub services: String,
+    /// Description.
+    #[prost(string, tag = "5")]
+    pub text: String,
+}
+
+impl Event {
+    /// `at`: Unix milliseconds.
+    pub fn new(at: u64, kind: EventKind, node: &str, services: &str, text: String) -> Self {
+        Self { at, kind: kind.as_str().to_owned(), node: node.to_owned(), services: services.to_owned(), text }
+    }
+
+    pub(crate) fn is(&self, kind: EventKind) -> bool {
+        self.kind == kind.as_str()
+    }
+
+    /// Whether every node records it, so that none needs to report it.
+    pub(crate) fn is_seen_by_all(&self) -> bool {
+        use EventKind::{MemberDown, MemberLeft, MemberUp, Policy};
+        [MemberDown, MemberUp, MemberLeft, Policy].into_iter().any(|kind| self.is(kind))
+    }
+}
+
+/// What a node stores at once: ten seconds of traffic, new events, or the paths at a stop.
+#[derive(Clone, PartialEq, Message)]
+pub struct Frame {
+    /// Last second of the traffic.
+    #[prost(uint64, tag = "1")]
+    pub second: u64,
+    /// The routes with `id`, `protocol` and `window`.
+    #[prost(message, repeated, tag = "2")]
+    pub routes: Vec<RouteReport>,
+    /// New events.
+    #[prost(message, repeated, tag = "3")]
+    pub events: Vec<Event>,
+    /// The calls of the last hour, for `starling plan`.
+    #[prost(message, repeated, tag = "4")]
+    pub paths: Vec<RecentPath>,
+    /// Start of the recording of `paths`; 0 if the frame has none.
+    #[prost(uint64, tag = "5")]
+    pub paths_since: u64,
+    /// There were more paths than could be kept.
+    #[prost(bool, tag = "6")]
+    pub has_more_paths: bool,
+}
+
+/// A path that was called.
+#[derive(Clone, PartialEq, Message)]
+pub struct RecentPath {
+    /// The services; the source is empty if unknown.
+    #[prost(message, required, tag = "1")]
+    pub pair: Pair,
+    /// Empty for TCP and UDP.
+    #[prost(string, tag = "2")]
+    pub method: String,
+    /// Without query.
+    #[prost(string, tag = "3")]
+    pub path: String,
+    /// Time of the last call.
+    #[prost(uint64, tag = "4")]
+    pub last: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(seconds: impl IntoIterator<Item = u64>) -> Run {
+        let mut run = Run::default();
+        seconds.into_iter().for_each(|second| run.hit(second, 1));
+        run
+    }
+
+    #[test]
+    fn frequent_symptom_ends_sooner_than_a_rare_one() {
+        assert_eq!([112, 113].map(|now| run(100..=110).goes_on(now)), [true, false]);
+        assert_eq!([119, 120].map(|now| run([100, 105, 110]).goes_on(now)), [true, false]);
+    }
+
+    #[test]
+    fn second_fault_has_its_own_start() {
+        assert_eq!(run((100..110).chain(125..130)).first, 125);
+        assert_eq!(run([100, 120, 140, 170]).first, 100);
+    }
+
+    #[test]
+    fn report_of_too_many_routes_is_refused() {
+        let report = |routes| Report { routes: vec![RouteReport::default(); routes], ..Report::default() };
+        assert!(Report::parse(report(5_000).encode_to_vec().into()).is_some());
+        assert!(Report::parse(report(MAX_REPORT_FIELDS + 1).encode_to_vec().into()).is_none());
+    }
+}

@@ -1,0 +1,603 @@
+//! The last hour of one node: the last minute by second, and the hour in buckets of ten seconds.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use starling_proto::{ErrorCode, Protocol};
+
+use crate::Counts;
+use crate::message::{
+    ALL, Event, FailedAttempts, Frame, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport, Run, Series,
+    SeriesQuery, UNKNOWN,
+};
+use crate::periods::Periods;
+
+/// Length of the history, in seconds.
+pub const HOUR: u64 = 3_600;
+/// Length of a bucket, in seconds.
+pub(crate) const BUCKET: u64 = 10;
+/// Number of single seconds that are kept.
+const MINUTE: u64 = 60;
+/// Length of [`RouteReport::recent`], in seconds.
+pub(crate) const RECENT: u64 = 10;
+/// Maximum number of points of a series.
+const MAX_POINTS: u64 = 64;
+/// Maximum number of routes, so that a report stays small.
+const MAX_ROUTES: usize = 4_000;
+/// Memory of a route beside its periods, in bytes: names, histograms, and its counters in `telemetry`.
+const ROUTE_BYTES: usize = 6 << 10;
+const MAX_EVENTS: usize = 2_000;
+/// Maximum number of events in a report: the newest.
+const MAX_REPORTED_EVENTS: usize = 200;
+/// Maximum number of endpoints with failed attempts.
+const MAX_ENDPOINTS: usize = 1_000;
+/// Clocks that differ by at most this count as equal, in seconds: a query takes time, and the last tick is a second old.
+const MAX_CLOCK_TOLERANCE: u64 = 3;
+
+/// A request is slow if it takes this many times the usual p95, and [`MIN_SLOWDOWN`] longer.
+const SLOW_FACTOR: u32 = 3;
+const MIN_SLOWDOWN: Duration = Duration::from_millis(100);
+/// Number of requests from which the usual latency is known.
+const MIN_USUAL_SAMPLES: u64 = 30;
+/// A latency counts as usual once it has lasted this long, in seconds.
+const MAX_SLOW_SECONDS: u64 = 1_800;
+/// The samples of the usual latency are halved at this interval, in buckets, so that it follows changes.
+const USUAL_HALF_LIFE: u64 = 60;
+/// A program hangs if it has left several requests without a response for this long, in seconds, or one for
+/// [`SINGLE_HANG_SECONDS`].
+const HANG_SECONDS: u64 = 4;
+const SINGLE_HANG_SECONDS: u64 = 10;
+/// Callers avoid a program that hangs. It counts as hanging for this long after their last request, in seconds.
+const HANG_MEMORY_SECONDS: u64 = 30;
+
+/// The last hour of one node. Its clock is that of [`History::tick`], which must not jump.
+#[derive(Debug)]
+pub struct History {
+    routes: BTreeMap<RouteId, RouteHistory>,
+    /// All outbound routes together, without latencies.
+    total: RouteHistory,
+    events: VecDeque<Event>,
+    /// The last error and the run of failed attempts, by service and node.
+    attempts: BTreeMap<(String, String), (ErrorCode, Run)>,
+    second: u64,
+    began: u64,
+    max_bytes: usize,
+    merged_routes: u64,
+    dropped_events: u64,
+    unsaved: Vec<Frame>,
+}
+
+/// The traffic of a route since the last tick.
+#[derive(Debug, Clone)]
+pub struct Sample<'a> {
+    /// The route.
+    pub id: &'a RouteId,
+    /// Protocol of its last call.
+    pub protocol: Protocol,
+    /// Increase of its counters.
+    pub counts: Counts,
+    /// Finished streams among the requests. They do not count as slow.
+    pub streams: u64,
+    /// Requests, connections and flows that are open now.
+    pub open: u64,
+    /// Requests that wait for the beginning of their response.
+    pub waiting: u64,
+}
+
+impl History {
+    /// An empty history at the Unix second `now`. Routes that exceed `max_bytes` are merged into [`OTHER`].
+    pub fn new(now: u64, max_bytes: usize) -> Self {
+        Self {
+            routes: BTreeMap::new(),
+            total: RouteHistory::default(),
+            events: VecDeque::new(),
+            attempts: BTreeMap::new(),
+            second: now,
+            began: now,
+            max_bytes,
+            merged_routes: 0,
+            dropped_events: 0,
+            unsaved: Vec::new(),
+        }
+    }
+
+    /// Completes a second. A route without a sample had no traffic and has nothing open.
+    pub fn tick<'a>(&mut self, second: u64, samples: impl IntoIterator<Item = Sample<'a>>) {
+        let second = second.max(self.second);
+        if second / BUCKET != self.second / BUCKET {
+            self.close_bucket();
+            self.second = second;
+            self.expire();
+            self.fit_budget();
+        }
+        self.second = second;
+        for sample in samples {
+            if !sample.id.inbound {
+                self.total.bucket.add(&totals(&sample.counts));
+            }
+            match self.routes.get_mut(sample.id) {
+                Some(route) => route.add_second(second, sample),
+                None => self.routes.entry(sample.id.clone()).or_default().add_second(second, sample),
+            }
+        }
+    }
+
+    /// Records an event.
+    pub fn add_event(&mut self, event: Event) {
+        self.unsaved.push(Frame { second: event.at / 1_000, events: vec![event.clone()], ..Frame::default() });
+        self.keep_event(event);
+    }
+
+    /// Records an attempt that failed at the endpoint of `service` on `node`.
+    pub fn add_failed_attempts(&mut self, service: &str, node: &str, error: ErrorCode, count: u64) {
+        let key = (service.to_owned(), node.to_owned());
+        if self.attempts.len() < MAX_ENDPOINTS || self.attempts.contains_key(&key) {
+            let (last_error, run) = self.attempts.entry(key).or_insert((error, Run::default()));
+            *last_error = error;
+            run.hit(self.second, count);
+        }
+    }
+
+    /// What is not on disk yet. `is_last`: the node stops, so the current bucket is complete.
+    pub fn take_unsaved(&mut self, is_last: bool) -> Vec<Frame> {
+        if is_last {
+            self.close_bucket();
+        }
+        std::mem::take(&mut self.unsaved)
+    }
+
+    /// Adds a frame of an earlier run. Call it before the first tick, oldest frame first.
+    pub fn restore(&mut self, frame: Frame) {
+        if frame.second > self.second || frame.second + HOUR <= self.second {
+            return;
+        }
+        self.began = self.began.min(frame.second.saturating_sub(BUCKET));
+        frame.events.into_iter().for_each(|event| self.keep_event(event));
+        for RouteReport { id, protocol, window, .. } in frame.routes {
+            if !id.inbound {
+                self.total.bucket.add(&totals(&window));
+            }
+            let route = self.routes.entry(id).or_default();
+            route.protocol = protocol.parse().ok();
+            route.add_symptoms(frame.second, &window);
+            route.bucket = window;
+            route.close_bucket(frame.second);
+        }
+        self.total.close_bucket(frame.second);
+        self.fit_budget();
+    }
+
+    /// The traffic of a route in the last seconds; beyond a minute, up to ten seconds more.
+    pub fn window(&self, id: &RouteId, seconds: u64) -> Counts {
+        self.routes.get(id).map(|route| route.window(self.second, seconds)).unwrap_or_default()
+    }
+
+    /// Latency that 99 % of the requests of a route usually keep.
+    pub fn usual_p99(&self, id: &RouteId) -> Option<Duration> {
+        self.routes.get(id)?.usual(0.99)
+    }
+
+    /// Length of the recorded history, in seconds.
+    pub fn recorded(&self) -> u64 {
+        (self.second - self.began).min(HOUR)
+    }
+
+    /// Memory in use, in bytes.
+    pub fn memory(&self) -> usize {
+        self.routes.values().map(RouteHistory::memory).sum()
+    }
+
+    /// Number of routes that were merged into [`OTHER`], and of events that were dropped, for lack of space.
+    pub const fn losses(&self) -> (u64, u64) {
+        (self.merged_routes, self.dropped_events)
+    }
+
+    /// Responds to a query. `is_own`: it comes from this node, which gets all events.
+    pub fn report(&self, query: &Query, is_own: bool) -> Report {
+        let is_same_clock = query.now.abs_diff(self.second) <= MAX_CLOCK_TOLERANCE;
+        let clock = Clock { own: self.second, other: if is_same_clock { self.second } else { query.now } };
+        if let Some(series) = &query.series {
+            return Report { series: self.series(series, clock), ..Report::default() };
+        }
+        let routes = self.routes.iter().map(|(id, route)| RouteReport {
+            id: id.clone(),
+            hangs_since: self.hangs_since(id, route).map_or(0, |since| clock.to_other(since)),
+            ..route.report(query.window.min(HOUR), clock)
+        });
+        let events = self.events.iter().rev().filter(|event| is_own || !event.is_seen_by_all());
+        let events = events.take(if is_own { MAX_EVENTS } else { MAX_REPORTED_EVENTS }).map(|event| Event {
+            at: clock.to_other(event.at / 1_000).saturating_mul(1_000).saturating_add(event.at % 1_000),
+            ..event.clone()
+        });
+        let attempts = self.attempts.iter().filter_map(|((service, node), (error, run))| {
+            let run = clock.run(*run).filter(|run| run.is_active)?;
+            Some(FailedAttempts { service: service.clone(), node: node.clone(), error: error.number(), run })
+        });
+        let (routes, events, attempts) = (routes.collect(), events.collect(), attempts.collect());
+        Report { routes, events, attempts, recorded: self.recorded(), ..Report::default() }
+    }
+
+    /// Since when the program behind an inbound route has responded to none of its callers.
+    fn hangs_since(&self, id: &RouteId, route: &RouteHistory) -> Option<u64> {
+        let since = route.hangs_since(self.second).filter(|_| id.inbound)?;
+        let mut others = self.routes_to(&id.pair.destination).filter(|(other, _)| other.inbound);
+        others.all(|(_, other)| other.last_response <= since).then_some(since)
+    }
+
+    fn routes_to<'a>(&'a self, destination: &'a str) -> impl Iterator<Item = (&'a RouteId, &'a RouteHistory)> {
+        let first = RouteId { pair: Pair::new("", destination), inbound: false };
+        self.routes.range(first..).take_while(move |(id, _)| id.pair.destination == destination)
+    }
+
+    fn series(&self, query: &SeriesQuery, clock: Clock) -> Vec<Series> {
+        let (first, width) =
+            (clock.to_own(query.start).saturating_add(BUCKET / 2) / BUCKET, (query.step / BUCKET).max(1));
+        let series = |id: RouteId| {
+            let is_meant = |other: &RouteId| {
+                other.inbound == id.inbound && (id.pair.source == ALL || id.pair.source == other.pair.source)
+            };
+            let routes = self.routes_to(&id.pair.destination).filter(|(other, _)| is_meant(other));
+            let total = (id.pair.destination == ALL && !id.inbound).then_some(&self.total);
+            let mut sums: BTreeMap<u64, Counts> = BTreeMap::new();
+            for route in routes.map(|(_, route)| route).chain(total) {
+                let current = (self.second / BUCKET, route.bucket.clone());
+                for (number, counts) in route.buckets.from(first).chain([current]) {
+                    let point = number.checked_sub(first).map(|index| index / width);
+                    if let Some(point) =
+                        point.filter(|point| *point < query.points.min(MAX_POINTS) && !counts.is_empty())
+                    {
+                        sums.entry(point).or_default().add(&counts);
+                    }
+                }
+            }
+            let mut points = Periods::default();
+            for (point, counts) in &sums {
+                points.push(*point, counts);
+            }
+            (!sums.is_empty()).then(|| Series { id, points: points.into_bytes().into() })
+        };
+        let ids = |pair: &Pair| [false, true].map(|inbound| RouteId { pair: pair.clone(), inbound });
+        query.pairs.iter().take(MAX_PAIRS).flat_map(ids).filter_map(series).collect()
+    }
+
+    fn keep_event(&mut self, event: Event) {
+        if self.events.len() >= MAX_EVENTS {
+            self.events.pop_front();
+            self.dropped_events += 1;
+        }
+        self.events.push_back(event);
+    }
+
+    fn close_bucket(&mut self) {
+        self.total.close_bucket(self.second);
+        let closed = self.routes.iter_mut().filter_map(|(id, route)| {
+            let window = route.close_bucket(self.second)?;
+            Some(RouteReport { id: id.clone(), protocol: route.protocol_name(), window, ..RouteReport::default() })
+        });
+        let routes: Vec<_> = closed.collect();
+        if !routes.is_empty() {
+            self.unsaved.push(Frame { second: self.second, routes, ..Frame::default() });
+        }
+    }
+
+    fn expire(&mut self) {
+        let (now, oldest) = (self.second, self.second.saturating_sub(HOUR));
+        self.routes.retain(|_, route| route.last > oldest);
+        for route in self.routes.values_mut().chain([&mut self.total]) {
+            route.seconds.expire(now.saturating_sub(MINUTE));
+            route.buckets.expire(oldest / BUCKET);
+        }
+        self.attempts.retain(|_, (_, run)| run.last + MINUTE > now);
+        self.events.retain(|event| event.at / 1_000 > oldest);
+    }
+
+    /// Merges the routes with the least traffic into [`OTHER`] until a tenth of the budget is free.
+    fn fit_budget(&mut self) {
+        let mut bytes = self.memory();
+        if bytes <= self.max_bytes && self.routes.len() <= MAX_ROUTES {
+            return;
+        }
+        let separate = self.routes.iter().filter(|(id, _)| id.pair.destination != OTHER);
+        let mut order: Vec<_> = separate.map(|(id, route)| (route.buckets.memory(), id.clone())).collect();
+        order.sort();
+        let mut merged: BTreeMap<bool, BTreeMap<u64, Counts>> = BTreeMap::new();
+        let mut absorb = |inbound: bool, route: &RouteHistory| {
+            let sums = merged.entry(inbound).or_default();
+            route.buckets.from(0).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
+        };
+        for (_, id) in order {
+            if bytes <= self.max_bytes / 10 * 9 && self.routes.len() <= MAX_ROUTES / 10 * 9 {
+                break;
+            }
+            let Some(route) = self.routes.remove(&id) else { continue };
+            bytes -= route.memory();
+            absorb(id.inbound, &route);
+            self.merged_routes += 1;
+        }
+        for (inbound, mut sums) in merged {
+            let other = self.routes.entry(RouteId { pair: Pair::new(UNKNOWN, OTHER), inbound }).or_default();
+            other.buckets.from(0).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
+            other.buckets = Periods::default();
+            for (number, counts) in &sums {
+                other.buckets.push(*number, counts);
+            }
+            other.last = self.second;
+        }
+    }
+}
+
+/// Only the numbers that the chart of the whole mesh shows.
+fn totals(counts: &Counts) -> Counts {
+    Counts { requests: counts.calls(), failed: counts.failures(), ..Counts::default() }
+}
+
+/// One moment on the clock of this node, and on that of the node that asks.
+#[derive(Debug, Clone, Copy)]
+struct Clock {
+    own: u64,
+    other: u64,
+}
+
+impl Clock {
+    const fn to_other(self, time: u64) -> u64 {
+        time.saturating_add(self.other).saturating_sub(self.own)
+    }
+
+    const fn to_own(self, time: u64) -> u64 {
+        time.saturating_add(self.own).saturating_sub(self.other)
+    }
+
+    fn run(self, run: Run) -> Option<Run> {
+        let (first, last) = (self.to_other(run.first), self.to_other(run.last));
+        (run.hits > 0 && run.last + HOUR > self.own).then_some(Run {
+            first,
+            last,
+            is_active: run.goes_on(self.own),
+            ..run
+        })
+    }
+}
+
+/// The last hour of one route.
+#[derive(Debug, Default)]
+struct RouteHistory {
+    protocol: Option<Protocol>,
+    seconds: Periods,
+    buckets: Periods,
+    /// The bucket that is not complete yet.
+    bucket: Counts,
+    /// Last second with traffic or something open, and what was open and waiting then.
+    last: u64,
+    open: u64,
+    waiting: u64,
+    /// Latencies of the buckets in which the route was neither slow nor failing.
+    usual: Counts,
+    failing: Run,
+    refused: Run,
+    slow: Run,
+    last_response: u64,
+    /// Seconds since the last response in which requests waited, or ended without a response after a long time.
+    unanswered: Run,
+}
+
+impl RouteHistory {
+    fn add_second(&mut self, second: u64, Sample { protocol, mut counts, streams, open, waiting, .. }: Sample<'_>) {
+        (self.protocol, self.open, self.waiting) = (Some(protocol), open, waiting);
+        if let Some(usual) = self.usual(0.95) {
+            counts.slow = counts.slower_than((usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN)).saturating_sub(streams);
+        }
+        self.add_symptoms(second, &counts);
+        let lost = counts.errors().fold(counts.cancelled, |sum, (_, count)| sum + count);
+        if counts.requests > lost {
+            (self.last_response, self.unanswered) = (second, Run::default());
+        } else if waiting + counts.slow > 0 {
+            self.unanswered.hit(second, counts.slow);
+        }
+        if !counts.is_empty() {
+            self.seconds.push(second, &counts);
+            self.bucket.add(&counts);
+        }
+    }
+
+    /// A second counts as failing from 0.1 % of its calls, and as slow from a fifth.
+    fn add_symptoms(&mut self, second: u64, counts: &Counts) {
+        self.last = second;
+        let symptoms = [
+            (&mut self.failing, counts.failures(), 1_000),
+            (&mut self.refused, counts.refused(), u64::MAX),
+            (&mut self.slow, counts.slow, 5),
+        ];
+        for (run, calls, one_of) in symptoms {
+            if calls > 0 && calls.saturating_mul(one_of) >= counts.calls() {
+                run.hit(second, calls);
+            }
+        }
+    }
+
+    /// Completes the bucket of `second`, and returns it unless it is empty.
+    fn close_bucket(&mut self, second: u64) -> Option<Counts> {
+        let counts = Some(std::mem::take(&mut self.bucket)).filter(|counts| !counts.is_empty())?;
+        let number = second / BUCKET;
+        self.buckets.push(number, &counts);
+        let is_slow = self.slow.hits > 0 && self.slow.last / BUCKET == number && counts.slow * 20 >= counts.requests;
+        if (!is_slow || second.saturating_sub(self.slow.first) > MAX_SLOW_SECONDS) && counts.failure_share() < 0.5 {
+            if number.is_multiple_of(USUAL_HALF_LIFE) && self.usual.samples() > 10 * MIN_USUAL_SAMPLES {
+                self.usual.latency =
+                    Counts::pairs(self.usual.latency.as_chunks().0.iter().map(|[key, n]| (*key, n / 2)));
+            }
+            self.usual.add_latency(&counts);
+        }
+        Some(counts)
+    }
+
+    fn usual(&self, q: f64) -> Option<Duration> {
+        self.usual.quantile(q).filter(|_| self.usual.samples() >= MIN_USUAL_SAMPLES)
+    }
+
+    /// Routes whose requests usually take a second, such as long polls, never count as hanging.
+    fn hangs_since(&self, now: u64) -> Option<u64> {
+        let Run { first, last, hits, calls, .. } = self.unanswered;
+        let waiting = if self.last == now { self.waiting } else { 0 };
+        let needed = if calls + waiting >= 2 { HANG_SECONDS } else { SINGLE_HANG_SECONDS };
+        let hangs = hits > 0 && calls + waiting > 0 && first + needed <= now && now < last + HANG_MEMORY_SECONDS;
+        (hangs && self.usual(0.99)? < Duration::from_secs(1)).then_some(first)
+    }
+
+    fn window(&self, now: u64, seconds: u64) -> Counts {
+        let first = (now + 1).saturating_sub(seconds);
+        if seconds <= MINUTE {
+            return self.seconds.sum(first);
+        }
+        let mut sum = self.buckets.sum(first / BUCKET);
+        sum.add(&self.bucket);
+        sum
+    }
+
+    fn report(&self, window: u64, clock: Clock) -> RouteReport {
+        let micros = |usual: Duration| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX);
+        RouteReport {
+            protocol: self.protocol_name(),
+            recent: self.window(clock.own, RECENT),
+            window: self.window(clock.own, window),
+            open: if self.last == clock.own { self.open } else { 0 },
+            last: clock.to_other(self.last),
+            failing: clock.run(self.failing),
+            refused: clock.run(self.refused),
+            slow: clock.run(self.slow),
+            usual_p95: self.usual(0.95).map_or(0, micros),
+            ..RouteReport::default()
+        }
+    }
+
+    fn protocol_name(&self) -> String {
+        self.protocol.unwrap_or(Protocol::Http).as_str().to_owned()
+    }
+
+    const fn memory(&self) -> usize {
+        ROUTE_BYTES + self.seconds.memory() + self.buckets.memory()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::message::EventKind;
+    use crate::periods;
+    use crate::testing::{START, errors, outbound, requests, sample};
+
+    fn history() -> History {
+        History::new(START, 32 << 20)
+    }
+
+    fn query(now: u64) -> Query {
+        Query { now, window: 30, series: None }
+    }
+
+    /// Requests in each bucket from `start` on.
+    fn points(history: &History, now: u64, start: u64, pair: Pair) -> Vec<(u64, u64)> {
+        let series = Some(SeriesQuery { start, step: 10, points: 60, pairs: vec![pair] });
+        let report = history.report(&Query { now, window: 0, series }, false);
+        periods::decode(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
+    }
+
+    #[test]
+    fn window_contains_exactly_its_seconds() {
+        let (mut history, id) = (history(), outbound("web", "orders"));
+        history.tick(START + 1, [sample(&id, requests(90, 1))]);
+        history.tick(START + 11, [sample(&id, requests(50, 2))]);
+        assert_eq!([10, 11, 300].map(|seconds| history.window(&id, seconds).requests), [50, 140, 140]);
+        history.tick(START + 71, []);
+        assert_eq!([60, 300].map(|seconds| history.window(&id, seconds).requests), [0, 140]);
+        history.tick(START + 20 + HOUR, []);
+        assert_eq!(history.memory(), 0, "a route without traffic for an hour is gone");
+    }
+
+    #[test]
+    fn open_connection_keeps_its_route_without_any_new_call() {
+        let (mut history, id) = (history(), outbound("web", "db"));
+        (1..=2 * HOUR).for_each(|n| history.tick(START + n, [Sample { open: 1, ..sample(&id, Counts::default()) }]));
+        let route = &history.report(&query(START + 2 * HOUR), false).routes[0];
+        assert_eq!((route.open, route.last), (1, START + 2 * HOUR));
+    }
+
+    #[test]
+    fn restart_adds_no_peak_and_no_active_symptom() {
+        let (mut before, id) = (history(), outbound("web", "orders"));
+        (0..25).for_each(|n| before.tick(START + n, [sample(&id, errors(10, ErrorCode::NoEndpoint))]));
+        before.add_event(Event::new((START + 24) * 1_000, EventKind::Stop, "a", "", "stop".to_owned()));
+        let mut after = History::new(START + 26, 32 << 20);
+        for frame in before.take_unsaved(true) {
+            after.restore(Frame::decode(&frame.encode_to_vec()[..]).unwrap());
+        }
+        (27..40).for_each(|n| after.tick(START + n, [sample(&id, requests(10, 1))]));
+        for pair in [id.pair.clone(), Pair::new(ALL, "orders"), Pair::new(ALL, ALL)] {
+            assert_eq!(points(&after, START + 39, START, pair), [(0, 100), (1, 100), (2, 80), (3, 100)]);
+        }
+        let report = after.report(&query(START + 39), false);
+        assert_eq!(report.routes[0].failing.map(|run| (run.calls, run.is_active)), Some((250, false)));
+        assert_eq!(report.events.len(), 1);
+    }
+
+    #[test]
+    fn frames_of_the_future_and_of_past_hours_are_ignored() {
+        let (mut before, id) = (history(), outbound("web", "orders"));
+        before.tick(START + 1, [sample(&id, requests(1, 1))]);
+        let frame = before.take_unsaved(true).remove(0);
+        for now in [START - 100, START + 2 * HOUR] {
+            let mut after = History::new(now, 32 << 20);
+            after.restore(frame.clone());
+            assert_eq!(after.memory(), 0);
+        }
+    }
+
+    #[test]
+    fn times_are_on_the_clock_of_the_node_that_asks() {
+        let (mut history, id) = (history(), outbound("web", "orders"));
+        history.tick(START + 5, [sample(&id, errors(1, ErrorCode::NoEndpoint))]);
+        history.add_event(Event::new((START + 5) * 1_000 + 7, EventKind::Start, "a", "", String::new()));
+        let report = history.report(&query(START + 905), false);
+        assert_eq!(report.routes[0].failing.unwrap().first, START + 905);
+        assert_eq!(report.events[0].at, (START + 905) * 1_000 + 7);
+        assert_eq!(points(&history, START + 905, START + 880, id.pair), [(2, 1)]);
+    }
+
+    #[test]
+    fn routes_over_the_budget_are_merged_without_losing_a_request() {
+        let budget = 100 * ROUTE_BYTES;
+        let mut history = History::new(START, budget);
+        let ids: Vec<_> = (0..300).map(|n| outbound("web", &format!("s{n}"))).collect();
+        for second in 1..=100 {
+            history.tick(START + second, ids.iter().map(|id| sample(id, requests(1, second))));
+        }
+        history.tick(START + 110, []);
+        assert!(history.memory() <= budget && history.losses().0 >= 200, "{:?}", history.losses());
+        let report = history.report(&Query { window: HOUR, ..query(START + 110) }, false);
+        assert_eq!(report.routes.iter().map(|route| route.window.requests).sum::<u64>(), 30_000);
+    }
+
+    #[test]
+    fn events_are_limited_and_the_excess_is_counted() {
+        let mut history = history();
+        for _ in 0..MAX_EVENTS + 5 {
+            history.add_event(Event::new(START * 1_000, EventKind::MemberDown, "c", "", String::new()));
+        }
+        assert_eq!([true, false].map(|is_own| history.report(&query(START), is_own).events.len()), [MAX_EVENTS, 0]);
+        assert_eq!(history.losses(), (0, 5));
+    }
+
+    #[test]
+    fn extreme_query_is_safe() {
+        let (mut history, id) = (history(), outbound("web", "orders"));
+        history.tick(START + 1, [sample(&id, errors(1, ErrorCode::NoEndpoint))]);
+        history.add_event(Event::new(START * 1_000, EventKind::Start, "a", "", String::new()));
+        for value in [0, u64::MAX] {
+            let series = SeriesQuery { start: value, step: value, points: value, pairs: vec![id.pair.clone(); 5_000] };
+            assert_eq!(history.report(&Query { now: value, window: value, series: None }, false).routes.len(), 1);
+            assert!(
+                history.report(&Query { now: value, window: 0, series: Some(series) }, false).series.len() <= MAX_PAIRS
+            );
+        }
+    }
+}

@@ -1,0 +1,612 @@
+//! The data of one view of the dashboard. The node filters and sorts, so that a page never loads the whole mesh.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::diagnosis::{Cause, DEGRADED_SHARE, Diagnosis, FAILING_SHARE, Problem, Severity};
+use crate::mesh::{
+    CallStats, Endpoint, EventReport, Member, Mesh, Missing, Response, Traffic, TrafficStats, count_once,
+};
+use crate::message::{ALL, EventKind, Pair, RouteId, SeriesQuery};
+use crate::node_history::{BUCKET, HOUR};
+use crate::{Counts, periods};
+
+/// Maximum number of services on the map. With more, the page offers filters.
+const MAX_DRAWN: usize = 60;
+/// Maximum number of calls on the map.
+const MAX_DRAWN_CALLS: usize = 250;
+/// Maximum number of rows of a table of calls, and of the table of services.
+const MAX_CALL_ROWS: usize = 40;
+const MAX_SERVICE_ROWS: usize = 100;
+/// Maximum number of endpoints of a service in a list, and in its own view. Those with a fault come first.
+const MAX_LISTED_ENDPOINTS: usize = 12;
+const MAX_ENDPOINTS: usize = 50;
+/// With more members than this, each zone shows those that need attention and [`MEMBERS_PER_ZONE`] more.
+const MAX_MEMBERS: usize = 60;
+const MEMBERS_PER_ZONE: usize = 10;
+const MAX_SERVICES_PER_MEMBER: usize = 4;
+const MAX_NAMESPACES: usize = 200;
+const MAX_PROBLEMS: usize = 30;
+const MAX_EVENTS: usize = 30;
+/// Number of points of a series, at most.
+const POINTS: u64 = 60;
+/// Percentiles of a point cover at least this many seconds.
+const MOMENT: u64 = 30;
+
+/// A view of the dashboard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum View {
+    /// Only the headline and the chart of the whole mesh.
+    #[default]
+    Summary,
+    /// Who calls whom.
+    Map,
+    /// The list of services.
+    Services,
+    /// One service.
+    Service,
+    /// The list of members.
+    Members,
+    /// The calls that policies refused.
+    Policy,
+}
+
+/// The query string of `GET /v1/mesh`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(default)]
+pub struct PageQuery {
+    /// The view.
+    pub view: View,
+    /// Search text; for [`View::Service`] the name.
+    pub q: String,
+    /// Length of the charts in seconds, 5 to 60 minutes.
+    pub range: u64,
+}
+
+/// What a view shows.
+#[derive(Debug)]
+pub struct Selection<'m> {
+    mesh: &'m Mesh,
+    axis: Axis,
+    services: Vec<&'m str>,
+    calls: Vec<&'m Pair>,
+    members: Vec<&'m str>,
+    /// Number of services or members that match, also those that are not shown.
+    matches: usize,
+    namespaces: Vec<Namespace>,
+    max_endpoints: usize,
+}
+
+impl<'m> Selection<'m> {
+    /// Applies the filter of a view.
+    pub fn new(mesh: &'m Mesh, query: &PageQuery) -> Self {
+        let range = query.range.clamp(300, HOUR);
+        let step = range.div_ceil(POINTS * BUCKET) * BUCKET;
+        let points = range / step;
+        let mut selection = Self {
+            mesh,
+            axis: Axis { start: (mesh.now / BUCKET * BUCKET).saturating_sub(points * step), step, points },
+            services: Vec::new(),
+            calls: Vec::new(),
+            members: Vec::new(),
+            matches: 0,
+            namespaces: Vec::new(),
+            max_endpoints: MAX_LISTED_ENDPOINTS,
+        };
+        let in_range = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now);
+        let mut calls: Vec<_> = in_range.collect();
+        calls.sort_by_cached_key(|(_, call)| Reverse(urgency(&call.traffic)));
+        let calls: Vec<&Pair> = calls.into_iter().map(|(pair, _)| pair).collect();
+        let text = query.q.trim().to_lowercase();
+        match query.view {
+            View::Summary => {}
+            View::Map => selection.select_map(calls, &text),
+            View::Services => {
+                let matching = mesh.catalog.services.keys().filter(|name| name.contains(&text));
+                selection.set_services(matching.map(|name| &**name).collect(), MAX_SERVICE_ROWS);
+            }
+            View::Service => {
+                let rows = |end: fn(&Pair) -> &str| {
+                    calls.iter().copied().filter(|pair| end(pair) == text).take(MAX_CALL_ROWS).collect::<Vec<_>>()
+                };
+                selection.calls = rows(|pair| &pair.destination);
+                selection.calls.extend(rows(|pair| &pair.source).into_iter().filter(|pair| pair.destination != text));
+                selection.services.extend(mesh.catalog.services.get_key_value(&text).map(|(name, _)| &**name));
+                selection.max_endpoints = MAX_ENDPOINTS;
+            }
+            View::Members => selection.select_members(&text),
+            View::Policy => {
+                let refused = mesh.calls.iter().filter(|(_, call)| call.traffic.refused.is_some());
+                selection.calls = refused.map(|(pair, _)| pair).take(MAX_CALL_ROWS).collect();
+            }
+        }
+        selection
+    }
+
+    /// The queries for the charts, each with the nodes that have data for it. All views share the first.
+    pub fn series_queries(&self) -> [(SeriesQuery, BTreeSet<&'m str>); 2] {
+        let Axis { start, step, points } = self.axis;
+        let query = |mut pairs: Vec<Pair>| {
+            pairs.sort();
+            SeriesQuery { start, step, points, pairs }
+        };
+        let callers = self.mesh.calls.values().flat_map(|call| &call.callers).map(|node| &**node).collect();
+        let of_services = self.services.iter().flat_map(|service| self.mesh.calls_to(service).map(|(_, call)| call));
+        let calls = of_services.chain(self.calls.iter().map(|pair| &self.mesh.calls[*pair]));
+        let nodes = calls.flat_map(|call| {
+            let servers = call.servers.iter().filter(|_| self.mesh.is_partial);
+            call.callers.iter().chain(servers).map(|node| &**node)
+        });
+        let services = self.services.iter().map(|service| Pair::new(ALL, service));
+        let pairs = services.chain(self.calls.iter().map(|pair| (*pair).clone())).collect();
+        [(query(vec![Pair::new(ALL, ALL)]), callers), (query(pairs), nodes.collect())]
+    }
+
+    /// The page, with the responses to [`Self::series_queries`].
+    pub fn page<'r>(self, responses: impl IntoIterator<Item = &'r Response>) -> Page {
+        let mesh = self.mesh;
+        let mut sums: BTreeMap<&RouteId, Vec<Counts>> = BTreeMap::new();
+        let empty = || (0..self.axis.points).map(|_| Counts::default()).collect::<Vec<_>>();
+        let asked: BTreeSet<Pair> = self.series_queries().into_iter().flat_map(|(query, _)| query.pairs).collect();
+        let all = responses.into_iter().flat_map(|response| &response.report.series);
+        for series in all.filter(|series| asked.contains(&series.id.pair)) {
+            let sum = sums.entry(&series.id).or_insert_with(empty);
+            for (point, counts) in periods::decode(&series.points, 0) {
+                if let Some(sum) = usize::try_from(point).ok().and_then(|point| sum.get_mut(point)) {
+                    sum.add(&counts);
+                }
+            }
+        }
+        let mut series = |pair: Pair| {
+            let mut take = |inbound| sums.remove(&RouteId { pair: pair.clone(), inbound });
+            let mut points = take(false).unwrap_or_else(empty);
+            for (sent, received) in points.iter_mut().zip(take(true).filter(|_| mesh.is_partial).unwrap_or_default()) {
+                *sent = count_once(sent, &received);
+            }
+            Chart::new(&points, self.axis.step)
+        };
+        let diagnosis = Diagnosis::new(mesh);
+        let mut total = Traffic::default();
+        mesh.traffic.values().for_each(|traffic| total.window.add(&traffic.window));
+        let call = |pair: &&Pair| {
+            let call = &mesh.calls[*pair];
+            let refusals = call.traffic.refused.map(|run| Refusals { count: run.calls, since: run.first });
+            PageCall { stats: mesh.call_stats(pair, call), refusals, series: series((*pair).clone()) }
+        };
+        let calls = self.calls.iter().map(call).collect();
+        let services = self.services.iter().map(|name| self.service(&diagnosis, name, series(Pair::new(ALL, name))));
+        let services = services.collect();
+        let is_marked = |kind: &str| kind != EventKind::Breaker.as_str();
+        let events = mesh.events.iter().rev().filter(|event| is_marked(&event.kind)).take(MAX_EVENTS);
+        Page {
+            mesh: Summary {
+                name: mesh.catalog.mesh.clone(),
+                node: mesh.catalog.node.clone(),
+                version: env!("CARGO_PKG_VERSION"),
+                now: mesh.now,
+                seconds: mesh.seconds,
+                members: mesh.catalog.members.values().filter(|member| member.state != "left").count(),
+                missing: mesh.missing.clone(),
+                services: mesh.catalog.services.len(),
+                calls: mesh.calls.len(),
+                failing_calls: mesh.calls.values().filter(|call| severity(&call.traffic) > Severity::Ok).count(),
+                problems: mesh.problems.len(),
+                namespace: common_namespace(mesh),
+            },
+            axis: self.axis,
+            problems: mesh.problems.iter().take(MAX_PROBLEMS).cloned().collect(),
+            events: events.map(EventReport::from).collect(),
+            total: Total { stats: total.stats(mesh.seconds), series: series(Pair::new(ALL, ALL)) },
+            services,
+            calls,
+            members: self.members(),
+            matches: self.matches,
+            namespaces: self.namespaces,
+        }
+    }
+
+    /// `text` is part of a name, `failing`, `host:NAME`, or `.NAMESPACE`. All but the last include direct neighbours.
+    fn select_map(&mut self, mut calls: Vec<&'m Pair>, text: &str) {
+        let (mesh, services) = (self.mesh, &self.mesh.catalog.services);
+        let ends = |calls: &[&'m Pair]| -> BTreeSet<&'m str> {
+            calls.iter().flat_map(|pair| [&*pair.source, &*pair.destination]).collect()
+        };
+        let is_hit = |name: &str| match (text.strip_prefix("host:"), text.strip_prefix('.')) {
+            _ if text == "failing" => mesh.problems.iter().any(|one| one.headline().is_some() && one.subject == name),
+            (Some(node), _) => services.get(name).is_some_and(|service| service.endpoints.contains_key(node)),
+            (_, Some(wanted)) => namespace(name) == wanted,
+            _ => name.contains(text),
+        };
+        let mut names: BTreeSet<&str> = ends(&calls).into_iter().chain(services.keys().map(|name| &**name)).collect();
+        names.retain(|name| is_hit(name));
+        calls.retain(|pair| match (names.contains(&*pair.source), names.contains(&*pair.destination)) {
+            (_, called) if text == "failing" => called || severity(&mesh.calls[*pair].traffic) > Severity::Ok,
+            (caller, called) if text.starts_with('.') => caller && called,
+            (caller, called) => caller || called,
+        });
+        names.extend(ends(&calls));
+        // Services without traffic give way to those with some.
+        if names.len() > MAX_DRAWN && !calls.is_empty() && ends(&calls).len() <= MAX_DRAWN {
+            names = ends(&calls);
+        }
+        let is_drawn = names.len() <= MAX_DRAWN;
+        calls.truncate(if is_drawn { MAX_DRAWN_CALLS } else { MAX_CALL_ROWS });
+        self.calls = calls;
+        if is_drawn {
+            self.set_services(names.iter().copied().filter(|name| services.contains_key(*name)).collect(), MAX_DRAWN);
+        } else {
+            self.namespaces = self.namespaces_of(&names);
+        }
+        self.matches = names.len();
+    }
+
+    fn namespaces_of(&self, names: &BTreeSet<&str>) -> Vec<Namespace> {
+        let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        for name in names.iter().filter(|name| self.mesh.catalog.services.contains_key(**name)) {
+            let (services, failing) = counts.entry(namespace(name)).or_default();
+            *services += 1;
+            *failing += usize::from(self.mesh.traffic.get(*name).is_some_and(|one| severity(one) > Severity::Ok));
+        }
+        let listed = |(name, (services, failing)): (&str, _)| Namespace { name: name.to_owned(), services, failing };
+        let mut namespaces: Vec<_> = counts.into_iter().map(listed).collect();
+        namespaces.sort_by_key(|one| Reverse((one.failing, one.services)));
+        namespaces.truncate(MAX_NAMESPACES);
+        namespaces
+    }
+
+    /// Services with a problem come first, in the order of the problems.
+    fn set_services(&mut self, mut names: Vec<&'m str>, limit: usize) {
+        let problems = self.mesh.problems.iter().enumerate().rev().filter(|(_, one)| one.severity > Severity::Ok);
+        let ranks: BTreeMap<&str, usize> =
+            problems.filter_map(|(rank, one)| Some((one.service.as_deref()?, rank))).collect();
+        let key = |name: &&str| {
+            (ranks.get(name).copied().unwrap_or(usize::MAX), Reverse(self.mesh.traffic.get(*name).map(urgency)))
+        };
+        names.sort_by_cached_key(key);
+        self.matches = names.len();
+        names.truncate(limit);
+        self.services = names;
+    }
+
+    fn select_members(&mut self, text: &str) {
+        let members = &self.mesh.catalog.members;
+        let is_hit = |name: &str, member: &Member| {
+            let is_property =
+                [&member.zone, &member.version, &member.state].iter().any(|one| one.to_lowercase() == text);
+            if members.contains_key(text) { name == text } else { name.contains(text) || is_property }
+        };
+        let mut found: Vec<_> = members.iter().filter(|(name, member)| is_hit(name, member)).collect();
+        self.matches = found.len();
+        let is_fine =
+            |name: &str, member: &Member| member.state == "left" || self.member_reason(name, member).is_empty();
+        found.sort_by_key(|(name, member)| (&member.zone, is_fine(name, member)));
+        let mut shown: BTreeMap<&str, usize> = BTreeMap::new();
+        found.retain(|(name, member)| {
+            let count = shown.entry(&member.zone).or_default();
+            *count += usize::from(is_fine(name, member));
+            self.matches <= MAX_MEMBERS || *count <= MEMBERS_PER_ZONE
+        });
+        self.members = found.into_iter().map(|(name, _)| &**name).collect();
+    }
+
+    /// Why a member needs attention; empty if it does not.
+    fn member_reason(&self, name: &str, member: &Member) -> String {
+        let missing = self.mesh.missing.binary_search_by(|missing| (*missing.node).cmp(name));
+        match (missing, self.mesh.nodes.get(name)) {
+            _ if member.certificate > 0 && member.certificate <= self.mesh.now => {
+                "its certificate has expired".to_owned()
+            }
+            _ if member.is_down() => "it responds to no probe".to_owned(),
+            _ if member.flapping => "it fails and returns again and again".to_owned(),
+            (Ok(at), _) => self.mesh.missing[at].reason.clone(),
+            (_, state) => state.map(|state| state.certificate_problem.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn members(&self) -> Vec<PageMember> {
+        let mut offered: BTreeMap<&str, Vec<String>> = self.members.iter().map(|name| (*name, Vec::new())).collect();
+        for (name, service) in self.mesh.catalog.services.iter().filter(|_| !self.members.is_empty()) {
+            for node in service.endpoints.keys() {
+                if let Some(services) = offered.get_mut(&**node).filter(|one| one.len() < MAX_SERVICES_PER_MEMBER) {
+                    services.push(name.clone());
+                }
+            }
+        }
+        let member = |name: &&'m str| {
+            let member = self.mesh.catalog.members[*name].clone();
+            PageMember {
+                name: (*name).to_owned(),
+                reason: self.member_reason(name, &member),
+                response: self.mesh.nodes.get(*name).map(|state| state.elapsed.as_secs_f64()),
+                services: offered.remove(name).unwrap_or_default(),
+                member,
+            }
+        };
+        self.members.iter().map(member).collect()
+    }
+
+    fn service(&self, diagnosis: &Diagnosis<'_>, name: &str, series: Chart) -> PageService {
+        let (mesh, service) = (self.mesh, &self.mesh.catalog.services[name]);
+        let endpoint = |(node, endpoint): (&String, &Endpoint)| {
+            let fault = diagnosis.of_endpoint(name, node, *endpoint);
+            let (state, reason) = match (&fault, endpoint) {
+                (Some(fault), _) if fault.kind.is_loss() => ("down", fault.text.clone()),
+                (Some(fault), _) if fault.kind == Cause::Overload => ("limit", fault.text.clone()),
+                (Some(fault), _) => ("degraded", fault.text.clone()),
+                (None, Endpoint::Ready) => ("ready", String::new()),
+                (None, Endpoint::Unhealthy | Endpoint::Down) => ("down", "it is unhealthy".to_owned()),
+                (None, Endpoint::Draining) => ("degraded", "its host drains".to_owned()),
+                (None, Endpoint::Ejected) => ("degraded", "its circuit breaker is open".to_owned()),
+            };
+            let instance = mesh.program(name, node).map(|program| program.instance.clone()).unwrap_or_default();
+            let (address, in_flight, limit) = (instance.address, instance.in_flight, instance.limit);
+            PageEndpoint {
+                node: node.clone(),
+                address,
+                state,
+                since: fault.map(|fault| fault.at),
+                reason,
+                in_flight,
+                limit,
+            }
+        };
+        let mut endpoints: Vec<_> = service.endpoints.iter().map(endpoint).collect();
+        endpoints.sort_by_key(|endpoint| endpoint.state == "ready");
+        let (all, up) = (endpoints.len(), endpoints.iter().filter(|endpoint| endpoint.state != "down").count());
+        endpoints.truncate(self.max_endpoints);
+        PageService {
+            name: name.to_owned(),
+            protocol: service.protocol.clone(),
+            port: service.port,
+            endpoints,
+            all_endpoints: all,
+            usable_endpoints: up,
+            stats: mesh.traffic.get(name).map(|traffic| traffic.stats(mesh.seconds)).unwrap_or_default(),
+            series,
+        }
+    }
+}
+
+fn severity(traffic: &Traffic) -> Severity {
+    match traffic.window.failure_share() {
+        FAILING_SHARE.. => Severity::Failing,
+        _ if traffic.window.refused() > 0 => Severity::Refused,
+        DEGRADED_SHARE.. => Severity::Degraded,
+        _ => Severity::Ok,
+    }
+}
+
+fn urgency(traffic: &Traffic) -> (Severity, u64, u64) {
+    (severity(traffic), traffic.window.calls(), traffic.open)
+}
+
+fn namespace(service: &str) -> &str {
+    service.split_once('.').map_or("default", |(_, namespace)| namespace)
+}
+
+/// The namespace of all services, which the page need not repeat; empty if there are several.
+fn common_namespace(mesh: &Mesh) -> String {
+    let mut all = mesh.catalog.services.keys().map(|name| namespace(name));
+    let first = all.next().unwrap_or_default();
+    if all.all(|other| other == first) { first.to_owned() } else { String::new() }
+}
+
+/// The response of `GET /v1/mesh`. Times are Unix seconds, latencies seconds.
+#[derive(Debug, Serialize)]
+pub struct Page {
+    mesh: Summary,
+    axis: Axis,
+    problems: Vec<Problem>,
+    /// Newest first.
+    events: Vec<EventReport>,
+    total: Total,
+    services: Vec<PageService>,
+    calls: Vec<PageCall>,
+    members: Vec<PageMember>,
+    matches: usize,
+    /// Only if the map has too many services.
+    namespaces: Vec<Namespace>,
+}
+
+#[derive(Debug, Serialize)]
+struct Summary {
+    name: String,
+    node: String,
+    version: &'static str,
+    now: u64,
+    /// Length of the period of all figures.
+    seconds: u64,
+    members: usize,
+    missing: Vec<Missing>,
+    services: usize,
+    /// Pairs of services with traffic in the last hour.
+    calls: usize,
+    failing_calls: usize,
+    problems: usize,
+    namespace: String,
+}
+
+/// The time axis of all series: point `n` begins at `start + n * step`.
+#[derive(Debug, Clone, Copy, Serialize)]
+struct Axis {
+    start: u64,
+    step: u64,
+    points: u64,
+}
+
+/// Values for each point of the axis; rates per second.
+#[derive(Debug, Default, Serialize)]
+struct Chart {
+    rate: Vec<f32>,
+    failed: Vec<f32>,
+    refused: Vec<f32>,
+    retries: Vec<f32>,
+    bytes: Vec<f32>,
+    /// From the merged histogram of the [`MOMENT`] that ends with the point; 0 without requests.
+    p50: Vec<f32>,
+    p95: Vec<f32>,
+    p99: Vec<f32>,
+}
+
+impl Chart {
+    #[allow(clippy::cast_possible_truncation, reason = "charts need few digits")]
+    fn new(points: &[Counts], step: u64) -> Self {
+        let mut chart = Self::default();
+        let rate = |count: u64| count as f32 / step as f32;
+        for (index, counts) in points.iter().enumerate() {
+            chart.rate.push(rate(counts.calls()));
+            chart.failed.push(rate(counts.failures()));
+            chart.refused.push(rate(counts.refused()));
+            chart.retries.push(rate(counts.retries));
+            chart.bytes.push(rate(counts.bytes_in.saturating_add(counts.bytes_out)));
+            let mut moment = Counts::default();
+            points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize).for_each(|one| moment.add_latency(one));
+            for (q, values) in [(0.5, &mut chart.p50), (0.95, &mut chart.p95), (0.99, &mut chart.p99)] {
+                values.push(moment.quantile(q).unwrap_or_default().as_secs_f32());
+            }
+        }
+        chart
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Total {
+    #[serde(flatten)]
+    stats: TrafficStats,
+    series: Chart,
+}
+
+#[derive(Debug, Serialize)]
+struct PageCall {
+    #[serde(flatten)]
+    stats: CallStats,
+    /// The latest run of refusals.
+    refusals: Option<Refusals>,
+    series: Chart,
+}
+
+#[derive(Debug, Serialize)]
+struct Refusals {
+    count: u64,
+    since: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct PageService {
+    name: String,
+    protocol: String,
+    port: u16,
+    endpoints: Vec<PageEndpoint>,
+    all_endpoints: usize,
+    usable_endpoints: usize,
+    #[serde(flatten)]
+    stats: TrafficStats,
+    series: Chart,
+}
+
+#[derive(Debug, Serialize)]
+struct PageEndpoint {
+    node: String,
+    address: String,
+    /// `ready`, `degraded`, `limit` or `down`.
+    state: &'static str,
+    since: Option<u64>,
+    reason: String,
+    in_flight: u32,
+    limit: u32,
+}
+
+#[derive(Debug, Serialize)]
+struct PageMember {
+    name: String,
+    #[serde(flatten)]
+    member: Member,
+    reason: String,
+    /// Time until its response to the query.
+    response: Option<f64>,
+    /// Some of its services.
+    services: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Namespace {
+    name: String,
+    services: usize,
+    failing: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::ErrorCode;
+
+    use super::*;
+    use crate::testing::{Simulation, errors, requests};
+
+    fn page(simulation: &Simulation, view: View, q: &str) -> Page {
+        let mesh = simulation.merged();
+        let selection = Selection::new(&mesh, &PageQuery { view, q: q.to_owned(), range: 600 });
+        let responses = selection.series_queries().map(|(query, nodes)| {
+            simulation.ask(Some(query)).into_iter().filter(move |response| nodes.contains(&*response.node))
+        });
+        let responses: Vec<_> = responses.into_iter().flatten().collect();
+        selection.page(&responses)
+    }
+
+    fn names(page: &Page) -> Vec<&str> {
+        page.services.iter().map(|service| &*service.name).collect()
+    }
+
+    /// Ten namespaces of ten services on one node each; `s0` calls the others, and `s3.team7` fails.
+    fn teams() -> Simulation {
+        let services: Vec<Vec<String>> =
+            (0..10).map(|team| (0..10).map(|n| format!("s{n}.team{team}")).collect()).collect();
+        let names: Vec<Vec<&str>> = services.iter().map(|team| team.iter().map(|name| &**name).collect()).collect();
+        let nodes: Vec<String> = (0..10).map(|team| format!("n{team}")).collect();
+        let mut mesh =
+            Simulation::new(&nodes.iter().zip(&names).map(|(node, names)| (&**node, &**names)).collect::<Vec<_>>());
+        mesh.run(20, |mesh| {
+            for (node, names) in nodes.iter().zip(&names) {
+                names[1..].iter().for_each(|name| mesh.call(node, names[0], node, name, &requests(5, 3)));
+            }
+            mesh.call("n7", "s0.team7", "n7", "s3.team7", &errors(5, ErrorCode::Overloaded));
+        });
+        mesh
+    }
+
+    #[test]
+    fn large_map_offers_namespaces_and_is_drawn_after_a_filter() {
+        let mesh = teams();
+        let all = page(&mesh, View::Map, "");
+        assert_eq!((all.matches, all.services.len(), all.calls.len()), (100, 0, MAX_CALL_ROWS));
+        assert_eq!((&*all.namespaces[0].name, all.namespaces[0].failing), ("team7", 1));
+        assert_eq!(all.calls[0].stats.destination, "s3.team7");
+        assert_eq!(names(&page(&mesh, View::Map, "failing")), ["s3.team7", "s0.team7"]);
+        for filter in [".team2", "host:n2", "S0.team2"] {
+            assert_eq!(page(&mesh, View::Map, filter).services.len(), 10, "{filter}");
+        }
+    }
+
+    #[test]
+    fn series_end_with_the_last_whole_bucket() {
+        let page = page(&teams(), View::Service, "s3.team7");
+        assert_eq!(page.axis.start + page.axis.points * page.axis.step, page.mesh.now);
+        for chart in [&page.services[0].series, &page.calls[0].series] {
+            assert_eq!((&chart.rate[57..], &chart.failed[59..]), (&[0.0, 9.0, 10.0][..], &[5.0][..]));
+        }
+        assert_eq!(page.total.series.rate[59..], [455.0]);
+        assert_eq!(page.services[0].endpoints[0].state, "limit");
+    }
+
+    #[test]
+    fn chart_keeps_the_calls_of_a_host_that_is_down() {
+        let mut mesh = Simulation::new(&[("a", &["db"]), ("b", &["web"])]);
+        mesh.run(20, |mesh| mesh.call("b", "web", "a", "db", &requests(5, 3)));
+        mesh.set_down("b");
+        assert_eq!(page(&mesh, View::Service, "db").services[0].series.rate[59..], [5.0]);
+        let members = page(&mesh, View::Members, "").members;
+        assert_eq!((&*members[0].name, &members[0].services[..]), ("b", &["web".to_owned()][..]));
+    }
+}

@@ -1,0 +1,96 @@
+//! A compact list of counts by period, in memory and in messages.
+
+use prost::Message as _;
+
+use crate::Counts;
+
+/// Period number (32 bits) and length of the encoded counts (16 bits), little-endian.
+const HEAD_BYTES: usize = 6;
+
+/// Counts by period number. Empty periods take no space, a busy one about 80 bytes. A number may occur several times.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Periods(Vec<u8>);
+
+impl Periods {
+    pub(crate) fn push(&mut self, number: u64, counts: &Counts) {
+        let length = counts.encoded_len();
+        let (Ok(number), Ok(short)) = (u32::try_from(number), u16::try_from(length)) else { return };
+        // Doubling would waste up to half of the memory budget.
+        if self.0.capacity() - self.0.len() < HEAD_BYTES + length {
+            self.0.reserve_exact(HEAD_BYTES + length + self.0.len() / 16);
+        }
+        self.0.extend_from_slice(&number.to_le_bytes());
+        self.0.extend_from_slice(&short.to_le_bytes());
+        counts.encode(&mut self.0).expect("a vector grows");
+    }
+
+    /// The periods from `first` on.
+    pub(crate) fn from(&self, first: u64) -> impl Iterator<Item = (u64, Counts)> {
+        decode(&self.0, first)
+    }
+
+    /// Sum of the periods from `first` on.
+    pub(crate) fn sum(&self, first: u64) -> Counts {
+        let mut sum = Counts::default();
+        self.from(first).for_each(|(_, counts)| sum.add(&counts));
+        sum
+    }
+
+    /// Removes the periods before `first`.
+    pub(crate) fn expire(&mut self, first: u64) {
+        let old = entries(&self.0).take_while(|(number, _)| *number < first);
+        let bytes: usize = old.map(|(_, counts)| HEAD_BYTES + counts.len()).sum();
+        self.0.drain(..bytes);
+        if self.0.len() < self.0.capacity() / 2 {
+            self.0.shrink_to_fit();
+        }
+    }
+
+    pub(crate) const fn memory(&self) -> usize {
+        self.0.capacity()
+    }
+
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+}
+
+/// The periods from `first` on in the bytes of [`Periods`]. Malformed ones are left out.
+pub(crate) fn decode(bytes: &[u8], first: u64) -> impl Iterator<Item = (u64, Counts)> {
+    let wanted = entries(bytes).filter(move |(number, _)| *number >= first);
+    wanted.filter_map(|(number, counts)| Some((number, Counts::decode(counts).ok()?)))
+}
+
+fn entries(mut bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    std::iter::from_fn(move || {
+        let (&[a, b, c, d, low, high], rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+        let (counts, rest) = rest.split_at_checked(u16::from_le_bytes([low, high]).into())?;
+        bytes = rest;
+        Some((u32::from_le_bytes([a, b, c, d]).into(), counts))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::requests;
+
+    #[test]
+    fn expired_periods_free_their_memory() {
+        let mut periods = Periods::default();
+        (1..=100).for_each(|number| periods.push(number, &requests(number, 5)));
+        assert_eq!(periods.sum(99).requests, 199);
+        periods.expire(100);
+        assert_eq!(periods.from(0).collect::<Vec<_>>(), [(100, requests(100, 5))]);
+        periods.expire(101);
+        assert_eq!(periods.memory(), 0);
+    }
+
+    #[test]
+    fn truncated_list_keeps_its_whole_periods() {
+        let mut periods = Periods::default();
+        (1..=2).for_each(|number| periods.push(number, &requests(1, 5)));
+        let bytes = periods.into_bytes();
+        assert_eq!(decode(&bytes[..bytes.len() - 1], 0).count(), 1);
+    }
+}

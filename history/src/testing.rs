@@ -1,0 +1,147 @@
+//! A mesh on virtual time for tests: real histories, fed with invented traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use prost::Message as _;
+use starling_proto::{ErrorCode, Protocol};
+
+use crate::latency_histogram::bucket;
+use crate::mesh::{Catalog, Endpoint, Member, Mesh, Missing, Response};
+use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
+use crate::{Counts, History, Sample};
+
+/// A multiple of 10.
+pub(crate) const START: u64 = 1_800_000_000;
+
+pub(crate) fn requests(count: u64, millis: u64) -> Counts {
+    let latency = Counts::pairs([(bucket(millis * 1_000_000) as u64, count)]);
+    Counts { requests: count, latency, ..Counts::default() }
+}
+
+/// Requests that the mesh failed or refused at once.
+pub(crate) fn errors(count: u64, code: ErrorCode) -> Counts {
+    let errors = Counts::pairs([(code.number().into(), count)]);
+    Counts { failed: if code.status() >= 500 { count } else { 0 }, errors, ..requests(count, 1) }
+}
+
+pub(crate) fn outbound(source: &str, destination: &str) -> RouteId {
+    RouteId { pair: Pair::new(source, destination), inbound: false }
+}
+
+pub(crate) const fn sample(id: &RouteId, counts: Counts) -> Sample<'_> {
+    Sample { id, protocol: Protocol::Http, counts, streams: 0, open: 0, waiting: 0 }
+}
+
+/// The first node asks.
+pub(crate) struct Simulation {
+    pub(crate) now: u64,
+    pub(crate) catalog: Catalog,
+    pub(crate) histories: BTreeMap<String, History>,
+    /// Nodes that do not respond to queries.
+    pub(crate) silent: BTreeSet<String>,
+    /// Counts and waiting requests of the current second.
+    pending: BTreeMap<String, BTreeMap<RouteId, (Counts, u64)>>,
+}
+
+impl Simulation {
+    pub(crate) fn new(nodes: &[(&str, &[&str])]) -> Self {
+        let mut catalog =
+            Catalog { mesh: "shop.example".to_owned(), node: nodes[0].0.to_owned(), ..Catalog::default() };
+        let mut histories = BTreeMap::new();
+        for (node, services) in nodes {
+            let member = Member { state: "alive".to_owned(), certificate: START + 1_000_000, ..Member::default() };
+            catalog.members.insert((*node).to_owned(), member);
+            histories.insert((*node).to_owned(), History::new(START, 32 << 20));
+            for service in *services {
+                let endpoints = &mut catalog.services.entry((*service).to_owned()).or_default().endpoints;
+                endpoints.insert((*node).to_owned(), Endpoint::Ready);
+            }
+        }
+        Self { now: START, catalog, histories, silent: BTreeSet::new(), pending: BTreeMap::new() }
+    }
+
+    /// Runs for some seconds, with the traffic that `each_second` adds.
+    pub(crate) fn run(&mut self, seconds: u64, mut each_second: impl FnMut(&mut Self)) {
+        for _ in 0..seconds {
+            self.now += 1;
+            each_second(self);
+            for (node, history) in &mut self.histories {
+                let pending = self.pending.remove(node).unwrap_or_default();
+                let samples = pending.iter().map(|(id, (counts, waiting))| Sample {
+                    open: *waiting,
+                    waiting: *waiting,
+                    ..sample(id, counts.clone())
+                });
+                history.tick(self.now, samples);
+            }
+        }
+    }
+
+    pub(crate) fn call(&mut self, from: &str, source: &str, to: &str, destination: &str, counts: &Counts) {
+        self.sent(from, source, destination, counts.clone());
+        self.received(to, source, destination, counts.clone());
+    }
+
+    #[allow(clippy::needless_pass_by_value)]
+    pub(crate) fn sent(&mut self, node: &str, source: &str, destination: &str, counts: Counts) {
+        self.route(node, source, destination, false).0.add(&counts);
+    }
+
+    #[allow(clippy::needless_pass_by_value)]
+    pub(crate) fn received(&mut self, node: &str, source: &str, destination: &str, counts: Counts) {
+        self.route(node, source, destination, true).0.add(&counts);
+    }
+
+    pub(crate) fn route(&mut self, node: &str, source: &str, destination: &str, inbound: bool) -> &mut (Counts, u64) {
+        let id = RouteId { inbound, ..outbound(source, destination) };
+        self.pending.entry(node.to_owned()).or_default().entry(id).or_default()
+    }
+
+    pub(crate) fn event(&mut self, recorder: &str, kind: EventKind, node: &str, services: &str) {
+        let event = Event::new(self.now * 1_000, kind, node, services, kind.to_string());
+        self.histories.get_mut(recorder).unwrap().add_event(event);
+    }
+
+    pub(crate) fn set_endpoint(&mut self, service: &str, node: &str, state: Endpoint) {
+        self.catalog.services.get_mut(service).unwrap().endpoints.insert(node.to_owned(), state);
+    }
+
+    /// Gossip declares the node down, and the catalog loses its endpoints.
+    pub(crate) fn set_down(&mut self, node: &str) {
+        let services = self.catalog.services.iter_mut();
+        let lost: Vec<_> =
+            services.filter_map(|(name, one)| one.endpoints.remove(node).map(|_| name.clone())).collect();
+        self.event(&self.catalog.node.clone(), EventKind::MemberDown, node, &lost.join(" "));
+        let member = self.catalog.members.get_mut(node).unwrap();
+        (member.state, member.since) = ("down".to_owned(), self.now);
+        self.silent.insert(node.to_owned());
+    }
+
+    pub(crate) fn set_alive(&mut self, node: &str, services: &[&str]) {
+        "alive".clone_into(&mut self.catalog.members.get_mut(node).unwrap().state);
+        self.silent.remove(node);
+        for service in services {
+            self.set_endpoint(service, node, Endpoint::Ready);
+        }
+    }
+
+    pub(crate) fn merged(&self) -> Mesh {
+        let missing = self.silent.iter().map(|node| Missing { node: node.clone(), reason: "silent".to_owned() });
+        Mesh::new(self.catalog.clone(), self.now, 30, self.ask(None), missing.collect())
+    }
+
+    pub(crate) fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
+        let query = Query { now: self.now, window: 30, series };
+        let responding = self.histories.iter().filter(|(node, _)| !self.silent.contains(*node));
+        let respond = |(node, history): (&String, &History)| {
+            let mut report = history.report(&query, *node == self.catalog.node);
+            let offered = self.catalog.services.iter().filter(|(_, service)| service.endpoints.contains_key(node));
+            let instance = |service: &String| Instance { service: service.clone(), limit: 24, ..Instance::default() };
+            report.instances = offered.map(|(service, _)| instance(service)).collect();
+            let report = Report::parse(report.encode_to_vec().into()).unwrap();
+            Response { node: node.clone(), report, elapsed: Duration::from_millis(1) }
+        };
+        responding.map(respond).collect()
+    }
+}
