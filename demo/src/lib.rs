@@ -46,11 +46,11 @@ pub async fn run<T>(phase: Duration, stop: impl Future<Output = T>) -> anyhow::R
     println!("  a: web     b: orders, stock     c: orders, stock");
     println!("  a request goes  web -> orders -> stock,  each step through the mesh over mutual TLS\n");
     let mesh = Mesh::temporary(std::env::current_exe().context("cannot find this program")?, "demo")?;
-    let mut hosts = create_hosts(&mesh)?;
+    let (mut hosts, dashboard) = create_hosts(&mesh)?;
     let outcome = tokio::select! {
         biased;
         stopped = stop => Ok(Some(stopped)),
-        outcome = run_phases(&mut hosts, phase) => outcome.map(|()| None),
+        outcome = run_phases(&mut hosts, dashboard, phase) => outcome.map(|()| None),
     };
     for Host { node, agent, .. } in hosts {
         if let (Err(_), Some(agent)) = (&outcome, agent) {
@@ -74,15 +74,20 @@ struct Instance {
     process: Option<Process>,
 }
 
-fn create_hosts(mesh: &Mesh) -> anyhow::Result<[Host; 3]> {
+/// Also returns the address at which host a serves the dashboard.
+fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
     // No default ports: another program, such as Docker or Serf, may listen on them on all addresses.
     let ips = [loopback_address()?, loopback_address()?, loopback_address()?];
     let seeds = ips.into_iter().map(free_address).collect::<Result<Vec<_>, _>>()?;
+    let dashboard = free_address(ips[0])?;
     let create = |number: usize| {
         let ((name, calls), ip) = (HOSTS[number], ips[number]);
         let mut config = NodeConfig::new(name, &mesh.path(name), ip, &seeds);
         config.share_host().set("node.shards", 1).set("mesh.quic_port", i64::from(seeds[number].port()));
         config.set("mesh.gossip_port", i64::from(free_address(ip)?.port()));
+        if number == 0 {
+            config.set("admin.listen", dashboard.to_string());
+        }
         let mut instances = Vec::new();
         for (service, next) in calls {
             let (address, listener) = (free_address(ip)?, free_address(ip)?);
@@ -96,7 +101,7 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<[Host; 3]> {
         }
         anyhow::Ok(Host { node: mesh.add(&config)?, agent: None, instances })
     };
-    Ok([create(0)?, create(1)?, create(2)?])
+    Ok(([create(0)?, create(1)?, create(2)?], dashboard))
 }
 
 impl Host {
@@ -135,7 +140,7 @@ impl Host {
     }
 }
 
-async fn run_phases(hosts: &mut [Host; 3], phase: Duration) -> anyhow::Result<()> {
+async fn run_phases(hosts: &mut [Host; 3], dashboard: SocketAddr, phase: Duration) -> anyhow::Result<()> {
     hosts.iter_mut().try_for_each(Host::start)?;
     let start = Instant::now();
     for host in &*hosts {
@@ -149,6 +154,7 @@ async fn run_phases(hosts: &mut [Host; 3], phase: Duration) -> anyhow::Result<()
         "every node knows the other two and all services ({} ms after the start)",
         start.elapsed().as_millis()
     ));
+    step(&format!("the dashboard is at http://{dashboard}/ while the demo runs"));
     let web = hosts[0].instances[0].address;
     wait_until("the first response arrives", async || {
         let probe = Load::start(web, 20);
@@ -196,6 +202,7 @@ impl Demo<'_> {
         ensure!(!has_served(&samples, "stock", "b", after), "a response names the killed stock on host b");
         ensure!(has_served(&samples, "stock", "c", after), "stock on host c did not take over");
         row.check_failover("its node responded \"not processed\", so the requests were retried at stock on host c")?;
+        self.print_headline("stock", "host b").await?;
         let recovery = self.restart(1, "stock on host b serves again").await?;
         step(&format!("stock on b was restarted, and serves again after {:.1} s", recovery.as_secs_f64()));
         Ok(row)
@@ -214,6 +221,7 @@ impl Demo<'_> {
         let (row, samples) = self.end_phase("node killed", start, self.phase.saturating_sub(down), Some(fault)).await?;
         ensure!(has_served(&samples, "stock", "b", fault), "host b did not take over");
         row.check_failover("requests in flight at c were retried at b; the load continued")?;
+        self.print_headline("", "host c does not respond").await?;
         Ok(row)
     }
 
@@ -226,6 +234,19 @@ impl Demo<'_> {
         let (row, _) = self.end_phase("node restarted", start, self.phase.saturating_sub(recovery), None).await?;
         check_failures("while host c restarted", row.stats.failed, 0)?;
         Ok(row)
+    }
+
+    /// Waits until the headline of the dashboard names a fault.
+    async fn print_headline(&self, service: &str, cause: &str) -> anyhow::Result<()> {
+        let read = |node: &Node| node.json(&["stat", "--mesh"])["headline"].as_str().unwrap_or_default().to_owned();
+        let mut headline = String::new();
+        wait_until("the dashboard names the fault", async || {
+            headline = self.hosts[0].query(read).await;
+            headline.starts_with(service) && headline.contains(cause)
+        })
+        .await?;
+        step(&format!("the dashboard says: {headline}"));
+        Ok(())
     }
 
     /// Starts the killed processes of a host. Returns the time until its `stock` serves a request.

@@ -185,6 +185,12 @@ impl Mesh {
             missing,
             problems: Vec::new(),
         };
+        // A suspect that misses the query as well counts as down: gossip waits long if most members are lost.
+        for Missing { node, .. } in &mesh.missing {
+            if let Some(member) = mesh.catalog.members.get_mut(node).filter(|member| member.state == "suspect") {
+                "down".clone_into(&mut member.state);
+            }
+        }
         let mut received: BTreeMap<Pair, Traffic> = BTreeMap::new();
         for response in responses {
             mesh.add_response(response, &mut received);

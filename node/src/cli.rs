@@ -7,6 +7,7 @@ mod args;
 mod ca;
 mod capture;
 mod configuration;
+mod dashboard;
 mod demo;
 mod documents;
 mod failure;
@@ -18,15 +19,19 @@ mod output;
 mod plan;
 mod policy;
 mod revoke;
+mod search;
 mod services;
 mod status;
 mod token;
+mod top;
+mod traffic;
 mod trial;
 mod yaml;
 
 use std::process::ExitCode;
 
-use clap::{Args, Command, CommandFactory, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use serde_json::json;
 use starling_host::memory::forbid_core_files;
@@ -34,7 +39,7 @@ use starling_host::memory::forbid_core_files;
 use agent::block_on;
 use args::Global;
 use failure::Failure;
-use output::{Format, print_document, write_stdout};
+use output::{Format, Graph, print_document, write_stdout};
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
@@ -123,8 +128,22 @@ enum Verb {
     Endpoints(services::EndpointsArguments),
     /// Show the routing settings of a service, where each comes from, and its endpoints
     Why(services::WhyArguments),
-    /// Show request rate, success rate and latency of the last minutes
+    /// Show request rate, success rate and latency of this node, or of the whole mesh
     Stat(services::StatArguments),
+    /// Show the calls of the whole mesh live, worst first
+    Top(top::Arguments),
+    /// Show who calls whom, with which identity, and whether encrypted
+    Edges(traffic::EdgesArguments),
+    /// List starts, stops, members that went down, policy changes and circuit breakers
+    Events(traffic::EventsArguments),
+    /// Show the requests to a service as they happen
+    Tap(search::TapArguments),
+    /// Search the log lines of programs, and their requests
+    Logs(search::LogsArguments),
+    /// Show one request through all services, or list slow or failed ones
+    Trace(search::TraceArguments),
+    /// Open the dashboard in a browser, with traces, logs and policies
+    Dashboard(dashboard::Arguments),
     /// Print a completion script for a shell
     Completion(CompletionArguments),
     /// Print the manual page
@@ -139,12 +158,23 @@ pub fn run() -> ExitCode {
     if let Err(error) = forbid_core_files() {
         eprintln!("warning: a core file of this process would contain its keys: {error}");
     }
-    let cli = Cli::parse();
-    match dispatch(cli) {
+    match dispatch(parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
+}
+
+/// Exits after a usage error. Only `edges` takes a graph format.
+fn parse() -> Cli {
+    let matches = Cli::command().get_matches();
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let format = matches.get_raw("output").and_then(|mut values| values.next()?.to_str());
+    cli.global.graph = format.and_then(|format| Graph::from_str(format, false).ok());
+    if cli.global.graph.is_some() && !matches!(cli.verb, Verb::Edges(_)) {
+        Cli::command().error(ErrorKind::InvalidValue, "only `starling edges` has the formats dot and mermaid").exit();
+    }
+    cli
 }
 
 fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
@@ -181,6 +211,13 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
         Verb::Why(arguments) => block_on(services::why(&global, &arguments)),
         Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
+        Verb::Top(arguments) => block_on(top::run(&global, &arguments)),
+        Verb::Edges(arguments) => block_on(traffic::edges(&global, &arguments)),
+        Verb::Events(arguments) => block_on(traffic::events(&global, &arguments)),
+        Verb::Tap(arguments) => block_on(search::tap(&global, arguments)),
+        Verb::Logs(arguments) => block_on(search::logs(&global, arguments)),
+        Verb::Trace(arguments) => block_on(search::trace(&global, arguments)),
+        Verb::Dashboard(arguments) => block_on(dashboard::run(&global, &arguments)),
         Verb::Completion(arguments) => completion(&arguments, Cli::command()),
         Verb::Man => man(Cli::command()),
         Verb::Version => version(global.output),

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
-use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
+use clap::{Args, ValueEnum};
 use starling_proto::ServiceName;
 use starling_transport::SigningKey;
 
-use super::output::Format;
+use super::failure::{Exit, Failure};
+use super::output::{Format, Graph};
 use crate::admin::{Client, SharedSigner};
 use crate::config::{self, Sources, default, suggest};
 
@@ -27,8 +28,11 @@ pub(super) struct Global {
     #[arg(long, global = true, env = "STARLING_REMOTE_KEY", value_name = "FILE", value_parser = private_key)]
     pub(super) remote_key: Option<PrivateKey>,
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
+    #[arg(short, long, global = true, value_parser = format(), default_value = "table")]
     pub(super) output: Format,
+    /// Set if `--output` names a graph format.
+    #[arg(skip)]
+    pub(super) graph: Option<Graph>,
     /// Maximum time to wait for the agent
     #[arg(long, global = true, value_parser = duration, default_value = "10s")]
     pub(super) timeout: Duration,
@@ -42,6 +46,21 @@ impl Global {
             _ => local,
         }
     }
+
+    /// For commands that ask the whole mesh.
+    pub(super) fn local_client(&self) -> Result<Client, Failure> {
+        match self.remote {
+            None => Ok(self.client()),
+            Some(_) => Err(Failure::new(Exit::Usage, "this command asks all members", "leave --remote out")),
+        }
+    }
+}
+
+/// Graph formats count as [`Format::Table`] here.
+fn format() -> impl TypedValueParser<Value = Format> {
+    let formats = Format::value_variants().iter().filter_map(Format::to_possible_value);
+    let all = formats.chain(Graph::value_variants().iter().filter_map(Graph::to_possible_value));
+    PossibleValuesParser::new(all).map(|name| Format::from_str(&name, false).unwrap_or(Format::Table))
 }
 
 /// Key of an administrator.

@@ -5,7 +5,7 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::agent::ShutdownSignals;
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use crate::config::{parse_duration, suggest};
 
 /// No faults, a killed backend, a killed host, and its restart.
@@ -43,12 +43,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let Some(name) = starling_demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else {
         return Ok(());
     };
-    let exit = match name {
-        "SIGINT" => Exit::Interrupted,
-        "SIGHUP" => Exit::HungUp,
-        _ => Exit::Terminated,
-    };
-    Err(Failure::new(exit, format!("ended by {name}: all processes of the demo were stopped"), ""))
+    Err(Failure::ended_by(name, ": all processes of the demo were stopped"))
 }
 
 /// A sample service of the demo. It runs as a separate process, so that it can be killed.

@@ -43,6 +43,16 @@ impl Failure {
         Self::new(Exit::Failed, error.to_string(), "")
     }
 
+    /// A signal has ended the command. `detail` follows its name.
+    pub(super) fn ended_by(signal: &str, detail: &str) -> Self {
+        let exit = match signal {
+            "SIGINT" => Exit::Interrupted,
+            "SIGHUP" => Exit::HungUp,
+            _ => Exit::Terminated,
+        };
+        Self::new(exit, format!("ended by {signal}{detail}"), "")
+    }
+
     pub(super) const fn exit(&self) -> Exit {
         self.exit
     }

@@ -27,12 +27,27 @@ pub(super) enum Format {
     Name,
 }
 
+/// Output format of `starling edges`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Graph {
+    /// A graph for Graphviz (edges)
+    Dot,
+    /// A graph for Mermaid (edges)
+    Mermaid,
+}
+
 /// One column of a table.
 pub(super) struct Column<T> {
     title: &'static str,
     /// Only with `-o wide`.
     wide: bool,
     cell: fn(&T) -> String,
+}
+
+impl<T> Column<T> {
+    fn text(&self, row: &T) -> String {
+        Some(sanitize(&(self.cell)(row))).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+    }
 }
 
 pub(super) const fn column<T>(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
@@ -84,6 +99,16 @@ impl<T: Serialize> Listing<T> {
         Ok(())
     }
 
+    /// The titles of the columns, without the wide ones.
+    pub(super) fn titles(&self) -> impl Iterator<Item = &'static str> {
+        self.columns.iter().filter(|column| !column.wide).map(|column| column.title)
+    }
+
+    /// The cells of a row below [`Self::titles`].
+    pub(super) fn cells(&self, row: &T) -> impl Iterator<Item = String> {
+        self.columns.iter().filter(|column| !column.wide).map(move |column| column.text(row))
+    }
+
     /// The rows as text, with or without their titles.
     pub(super) fn table(&self, format: Format, rows: &[T], titles: bool) -> String {
         self.continue_table(format, rows, titles, &mut Vec::new())
@@ -98,10 +123,7 @@ impl<T: Serialize> Listing<T> {
             table.set_header(columns().map(|column| column.title));
         }
         for row in rows {
-            table.add_row(columns().map(|column| match sanitize(&(column.cell)(row)) {
-                empty if empty.is_empty() => "-".to_owned(),
-                text => text,
-            }));
+            table.add_row(columns().map(|column| column.text(row)));
         }
         let now = table.column_max_content_widths();
         widths.resize(now.len(), 0);

@@ -312,7 +312,7 @@ pub(super) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(
 }
 
 /// The lines of both texts, with `-` for removed and `+` for added ones.
-fn changed_lines(before: &str, after: &str) -> String {
+pub(super) fn changed_lines(before: &str, after: &str) -> String {
     let mut text = String::new();
     for change in TextDiff::from_lines(before, after).iter_all_changes() {
         text.extend([&change.tag().to_string(), " ", change.value()]);

@@ -13,6 +13,7 @@ use super::output::{
     Format, Listing, column, filter_by_names, millis, percent, print_document, print_pairs, print_result, wide_column,
     write_stdout, yes_no,
 };
+use super::traffic;
 use super::trial::print_trials;
 use crate::admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport, SettingReport, WhyReport};
 use crate::config::default;
@@ -45,7 +46,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// Whether `name` is this service, with or without the DNS suffix.
-fn is_named(service: &impl ToString, name: &str) -> bool {
+pub(super) fn is_named(service: &impl ToString, name: &str) -> bool {
     let service = service.to_string();
     service == name || name.strip_suffix(".mesh").is_some_and(|name| service == name)
 }
@@ -182,6 +183,12 @@ pub(super) struct StatArguments {
     /// Show only requests to or from these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    /// Ask all members, and show each pair of services once
+    #[arg(long)]
+    mesh: bool,
+    /// Length of the period of --mesh, up to 1h [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = traffic::since, requires = "mesh")]
+    since: Option<u64>,
 }
 
 const STATS: Listing<RouteStatReport> = Listing {
@@ -211,6 +218,9 @@ fn src(route: &RouteStatReport) -> &str {
 }
 
 pub(super) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(), Failure> {
+    if arguments.mesh {
+        return traffic::stat(global, &arguments.services, arguments.since).await;
+    }
     let routes = global.client().routes().await?;
     let of = |route: &RouteStatReport, name: &str| is_named(&route.src, name) || is_named(&route.dst, name);
     STATS.print(global.output, &filter_by_names(routes, &arguments.services, "requests to or from", of)?)
