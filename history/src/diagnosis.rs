@@ -4,7 +4,7 @@
 //! Each service has at most one problem: its effect, with the fault that fits the errors. A service that fails because one
 //! that it calls fails ranks below that one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -140,11 +140,13 @@ pub(crate) struct Fault {
     pub(crate) text: String,
     to: String,
     dependency: Option<String>,
+    /// For a fault of a program: its host, and what it does.
+    program: Option<(String, String)>,
 }
 
 impl Fault {
     const fn new(kind: Cause, at: u64, text: String, to: String) -> Self {
-        Self { kind, at, text, to, dependency: None }
+        Self { kind, at, text, to, dependency: None, program: None }
     }
 
     fn step(&self) -> Step {
@@ -200,12 +202,9 @@ impl<'m> Diagnosis<'m> {
         }
         let program = self.mesh.program(service, node);
         let in_program = |kind, at, text: &str| {
-            Fault::new(
-                kind,
-                at,
-                format!("its program on host {node} {text}"),
-                format!("#/logs?service={service}&node={node}"),
-            )
+            let to = format!("#/logs?service={service}&node={node}");
+            let fault = Fault::new(kind, at, format!("its program on host {node} {text}"), to);
+            Fault { program: Some((node.to_owned(), text.to_owned())), ..fault }
         };
         if let Some(since) = program.and_then(|program| program.hangs_since) {
             return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
@@ -264,6 +263,7 @@ impl<'m> Diagnosis<'m> {
         let faults = service.endpoints.iter().filter_map(|(node, state)| self.of_endpoint(name, node, *state));
         let mut faults: Vec<Fault> = faults.collect();
         faults.sort_by_key(|fault| (fault.kind, fault.at));
+        name_all_hosts(name, &mut faults);
         let idle = Traffic::default();
         let traffic = self.mesh.traffic.get(name).unwrap_or(&idle);
         let (all, lost) = (service.endpoints.len(), faults.iter().filter(|fault| fault.kind.is_loss()).count());
@@ -285,7 +285,10 @@ impl<'m> Diagnosis<'m> {
                 let text = "the time passes between the hosts or in retries, not in its program".to_owned();
                 Fault::new(Cause::Mesh, since, text, format!("#/traces?q={name}"))
             };
-            let cause = self.dependency(name, since).or_else(|| faults.first().cloned()).unwrap_or_else(between);
+            let cause = self
+                .dependency(name, since)
+                .or_else(|| faults.iter().find(|fault| fault.kind != Cause::ProgramErrors).cloned())
+                .unwrap_or_else(between);
             (Severity::Degraded, format!("is slow (p95 {}, usually {})", latency(now), latency(usual)), since, cause)
         } else if let Some(fault) = faults.first() {
             let effect = match fault.kind {
@@ -411,6 +414,17 @@ impl<'m> Diagnosis<'m> {
             problem(node, &effect, Fault::new(kind, at, state.certificate_problem.clone(), member_link(node)))
         });
         down.chain(ending).collect()
+    }
+}
+
+/// Lets the first fault name all hosts whose programs do the same.
+fn name_all_hosts(service: &str, faults: &mut [Fault]) {
+    let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
+    let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
+    let nodes: BTreeSet<&str> = same.map(|(node, _)| &**node).collect();
+    if nodes.len() > 1 {
+        faults[0].text = format!("its program on {} {text}", hosts(nodes.into_iter()));
+        faults[0].to = format!("#/logs?service={service}");
     }
 }
 
@@ -674,6 +688,26 @@ mod tests {
         };
         let headline = "db has no endpoint left: its program on host d accepts requests but does not respond";
         check(shop(), fault, (Cause::ProgramHangs, headline), |_| ());
+    }
+
+    #[test]
+    fn requests_that_are_given_up_after_a_hang_are_no_slowness() {
+        let mut mesh = shop();
+        mesh.run(5, |mesh| {
+            healthy(mesh);
+            mesh.call("b", "orders", "d", "db", &Counts { cancelled: 20, ..requests(20, 10_000) });
+        });
+        assert_eq!(mesh.merged().problems, []);
+    }
+
+    #[test]
+    fn fault_of_several_programs_names_their_hosts() {
+        let mut mesh = shop();
+        for node in ["b", "c"] {
+            mesh.run(3, |mesh| mesh.call("a", "front", node, "orders", &requests(20, 400)));
+        }
+        mesh.run(1, |mesh| mesh.call("a", "front", "b", "orders", &requests(20, 400)));
+        assert_eq!(mesh.merged().problems[0].cause, "its program on hosts b, c responds slowly");
     }
 
     #[test]

@@ -383,15 +383,16 @@ struct RouteHistory {
 impl RouteHistory {
     fn add_second(&mut self, second: u64, Sample { protocol, mut counts, streams, open, waiting, .. }: Sample<'_>) {
         (self.protocol, self.open, self.waiting) = (Some(protocol), open, waiting);
-        if let Some(usual) = self.usual(0.95) {
-            counts.slow = counts.slower_than((usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN)).saturating_sub(streams);
-        }
+        let slow_after = self.usual(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN));
+        let late = slow_after.map_or(0, |slow_after| counts.slower_than(slow_after).saturating_sub(streams));
+        // Requests that were given up belong to a hang, which may be over by now.
+        counts.slow = late.saturating_sub(counts.cancelled);
         self.add_symptoms(second, &counts);
         let lost = counts.errors().fold(counts.cancelled, |sum, (_, count)| sum + count);
         if counts.requests > lost {
             (self.last_response, self.unanswered) = (second, Run::default());
-        } else if waiting + counts.slow > 0 {
-            self.unanswered.hit(second, counts.slow);
+        } else if waiting + late > 0 {
+            self.unanswered.hit(second, late);
         }
         if !counts.is_empty() {
             self.seconds.push(second, &counts);
