@@ -69,8 +69,8 @@ pub trait Source: Send + Sync {
     async fn logs(&self, query: LogsQuery) -> Found<LogLine>;
     /// Forwards an administrator's request to the member with this name or id.
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError>;
-    /// All metrics in the text format of Prometheus, version 0.0.4.
-    fn metrics(&self) -> String;
+    /// All metrics, in the text format of Prometheus or of `OpenMetrics`.
+    fn metrics(&self, is_open_metrics: bool) -> String;
     /// Checks host, node and mesh. Probes other nodes, which takes a few seconds.
     async fn check(&self) -> Vec<CheckReport>;
     /// Announces that a down member will not return. It then counts as left, or with `prune` is removed from the list.

@@ -136,8 +136,21 @@ async fn require_live(State(node): State<Node>, request: Request, next: Next) ->
     }
 }
 
-async fn metrics(State(node): State<Node>) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], node.metrics())
+async fn metrics(State(node): State<Node>, headers: HeaderMap) -> impl IntoResponse {
+    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let weight = |kind: &str| {
+        let ranges = accept.split(',').filter(|range| range.trim().starts_with(kind));
+        let weights =
+            ranges.map(|range| range.split(';').find_map(|part| part.trim().strip_prefix("q=")?.parse().ok()));
+        weights.map(|weight| weight.unwrap_or(1.0)).fold(0.0, f32::max)
+    };
+    let is_open_metrics = weight("application/openmetrics-text") > weight("text/plain");
+    let kind = if is_open_metrics {
+        "application/openmetrics-text; version=1.0.0; charset=utf-8"
+    } else {
+        "text/plain; version=0.0.4; charset=utf-8"
+    };
+    ([(header::CONTENT_TYPE, kind), (header::VARY, "accept")], node.metrics(is_open_metrics))
 }
 
 async fn live(State(node): State<Node>) -> Response {

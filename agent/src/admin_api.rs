@@ -28,7 +28,7 @@ use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
 use starling_routing::Cluster;
-use starling_telemetry::{RECENT_SECONDS, RecentCall, RouteStats, SpanExporter};
+use starling_telemetry::{Exporter, MetricsFormat, RECENT_SECONDS, RecentCall, RouteStats};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -294,7 +294,7 @@ impl Source for AdminApi {
         Ok(RemoteResponse::Nonce(RemoteNonce { nonce: BASE64_STANDARD.encode(&response.nonce), node: found.id }))
     }
 
-    fn metrics(&self) -> String {
+    fn metrics(&self, is_open_metrics: bool) -> String {
         let view = self.state.membership.view().load_full();
         self.state.proxy.telemetry.with(|| {
             for (state, count) in count_members(&view) {
@@ -313,7 +313,8 @@ impl Source for AdminApi {
             node_metrics::publish_documents(&self.state);
             self.state.recorder.publish_metrics();
         });
-        self.state.proxy.telemetry.render()
+        let format = if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus };
+        self.state.proxy.telemetry.render_as(format)
     }
 
     async fn check(&self) -> Vec<CheckReport> {
@@ -464,7 +465,7 @@ impl AdminThread {
     pub(crate) fn start(
         server: Server,
         source: Arc<dyn Source>,
-        exporter: Option<SpanExporter>,
+        exporter: Exporter,
         background: impl Future<Output = ()> + Send + 'static,
         stop: CancellationToken,
     ) -> io::Result<Self> {
@@ -472,9 +473,8 @@ impl AdminThread {
         let until = stop.clone();
         let serve = async move {
             let background = tokio::spawn(background);
-            if let Some(exporter) = exporter {
-                tokio::spawn(exporter.run());
-            }
+            let node = Arc::clone(&source);
+            tokio::spawn(exporter.run(move || node.metrics(true)));
             if let Err(error) = server.serve(source, until).await {
                 tracing::error!(%error, "the admin API has stopped");
             }

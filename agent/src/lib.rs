@@ -40,7 +40,7 @@ use starling_membership::{
 };
 use starling_proxy::ProxyState;
 use starling_proxy::shard::ShardError;
-use starling_telemetry::{SpanExporter, Telemetry, TelemetryError};
+use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use starling_transport::drain::{self, DrainSignal};
 use starling_transport::{Identity, IdentityFiles, IdentityStore, Tls};
 use tokio_util::sync::CancellationToken;
@@ -318,13 +318,17 @@ fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
     }
 }
 
-fn open_telemetry(loaded: &Loaded, clock: SteadyClock) -> Result<(Arc<Telemetry>, Option<SpanExporter>), StartError> {
+fn open_telemetry(loaded: &Loaded, clock: SteadyClock) -> Result<(Arc<Telemetry>, Exporter), StartError> {
     let Config { node, log, telemetry, .. } = &loaded.config;
-    let opened = Telemetry::try_new(&node.name, log.access.as_ref(), telemetry, clock.now_ms() / 1_000);
-    let (telemetry, exporter) = opened.map_err(|error| {
+    let opened = Telemetry::try_new(log.access.as_ref(), telemetry, clock.now_ms() / 1_000);
+    let opened = opened.and_then(|mut telemetry| Ok((telemetry.export(&loaded.otlp, &node.name)?, telemetry)));
+    let (exporter, telemetry) = opened.map_err(|error| {
         let (key, hint) = match &error {
             TelemetryError::AccessLog(_) => ("log.access", "choose a path that the agent may write to"),
-            TelemetryError::Collector(_) => ("telemetry.otlp", "write http://host:4318"),
+            TelemetryError::Collector(_) => (
+                "telemetry.otlp_ca",
+                "name a PEM file with the roots of the collector, here or in OTEL_EXPORTER_OTLP_CERTIFICATE",
+            ),
             TelemetryError::Metrics(_) => return StartError::System(error.to_string()),
         };
         listeners::problem(&loaded.key(key), error.to_string(), hint).into()

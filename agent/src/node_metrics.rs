@@ -282,7 +282,7 @@ mod tests {
         let now = Instant::now();
         let heartbeat = || Arc::new(Heartbeat::new(now));
         let watchdog = Watchdog::start(heartbeat(), heartbeat()).unwrap();
-        let (telemetry, _) = Telemetry::try_new("web-1", None, &starling_config::Telemetry::default(), 0).unwrap();
+        let telemetry = Telemetry::try_new(None, &starling_config::Telemetry::default(), 0).unwrap();
         telemetry.with(|| {
             describe();
             publish_gossip(&status);

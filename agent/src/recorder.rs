@@ -85,7 +85,7 @@ impl Recorder {
                 clock,
                 history: Store::open(&directory.join("counts"), history),
                 traces: Store::open(&directory.join("traces"), traces),
-                logs: Logs::new(&directory.join("logs"), logs, None),
+                logs: Logs::new(&directory.join("logs"), logs, telemetry.log_exporter()),
                 telemetry,
                 check_failures: Mutex::default(),
             };

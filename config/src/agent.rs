@@ -21,7 +21,7 @@ use super::read::{Invalid, OFF, Read, invalid, is_off, parse_duration, text, unk
 use super::schema::{Field, Type, keys};
 use super::section::Diagnostics;
 use super::suggest::did_you_mean;
-use super::{read, schema, suggest};
+use super::{otlp, read, schema, suggest};
 
 /// Maximum of `limits.header_fields`.
 pub const MAX_HEADER_FIELDS: usize = 256;
@@ -207,8 +207,22 @@ keys! {
     /// `[telemetry]`
     #[derive(Debug, Clone, PartialEq)]
     pub struct Telemetry {
-        /// OTLP collector over HTTP, such as `http://127.0.0.1:4318`, with or without `/v1/traces`.
-        otlp: Option<http::Uri> = Type::new("URL", read_url).optional("none").restart();
+        /// URL of an OTLP collector, such as `http://127.0.0.1:4318`, with or without `/v1/traces`. Without it, the [`OTEL_*` variables](../guides/prometheus-and-otlp.md#variables) apply.
+        otlp: Option<http::Uri> = Type::new("URL", otlp::url).optional("none").restart();
+        /// Transport to the collector.
+        otlp_protocol: otlp::OtlpProtocol = Type::new(schema::listed(otlp::PROTOCOLS.iter().map(|(word, _)| *word)), otlp::protocol).default("http/protobuf").restart();
+        /// Data that is exported: `"traces"`, `"metrics"`, `"logs"`. With `OTEL_*` variables, the default is all three.
+        otlp_signals: Option<Vec<otlp::Signal>> = schema::list("list of signals", otlp::signal).optional("`[\"traces\"]`").restart();
+        /// Headers of requests to the collector, such as `"authorization=Bearer TOKEN"`.
+        otlp_headers: Vec<(http::HeaderName, http::HeaderValue)> = schema::list("list of `NAME=VALUE`", otlp::header).secret().or_empty().restart();
+        /// Attributes of the resource, such as `"deployment.environment.name=production"`.
+        otlp_attributes: Vec<(String, String)> = schema::list("list of `NAME=VALUE`", otlp::attribute).or_empty().restart();
+        /// PEM file with the roots for a collector with `https`.
+        otlp_ca: Option<PathBuf> = schema::path().optional("the roots of the system").restart();
+        /// Maximum time for one request to the collector.
+        otlp_timeout: Duration = schema::duration().default("5s").restart();
+        /// Interval at which metrics are exported.
+        otlp_interval: Duration = schema::duration().default("60s").restart();
         /// Share of requests that are traced if the client has made no sampling decision.
         sampling: f64 = Type::new("0.0 to 1.0", read::fraction).default(0.01).restart();
         /// Let other members read the counts, latencies and events of this node. Paths, traces and log lines always need an auditor's key.
@@ -222,7 +236,7 @@ keys! {
 
 impl Default for Telemetry {
     fn default() -> Self {
-        Self { otlp: None, sampling: 0.01, share: true, memory: 32 << 20, disk: 256 << 20 }
+        super::section::defaults().expect("every key of [telemetry] has a default")
     }
 }
 
@@ -559,20 +573,6 @@ fn read_access_log(raw: &Raw) -> Read<Option<AccessLog>> {
         },
     };
     Err(invalid(format!("'{text}' is not a file"), format!("did you mean \"{meant}\"? {HINT}")))
-}
-
-fn read_url(raw: &Raw) -> Read<http::Uri> {
-    const HINT: &str = "write the collector's address, such as \"http://127.0.0.1:4318\"";
-    if is_off(raw) {
-        return Err(invalid("is not a URL", "remove the key to send nothing"));
-    }
-    let text = text(raw)?;
-    let uri: http::Uri = text.parse().map_err(|_| invalid(format!("'{text}' is not a URL"), HINT))?;
-    match uri.scheme_str() {
-        Some("http") if uri.host().is_some() => Ok(uri),
-        Some("https") => Err(invalid(format!("'{text}': this version does not support https"), HINT)),
-        _ => Err(invalid(format!("'{text}' is not an http URL"), HINT)),
-    }
 }
 
 /// A listen address of the agent, or `"off"`.

@@ -24,9 +24,13 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
         let cause = format!("{} is mesh.quic_port, which other nodes need", config.mesh.quic_port);
         diagnostics.report(diagnostics.key("capture.shut").problem(cause, "write ports of programs only"));
     }
-    if config.telemetry.otlp.as_ref().and_then(http::Uri::port_u16) == Some(4317) {
+    if config.telemetry.otlp_protocol == crate::OtlpProtocol::Http
+        && config.telemetry.otlp.as_ref().and_then(http::Uri::port_u16) == Some(4317)
+    {
         let cause = "port 4317 is usually OTLP over gRPC, and this node sends OTLP over HTTP";
-        diagnostics.warn(diagnostics.key("telemetry.otlp").problem(cause, "did you mean port 4318?"));
+        diagnostics.warn(
+            diagnostics.key("telemetry.otlp").problem(cause, "did you mean port 4318, or otlp_protocol = \"grpc\"?"),
+        );
     }
     check_references(config, diagnostics);
     check_ports(config, diagnostics);

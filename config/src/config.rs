@@ -183,6 +183,13 @@ level = "debug"
 access = "access.log"
 [telemetry]
 otlp = "http://127.0.0.1:4318"
+otlp_protocol = "grpc"
+otlp_signals = ["traces", "logs"]
+otlp_headers = ["tenant=shop"]
+otlp_attributes = ["team=shop"]
+otlp_ca = "ca.pem"
+otlp_timeout = "1s"
+otlp_interval = "10s"
 sampling = 1
 share = false
 memory = "8MiB"

@@ -12,6 +12,7 @@ use starling_proto::{POD_SUFFIX, ServiceName, ServicePatterns};
 use super::agent::AccessLog;
 use super::config::{Config, SCHEMA};
 use super::host::Host;
+use super::otlp::Otlp;
 use super::problem::{ConfigError, Key, Location, Problem, SetValue};
 use super::section::{Diagnostics, Findings, Section};
 use super::service::User;
@@ -26,6 +27,8 @@ const JOIN_DIR: &str = "/etc/starling/identity";
 pub struct Loaded {
     /// The configuration.
     pub config: Config,
+    /// The export that follows from `[telemetry]` and the `OTEL_*` variables.
+    pub otlp: Otlp,
     /// The files that were read, in this order.
     pub files: Vec<PathBuf>,
     /// The values that are set and in effect.
@@ -53,9 +56,10 @@ pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
     problems.sort_by(|a, b| (&a.location, &a.key).cmp(&(&b.location, &b.key)));
     problems.dedup();
     ConfigError::check(read.unknown.into_iter().chain(problems).collect())?;
-    let warnings = read.warnings.into_iter().chain(warnings).collect();
+    let mut warnings = read.warnings.into_iter().chain(warnings).collect();
     let config = config.expect("a configuration without errors is complete");
-    Ok(Loaded { config, files: read.files, values, warnings, keys, fallback })
+    let otlp = Otlp::new(&config.telemetry, &sources.env, &mut warnings);
+    Ok(Loaded { config, otlp, files: read.files, values, warnings, keys, fallback })
 }
 
 impl Loaded {

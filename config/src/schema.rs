@@ -172,6 +172,11 @@ impl<T: 'static> Type<T> {
         Self { show: read::shown_path, ..Self::new(name, read) }
     }
 
+    /// The value is not shown.
+    pub(crate) fn secret(self) -> Self {
+        Self { show: |_| "***".into(), ..self }
+    }
+
     /// Must be set. `hint` is shown if the key is missing.
     pub(crate) fn required(self, hint: &'static str) -> Field<'static, T> {
         Field::new(self.name.clone(), "required", move |section, key| self.read(section, key, Some(hint)))

@@ -49,7 +49,7 @@ const IGNORED_SUFFIXES: &[&str] = &[
 pub struct Sources {
     /// The main file, [`default::FILE`] by default. `conf.d/*.toml` in the same directory follow in the order of their names.
     pub file: Option<PathBuf>,
-    /// Variables `STARLING_<SECTION>_<KEY>`, such as `STARLING_NODE_DATA_DIR`. Others are ignored.
+    /// Variables `STARLING_<SECTION>_<KEY>`, such as `STARLING_NODE_DATA_DIR`, and `OTEL_*`. Others are ignored.
     pub env: Vec<(String, String)>,
     /// `section.key=value`.
     pub set: Vec<String>,

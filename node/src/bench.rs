@@ -59,7 +59,7 @@ impl Metrics {
     /// If the recorder cannot be created.
     #[must_use]
     pub fn new() -> Self {
-        let made = Telemetry::try_new("bench", None, &config::Telemetry::default(), 0);
+        let made = Telemetry::try_new(None, &config::Telemetry::default(), 0);
         let record = RequestRecord {
             direction: Direction::Outbound,
             protocol: Protocol::Http,
@@ -80,7 +80,7 @@ impl Metrics {
             attempts: 1,
             trace: None,
         };
-        let metrics = Self { telemetry: made.expect("metrics").0, record };
+        let metrics = Self { telemetry: made.expect("metrics"), record };
         metrics.count();
         metrics
     }

@@ -1,6 +1,6 @@
-//! Metrics in the Prometheus text format: help texts, the series of routes, and those of the process.
+//! Metrics in the text formats of Prometheus and `OpenMetrics`: help texts, the series of routes, and those of the process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Write};
 use std::fs;
 use std::sync::Arc;
@@ -11,10 +11,24 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
 use starling_history::latency_histogram::{BOUNDS, Histogram, upper_edge};
 
-use super::route::{RequestCount, Route};
+use super::route::{Exemplar, RequestCount, Route};
 
 /// Time after which a time series without updates is omitted.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// Maximum number of series of a node. 1,000 routes have about 30,000, and 1,500 services 10,500.
+const MAX_SERIES: usize = 50_000;
+/// Upper bound of the series of one route.
+const MAX_ROUTE_SERIES: usize = 200;
+
+/// Text format of metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetricsFormat {
+    /// Version 0.0.4.
+    Prometheus,
+    /// Version 1.0.0, with exemplars.
+    OpenMetrics,
+}
 
 /// Help texts by metric name.
 const HELP: &[(&str, &str)] = &[
@@ -90,7 +104,11 @@ const HELP: &[(&str, &str)] = &[
     ("starling_local_connections", "Open connections of local programs, by shard."),
     ("starling_log_lines_dropped_total", "Log lines of programs that were lost or cut, by reason."),
     ("starling_log_lines_total", "Log lines of programs that were read."),
+    ("starling_log_records_dropped_total", "Log lines that the export over OTLP has lost, by reason."),
+    ("starling_log_records_exported_total", "Log lines that a collector took."),
     ("starling_members", "Members of the mesh by state."),
+    ("starling_metric_points_dropped_total", "Data points that the export over OTLP has lost, by reason."),
+    ("starling_metric_points_exported_total", "Data points that a collector took."),
     ("starling_passed_connections_total", "Captured connections to hosts outside the mesh, by result."),
     ("starling_quic_refused_total", "Handshakes of other nodes that were refused, by reason."),
     ("starling_ready", "1 while the node is ready, as /ready says."),
@@ -99,6 +117,7 @@ const HELP: &[(&str, &str)] = &[
     ("starling_requests_total", "Requests that were answered."),
     ("starling_retries_total", "Tries beyond the first."),
     ("starling_retry_budget_remaining", "Retries that the budget of a service allows now."),
+    ("starling_series_omitted", "Series that are left out, because the node has reached its limit."),
     ("starling_shard_tasks", "Tasks that a shard runs."),
     ("starling_spans_dropped_total", "Spans lost, by reason."),
     ("starling_spans_exported_total", "Spans that a collector took."),
@@ -148,12 +167,24 @@ impl Exposition {
     }
 
     /// Renders all metrics. `publish` runs first, with this node's recorder.
-    pub(crate) fn render(&self, routes: &[Arc<Route>], publish: impl FnOnce()) -> String {
+    pub(crate) fn render(&self, format: MetricsFormat, routes: &[Arc<Route>], publish: impl FnOnce()) -> String {
         self.with(publish);
         let mut text = self.handle.render();
-        write_routes(&mut text, routes);
         write_process(&mut text, self.started);
-        text
+        let mut families =
+            Families { format, by_name: BTreeMap::new(), room: MAX_SERIES - 1, omitted: 0, is_omitting: false };
+        // The gauges of each service of the mesh come last, so they are the first that do not fit.
+        let mut of_services = families.add_text(&text, |line| !line.contains("dst=\""));
+        for route in routes {
+            families.is_omitting = families.room < MAX_ROUTE_SERIES;
+            families.add_route(route);
+        }
+        families.is_omitting = false;
+        of_services.sort_unstable();
+        for (name, rest) in of_services {
+            families.sample(name, "gauge", format_args!("{rest}"));
+        }
+        families.finish()
     }
 }
 
@@ -162,25 +193,95 @@ fn seconds(micros: u32) -> f64 {
 }
 
 /// Samples by metric name and type: the text format requires those of one metric to stand together.
-#[derive(Default)]
-struct Families(BTreeMap<(&'static str, &'static str), String>);
+struct Families<'a> {
+    format: MetricsFormat,
+    by_name: BTreeMap<&'a str, Family<'a>>,
+    /// Number of series that still fit, and of those that did not.
+    room: usize,
+    omitted: usize,
+    /// A route is left out as a whole: a part of a histogram would be wrong.
+    is_omitting: bool,
+}
 
-impl Families {
+#[derive(Default)]
+struct Family<'a> {
+    help: Option<&'a str>,
+    kind: &'a str,
+    samples: String,
+}
+
+impl<'a> Families<'a> {
     fn counter(&mut self, name: &'static str, labels: impl Display, value: u64) {
         self.sample(name, "counter", format_args!("{{{labels}}} {value}"));
     }
 
     /// `rest` is the line after the name of the metric.
-    fn sample(&mut self, name: &'static str, kind: &'static str, rest: fmt::Arguments<'_>) {
+    fn sample(&mut self, name: &'a str, kind: &'a str, rest: fmt::Arguments<'_>) {
+        if self.is_omitting || self.room == 0 {
+            self.omitted += 1;
+            return;
+        }
+        self.room -= 1;
+        let family = self.by_name.entry(name).or_insert_with(|| Family { kind, ..Family::default() });
         // Writing to a string does not fail.
-        _ = writeln!(self.0.entry((name, kind)).or_default(), "{name}{rest}");
+        _ = writeln!(family.samples, "{name}{rest}");
+    }
+
+    /// Adds counters and gauges in the Prometheus format. Returns the samples that are not wanted yet, split after the name.
+    fn add_text(&mut self, text: &'a str, is_wanted: impl Fn(&str) -> bool) -> Vec<(&'a str, &'a str)> {
+        let mut others = Vec::new();
+        for line in text.lines() {
+            let after = |prefix| line.strip_prefix(prefix).and_then(|rest| rest.split_once(' '));
+            if let Some((name, help)) = after("# HELP ") {
+                self.by_name.entry(name).or_default().help = Some(help);
+            } else if let Some((name, kind)) = after("# TYPE ") {
+                self.by_name.entry(name).or_default().kind = kind;
+            } else if let Some((name, rest)) = line.find(['{', ' ']).map(|at| line.split_at(at)) {
+                if is_wanted(line) {
+                    self.sample(name, "gauge", format_args!("{rest}"));
+                } else {
+                    others.push((name, rest));
+                }
+            }
+        }
+        others
+    }
+
+    fn finish(mut self) -> String {
+        let (omitted, is_open_metrics) = (self.omitted, self.format == MetricsFormat::OpenMetrics);
+        self.room = 1;
+        self.sample("starling_series_omitted", "gauge", format_args!(" {omitted}"));
+        let mut text = String::new();
+        for (name, Family { help, kind, samples }) in self.by_name {
+            let help = help.or_else(|| HELP.iter().find(|(known, _)| *known == name).map(|(_, help)| *help));
+            // In OpenMetrics only the samples of a counter have the suffix.
+            let name = name.strip_suffix("_total").filter(|_| is_open_metrics && kind == "counter").unwrap_or(name);
+            if let Some(help) = help {
+                _ = writeln!(text, "# HELP {name} {help}");
+            }
+            _ = write!(text, "# TYPE {name} {kind}\n{samples}");
+        }
+        if is_open_metrics {
+            text.push_str("# EOF\n");
+        }
+        text
     }
 
     fn add_route(&mut self, route: &Route) {
         // Service names are DNS labels and need no escapes.
         let services = format!(r#"src="{}",dst="{}""#, route.key.src_label(), route.key.dst_label());
         let labels = format!(r#"direction="{}",{services}"#, route.key.direction.as_str());
-        for RequestCount { method, status_class, tls, count } in route.requests() {
+        let mut requests: Vec<_> = route.requests().collect();
+        // `rate` does not see the first value of a series, so the failures of a method start at 0.
+        for method in requests.iter().map(|counter| counter.method).collect::<BTreeSet<_>>() {
+            for tls in [false, true] {
+                let zero = RequestCount { method, status_class: "5xx", tls, count: 0 };
+                if !requests.iter().any(|counter| RequestCount { count: 0, ..*counter } == zero) {
+                    requests.push(zero);
+                }
+            }
+        }
+        for RequestCount { method, status_class, tls, count } in requests {
             let request = format_args!(r#"method="{method}",status_class="{status_class}",tls="{tls}""#);
             self.counter("starling_requests_total", format_args!(r#"{labels},route="default",{request}"#), count);
         }
@@ -192,7 +293,8 @@ impl Families {
         }
         if route.latency.sum_nanos() > 0 {
             self.counter("starling_retries_total", &labels, route.retries());
-            self.add_durations(&labels, &route.latency);
+            let exemplars = if self.format == MetricsFormat::OpenMetrics { route.exemplars() } else { BTreeMap::new() };
+            self.add_durations(&labels, &route.latency, &exemplars);
         }
         let tcp = route.tcp();
         if tcp.connections > 0 {
@@ -203,33 +305,28 @@ impl Families {
         }
     }
 
-    fn add_durations(&mut self, labels: &str, latency: &Histogram) {
+    fn add_durations(&mut self, labels: &str, latency: &Histogram, exemplars: &BTreeMap<usize, Exemplar>) {
+        let exemplar = |bucket: usize| exemplars.get(&bucket).map(exemplar_text).unwrap_or_default();
         let mut sample = |rest: fmt::Arguments<'_>| self.sample("starling_request_duration_seconds", "histogram", rest);
         let counts = latency.counts();
         let mut buckets = counts.iter().enumerate().peekable();
         let mut seen = 0;
-        for bound in BOUNDS {
+        for (bucket, bound) in BOUNDS.into_iter().enumerate() {
             while let Some((_, count)) = buckets.next_if(|(at, _)| upper_edge(*at) <= u64::from(bound) * 1_000) {
                 seen += count;
             }
-            sample(format_args!(r#"_bucket{{{labels},le="{}"}} {seen}"#, seconds(bound)));
+            sample(format_args!(r#"_bucket{{{labels},le="{}"}} {seen}{}"#, seconds(bound), exemplar(bucket)));
         }
         let total: u64 = counts.iter().sum();
-        sample(format_args!(r#"_bucket{{{labels},le="+Inf"}} {total}"#));
+        sample(format_args!(r#"_bucket{{{labels},le="+Inf"}} {total}{}"#, exemplar(BOUNDS.len())));
         sample(format_args!("_sum{{{labels}}} {}", latency.sum_nanos() as f64 / 1e9));
         sample(format_args!("_count{{{labels}}} {total}"));
     }
 }
 
-fn write_routes(text: &mut String, routes: &[Arc<Route>]) {
-    let mut families = Families::default();
-    for route in routes {
-        families.add_route(route);
-    }
-    for ((name, kind), samples) in families.0 {
-        let help = HELP.iter().find(|(known, _)| *known == name).map_or("", |(_, help)| help);
-        _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{samples}");
-    }
+fn exemplar_text(Exemplar { trace, duration, end }: &Exemplar) -> String {
+    let (value, end) = (duration.as_nanos() as f64 / 1e9, end.duration_since(UNIX_EPOCH).unwrap_or_default());
+    format!(r#" # {{trace_id="{trace}"}} {value} {}.{:03}"#, end.as_secs(), end.subsec_millis())
 }
 
 /// Appends `process_*`, named as in the Prometheus client libraries. The exporter supports only integer counters, and
@@ -269,6 +366,7 @@ mod tests {
     use http::Method;
     use metrics::{counter, gauge};
 
+    use super::MetricsFormat::Prometheus;
     use super::*;
     use crate::{Direction, RouteKey};
 
@@ -282,8 +380,9 @@ mod tests {
         (0..3).for_each(|_| route.on_request(&Method::GET, 200, true, Duration::from_millis(2)));
         route.on_request(&Method::POST, 503, false, Duration::from_millis(700));
         route.on_retries(2);
-        let text =
-            metrics.render(std::slice::from_ref(&route), || gauge!("starling_members", "state" => "alive").set(3.0));
+        let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {
+            gauge!("starling_members", "state" => "alive").set(3.0)
+        });
         for line in [
             "starling_requests_total{direction=\"outbound\",src=\"web\",dst=\"orders.shop\",route=\"default\",method=\"GET\",status_class=\"2xx\",tls=\"true\"} 3",
             "starling_requests_total{direction=\"outbound\",src=\"web\",dst=\"orders.shop\",route=\"default\",method=\"POST\",status_class=\"5xx\",tls=\"false\"} 1",
@@ -303,12 +402,39 @@ mod tests {
     }
 
     #[test]
+    fn failures_start_at_zero() {
+        let route = route("web", "orders");
+        route.on_request(&Method::GET, 200, true, Duration::from_millis(2));
+        let text = Exposition::try_new().unwrap().render(Prometheus, &[route], || {});
+        for tls in [false, true] {
+            assert!(text.contains(&format!("method=\"GET\",status_class=\"5xx\",tls=\"{tls}\"}} 0\n")), "{text}");
+        }
+    }
+
+    #[test]
+    fn series_above_the_limit_are_omitted_and_counted() {
+        let route = route("web", "orders");
+        for (method, class) in
+            [Method::GET, Method::PUT, Method::POST].iter().flat_map(|method| (0..12).map(move |n| (method, n)))
+        {
+            route.on_request(method, class / 2 * 100, class % 2 == 0, Duration::from_millis(2));
+        }
+        let text = Exposition::try_new().unwrap().render(Prometheus, &vec![route; 1_000], || {
+            gauge!("starling_ready").set(1.0);
+            (0..500).for_each(|n| gauge!("starling_endpoints", "dst" => format!("s{n}")).set(1.0));
+        });
+        assert_eq!(text.lines().filter(|line| !line.starts_with('#')).count(), MAX_SERIES);
+        assert!(text.contains("starling_ready 1\n") && text.contains("starling_series_omitted 6508\n"));
+        assert_eq!(text.matches("_bucket{").count(), 17 * text.matches("_count{").count());
+    }
+
+    #[test]
     fn counter_is_the_same_on_every_scrape() {
         let (metrics, route) = (Exposition::try_new().unwrap(), route("web", "orders"));
         for n in 1..4 {
             route.on_request(&Method::GET, 200, true, Duration::from_millis(2));
             metrics.upkeep();
-            let text = metrics.render(std::slice::from_ref(&route), || {});
+            let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {});
             assert!(text.contains(&format!("tls=\"true\"}} {n}\n")), "{text}");
         }
     }
@@ -320,7 +446,7 @@ mod tests {
             route.on_error(starling_proto::ErrorCode::Denied);
             route.on_audited(false);
         }
-        let text = Exposition::try_new().unwrap().render(&routes, || {});
+        let text = Exposition::try_new().unwrap().render(Prometheus, &routes, || {});
         let expected = r#"# HELP starling_audited_total Requests and connections whose result audited policies would change.
 # TYPE starling_audited_total counter
 starling_audited_total{src="web",dst="db",result="would-deny"} 1
@@ -334,8 +460,8 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
     fn nodes_of_one_process_have_separate_metrics() {
         let [a, b] = [(); 2].map(|()| Exposition::try_new().unwrap());
         a.with(|| counter!("starling_test_total").increment(1));
-        assert!(a.render(&[], || {}).contains("starling_test_total 1"));
-        assert!(!b.render(&[], || {}).contains("starling_test_total"));
+        assert!(a.render(Prometheus, &[], || {}).contains("starling_test_total 1"));
+        assert!(!b.render(Prometheus, &[], || {}).contains("starling_test_total"));
     }
 
     #[test]
@@ -350,7 +476,7 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
         }
         route.unfollow(0);
         route.on_end(starling_proto::Protocol::Tcp);
-        let text = metrics.render(std::slice::from_ref(&route), || {});
+        let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {});
         for (name, value) in
             [("open_connections", 1), ("read_bytes_total", 10), ("write_bytes_total", 2_000), ("connections_total", 2)]
         {

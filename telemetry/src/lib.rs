@@ -4,6 +4,7 @@
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
 
 mod access_log;
+mod b3;
 mod context_propagation;
 mod counters;
 mod exposition;
@@ -30,8 +31,10 @@ use metrics_exporter_prometheus::BuildError;
 use parking_lot::{Mutex, MutexGuard};
 use starling_config as config;
 use starling_history::{Frame, History, Query, Report};
+use starling_logs::Line;
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 use starling_routing::Outcome;
+use starling_transport::edge::EdgeError;
 
 use crate::rejected::Rejected;
 use counters::{ErrorCounts, occurred};
@@ -40,12 +43,14 @@ use recent_calls::RecentCalls;
 use request_log::Details;
 
 pub use access_log::{AccessLog, AccessLogCounts};
+pub use b3::with_b3_of;
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
 };
+pub use exposition::MetricsFormat;
 pub use observer::RequestObserver;
-pub use otlp::{CollectorError, SpanExporter, SpanSender};
+pub use otlp::Exporter;
 pub use recent_calls::RecentCall;
 pub use record::{Peer, RequestRecord};
 pub use request_log::{KeptTraces, RecentRequests, RequestLog};
@@ -71,7 +76,7 @@ pub struct Telemetry {
     /// Attempts since the last tick that failed, with their last error.
     failed_attempts: Mutex<BTreeMap<(ServiceName, SpiffeId), (ErrorCode, u64)>>,
     access_log: ArcSwapOption<AccessLog>,
-    spans: Option<SpanSender>,
+    otlp: otlp::Queues,
     sampler: Sampler,
     version: &'static str,
     /// Refused streams.
@@ -100,31 +105,26 @@ pub enum TelemetryError {
     /// The access log can't be opened.
     #[error("the access log: {0}")]
     AccessLog(#[source] io::Error),
-    /// Invalid address of the collector.
+    /// The roots for a collector with `https` can't be loaded.
     #[error("the collector: {0}")]
-    Collector(#[from] CollectorError),
+    Collector(#[from] EdgeError),
     /// A bug in Starling.
     #[error("the metrics: {0}")]
     Metrics(#[from] BuildError),
 }
 
 impl Telemetry {
-    /// Creates the telemetry of the node `node` at the Unix second `now`. The caller must run the [`SpanExporter`], if a
-    /// collector is configured.
+    /// Creates the telemetry of a node at the Unix second `now`.
     ///
     /// # Errors
-    /// If the access log can't be opened, or the collector's address is invalid.
+    /// If the access log can't be opened.
     pub fn try_new(
-        node: &str,
         access_log: Option<&config::AccessLog>,
         settings: &config::Telemetry,
         now: u64,
-    ) -> Result<(Self, Option<SpanExporter>), TelemetryError> {
-        let version = env!("CARGO_PKG_VERSION");
-        let exporter = settings.otlp.as_ref().map(|collector| otlp::exporter(collector, node, version)).transpose()?;
-        let (spans, exporter) = exporter.unzip();
+    ) -> Result<Self, TelemetryError> {
         let memory = usize::try_from(settings.memory).unwrap_or(usize::MAX);
-        let telemetry = Self {
+        Ok(Self {
             exposition: Exposition::try_new()?,
             routes: Routes::default(),
             history: Mutex::new(History::new(now, memory - memory / REQUEST_LOG_DIVISOR)),
@@ -135,9 +135,9 @@ impl Telemetry {
             access_log: ArcSwapOption::from_pointee(
                 access_log.map(AccessLog::try_open).transpose().map_err(TelemetryError::AccessLog)?,
             ),
-            spans,
+            otlp: otlp::Queues::default(),
             sampler: Sampler::of_share(settings.sampling),
-            version,
+            version: env!("CARGO_PKG_VERSION"),
             refused: ErrorCounts::default(),
             rejected: std::array::from_fn(|_| AtomicU64::new(0)),
             datagrams: std::array::from_fn(|_| AtomicU64::new(0)),
@@ -148,8 +148,20 @@ impl Telemetry {
             recent_calls: RecentCalls::new(now),
             handed_over: AtomicU64::new(0),
             observers: Mutex::default(),
-        };
-        Ok((telemetry, exporter))
+        })
+    }
+
+    /// Exports the data of the node `node` over OTLP. The caller must run the exporter.
+    pub fn export(&mut self, otlp: &config::Otlp, node: &str) -> Result<Exporter, TelemetryError> {
+        let exporter;
+        (self.otlp, exporter) = otlp::open(otlp, node)?;
+        Ok(exporter)
+    }
+
+    /// Queues log lines of programs without blocking; `None` if logs are not exported.
+    pub fn log_exporter(&self) -> Option<Box<dyn Fn(Line) + Send + Sync>> {
+        let queue = self.otlp.logs.clone()?;
+        Some(Box::new(move |line| queue.send(line)))
     }
 
     /// Records a request or connection that ended without a [`RequestObserver`].
@@ -202,7 +214,7 @@ impl Telemetry {
         if record.direction == Direction::Inbound {
             self.recent_calls.record(record, std::ptr::from_ref(route).addr());
         }
-        if let Some(spans) = &self.spans
+        if let Some(spans) = &self.otlp.spans
             && record.trace.is_some_and(|hop| hop.context.is_sampled())
         {
             spans.send(record.clone());
@@ -359,7 +371,13 @@ impl Telemetry {
     /// All metrics in the Prometheus text format, version 0.0.4.
     #[must_use]
     pub fn render(&self) -> String {
-        self.exposition.render(&self.routes.all(), || {
+        self.render_as(MetricsFormat::Prometheus)
+    }
+
+    /// All metrics.
+    #[must_use]
+    pub fn render_as(&self, format: MetricsFormat) -> String {
+        self.exposition.render(format, &self.routes.all(), || {
             self.publish();
             self.observers.lock().iter().for_each(|observer| observer());
         })
@@ -392,7 +410,10 @@ impl Telemetry {
 
     fn publish(&self) {
         gauge!("starling_build_info", "version" => self.version).set(1.0);
-        for (code, count) in self.refused.met() {
+        // Alerts use these, and `rate` needs a sample before the first event.
+        for (code, count) in
+            [(ErrorCode::Refused, 0), (ErrorCode::HopProtocol, 0)].into_iter().chain(self.refused.met())
+        {
             counter!("starling_refused_total", "reason" => code.as_str()).absolute(count);
         }
         for (why, count) in occurred(Rejected::ALL, &self.rejected) {
@@ -409,8 +430,8 @@ impl Telemetry {
         for (by, count) in occurred(DatagramTransport::ALL, &self.datagrams) {
             counter!("starling_udp_sent_total", "by" => by.as_str()).absolute(count);
         }
-        for (why, count) in occurred(DroppedDatagram::ALL, &self.dropped) {
-            counter!("starling_udp_dropped_total", "reason" => why.as_str()).absolute(count);
+        for (why, count) in DroppedDatagram::ALL.iter().zip(&self.dropped) {
+            counter!("starling_udp_dropped_total", "reason" => why.as_str()).absolute(count.load(Relaxed));
         }
         if let Some(log) = &*self.access_log.load() {
             let AccessLogCounts { written, dropped_full, dropped_write } = log.counts();
@@ -418,12 +439,7 @@ impl Telemetry {
             counter!("starling_access_log_dropped_total", "reason" => "queue-full").absolute(dropped_full);
             counter!("starling_access_log_dropped_total", "reason" => "write-failed").absolute(dropped_write);
         }
-        if let Some(spans) = &self.spans {
-            let (exported, dropped_full, dropped_collector) = spans.counts();
-            counter!("starling_spans_exported_total").absolute(exported);
-            counter!("starling_spans_dropped_total", "reason" => "queue-full").absolute(dropped_full);
-            counter!("starling_spans_dropped_total", "reason" => "collector").absolute(dropped_collector);
-        }
+        self.otlp.publish();
     }
 }
 
@@ -454,7 +470,7 @@ mod tests {
     const START: u64 = 1_700_000_000;
 
     fn telemetry(log: Option<&config::AccessLog>) -> Telemetry {
-        Telemetry::try_new("node-1", log, &config::Telemetry::default(), START).unwrap().0
+        Telemetry::try_new(log, &config::Telemetry::default(), START).unwrap()
     }
 
     #[test]
@@ -491,7 +507,7 @@ mod tests {
         }
         let text = telemetry.render();
         for (labels, count) in [("error=\"deadline-exceeded\"", 1), ("2xx", 1), ("4xx", 2), ("5xx", 4)] {
-            let is_it = |line: &&str| line.contains(labels) && line.starts_with("starling_");
+            let is_it = |line: &&str| line.contains(labels) && line.starts_with("starling_") && !line.ends_with(" 0");
             let line = text.lines().find(is_it).unwrap_or_else(|| panic!("{labels} is not in\n{text}"));
             assert!(line.ends_with(&format!("}} {count}")), "{line}");
         }
@@ -552,7 +568,7 @@ mod tests {
         let before = telemetry(None);
         before.on_request(&RequestRecord { direction: Direction::Inbound, ..record() });
         before.tick(START + 1);
-        let after = Telemetry::try_new("node-1", None, &config::Telemetry::default(), START + 5).unwrap().0;
+        let after = Telemetry::try_new(None, &config::Telemetry::default(), START + 5).unwrap();
         before.take_unsaved(true).into_iter().for_each(|frame| after.restore(frame));
         assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
         assert_eq!(
@@ -588,32 +604,20 @@ mod tests {
         assert!(text.contains("starling_gossip_rejected_total{reason=\"replay\"} 3"), "{text}");
     }
 
-    #[tokio::test]
-    async fn only_sampled_requests_become_spans() {
-        let collector = Some("http://127.0.0.1:9".parse().unwrap());
-        let settings = config::Telemetry { otlp: collector, sampling: 0.0, ..config::Telemetry::default() };
-        let (telemetry, exporter) = Telemetry::try_new("node-1", None, &settings, START).unwrap();
-        let exporter = exporter.expect("a collector is configured");
-        let mut rng = <rand::rngs::SmallRng as rand::SeedableRng>::seed_from_u64(1);
-        let mut hop = |incoming| Some(Hop::of_request(incoming, telemetry.sampler(), &mut rng));
-        let sampled = hop(Some(&b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"[..]));
-        for trace in [None, hop(None), sampled] {
-            telemetry.on_request(&RequestRecord { trace, ..record() });
-        }
-        assert_eq!(exporter.waiting(), 1);
-    }
-
     #[test]
-    fn invalid_collector_is_an_error_at_the_start() {
-        let settings = config::Telemetry {
-            otlp: Some("https://collector:4318".parse().unwrap()),
-            sampling: 0.0,
-            ..config::Telemetry::default()
-        };
-        let error = Telemetry::try_new("node-1", None, &settings, START).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "the collector: 'https://collector:4318/' is not plain HTTP: write http://host:4318"
-        );
+    fn only_kept_traces_become_exemplars() {
+        let telemetry = telemetry(None);
+        let mut rng = <rand::rngs::SmallRng as rand::SeedableRng>::seed_from_u64(1);
+        for (share, status, millis, is_kept) in
+            [(0.0, 200, 1, false), (1.0, 200, 2, true), (0.0, 503, 4, true), (0.0, 200, 900, true)]
+        {
+            let hop = Hop::below(None, Sampler::of_share(share), &mut rng);
+            let duration = Duration::from_millis(millis);
+            telemetry.on_request(&RequestRecord { trace: Some(hop), status, duration, ..record() });
+            let exemplar =
+                format!(" # {{trace_id=\"{}\"}} {} 1700000000.", hop.context.trace_id(), millis as f64 / 1e3);
+            assert_eq!(telemetry.render_as(MetricsFormat::OpenMetrics).contains(&exemplar), is_kept, "{exemplar}");
+        }
+        assert!(!telemetry.render().contains("trace_id"));
     }
 }

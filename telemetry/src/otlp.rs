@@ -1,185 +1,207 @@
-//! Exports spans of sampled requests to a collector: OTLP over HTTP with protobuf (OpenTelemetry protocol 1.x).
+//! Export of traces, metrics and logs to collectors (OpenTelemetry protocol 1.x): queues, batches and their counts.
 
-use std::pin::pin;
+mod client;
+mod logs;
+mod metrics;
+mod resource;
+mod spans;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
-use std::{fmt, io};
 
+use ::metrics::counter;
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER};
-use http::{Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Collected, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
-};
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
-use opentelemetry_proto::tonic::resource::v1 as resource;
-use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span, status};
-use prost::Message;
-use starling_host::dial;
-use starling_proto::ErrorCode;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use starling_config::{Collector, Otlp, Signal};
+use starling_logs::Line;
+use starling_transport::edge::EdgeError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, timeout_at};
 
-use super::RequestRecord;
-use crate::{Direction, Hop};
+use crate::RequestRecord;
+use client::Client;
+use resource::{Resource, cut, nanos};
 
 /// Maximum number of queued spans.
 const MAX_QUEUED_SPANS: usize = 2_048;
-/// Maximum number of spans in a batch, as in the SDKs of OpenTelemetry.
+/// Maximum size of the log lines that are queued or being sent. A batch thus stays below 4 MiB, the default limit of gRPC.
+const MAX_QUEUED_LOG_BYTES: usize = 3 << 20;
+/// Maximum size of the text of a log line. Replacement characters can make it larger than it was in its file.
+const MAX_LINE_BYTES: usize = 64 << 10;
+/// Memory of a log line beside its text, in bytes.
+const LINE_BYTES: usize = 256;
+/// Maximum number of records in a batch, as in the SDKs of OpenTelemetry.
 const MAX_BATCH: usize = 512;
-/// Maximum delay of a span.
+/// Maximum delay of a record.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
-/// Timeout of the collector for one batch; new spans are queued meanwhile.
-const POST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a failed batch is retried: long enough for a restart of the collector.
-const RETRY_TIMEOUT: Duration = Duration::from_mins(5);
-/// Delay before the first retry, unless the collector sets one; doubles each time, up to the maximum.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Minimum delay that a collector may request.
-const MIN_RETRY_AFTER: Duration = Duration::from_millis(100);
-
-const DEFAULT_PORT: u16 = 4318;
-/// Maximum size of a response body that is read, in bytes.
-const MAX_RESPONSE: usize = 64 * 1024;
-/// Path for traces below the collector's address (OTLP specification, "OTLP/HTTP Request").
-const TRACES: &str = "/v1/traces";
-
-/// Queues spans of finished requests.
-#[derive(Debug, Clone)]
-pub struct SpanSender {
-    queue: mpsc::Sender<RequestRecord>,
-    counts: Arc<SpanCounts>,
-}
-
-/// Counters of spans since the start.
+/// Records of one signal since the start.
 #[derive(Debug, Default)]
-struct SpanCounts {
+struct ExportCounts {
     exported: AtomicU64,
     dropped_full: AtomicU64,
     dropped_collector: AtomicU64,
 }
 
-/// The exporter, a task on the runtime of gossip and admin.
+impl ExportCounts {
+    fn publish(&self, exported: &'static str, dropped: &'static str) {
+        counter!(exported).absolute(self.exported.load(Relaxed));
+        counter!(dropped, "reason" => "queue-full").absolute(self.dropped_full.load(Relaxed));
+        counter!(dropped, "reason" => "collector").absolute(self.dropped_collector.load(Relaxed));
+    }
+}
+
+/// Records that wait for their export.
 #[derive(Debug)]
-#[must_use = "spans are exported while it runs"]
-pub struct SpanExporter {
-    queue: mpsc::Receiver<RequestRecord>,
-    counts: Arc<SpanCounts>,
-    collector: Collector,
-    resource: Resource,
-    is_away: bool,
-    /// The collector rejected spans of the last batch.
-    is_rejecting: bool,
+pub(crate) struct Queue<T> {
+    sender: mpsc::Sender<T>,
+    counts: Arc<ExportCounts>,
 }
 
-/// Creates the queue and the exporter for `collector` (`http://host:4318`, with a path before `/v1/traces` if needed),
-/// with the node's name and `version`.
-///
-/// # Errors
-/// If the address is not plain HTTP or contains no host.
-pub(crate) fn exporter(
-    collector: &Uri,
-    node: &str,
-    version: &str,
-) -> Result<(SpanSender, SpanExporter), CollectorError> {
-    let (sender, queue) = mpsc::channel(MAX_QUEUED_SPANS);
-    let counts = Arc::new(SpanCounts::default());
-    let exporter = SpanExporter {
-        queue,
-        counts: counts.clone(),
-        collector: Collector::try_new(collector)?,
-        resource: Resource::new(node, version),
-        is_away: false,
-        is_rejecting: false,
-    };
-    Ok((SpanSender { queue: sender, counts }, exporter))
+fn queue<T>(limit: usize) -> (Queue<T>, mpsc::Receiver<T>) {
+    let (sender, receiver) = mpsc::channel(limit);
+    (Queue { sender, counts: Arc::default() }, receiver)
 }
 
-impl SpanSender {
-    /// Queues a sampled request, or drops and counts it if the queue is full.
-    pub fn send(&self, record: RequestRecord) {
-        if self.queue.try_send(record).is_err() {
+impl<T> Queue<T> {
+    /// Drops and counts the record if the queue is full.
+    pub(crate) fn send(&self, record: T) {
+        if self.sender.try_send(record).is_err() {
             self.counts.dropped_full.fetch_add(1, Relaxed);
         }
     }
+}
 
-    /// (exported, dropped because the queue was full, dropped because of the collector)
-    pub fn counts(&self) -> (u64, u64, u64) {
-        let SpanCounts { exported, dropped_full, dropped_collector } = &*self.counts;
-        (exported.load(Relaxed), dropped_full.load(Relaxed), dropped_collector.load(Relaxed))
+/// A log line with its share of [`MAX_QUEUED_LOG_BYTES`].
+type QueuedLine = (Line, OwnedSemaphorePermit);
+
+#[derive(Debug)]
+pub(crate) struct LogQueue {
+    queue: Queue<QueuedLine>,
+    bytes: Arc<Semaphore>,
+}
+
+impl LogQueue {
+    pub(crate) fn send(&self, mut line: Line) {
+        line.text.truncate(cut(&line.text, MAX_LINE_BYTES).len());
+        line.text.shrink_to_fit();
+        let size = u32::try_from(line.text.len() + LINE_BYTES).unwrap_or(u32::MAX);
+        match Arc::clone(&self.bytes).try_acquire_many_owned(size) {
+            Ok(permit) => self.queue.send((line, permit)),
+            Err(_) => _ = self.queue.counts.dropped_full.fetch_add(1, Relaxed),
+        }
     }
 }
 
-impl SpanExporter {
-    /// Runs until all [`SpanSender`]s are dropped and their spans are sent.
-    pub async fn run(mut self) {
-        while let Some(batch) = next_batch(&mut self.queue).await {
-            let body = encode_request(&self.resource, &batch);
-            let spans = batch.len() as u64;
-            let dropped = self.deliver(&body).await.map_or(spans, |rejected| rejected.min(spans));
-            self.counts.exported.fetch_add(spans - dropped, Relaxed);
-            self.counts.dropped_collector.fetch_add(dropped, Relaxed);
+/// The inputs of an [`Exporter`]; `None` for a signal that is not exported.
+#[derive(Debug, Default)]
+pub(crate) struct Queues {
+    pub(crate) spans: Option<Queue<RequestRecord>>,
+    pub(crate) logs: Option<Arc<LogQueue>>,
+    metrics: Option<Arc<ExportCounts>>,
+}
+
+impl Queues {
+    pub(crate) fn publish(&self) {
+        if let Some(spans) = &self.spans {
+            spans.counts.publish("starling_spans_exported_total", "starling_spans_dropped_total");
+        }
+        if let Some(logs) = &self.logs {
+            logs.queue.counts.publish("starling_log_records_exported_total", "starling_log_records_dropped_total");
+        }
+        if let Some(counts) = &self.metrics {
+            counts.publish("starling_metric_points_exported_total", "starling_metric_points_dropped_total");
         }
     }
+}
 
-    /// Sends one batch, with retries where the OTLP specification allows them ("Retryable Response Codes"). Returns the
-    /// number of spans that the collector has rejected ("Partial Success"); `None` if the batch was given up.
-    async fn deliver(&mut self, body: &Bytes) -> Option<u64> {
-        let (began, mut pause) = (Instant::now(), MIN_RETRY_DELAY);
-        loop {
-            let posted = timeout(POST_TIMEOUT, self.collector.post(body.clone())).await;
-            let error = match posted.unwrap_or(Err(PostError::Timeout(POST_TIMEOUT))) {
-                Ok(partial) => {
-                    self.log_failure(None);
-                    let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0);
-                    if !std::mem::replace(&mut self.is_rejecting, rejected > 0) && rejected > 0 {
-                        tracing::warn!(collector = %self.collector, rejected, reason = ?partial.error_message, "the collector rejects spans");
-                    }
-                    return Some(rejected);
+/// Sends all signals. One whose collector fails does not delay the others.
+#[derive(Debug)]
+#[must_use = "data is exported while it runs"]
+pub struct Exporter {
+    resource: Resource,
+    spans: Option<(Output, mpsc::Receiver<RequestRecord>)>,
+    logs: Option<(Output, mpsc::Receiver<QueuedLine>)>,
+    metrics: Option<(Output, Duration)>,
+    started: SystemTime,
+}
+
+pub(crate) fn open(otlp: &Otlp, node: &str) -> Result<(Queues, Exporter), EdgeError> {
+    let (resource, mut queues) = (Resource::new(node, &otlp.attributes), Queues::default());
+    let mut exporter = Exporter { resource, spans: None, logs: None, metrics: None, started: SystemTime::now() };
+    for collector in &otlp.collectors {
+        match collector.signal {
+            Signal::Traces => {
+                let (queue, receiver) = queue(MAX_QUEUED_SPANS);
+                exporter.spans = Some((Output::try_new(collector, &queue.counts)?, receiver));
+                queues.spans = Some(queue);
+            }
+            Signal::Logs => {
+                let (queue, receiver) = queue(MAX_QUEUED_LOG_BYTES / LINE_BYTES);
+                exporter.logs = Some((Output::try_new(collector, &queue.counts)?, receiver));
+                queues.logs = Some(Arc::new(LogQueue { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_LOG_BYTES)) }));
+            }
+            Signal::Metrics => {
+                let counts = queues.metrics.insert(Arc::default());
+                exporter.metrics = Some((Output::try_new(collector, counts)?, otlp.interval));
+            }
+        }
+    }
+    Ok((queues, exporter))
+}
+
+impl Exporter {
+    /// Runs as long as there is something to export. `open_metrics` renders all metrics as `OpenMetrics`.
+    pub async fn run(self, open_metrics: impl Fn() -> String) {
+        let (resource, started) = (&self.resource, nanos(self.started));
+        let spans = drain(self.spans, |batch: &[RequestRecord]| spans::encode(resource, batch));
+        let logs = drain(self.logs, |batch: &[QueuedLine]| logs::encode(resource, batch.iter().map(|(line, _)| line)));
+        let metrics = async move {
+            let Some((mut output, interval)) = self.metrics else { return };
+            loop {
+                tokio::time::sleep(interval).await;
+                let requests = metrics::encode(resource, &open_metrics(), started, nanos(SystemTime::now()));
+                for (body, points) in requests {
+                    // Values are cumulative, so the next export replaces one that failed.
+                    output.send(&body, points, || false).await;
                 }
-                Err(error) => error,
-            };
-            self.log_failure(Some(error.to_string()));
-            let left = RETRY_TIMEOUT.saturating_sub(began.elapsed());
-            // A stopping node does not wait for the collector.
-            if !error.is_retryable() || left.is_zero() || self.queue.is_closed() {
-                return None;
             }
-            let jittered = pause.mul_f64(rand::random_range(0.5..1.0));
-            tokio::time::sleep(error.retry_after().unwrap_or(jittered).min(left)).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
-        }
-    }
-
-    /// Number of queued spans.
-    #[cfg(test)]
-    pub fn waiting(&self) -> usize {
-        self.queue.len()
-    }
-
-    /// Logs once when the collector fails, and once when it is back.
-    fn log_failure(&mut self, error: Option<String>) {
-        let was_away = std::mem::replace(&mut self.is_away, error.is_some());
-        match error {
-            Some(error) if !was_away => {
-                tracing::warn!(collector = %self.collector, %error, "the collector does not take spans: they are sent again for five minutes, then dropped");
-            }
-            None if was_away => tracing::info!(collector = %self.collector, "the collector takes spans again"),
-            _ => {}
-        }
+        };
+        tokio::join!(spans, logs, metrics);
     }
 }
 
-/// The next batch: all spans within [`BATCH_DELAY`] of the first, at most [`MAX_BATCH`]; `None` at the end.
-async fn next_batch(queue: &mut mpsc::Receiver<RequestRecord>) -> Option<Vec<RequestRecord>> {
+/// The collector of a signal, and the counts of what it has taken.
+#[derive(Debug)]
+struct Output {
+    client: Client,
+    counts: Arc<ExportCounts>,
+}
+
+impl Output {
+    fn try_new(collector: &Collector, counts: &Arc<ExportCounts>) -> Result<Self, EdgeError> {
+        Ok(Self { client: Client::try_new(collector)?, counts: Arc::clone(counts) })
+    }
+
+    async fn send(&mut self, body: &Bytes, records: u64, may_retry: impl Fn() -> bool) {
+        let dropped = self.client.deliver(body, may_retry).await.map_or(records, |rejected| rejected.min(records));
+        self.counts.exported.fetch_add(records - dropped, Relaxed);
+        self.counts.dropped_collector.fetch_add(dropped, Relaxed);
+    }
+}
+
+/// Sends the records of a queue until it is closed and empty.
+async fn drain<T>(signal: Option<(Output, mpsc::Receiver<T>)>, encode: impl Fn(&[T]) -> Bytes) {
+    let Some((mut output, mut queue)) = signal else { return };
+    while let Some(batch) = next_batch(&mut queue).await {
+        // A stopping node does not wait for the collector.
+        output.send(&encode(&batch), batch.len() as u64, || !queue.is_closed()).await;
+    }
+}
+
+/// The next batch: all records within [`BATCH_DELAY`] of the first, at most [`MAX_BATCH`]; `None` at the end.
+async fn next_batch<T>(queue: &mut mpsc::Receiver<T>) -> Option<Vec<T>> {
     let mut batch = vec![queue.recv().await?];
     let until = Instant::now() + BATCH_DELAY;
     while batch.len() < MAX_BATCH {
@@ -192,252 +214,12 @@ async fn next_batch(queue: &mut mpsc::Receiver<RequestRecord>) -> Option<Vec<Req
     Some(batch)
 }
 
-/// Address of the collector. Each batch uses a new connection, since there is at most one in five seconds.
-#[derive(Debug)]
-struct Collector {
-    host: String,
-    port: u16,
-    authority: String,
-    path: String,
-}
-
-/// Why a collector's address is invalid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CollectorError {
-    /// Not `http`.
-    #[error("'{0}' is not plain HTTP: write http://host:4318")]
-    Scheme(Uri),
-    /// No host.
-    #[error("'{0}' names no host: write http://host:4318")]
-    Host(Uri),
-}
-
-/// Why a batch was not accepted.
-#[derive(Debug, thiserror::Error)]
-enum PostError {
-    #[error("can't connect: {0}")]
-    Connect(#[from] io::Error),
-    #[error("{0}")]
-    Http(#[from] hyper::Error),
-    #[error("answered {status}")]
-    Status { status: StatusCode, retry_after: Option<Duration> },
-    #[error("no answer within {0:?}")]
-    Timeout(Duration),
-}
-
-impl PostError {
-    /// Can the same batch succeed later?
-    const fn is_retryable(&self) -> bool {
-        match self {
-            Self::Connect(_) | Self::Http(_) | Self::Timeout(_) => true,
-            Self::Status { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
-        }
-    }
-
-    /// Delay requested by the collector, if any.
-    const fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::Status { retry_after, .. } => *retry_after,
-            _ => None,
-        }
-    }
-}
-
-/// Seconds, or a date (RFC 9110, section 10.2.3).
-fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
-    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    let pause = if let Ok(seconds) = text.parse() {
-        Duration::from_secs(seconds)
-    } else {
-        let at = jiff::fmt::rfc2822::parse(text).ok()?.timestamp();
-        SystemTime::from(at).duration_since(now).unwrap_or_default()
-    };
-    Some(pause.max(MIN_RETRY_AFTER))
-}
-
-impl Collector {
-    fn try_new(uri: &Uri) -> Result<Self, CollectorError> {
-        if uri.scheme_str() != Some("http") {
-            return Err(CollectorError::Scheme(uri.clone()));
-        }
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(|| CollectorError::Host(uri.clone()))?;
-        let port = uri.port_u16().unwrap_or(DEFAULT_PORT);
-        let path = uri.path().trim_end_matches('/');
-        // Other products expect the full path, so it is accepted, too.
-        let base = path.strip_suffix(TRACES).unwrap_or(path);
-        Ok(Self {
-            authority: format!("{host}:{port}"),
-            host: host.trim_start_matches('[').trim_end_matches(']').to_owned(),
-            port,
-            path: format!("{base}{TRACES}"),
-        })
-    }
-
-    /// Sends one batch. Returns what the collector has rejected of it.
-    async fn post(&self, body: Bytes) -> Result<ExportTracePartialSuccess, PostError> {
-        let stream = dial::connect_local_by_name(&self.host, self.port).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(&self.path)
-            .header(HOST, &self.authority)
-            .header(CONTENT_TYPE, "application/x-protobuf")
-            .header(CONNECTION, "close")
-            .body(Full::new(body))
-            .expect("a path and an authority of a valid address");
-        let mut answer = pin!(async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE).collect().await;
-            Ok::<_, hyper::Error>((head, body.map(Collected::to_bytes).unwrap_or_default()))
-        });
-        let (head, body) = tokio::select! {
-            biased;
-            answer = &mut answer => answer?,
-            // The connection may end with the last byte of the response.
-            end = connection => {
-                end?;
-                answer.await?
-            }
-        };
-        if head.status.is_success() {
-            let response = ExportTraceServiceResponse::decode(body).unwrap_or_default();
-            return Ok(response.partial_success.unwrap_or_default());
-        }
-        Err(PostError::Status { status: head.status, retry_after: retry_after(&head.headers, SystemTime::now()) })
-    }
-}
-
-impl fmt::Display for Collector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}{}", self.authority, self.path)
-    }
-}
-
-#[derive(Debug)]
-struct Resource {
-    attributes: Vec<KeyValue>,
-    version: String,
-}
-
-impl Resource {
-    fn new(node: &str, version: &str) -> Self {
-        let attributes = vec![
-            text("service.name", "starling"),
-            text("service.instance.id", node),
-            text("service.version", version),
-            text("host.name", node),
-        ];
-        Self { attributes, version: version.to_owned() }
-    }
-}
-
-fn encode_request(resource: &Resource, records: &[RequestRecord]) -> Bytes {
-    let spans = records.iter().filter_map(|record| Some(to_span(record, record.trace?))).collect();
-    let scope = InstrumentationScope {
-        name: "starling".to_owned(),
-        version: resource.version.clone(),
-        ..InstrumentationScope::default()
-    };
-    let request = ExportTraceServiceRequest {
-        resource_spans: vec![ResourceSpans {
-            resource: Some(resource::Resource {
-                attributes: resource.attributes.clone(),
-                ..resource::Resource::default()
-            }),
-            scope_spans: vec![ScopeSpans { scope: Some(scope), spans, schema_url: String::new() }],
-            schema_url: String::new(),
-        }],
-    };
-    request.encode_to_vec().into()
-}
-
-/// Follows OpenTelemetry's semantic conventions for HTTP and gRPC spans.
-fn to_span(record: &RequestRecord, hop: Hop) -> Span {
-    let kind = match record.direction {
-        Direction::Outbound => span::SpanKind::Client,
-        Direction::Inbound => span::SpanKind::Server,
-    };
-    let start = nanos(record.at);
-    let verb = record.method.as_ref().map_or("TCP", http::Method::as_str);
-    let failed = record.error.is_some() || record.status >= 500 || is_grpc_error(record);
-    let status = failed.then(|| Status {
-        message: record.error.map(ErrorCode::as_str).unwrap_or_default().to_owned(),
-        code: status::StatusCode::Error.into(),
-    });
-    Span {
-        trace_id: hop.context.trace_id().to_bytes().to_vec(),
-        span_id: hop.context.span_id().to_bytes().to_vec(),
-        parent_span_id: hop.parent.map(|parent| parent.to_bytes().to_vec()).unwrap_or_default(),
-        flags: u32::from(hop.context.is_sampled()),
-        name: format!("{verb} {}", record.dst),
-        kind: kind.into(),
-        start_time_unix_nano: start,
-        end_time_unix_nano: start.saturating_add(u64::try_from(record.duration.as_nanos()).unwrap_or(u64::MAX)),
-        attributes: attributes(record),
-        status,
-        ..Span::default()
-    }
-}
-
-/// For a client every status but OK is an error, for a server only those that are its own fault: UNKNOWN,
-/// `DEADLINE_EXCEEDED`, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and `DATA_LOSS`.
-fn is_grpc_error(record: &RequestRecord) -> bool {
-    record.grpc_status.is_some_and(|status| match record.direction {
-        Direction::Outbound => status != 0,
-        Direction::Inbound => matches!(status, 2 | 4 | 12..=15),
-    })
-}
-
-fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
-    let mut attributes = vec![
-        text("starling.destination", &record.dst.to_string()),
-        text("network.protocol.name", &record.protocol.to_string()),
-        number("starling.attempts", record.attempts.into()),
-    ];
-    if let Some(src) = &record.src {
-        attributes.push(text("starling.source", &src.to_string()));
-    }
-    if let Some(endpoint) = &record.endpoint {
-        attributes.push(text("starling.endpoint", endpoint.node()));
-    }
-    if let Some(method) = &record.method {
-        attributes.push(text("http.request.method", method.as_str()));
-    }
-    if record.status != 0 {
-        attributes.push(number("http.response.status_code", record.status.into()));
-    }
-    if let Some(status) = record.grpc_status {
-        attributes.extend([text("rpc.system", "grpc"), number("rpc.grpc.status_code", status.into())]);
-    }
-    if let Some(error) = record.error {
-        attributes.push(text("error.type", error.as_str()));
-    }
-    attributes
-}
-
-fn nanos(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-}
-
-fn text(key: &str, value: &str) -> KeyValue {
-    attribute(key, Value::StringValue(value.to_owned()))
-}
-
-fn number(key: &str, value: i64) -> KeyValue {
-    attribute(key, Value::IntValue(value))
-}
-
-fn attribute(key: &str, value: Value) -> KeyValue {
-    KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
-}
-
 #[cfg(test)]
 mod tests {
     use http_body_util::{BodyExt, Full};
     use hyper::body::Incoming;
     use hyper::service::service_fn;
-    use hyper::{Request, Response, StatusCode};
+    use hyper::{Request, Response, StatusCode, Uri};
     use hyper_util::rt::TokioIo;
     use opentelemetry_proto::tonic::collector::trace::v1::{
         ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -452,45 +234,30 @@ mod tests {
     use crate::record::testing::record;
     use crate::{Direction, Hop, Sampler, TraceContext};
 
-    #[test]
-    fn retry_after_is_seconds_or_a_date() {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(784_111_770);
-        for (text, pause) in [
-            ("3", Some(Duration::from_secs(3))),
-            ("0", Some(MIN_RETRY_AFTER)),
-            ("Sun, 06 Nov 1994 08:49:37 GMT", Some(Duration::from_secs(7))),
-            ("Sun, 06 Nov 1994 08:00:00 GMT", Some(MIN_RETRY_AFTER)),
-            ("soon", None),
-            ("-1", None),
-        ] {
-            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
-            assert_eq!(retry_after(&headers, now), pause, "{text}");
-        }
+    fn exporter(url: &Uri) -> (Queue<RequestRecord>, impl Future<Output = ()> + use<>) {
+        let collector = Collector {
+            signal: Signal::Traces,
+            url: format!("{url}v1/traces").parse().unwrap(),
+            protocol: starling_config::OtlpProtocol::Http,
+            headers: Vec::new(),
+            timeout: Duration::from_secs(5),
+            ca: None,
+        };
+        let (queues, exporter) = open(&Otlp { collectors: vec![collector], ..Otlp::default() }, "node-1").unwrap();
+        (queues.spans.unwrap(), exporter.run(String::new))
     }
 
     #[test]
-    fn only_temporary_errors_are_retried() {
-        let status = |code| PostError::Status { status: StatusCode::from_u16(code).unwrap(), retry_after: None };
-        let again = [400, 401, 413, 429, 500, 501, 502, 503, 504].map(|code| status(code).is_retryable());
-        assert_eq!(again, [false, false, false, true, false, false, true, true, true]);
-        assert!(PostError::Timeout(Duration::ZERO).is_retryable());
-    }
-
-    #[test]
-    fn collector_address_must_be_plain_http() {
-        for (uri, expected) in [
-            ("http://localhost:4318", Some("http://localhost:4318/v1/traces")),
-            ("http://collector", Some("http://collector:4318/v1/traces")),
-            ("http://[::1]:9/base/", Some("http://[::1]:9/base/v1/traces")),
-            ("http://localhost:4318/v1/traces", Some("http://localhost:4318/v1/traces")),
-            ("http://localhost:4318/base/v1/traces/", Some("http://localhost:4318/base/v1/traces")),
-            ("https://localhost:4318", None),
-            ("localhost:4318", None),
-            ("/v1/traces", None),
-        ] {
-            let collector = Collector::try_new(&uri.parse().unwrap());
-            assert_eq!(collector.ok().map(|collector| collector.to_string()).as_deref(), expected, "{uri}");
-        }
+    fn long_lines_are_cut_and_the_queue_is_limited_in_bytes() {
+        let (queue, mut receiver) = queue(MAX_QUEUED_LOG_BYTES / LINE_BYTES);
+        let lines = LogQueue { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_LOG_BYTES)) };
+        let (service, level) = ("orders".to_owned(), starling_logs::Level::Info);
+        let line = Line { at: 0, service, level, text: "€".repeat(MAX_LINE_BYTES), trace: None, span: None };
+        (0..100).for_each(|_| lines.send(line.clone()));
+        assert_eq!((receiver.len(), lines.queue.counts.dropped_full.load(Relaxed)), (47, 53));
+        assert_eq!(receiver.try_recv().unwrap().0.text.len(), MAX_LINE_BYTES - 1);
+        lines.send(line);
+        assert_eq!(receiver.len(), 47, "a line that was sent makes room");
     }
 
     const PARENT: &[u8] = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -546,7 +313,7 @@ mod tests {
     #[tokio::test]
     async fn sampled_requests_are_exported() {
         let (uri, mut received) = collector(&[StatusCode::OK]).await;
-        let (sender, exporter) = exporter(&uri, "node-1", "0.1.0").unwrap();
+        let (sender, exporter) = exporter(&uri);
         let failed = RequestRecord {
             direction: Direction::Inbound,
             status: 503,
@@ -557,7 +324,7 @@ mod tests {
         sender.send(failed);
         let counts = sender.counts.clone();
         drop(sender);
-        let running = tokio::spawn(exporter.run());
+        let running = tokio::spawn(exporter);
         let (parts, mut request) = received.recv().await.unwrap();
         assert_eq!((parts.method.as_str(), parts.uri.path()), ("POST", "/v1/traces"));
         assert_eq!(parts.headers["content-type"], "application/x-protobuf");
@@ -582,11 +349,11 @@ mod tests {
     #[tokio::test]
     async fn refused_spans_are_dropped_and_counted() {
         let (uri, mut received) = collector(&[StatusCode::SERVICE_UNAVAILABLE]).await;
-        let (sender, exporter) = exporter(&uri, "node-1", "0.1.0").unwrap();
+        let (sender, exporter) = exporter(&uri);
         let counts = sender.counts.clone();
         sender.send(sampled());
         drop(sender);
-        exporter.run().await;
+        exporter.await;
         assert!(received.recv().await.is_some());
         assert_eq!((counts.exported.load(Relaxed), counts.dropped_collector.load(Relaxed)), (0, 1));
     }
@@ -595,9 +362,9 @@ mod tests {
     async fn temporarily_refused_spans_are_retried() {
         let (uri, mut received) =
             collector(&[StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS, StatusCode::OK]).await;
-        let (sender, exporter) = exporter(&uri, "node-1", "0.1.0").unwrap();
+        let (sender, exporter) = exporter(&uri);
         sender.send(sampled());
-        let running = tokio::spawn(exporter.run());
+        let running = tokio::spawn(exporter);
         let mut sent = Vec::new();
         for _ in 0..3 {
             sent.push(received.recv().await.unwrap().1);
@@ -613,12 +380,12 @@ mod tests {
     async fn spans_are_dropped_while_the_collector_is_down() {
         // An unused port.
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let (sender, exporter) = exporter(&format!("http://{free}").parse().unwrap(), "node-1", "0.1.0").unwrap();
+        let (sender, exporter) = exporter(&format!("http://{free}").parse().unwrap());
         (0..MAX_QUEUED_SPANS + 10).for_each(|_| sender.send(sampled()));
-        assert_eq!(sender.counts(), (0, 10, 0));
+        assert_eq!(sender.counts.dropped_full.load(Relaxed), 10);
         let counts = sender.counts.clone();
         drop(sender);
-        exporter.run().await;
+        exporter.await;
         assert_eq!(counts.dropped_collector.load(Relaxed), MAX_QUEUED_SPANS as u64);
     }
 
@@ -643,13 +410,13 @@ mod tests {
     #[tokio::test]
     async fn spans_that_the_collector_rejects_count_as_dropped() {
         let (uri, _received) = collector(&[StatusCode::OK]).await;
-        let (sender, exporter) = exporter(&uri, "node-1", "0.1.0").unwrap();
+        let (sender, exporter) = exporter(&uri);
         for dst in ["orders", "rejected", "orders"] {
             sender.send(RequestRecord { dst: dst.parse().unwrap(), ..sampled() });
         }
         let counts = sender.counts.clone();
         drop(sender);
-        exporter.run().await;
+        exporter.await;
         assert_eq!((counts.exported.load(Relaxed), counts.dropped_collector.load(Relaxed)), (2, 1));
     }
 
@@ -661,7 +428,7 @@ mod tests {
         {
             let record = RequestRecord { direction, grpc_status: Some(status), ..sampled() };
             let request =
-                ExportTraceServiceRequest::decode(encode_request(&Resource::new("a", "1"), &[record])).unwrap();
+                ExportTraceServiceRequest::decode(spans::encode(&Resource::new("a", &[]), &[record])).unwrap();
             let span = &request.resource_spans[0].scope_spans[0].spans[0];
             assert_eq!(span.status.is_some(), is_error, "{direction:?} {status}");
             assert_eq!(find(&span.attributes, "rpc.grpc.status_code"), &Value::IntValue(status.into()));

@@ -193,11 +193,13 @@ impl RequestLog {
                 return;
             }
             buffer.kept_traces.push(span.trace);
+            route.on_trace_kept(record);
             if span.trace == 0 {
                 buffer.kept_records.extend_from_slice(&buffer.records[start..]);
             }
         } else if span.is_sampled && buffer.kept_traces.len() < MAX_KEPT_TRACES / 2 {
             buffer.kept_traces.push(span.trace);
+            route.on_trace_kept(record);
         }
     }
 

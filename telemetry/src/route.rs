@@ -1,23 +1,23 @@
 //! Counters by route (direction, caller and called service), and the table of all routes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
 use serde::Serialize;
-use starling_history::latency_histogram::Histogram;
+use starling_history::latency_histogram::{BOUNDS, Histogram};
 use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
 use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, Protocol, ServiceName};
 
-use super::RequestRecord;
 use super::counters::{AuthorizationResult, ByteCounts, BytesRead, ErrorCounts};
+use super::{RequestRecord, TraceId};
 
 /// Methods with a label of their own; all others are `other`, to limit the number of series.
 const METHODS: [&str; 10] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "other"];
@@ -156,6 +156,16 @@ pub struct Route {
     /// The policies that denied the last denied call.
     pub(crate) denied_by: Mutex<String>,
     sampled: Mutex<Sampled>,
+    /// By the index of the upper bound in [`BOUNDS`].
+    exemplars: Mutex<BTreeMap<usize, Exemplar>>,
+}
+
+/// The latest request of a latency bucket whose trace is kept.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Exemplar {
+    pub(crate) trace: TraceId,
+    pub(crate) duration: Duration,
+    pub(crate) end: SystemTime,
 }
 
 /// Byte counters of something that may stay open for hours, which are read while it is open.
@@ -255,6 +265,7 @@ impl Route {
             kept_traces: AtomicU64::new(0),
             denied_by: Mutex::default(),
             sampled: Mutex::default(),
+            exemplars: Mutex::default(),
         }
     }
 
@@ -360,6 +371,20 @@ impl Route {
     /// Whether one more trace may be kept in this second.
     pub(crate) fn may_keep_trace(&self) -> bool {
         self.kept_traces.fetch_add(1, Relaxed) < MAX_KEPT_TRACES
+    }
+
+    /// Makes a request whose trace is kept the exemplar of its latency bucket.
+    #[cold]
+    pub(crate) fn on_trace_kept(&self, record: &RequestRecord) {
+        if let (Some(hop), Some(_), duration) = (record.trace, &record.method, record.duration) {
+            let bucket = BOUNDS.partition_point(|bound| Duration::from_micros((*bound).into()) < duration);
+            let exemplar = Exemplar { trace: hop.context.trace_id(), duration, end: record.at + duration };
+            self.exemplars.lock().insert(bucket, exemplar);
+        }
+    }
+
+    pub(crate) fn exemplars(&self) -> BTreeMap<usize, Exemplar> {
+        self.exemplars.lock().clone()
     }
 
     /// The traffic since the last sample; `None` if there was none and nothing is open.

@@ -5,6 +5,8 @@ use std::fmt;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rand::Rng;
 
+use crate::b3::B3;
+
 /// Header of W3C Trace Context, level 1.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Vendor-specific data; forwarded unchanged, and only with a valid [`TRACEPARENT`].
@@ -55,8 +57,8 @@ pub struct Hop {
     pub context: TraceContext,
     /// Span received with the request; `None` if this node starts the trace.
     pub parent: Option<SpanId>,
-    /// This node started the trace: a `tracestate` header of the request is invalid and removed.
-    pub started: bool,
+    /// The request had no valid `traceparent`, so its `tracestate` is removed.
+    pub drops_tracestate: bool,
 }
 
 /// Why a `traceparent` header is invalid.
@@ -164,6 +166,12 @@ impl TraceContext {
         Self { trace_id, span_id: SpanId::random(rng), sampled: sampler.takes(trace_id) }
     }
 
+    /// Neither id is 0. Without a decision, the sampler makes one.
+    pub(crate) fn of_ids(trace: u128, span: u64, sampled: Option<bool>, sampler: Sampler) -> Self {
+        let trace_id = TraceId(trace);
+        Self { trace_id, span_id: SpanId(span), sampled: sampled.unwrap_or_else(|| sampler.takes(trace_id)) }
+    }
+
     /// A new span of the same trace.
     #[must_use]
     pub fn child(self, rng: &mut impl Rng) -> Self {
@@ -210,17 +218,26 @@ impl Hop {
     #[must_use]
     pub fn below(parent: Option<TraceContext>, sampler: Sampler, rng: &mut impl Rng) -> Self {
         match parent {
-            Some(parent) => Self { context: parent.child(rng), parent: Some(parent.span_id), started: false },
-            None => Self { context: TraceContext::start(sampler, rng), parent: None, started: true },
+            Some(parent) => Self { context: parent.child(rng), parent: Some(parent.span_id), drops_tracestate: false },
+            None => Self { context: TraceContext::start(sampler, rng), parent: None, drops_tracestate: true },
         }
     }
 
-    /// The same for a request's headers. A `tracestate` is forwarded only if this node did not start the trace.
+    /// The same for a request's headers. `traceparent` has precedence over B3.
     pub fn of_headers(headers: &HeaderMap, sampler: Sampler, rng: &mut impl Rng) -> Self {
         let mut values = headers.get_all(TRACEPARENT).iter();
         // Several headers contradict each other, so none is used.
         let incoming = values.next().filter(|_| values.next().is_none());
-        Self::of_request(incoming.map(HeaderValue::as_bytes), sampler, rng)
+        let mut hop = Self::of_request(incoming.map(HeaderValue::as_bytes), sampler, rng);
+        if hop.parent.is_none()
+            && let Some(b3) = B3::of_headers(headers)
+        {
+            match b3.context(sampler) {
+                Some(parent) => (hop.context, hop.parent) = (parent.child(rng), Some(parent.span_id)),
+                None => hop.context.sampled = b3.sampled.unwrap_or(hop.context.sampled),
+            }
+        }
+        hop
     }
 }
 
@@ -249,7 +266,7 @@ impl fmt::Display for SpanId {
 }
 
 /// At most 16 lower-case digits.
-fn hex(digits: &[u8]) -> Option<u64> {
+pub(crate) fn hex(digits: &[u8]) -> Option<u64> {
     let mut number = 0;
     let mut seen = 0;
     for digit in digits {
@@ -346,7 +363,7 @@ mod tests {
         assert_eq!((hop.context.trace_id(), hop.parent), (came.trace_id(), Some(came.span_id())));
         assert_ne!(hop.context.span_id(), came.span_id());
         assert!(hop.context.is_sampled(), "whoever started it has decided");
-        assert!(!hop.started);
+        assert!(!hop.drops_tracestate);
         let unsampled = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
         assert!(!Hop::of_request(Some(unsampled), Sampler::of_share(1.0), &mut rng()).context.is_sampled());
     }
@@ -355,7 +372,7 @@ mod tests {
     fn trace_starts_without_a_valid_context() {
         for incoming in [None, Some(&b"00-garbage"[..])] {
             let hop = Hop::of_request(incoming, never(), &mut rng());
-            assert!(hop.started && hop.parent.is_none() && !hop.context.is_sampled());
+            assert!(hop.drops_tracestate && hop.parent.is_none() && !hop.context.is_sampled());
         }
     }
 
@@ -375,7 +392,7 @@ mod tests {
             ("two", headers(&[SAMPLED, SAMPLED]), false),
         ] {
             let hop = Hop::of_headers(&headers, never(), &mut rng());
-            assert_eq!((hop.parent.is_some(), hop.started), (goes_on, !goes_on), "{name}");
+            assert_eq!((hop.parent.is_some(), hop.drops_tracestate), (goes_on, !goes_on), "{name}");
         }
     }
 

@@ -184,7 +184,7 @@ impl Source for FakeNode {
         report(routes())
     }
 
-    fn metrics(&self) -> String {
+    fn metrics(&self, _: bool) -> String {
         "# TYPE starling_members gauge\nstarling_members{state=\"alive\"} 2\n".to_owned()
     }
 

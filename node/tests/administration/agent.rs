@@ -226,7 +226,7 @@ impl Source for Agent {
         unreachable!("{UNUSED}")
     }
 
-    fn metrics(&self) -> String {
+    fn metrics(&self, _: bool) -> String {
         unreachable!("{UNUSED}")
     }
 

@@ -320,7 +320,7 @@ impl TestNode {
 
     /// The sum of all series of a metric whose labels contain all of `labels`.
     pub(crate) fn metric(&self, name: &str, labels: &[&str]) -> u64 {
-        sum(&self.source.metrics(), name, labels)
+        sum(&self.source.metrics(false), name, labels)
     }
 }
 

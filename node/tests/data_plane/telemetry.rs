@@ -86,7 +86,7 @@ async fn every_metric_has_help_and_process_metrics_exist() {
     let backend = Backend::fixed("ok").await;
     let (_mesh, _orders, web) = pair(backend.address).await;
     web.call(get("/")).await;
-    let metrics = web.source.metrics();
+    let metrics = web.source.metrics(false);
     let named = |kind: &str| -> BTreeSet<&str> {
         metrics.lines().filter_map(|line| line.strip_prefix(kind)?.split(' ').next()).collect()
     };

@@ -114,12 +114,14 @@ fn is_repeatable(inbound: &InboundRequest) -> bool {
 
 fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<Bytes, Failure> {
     let head = &inbound.head;
-    let traceparent = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context.text();
+    let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
+    let with_b3 = starling_telemetry::with_b3_of(context, &head.headers)
+        .map(|headers| Box::new(starling_proto::mesh::v1::StreamHeader { headers, ..Clone::clone(head) }));
     let encoded = RequestEncoder {
-        head,
+        head: with_b3.as_deref().unwrap_or(head),
         source: inbound.permit.source().filter(|_| inbound.instance.application.is_local()),
         authority: inbound.instance.application.authority(),
-        traceparent: &traceparent,
+        traceparent: &context.text(),
     }
     .encode();
     // The client is at fault, not this instance.

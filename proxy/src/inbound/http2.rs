@@ -323,7 +323,9 @@ fn request(
     if head.no_body && head.has_content_length && head.content_length != 0 {
         return Err(invalid("it declares the length of a body, but has none"));
     }
-    let mut headers = headers::from_wire(head.headers.clone(), 6).map_err(|error| invalid(&error.to_string()))?;
+    let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
+    let fields = starling_telemetry::with_b3_of(context, &head.headers).unwrap_or_else(|| head.headers.clone());
+    let mut headers = headers::from_wire(fields, 6).map_err(|error| invalid(&error.to_string()))?;
     let host = headers.remove(header::HOST);
     headers.remove(headers::STARLING_SOURCE);
     headers.remove(headers::STARLING_SOURCE_CGI);
@@ -348,8 +350,7 @@ fn request(
             headers.remove(name);
         }
     }
-    let traceparent = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context.text();
-    let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
+    let mut traceparent = HeaderValue::from_bytes(&context.text()).map_err(|_| invalid("the trace"))?;
     // The value is unique: it must not replace reusable entries in the compression table of HPACK.
     traceparent.set_sensitive(true);
     headers.insert("traceparent", traceparent);

@@ -143,7 +143,7 @@ async fn send(
     if let Some(request_body) = &request_body {
         observer.count_request_body(request_body.counter());
     }
-    let source = caller.source.as_ref().filter(|_| !hop.started);
+    let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
     let inherited =
         source.and_then(|source| context.state.context_propagation.inherited(hop.context.trace_id(), source));
     if options.authenticates_connection {

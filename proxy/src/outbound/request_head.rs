@@ -29,7 +29,7 @@ pub(super) struct RequestHeadBuilder<'r> {
     authority: Cow<'r, [u8]>,
     /// Trace context for the remote node.
     trace: [u8; TraceContext::SHORT],
-    starts_trace: bool,
+    drops_tracestate: bool,
     options: HeadOptions,
 }
 
@@ -73,7 +73,7 @@ impl<'r> RequestHeadBuilder<'r> {
             target: target(parts),
             authority: authority(context, to, parts),
             trace: hop.context.to_bytes(),
-            starts_trace: hop.started,
+            drops_tracestate: hop.drops_tracestate,
             options,
         }
     }
@@ -172,7 +172,7 @@ impl<'r> RequestHeadBuilder<'r> {
         // `Expect` is removed for clients without interim responses: they would never receive 100 (Continue).
         let is_excluded = |name: &HeaderName| {
             is_excluded(name)
-                || (self.starts_trace && *name == TRACESTATE)
+                || (self.drops_tracestate && *name == TRACESTATE)
                 || (!self.options.takes_interim && *name == EXPECT)
         };
         self.forwarded.lines(is_excluded)

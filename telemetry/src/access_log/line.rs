@@ -201,7 +201,7 @@ mod tests {
             grpc_status: Some(14),
             error: Some(ErrorCode::ConnectFailed),
             attempts: 2,
-            trace: Some(Hop { context, parent: None, started: false }),
+            trace: Some(Hop { context, parent: None, drops_tracestate: false }),
             ..record()
         };
         let expected = concat!(
