@@ -166,6 +166,8 @@ labels = { version = "v1" }
 split_by = "caller"
 user = "web"
 cgroup = "/system.slice/web.service/"
+log = "journal:orders.service"
+log_pattern = "(?<message>.*)"
 [[listener]]
 address = "127.0.0.1:9001"
 service = "orders"

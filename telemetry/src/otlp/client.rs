@@ -29,6 +29,7 @@ const MIN_RETRY_AFTER: Duration = Duration::from_millis(100);
 const MAX_RESPONSE: usize = 32 * 1024;
 /// Size of the compression flag and the length before a gRPC message.
 const GRPC_PREFIX: usize = 5;
+const GRPC_STATUS: &str = "grpc-status";
 
 /// Client of the collector of one signal. Each batch uses a new connection, since batches are large or seconds apart.
 #[derive(Debug)]
@@ -190,17 +191,17 @@ async fn call_grpc(
         upload.send_data(message.freeze(), true)?;
         let (head, mut body) = response.await?.into_parts();
         check_status(&head)?;
+        // An error may come in the headers, and the stream may be reset after them.
+        if head.headers.contains_key(GRPC_STATUS) {
+            return check_grpc_status(&head.headers).map(|()| Bytes::new());
+        }
         let mut message = BytesMut::new();
         while let Some(data) = body.data().await.transpose()? {
             body.flow_control().release_capacity(data.len())?;
             message.put(&data[..data.len().min(MAX_RESPONSE - message.len())]);
         }
-        // An error may come without a body, in the headers.
-        let trailers = body.trailers().await?.unwrap_or(head.headers);
-        match trailers.get("grpc-status").and_then(|status| status.to_str().ok()?.parse().ok()).unwrap_or(2) {
-            0 => Ok(message.split_off(GRPC_PREFIX.min(message.len())).freeze()),
-            status => Err(PostError::Grpc { status, message: trailers.get("grpc-message").cloned() }),
-        }
+        check_grpc_status(&body.trailers().await?.unwrap_or_default())?;
+        Ok(message.split_off(GRPC_PREFIX.min(message.len())).freeze())
     };
     drive(connection, response).await
 }
@@ -225,6 +226,14 @@ fn check_status(head: &http::response::Parts) -> Result<(), PostError> {
         return Ok(());
     }
     Err(PostError::Status { status: head.status, retry_after: retry_after(&head.headers, SystemTime::now()) })
+}
+
+/// A missing status counts as 2, UNKNOWN.
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), PostError> {
+    match headers.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok()).unwrap_or(2) {
+        0 => Ok(()),
+        status => Err(PostError::Grpc { status, message: headers.get("grpc-message").cloned() }),
+    }
 }
 
 /// Seconds, or a date (RFC 9110, section 10.2.3).
