@@ -166,7 +166,7 @@ labels = { version = "v1" }
 split_by = "caller"
 user = "web"
 cgroup = "/system.slice/web.service/"
-log = "journal:orders.service"
+log = "journal:web.service"
 log_pattern = "(?<message>.*)"
 [[listener]]
 address = "127.0.0.1:9001"
@@ -278,7 +278,7 @@ drain_timeout = "1m"
                 split_by: Some("caller".parse().unwrap()),
                 user: Some(User::Name("web".to_owned())),
                 log: starling_logs::Source::of_cgroup("/system.slice/web.service".as_ref()),
-                log_pattern: None,
+                log_pattern: "(?<message>.*)".parse().ok(),
                 cgroup: Some("/system.slice/web.service".into()),
                 weight: 100,
                 tier: 0,

@@ -381,7 +381,7 @@ mod tests {
         route.on_request(&Method::POST, 503, false, Duration::from_millis(700));
         route.on_retries(2);
         let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {
-            gauge!("starling_members", "state" => "alive").set(3.0)
+            gauge!("starling_members", "state" => "alive").set(3.0);
         });
         for line in [
             "starling_requests_total{direction=\"outbound\",src=\"web\",dst=\"orders.shop\",route=\"default\",method=\"GET\",status_class=\"2xx\",tls=\"true\"} 3",

@@ -244,7 +244,7 @@ mod tests {
             ca: None,
         };
         let (queues, exporter) = open(&Otlp { collectors: vec![collector], ..Otlp::default() }, "node-1").unwrap();
-        (queues.spans.unwrap(), exporter.run(String::new))
+        (queues.spans.unwrap(), Box::pin(exporter.run(String::new)))
     }
 
     #[test]

@@ -72,7 +72,7 @@ fn all_signals_arrive_over_grpc_by_keys_and_over_http_by_variables() {
     let line = json!({ "level": "error", "message": "out of stock", "trace_id": TRACE }).to_string();
     fs::write(
         &log,
-        [&b"bad \xff\xfe"[..], "€".repeat(30_000).as_bytes(), &[0xff; 60_000], line.as_bytes(), b""].join(&b'\n'),
+        [&b"bad \xff\xfe"[..], "€".repeat(30_000).as_bytes(), &vec![0xff; 60_000], line.as_bytes(), b""].join(&b'\n'),
     )
     .unwrap();
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use starling_launcher::{Mesh, Node, NodeConfig, Process, free_address, wait_until};
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 pub(crate) const TRACE: &str = "80f198ee56343ba864fe8b2a57d3eff7";
 pub(crate) const SPAN: &str = "e457b5a2e4d86bd1";
 
@@ -41,7 +41,9 @@ impl Pair {
                 .unwrap()
         });
         wait_until(TIMEOUT, "all services have an endpoint", || {
-            agents.iter_mut().for_each(|agent| assert!(agent.is_running(), "{}", agent.log()));
+            for agent in &mut agents {
+                assert!(agent.is_running(), "{}", agent.log());
+            }
             listeners.keys().all(|service| nodes[0].ready_endpoints(service) == 1)
         });
         Self { _agents: agents, nodes, listeners, mesh }
