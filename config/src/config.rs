@@ -166,6 +166,8 @@ labels = { version = "v1" }
 split_by = "caller"
 user = "web"
 cgroup = "/system.slice/web.service/"
+log = "journal:web.service"
+log_pattern = "(?<message>.*)"
 [[listener]]
 address = "127.0.0.1:9001"
 service = "orders"
@@ -183,6 +185,13 @@ level = "debug"
 access = "access.log"
 [telemetry]
 otlp = "http://127.0.0.1:4318"
+otlp_protocol = "grpc"
+otlp_signals = ["traces", "logs"]
+otlp_headers = ["tenant=shop"]
+otlp_attributes = ["team=shop"]
+otlp_ca = "ca.pem"
+otlp_timeout = "1s"
+otlp_interval = "10s"
 sampling = 1
 share = false
 memory = "8MiB"
@@ -269,7 +278,7 @@ drain_timeout = "1m"
                 split_by: Some("caller".parse().unwrap()),
                 user: Some(User::Name("web".to_owned())),
                 log: starling_logs::Source::of_cgroup("/system.slice/web.service".as_ref()),
-                log_pattern: None,
+                log_pattern: "(?<message>.*)".parse().ok(),
                 cgroup: Some("/system.slice/web.service".into()),
                 weight: 100,
                 tier: 0,
