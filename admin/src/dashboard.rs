@@ -8,8 +8,29 @@ use axum::routing::get;
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                                        img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+macro_rules! module {
+    ($name:literal) => {
+        (concat!("/", $name), "text/javascript; charset=utf-8", include_str!(concat!("../dashboard/", $name)))
+    };
+}
+
 /// Path, media type and content.
-const FILES: &[(&str, &str, &str)] = &[("/", "text/html; charset=utf-8", include_str!("../dashboard/index.html"))];
+const FILES: &[(&str, &str, &str)] = &[
+    ("/", "text/html; charset=utf-8", include_str!("../dashboard/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("../dashboard/style.css")),
+    module!("api.js"),
+    module!("charts.js"),
+    module!("dom.js"),
+    module!("format.js"),
+    module!("layout.js"),
+    module!("main.js"),
+    module!("map.js"),
+    module!("policy.js"),
+    module!("searches.js"),
+    module!("services.js"),
+    module!("state.js"),
+    module!("widgets.js"),
+];
 
 /// The routes of the page.
 pub fn dashboard_files<S: Clone + Send + Sync + 'static>() -> Router<S> {

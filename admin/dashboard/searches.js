@@ -1,0 +1,176 @@
+// The views Traces and Logs. Only `starling dashboard` serves their data.
+
+import { queryString, use } from './api.js';
+import { fault } from './charts.js';
+import { h } from './dom.js';
+import { callerName, clock, count, latency, short, unixSeconds } from './format.js';
+import { go, link, linkWith, route, serviceLink } from './state.js';
+import { glyph, linkRow, note, panel, searchResult, segments, table } from './widgets.js';
+
+/** @import { Found, FoundTrace, LogLine, Resource, Trace, TraceRow, TraceSummary } from './api.js' */
+/** @import { Child } from './dom.js' */
+
+/** Searches cover this many seconds. */
+const SEARCH_PERIOD = 3600;
+const MAX_TRACE_ROWS = 100;
+/** Maximum number of choices of a filter. */
+const MAX_CHOICES = 500;
+/** Deeper calls are not indented further. */
+const MAX_INDENT = 8;
+const TRACE_ID = /^[0-9a-f]{32}$/i;
+
+/** The trace that is shown while none is chosen. It stays when newer ones arrive. */
+let firstTrace = { search: '', id: '' };
+/** The names that have occurred in log lines. */
+const seen = { service: new Set(), node: new Set() };
+
+/**
+ * @param {Record<string, string | undefined>} filter
+ * @returns {Resource<Found<TraceSummary>>}
+ */
+export function searchTraces(filter) {
+  return use(`traces ${filter.service}`, `/v1/mesh/traces${queryString({ ...filter, since: SEARCH_PERIOD })}`);
+}
+
+/**
+ * @param {Record<string, string | number | undefined>} filter
+ * @returns {Resource<Found<LogLine>>}
+ */
+export function searchLogs(filter) {
+  return use(`logs ${filter.service} ${filter.limit}`, `/v1/mesh/logs${queryString({ ...filter, notable: filter.trace ? '' : 'true', since: SEARCH_PERIOD })}`);
+}
+
+/**
+ * Rows with the newest first, and a row for the fault between those after it and those before.
+ * @template {{ time: string }} T
+ * @param {T[]} items
+ * @param {number} columns
+ * @param {(item: T) => Child} row
+ */
+function rowsWithFault(items, columns, row) {
+  const main = fault();
+  const firstBefore = main ? items.findIndex((item) => unixSeconds(item.time) < main.at) : -1;
+  return items.map((item, index) => [
+    main && index > 0 && index === firstBefore && h('tr.event', h('td', { colspan: columns }, `↑ ${clock(main.at)} ${main.text}`)),
+    row(item),
+  ]);
+}
+
+/**
+ * @param {TraceSummary[]} traces
+ * @param {(id: string) => string} linkTo
+ */
+export function traceTable(traces, linkTo, selected = '') {
+  const row = (/** @type {TraceSummary} */ trace) => linkRow(linkTo(trace.id), clock(trace.time), { 'aria-current': trace.id === selected || null },
+    h('td.request', h('span.muted', `${short(trace.service)} `), h('span.mono', trace.request)),
+    trace.kind === 'failed' ? h('td.bad', trace.result) : h('td', trace.kind),
+    h('td.number', latency(trace.latency)));
+  return table(['Time', 'Request', 'Result', 'Took.number'], rowsWithFault(traces, 4, row));
+}
+
+export function tracesView() {
+  const { q = '', kind = '', service, id } = route().parameters;
+  const found = searchTraces({ q, kind, service });
+  if (found.dataPath === found.path && (firstTrace.search !== found.path || !firstTrace.id)) {
+    firstTrace = { search: found.path, id: found.data?.items[0]?.id ?? '' };
+  }
+  const shown = id ?? (TRACE_ID.test(q) ? q : found.data ? firstTrace.id : '');
+  const header = [
+    service && h('a.chip', { href: linkWith({ service: '' }), title: 'Show all services' }, `${short(service)} ×`),
+    h('div.controls', segments('Kind', [['', 'All'], ['failed', 'Failed'], ['slow', 'Slow']], kind, (value) => go(linkWith({ kind: value, id: '' })))),
+  ];
+  const list = searchResult(found, 'traces', ({ items, nodes }) => (items.length > 0
+    ? h('div.trace-list', traceTable(items.slice(0, MAX_TRACE_ROWS), (other) => linkWith({ id: other }), shown))
+    : note(`No slow or failed request ${q || kind || service ? 'matches' : 'was recorded'}. Searched: the last hour on ${count(nodes.length, 'host')}.`)));
+  const hasTrace = shown !== '' && found.failure?.status !== 404;
+  return h('div.columns', { class: hasTrace && 'list' }, panel('Slow and failed requests', header, list), hasTrace && tracePanel(shown));
+}
+
+/** @param {string} id */
+function tracePanel(id) {
+  /** @type {Resource<FoundTrace>} */
+  const found = use(`trace ${id}`, `/v1/mesh/traces/${encodeURIComponent(id)}`);
+  const trace = found.data?.trace;
+  const hasFailed = trace?.kind === 'failed';
+  const title = trace
+    ? [glyph(hasFailed ? 'failing' : trace.kind === 'ok' ? 'ok' : 'degraded', trace.kind), h('h2.mono', trace.request),
+      h('span', { class: hasFailed ? 'bad strong' : 'muted' }, trace.result), h('span.muted', `from ${callerName(trace)}, ${clock(trace.time)}`)]
+    : h('h2', 'Trace');
+  return h('section.panel.waterfall', h('header', title, h('span.end.mono', { title: 'Trace id' }, id)), searchResult(found, 'traces', ({ lines }) => [
+    trace ? waterfall(trace) : note('No searched host has this trace. Hosts keep slow and failed requests for an hour, and others briefly.'),
+    h('header.divided', h('h2', 'Log lines of this request')),
+    lines.length > 0 ? logTable(lines, { isBrief: true, isOldestFirst: true }) : note('No line has this trace id.'),
+  ]));
+}
+
+/** @param {Trace} trace */
+function waterfall({ rows, duration, corrections }) {
+  const bar = (/** @type {TraceRow} */ row) => {
+    const [left, width] = [row.start, row.duration].map((seconds) => (seconds / (duration || 1)) * 100);
+    return h('li.span',
+      h('div', { style: `padding-left: ${Math.min(row.depth, MAX_INDENT) * 12}px`, title: `${row.service} ${row.name}, recorded on host ${row.node}` },
+        h('a.strong', { href: serviceLink(row.service) }, short(row.service)), h('span.muted', ` ${row.name}`)),
+      h('div.track', h('i', { class: `${row.kind} ${row.failed ? 'failed' : ''}`, style: `left: ${left}%; width: ${width}%` })),
+      h('div.result.small', { class: row.failed ? 'bad' : 'muted' }, row.result),
+      h('div.number', latency(row.duration)));
+  };
+  const key = (/** @type {string} */ style, /** @type {string} */ text) => h('span', h('span.track', h('i', { class: style })), text);
+  return [
+    h('ol.spans', rows.map(bar)),
+    h('div.legend', key('program', 'in the program'), key('hop', 'call through the mesh'), key('hop failed', 'failed'),
+      corrections.map(({ node, seconds }) =>
+        h('span', `The clock of host ${node} is ${latency(Math.abs(seconds))} ${seconds < 0 ? 'ahead' : 'behind'}; corrected.`))),
+  ];
+}
+
+/**
+ * @param {string} text
+ * @param {string} searched
+ */
+function highlighted(text, searched) {
+  const at = searched ? text.toLowerCase().indexOf(searched.toLowerCase()) : -1;
+  return at < 0 ? text : [text.slice(0, at), h('mark', text.slice(at, at + searched.length)), text.slice(at + searched.length)];
+}
+
+/**
+ * @param {LogLine[]} lines
+ * @param {{ searched?: string, isBrief?: boolean, isOldestFirst?: boolean }} options
+ */
+export function logTable(lines, { searched = '', isBrief = false, isOldestFirst = false }) {
+  const columns = ['Time', 'Host.optional', 'Service', ...(isBrief ? [] : ['Trace.optional']), 'Line'];
+  const row = (/** @type {LogLine} */ line) => h('tr', { key: `${line.time} ${line.node}`, class: line.level },
+    h('td.muted', { title: line.time }, clock(line.time)),
+    h('td.optional', line.node),
+    h('td', short(line.service)),
+    !isBrief && h('td.optional', line.trace_id && h('a.link.item', { href: link('traces', { id: line.trace_id }) }, line.trace_id.slice(0, 8))),
+    h('td.message',
+      ['warning', 'error'].includes(line.level) && [glyph(line.level === 'error' ? 'failing' : 'degraded', line.level), ' '],
+      line.kind === 'access' && h('span.muted', { title: 'The agent recorded this request' }, 'access '),
+      highlighted(line.text, searched)));
+  return table(columns, isOldestFirst ? lines.map(row) : rowsWithFault(lines, columns.length, row), 'log');
+}
+
+export function logsView() {
+  const { parameters } = route();
+  const { q = '', service, node, level = '' } = parameters;
+  const found = searchLogs({ [TRACE_ID.test(q) ? 'trace' : 'grep']: q, service, node, level });
+  const { items = [], nodes = [], incomplete = false } = found.data ?? {};
+  const choice = (/** @type {keyof typeof seen} */ name, /** @type {string} */ label, /** @type {string} */ all, /** @type {string[]} */ names) => {
+    const [value, known] = [parameters[name] ?? '', seen[name]];
+    names.forEach((one) => known.size < MAX_CHOICES && known.add(one));
+    const options = [...new Set(['', value, ...known])].sort().map((one) => h('option', { key: one, value: one }, short(one) || all));
+    const onchange = (/** @type {{ target: HTMLSelectElement }} */ event) => go(linkWith({ [name]: event.target.value }));
+    return h('select', { 'aria-label': label, value, onchange }, options);
+  };
+  const header = [
+    found.data && h('span.muted', `${incomplete ? 'the last ' : ''}${count(items.length, 'line')}, newest first, from ${count(nodes.length, 'host')}`),
+    h('div.controls',
+      choice('service', 'Service', 'All services', items.map((line) => line.service)),
+      choice('node', 'Host', 'All hosts', nodes),
+      segments('Level', [['', 'All'], ['warning', 'Warnings'], ['error', 'Errors']], level, (value) => go(linkWith({ level: value })))),
+  ];
+  const reason = q || service || node || level
+    ? ['No line of the last hour matches. ', h('a.link', { href: link('logs') }, 'Clear all filters')]
+    : ['No lines in the last hour. The key ', h('code', 'log'), ' of a ', h('code', '[[service]]'), ' names the files or the journal unit of its program.'];
+  return panel('Logs', header, searchResult(found, 'log lines', () => (items.length > 0 ? logTable(items.toReversed(), { searched: q }) : note(reason))));
+}

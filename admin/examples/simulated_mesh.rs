@@ -1,0 +1,329 @@
+//! The dashboard of a simulated mesh: each node has a real history, fed with invented traffic.
+//!
+//! `simulated_mesh [--nodes 500] [--services 1500] [--no-traffic]` prints the address of the dashboard. Four minutes before
+//! the start a host has crashed, and the third service fails since then. In a mesh of one node its program has stopped.
+//!
+//! `simulated_mesh --measure` prints the time of `stat --mesh` and the CPU cost of ten dashboards. Use an optimized build.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
+use parking_lot::Mutex;
+use prost::Message as _;
+use starling_admin::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_routes, serve_routes};
+use starling_history::latency_histogram::{BUCKETS, upper_edge};
+use starling_history::{
+    Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query, RouteId, Sample,
+    UNKNOWN, View,
+};
+use starling_proto::{ErrorCode, Protocol};
+use tokio::runtime::{Builder, Handle};
+
+/// The services of each namespace. Each calls three later ones.
+const NAMES: &str = "api web orders catalog db search gateway queue index importer exporter rules audit batch events \
+                     stream lookup mirror feed quota admin hooks score router archive render export report signer token";
+const NAMESPACES: &str = "shop ads auth billing cards chat claims content crm data";
+/// Indexes of the service that fails, of one that speaks TCP, and of one whose caller a policy refuses.
+const FAILING: usize = 2;
+const DATABASE: usize = 4;
+const REFUSED: usize = 7;
+/// Age of the traffic and of the fault at the start, in seconds.
+const TRAFFIC_AGE: u64 = 660;
+const FAULT_AGE: u64 = 240;
+/// Traffic older than this is recorded once in 10 s, so that a large mesh starts quickly. In seconds.
+const EXACT_AGE: u64 = 40;
+
+#[derive(Clone, Copy)]
+struct Options {
+    nodes: usize,
+    services: usize,
+    has_traffic: bool,
+    latency: Duration,
+    /// Number of nodes that never respond.
+    hanging: usize,
+}
+
+struct Node {
+    history: History,
+    /// The last second in the history.
+    second: u64,
+    /// With the index of the called service.
+    routes: Vec<(RouteId, usize)>,
+    instances: Vec<Instance>,
+    /// Start of the fault, in Unix seconds.
+    fault: u64,
+    /// The error of the failing service, and its share in percent.
+    failure: (ErrorCode, u64),
+}
+
+impl Node {
+    /// Records the traffic since the last call.
+    fn advance(&mut self, now: u64) {
+        for second in self.second + 1..=now {
+            let seconds = if second / 10 < (now - EXACT_AGE) / 10 { 10 } else { 1 };
+            if second % seconds == 0 {
+                let samples: Vec<_> =
+                    self.routes.iter().map(|(_, service)| self.traffic(*service, second, seconds)).collect();
+                self.history.tick(
+                    second,
+                    self.routes.iter().zip(samples).map(|((id, service), counts)| {
+                        let (protocol, open) =
+                            if *service == DATABASE { (Protocol::Tcp, 9) } else { (Protocol::Http, 0) };
+                        Sample { id, protocol, counts, streams: 0, open, waiting: 0 }
+                    }),
+                );
+            }
+        }
+        self.second = self.second.max(now);
+    }
+
+    /// The calls of a service through this node in the `seconds` from `second`.
+    fn traffic(&self, service: usize, second: u64, seconds: u64) -> Counts {
+        let seed = service as u64;
+        let calls = (20 + seed * 37 % 60 + (second / 10 + seed).pow(2) % 7) * seconds;
+        let bytes = Counts { bytes_in: calls * 300, bytes_out: calls * 2_000, ..Counts::default() };
+        if service == DATABASE {
+            return Counts { connections: seconds, ..bytes };
+        }
+        let (code, errors) = match service {
+            FAILING if second >= self.fault => (self.failure.0, calls * self.failure.1 / 100),
+            REFUSED => (ErrorCode::Denied, calls),
+            _ => (ErrorCode::Overloaded, 0),
+        };
+        let median = (3 + seed * 7 % 20) * if errors > 0 { 2 } else { 1 };
+        let bucket = |millis: u64| (0..BUCKETS).take_while(|at| upper_edge(*at) < millis * 1_000_000).count() as u64;
+        let (slow, slowest) = (calls / 10, calls.div_ceil(50));
+        let latency = [(median, calls - slow - slowest), (median * 2, slow), (median * 4, slowest)];
+        Counts {
+            requests: calls,
+            failed: if code.status() >= 500 { errors } else { 0 },
+            errors: Counts::pairs((errors > 0).then_some((code.number().into(), errors))),
+            latency: Counts::pairs(latency.map(|(millis, count)| (bucket(millis), count))),
+            ..bytes
+        }
+    }
+
+    fn respond(&mut self, query: Bytes, is_own: bool) -> Result<Bytes, String> {
+        let query = Query::parse(query).ok_or("the query is malformed")?;
+        self.advance(query.now);
+        let mut report = self.history.report(&query, is_own);
+        if query.series.is_none() {
+            report.instances.clone_from(&self.instances);
+        }
+        for route in &mut report.routes {
+            route.is_ingress = route.id.pair.source == UNKNOWN;
+            route.is_plaintext = route.is_ingress;
+            if route.refused.is_some() {
+                "shop/queue".clone_into(&mut route.refused_by);
+            }
+        }
+        Ok(report.encode_to_vec().into())
+    }
+}
+
+/// The node `n0` asks.
+struct SimulatedMesh {
+    catalog: Catalog,
+    /// Nodes that are up and do not hang.
+    nodes: BTreeMap<String, Arc<Mutex<Node>>>,
+    latency: Duration,
+    /// The members run on another thread, so that the CPU time of the asking side can be measured.
+    runtime: Handle,
+}
+
+impl SimulatedMesh {
+    fn new(options: Options, runtime: Handle) -> Self {
+        let (now, node_name) = (unix_seconds(), |index: usize| format!("n{index}"));
+        let (start, fault) = (now - TRAFFIC_AGE, now - FAULT_AGE);
+        let hosts = |service: usize| [service % options.nodes, (service + 1) % options.nodes];
+        let crashed = (options.has_traffic && options.nodes > FAILING).then_some(FAILING);
+        let failure = if crashed.is_some() { (ErrorCode::Overloaded, 8) } else { (ErrorCode::UpstreamConnect, 100) };
+        let mut catalog = Catalog { mesh: "corp.example".to_owned(), node: node_name(0), ..Catalog::default() };
+        let mut nodes = Vec::new();
+        for index in 0..options.nodes {
+            let (state, since) = if crashed == Some(index) { ("down", fault) } else { ("alive", start) };
+            let member = Member {
+                zone: ["east", "west", "north"][index % 3].to_owned(),
+                state: state.to_owned(),
+                since,
+                address: format!("10.8.{}.{}", index / 250, index % 250 + 1),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                load: ((index * 37 + 20) % 70) as f64 / 100.0,
+                certificate: now + 500_000,
+                flapping: false,
+            };
+            catalog.members.insert(node_name(index), member);
+            let history = History::new(start, 32 << 20);
+            nodes.push(Node { history, second: start, routes: Vec::new(), instances: Vec::new(), fault, failure });
+        }
+        for service in 0..options.services {
+            let name = service_name(service);
+            let entry = catalog.services.entry(name.clone()).or_default();
+            (entry.protocol, entry.port) = if service == DATABASE { ("tcp".into(), 5432) } else { ("http".into(), 80) };
+            let caller = caller(service);
+            let pair = Pair::new(&caller.map_or_else(|| UNKNOWN.to_owned(), service_name), &name);
+            for (client, server) in hosts(caller.unwrap_or(0)).into_iter().zip(hosts(service)) {
+                if crashed != Some(server) {
+                    entry.endpoints.insert(node_name(server), Endpoint::Ready);
+                }
+                let address = format!("127.0.0.1:{}", 8000 + service);
+                let instance =
+                    Instance { service: name.clone(), address, in_flight: 3, limit: 24, ..Instance::default() };
+                nodes[server].instances.push(instance);
+                for (node, inbound) in [(client, false), (server, true)].into_iter().filter(|_| options.has_traffic) {
+                    nodes[node].routes.push((RouteId { pair: pair.clone(), inbound }, service));
+                }
+            }
+        }
+        if let Some(index) = crashed {
+            let lost: Vec<_> = nodes[index].instances.iter().map(|instance| &*instance.service).collect();
+            let (node, lost) = (node_name(index), lost.join(" "));
+            let event = Event::new(fault * 1_000, EventKind::MemberDown, &node, &lost, format!("host {node} is down"));
+            nodes[0].history.add_event(event);
+        }
+        let responds = |index: usize| crashed != Some(index) && (index % 20 != 19 || index / 20 >= options.hanging);
+        let nodes = nodes.into_iter().enumerate().filter(|(index, _)| responds(*index)).map(|(index, mut node)| {
+            node.advance(now);
+            (node_name(index), Arc::new(Mutex::new(node)))
+        });
+        Self { catalog, nodes: nodes.collect(), latency: options.latency, runtime }
+    }
+}
+
+#[async_trait]
+impl Members for SimulatedMesh {
+    fn now(&self) -> u64 {
+        unix_seconds()
+    }
+
+    fn catalog(&self) -> Catalog {
+        self.catalog.clone()
+    }
+
+    async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
+        let Some(member) = self.nodes.get(node).cloned() else { return std::future::pending().await };
+        let (is_own, latency) = (node == self.catalog.node, self.latency);
+        let response = self.runtime.spawn(async move {
+            tokio::time::sleep(latency).await;
+            member.lock().respond(query, is_own)
+        });
+        response.await.map_err(|error| error.to_string())?
+    }
+}
+
+fn unix_seconds() -> u64 {
+    jiff::Timestamp::now().as_second().cast_unsigned()
+}
+
+fn service_name(index: usize) -> String {
+    let [names, namespaces] = [NAMES, NAMESPACES].map(|text| text.split(' ').collect::<Vec<_>>());
+    let (name, namespace) = (names[index % names.len()], index / names.len());
+    match (namespaces[namespace % namespaces.len()], namespace / namespaces.len()) {
+        (namespace, 0) => format!("{name}.{namespace}"),
+        (namespace, round) => format!("{name}.{namespace}{round}"),
+    }
+}
+
+/// Clients of an ingress call the first service. The first of each other namespace is called by the namespace before.
+fn caller(service: usize) -> Option<usize> {
+    let size = NAMES.split(' ').count();
+    match service % size {
+        0 => service.checked_sub(size),
+        index => Some(service - index + (index - 1) / 3),
+    }
+}
+
+/// A view that frees its old results, as that of an agent does.
+fn mesh_view(options: Options, members: &Handle) -> Arc<MeshView> {
+    let view = Arc::new(MeshView::new(Arc::new(SimulatedMesh::new(options, members.clone()))));
+    let weak = Arc::downgrade(&view);
+    tokio::spawn(async move {
+        while weak.upgrade().map(|view| view.sweep()).is_some() {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+    });
+    view
+}
+
+async fn measure(options: Options, members: &Handle) {
+    let options = Options { latency: Duration::from_millis(20), ..options };
+    for hanging in [0, 20] {
+        let view = mesh_view(Options { hanging, ..options }, members);
+        // Another period, so that the second query does not get the result of the first.
+        for (query, seconds) in [("first", LIVE_SECONDS), ("second", LIVE_SECONDS + 1)] {
+            let began = Instant::now();
+            let stats = view.mesh(seconds).await.stats();
+            let (elapsed, calls, missing) = (began.elapsed(), stats.calls.len(), stats.missing.len());
+            let nodes = options.nodes;
+            println!(
+                "stat of {nodes} nodes, {hanging} hang, {query} query: {elapsed:.0?}, {calls} calls, {missing} missing"
+            );
+        }
+    }
+    let view = mesh_view(options, members);
+    let dashboards = [
+        (View::Summary, ""),
+        (View::Map, ""),
+        (View::Map, "failing"),
+        (View::Map, ".shop"),
+        (View::Services, ""),
+        (View::Services, "api"),
+        (View::Service, "orders.shop"),
+        (View::Service, "api.shop"),
+        (View::Members, ""),
+        (View::Policy, ""),
+    ];
+    let (began, cpu_before) = (Instant::now(), thread_cpu_seconds());
+    let polls = dashboards.map(|(kind, q)| {
+        let (view, query) = (Arc::clone(&view), PageQuery { view: kind, q: q.to_owned(), range: 600 });
+        tokio::spawn(async move {
+            while began.elapsed() < Duration::from_secs(30) {
+                view.page(query.clone()).await;
+                tokio::time::sleep(Duration::from_secs(2)).await;
+            }
+        })
+    });
+    for poll in polls {
+        poll.await.expect("a dashboard does not panic");
+    }
+    let share = (thread_cpu_seconds() - cpu_before) / began.elapsed().as_secs_f64();
+    println!("ten dashboards: {:.2} % of a core (limit: 2 %)", share * 100.0);
+}
+
+fn thread_cpu_seconds() -> f64 {
+    let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("Linux counts the CPU time of threads");
+    (usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut options = Options { nodes: 500, services: 1_500, has_traffic: true, latency: Duration::ZERO, hanging: 0 };
+    let (mut arguments, mut measures) = (std::env::args().skip(1), false);
+    while let Some(argument) = arguments.next() {
+        let mut count = || arguments.next().unwrap_or_default().parse::<std::num::NonZeroUsize>().map(usize::from);
+        match &*argument {
+            "--nodes" => options.nodes = count()?,
+            "--services" => options.services = count()?,
+            "--no-traffic" => options.has_traffic = false,
+            "--measure" => measures = true,
+            _ => return Err("usage: simulated_mesh [--nodes N] [--services N] [--no-traffic] [--measure]".into()),
+        }
+    }
+    let runtime = Builder::new_current_thread().enable_time().build()?;
+    let members = runtime.handle().clone();
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+    if measures {
+        measure(options, &members).await;
+        return Ok(());
+    }
+    let view = mesh_view(options, &members);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    println!("http://{}/", listener.local_addr()?);
+    serve_routes(listener, dashboard_files().merge(mesh_routes(move || Arc::clone(&view)))).await;
+    Ok(())
+}
