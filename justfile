@@ -65,6 +65,16 @@ sim SCENARIO *ARGS:
 compat *ARGS:
     compat/run {{ARGS}}
 
+# lint and types of the dashboard, and its tests in Chromium; ARGS go to `node --test`
+dashboard *ARGS:
+    cargo test --workspace --no-run
+    .ci/dashboard {{ARGS}}
+
+# the pictures of docs/images, from the shop example with faults (five minutes)
+screenshots:
+    cargo test --workspace --no-run
+    .ci/dashboard --screenshots
+
 # the same requests directly, through HAProxy and through the mesh: where the mesh is worse; `just compare --list` names the cases
 compare *ARGS:
     compat/compare {{ARGS}}

@@ -147,7 +147,7 @@ function outline({ style, values }, top) {
   const points = values.map((value, index) => {
     const start = axis.start + index * axis.step;
     const end = start + axis.step;
-    const isSplit = faultTime >= start && faultTime < end;
+    const isSplit = faultTime >= start && faultTime < end && !(style === 'bars' && values[index - 1]);
     return { value, end, isSplit, left: position(isSplit ? faultTime : start, range), right: position(end, range), y: (100 - (value / top) * 100).toFixed(1) };
   }).filter((point) => point.end > range.start);
   if (style === 'bars') {

@@ -63,8 +63,9 @@ function connectedGroups(names, edges) {
  * The layer of each service. Calls that close a cycle do not count.
  * @param {string[]} names
  * @param {Edge[]} edges
+ * @param {number} capacity Maximum number of services in a layer.
  */
-function assignLayers(names, edges) {
+function assignLayers(names, edges, capacity) {
   const callees = (/** @type {string} */ name) => edges.filter((edge) => edge.source === name).map((edge) => edge.destination);
   const roots = names.filter((name) => !edges.some((edge) => edge.destination === name));
   /** Callers before what they call. @type {string[]} */
@@ -79,9 +80,10 @@ function assignLayers(names, edges) {
   [...roots, ...names].forEach(visit);
   const layers = Object.fromEntries(names.map((name) => [name, 0]));
   order.forEach((name, index) => {
+    while (order.slice(0, index).filter((other) => layers[other] === layers[name]).length >= capacity) layers[name]++;
     for (const callee of callees(name).filter((other) => order.indexOf(other) > index)) layers[callee] = Math.max(layers[callee], layers[name] + 1);
   });
-  for (const root of roots) layers[root] = Math.min(...callees(root).map((callee) => layers[callee])) - 1;
+  for (const root of capacity === Infinity ? roots : []) layers[root] = Math.min(...callees(root).map((callee) => layers[callee])) - 1;
   return layers;
 }
 
@@ -89,9 +91,10 @@ function assignLayers(names, edges) {
  * Builds the layers of a group, each sorted so that few calls cross.
  * @param {string[]} names
  * @param {Edge[]} edges
+ * @param {number} capacity
  * @returns {Graph}
  */
-function buildGraph(names, edges) {
+function buildGraph(names, edges, capacity) {
   /** @type {Vertex[][]} */
   const layers = [];
   const add = (/** @type {string} */ name, /** @type {number} */ layer) => {
@@ -100,7 +103,7 @@ function buildGraph(names, edges) {
     layers[layer].push(vertex);
     return vertex;
   };
-  const vertices = Object.fromEntries(Object.entries(assignLayers(names, edges)).map(([name, layer]) => [name, add(name, layer)]));
+  const vertices = Object.fromEntries(Object.entries(assignLayers(names, edges, capacity)).map(([name, layer]) => [name, add(name, layer)]));
   const chains = new Map(edges.map((edge) => {
     const [first, last] = [vertices[edge.source], vertices[edge.destination]];
     const passages = Array.from({ length: last.layer - first.layer - 1 }, (_, index) => add('', first.layer + index + 1));
@@ -124,33 +127,55 @@ function buildGraph(names, edges) {
 }
 
 /**
- * Moves each vertex near its neighbors, without overlap, from position 0. Returns the extent across the layers.
+ * The ascending numbers that are nearest to the given ones (isotonic regression).
+ * @param {number[]} values
+ */
+function nearestAscending(values) {
+  /** @type {number[][]} */
+  const blocks = [];
+  for (const value of values) {
+    let block = [value];
+    while (blocks.length > 0 && mean(blocks[blocks.length - 1]) > mean(block)) block = block.concat(blocks.pop() ?? []);
+    blocks.push(block);
+  }
+  return blocks.flatMap((block) => block.map(() => mean(block)));
+}
+
+/**
+ * Moves each vertex near its neighbors, without overlap. Returns the extent of the fullest layer, which no other exceeds.
  * @param {Vertex[][]} layers
  * @param {number} nodeSize
  * @param {number} gap
- * @param {number} limit Maximum extent.
  */
-function spread(layers, nodeSize, gap, limit) {
-  const half = (/** @type {Vertex} */ vertex) => (vertex.name ? nodeSize : PASSAGE) / 2;
-  const distance = (/** @type {Vertex} */ a, /** @type {Vertex} */ b) => half(a) + half(b) + gap;
-  for (let sweep = 0; sweep < 30; sweep++) {
-    for (const layer of sweep % 2 ? layers.toReversed() : layers) {
-      const wanted = layer.map((vertex) => mean([...vertex.callers, ...vertex.callees].map((neighbor) => neighbor.across)) || 0);
-      layer.forEach((vertex, index) => {
-        vertex.across = Math.max(wanted[index], index ? layer[index - 1].across + distance(layer[index - 1], vertex) : -Infinity);
-      });
-      const shift = mean(layer.map((vertex, index) => vertex.across - wanted[index]));
-      layer.forEach((vertex) => (vertex.across -= shift));
+function spread(layers, nodeSize, gap) {
+  const size = (/** @type {Vertex} */ vertex) => (vertex.name ? nodeSize : PASSAGE);
+  const packed = layers.map((layer) => {
+    let end = -gap;
+    const offsets = layer.map((vertex) => (end += gap + size(vertex)) - size(vertex) / 2);
+    return { layer, offsets, end };
+  });
+  const extent = Math.max(...packed.map(({ end }) => end));
+  packed.forEach(({ layer, offsets, end }) => layer.forEach((vertex, index) => (vertex.across = offsets[index] + (extent - end) / 2)));
+  for (let sweep = 0; sweep < 10; sweep++) {
+    for (const { layer, offsets, end } of sweep % 2 ? packed.toReversed() : packed) {
+      const wanted = layer.map((vertex) => mean([...vertex.callers, ...vertex.callees].map((neighbor) => neighbor.across)) || vertex.across);
+      const shifts = nearestAscending(wanted.map((across, index) => across - offsets[index]));
+      layer.forEach((vertex, index) => (vertex.across = offsets[index] + Math.max(0, Math.min(extent - end, shifts[index]))));
     }
   }
-  const vertices = layers.flat();
-  const low = Math.min(...vertices.map((vertex) => vertex.across - half(vertex)));
-  for (const layer of layers) {
-    layer.toReversed().forEach((vertex, index, reversed) => {
-      vertex.across = Math.min(vertex.across - low, index ? reversed[index - 1].across - distance(reversed[index - 1], vertex) : limit - half(vertex));
-    });
-  }
-  return Math.max(...vertices.map((vertex) => vertex.across + half(vertex)));
+  return extent;
+}
+
+/**
+ * The width of nodes with which each layer fits into one row.
+ * @param {Graph[]} graphs
+ * @param {number} available
+ */
+function fittingWidth(graphs, available) {
+  return Math.min(MAX_NODE_WIDTH, ...graphs.flatMap((graph) => graph.layers).map((layer) => {
+    const services = layer.filter((vertex) => vertex.name).length;
+    return Math.floor((available - (layer.length - services) * PASSAGE - (layer.length - 1) * MARGIN) / services);
+  }));
 }
 
 /**
@@ -193,25 +218,24 @@ function curve(chain, chains, [length, breadth], toPoint) {
 export function layOut(names, edges, available) {
   const connected = new Set(edges.flatMap((edge) => [edge.source, edge.destination]));
   const groups = connectedGroups(names.filter((name) => connected.has(name)), edges);
-  const graphs = groups.map((group) => buildGraph(group, edges.filter((edge) => group.includes(edge.source))));
+  const build = (/** @type {number} */ capacity) => groups.map((group) => buildGraph(group, edges.filter((edge) => group.includes(edge.source)), capacity));
+  const fits = (/** @type {Graph[]} */ candidate) => fittingWidth(candidate, available) >= MIN_NODE_WIDTH;
+  // On a narrow screen, a full layer continues in the next row.
+  const graphs = (available < MIN_HORIZONTAL_WIDTH && [Infinity, 4, 3, 2].map(build).find(fits)) || build(Infinity);
   const layers = graphs.flatMap((graph) => graph.layers);
   const depth = Math.max(1, ...graphs.map((graph) => graph.layers.length));
   const breadth = Math.max(1, ...layers.map((layer) => layer.length));
-  const fittingWidth = Math.min(MAX_NODE_WIDTH, ...layers.map((layer) => {
-    const services = layer.filter((vertex) => vertex.name).length;
-    return Math.floor((available - (layer.length - services) * PASSAGE - (layer.length - 1) * MARGIN) / services);
-  }));
-  const isVertical = available < Math.max(MIN_HORIZONTAL_WIDTH, depth * MIN_LAYER_WIDTH) && fittingWidth >= MIN_NODE_WIDTH;
+  const isVertical = available < Math.max(MIN_HORIZONTAL_WIDTH, depth * MIN_LAYER_WIDTH) && fits(graphs);
   const isDense = !isVertical && breadth > MAX_SPACIOUS_VERTICES;
   const width = isVertical ? available : Math.max(available, depth * MIN_LAYER_WIDTH);
-  const nodeWidth = isVertical ? fittingWidth : Math.round(Math.min(MAX_NODE_WIDTH, (width / depth) * 0.76));
+  const nodeWidth = isVertical ? fittingWidth(graphs, available) : Math.round(Math.min(MAX_NODE_WIDTH, (width / depth) * 0.76));
   const nodeHeight = isDense ? 28 : 50;
   const pitch = isVertical ? nodeHeight + 44 : Math.min(MAX_LAYER_WIDTH, (width - nodeWidth) / Math.max(1, depth - 1));
-  const gap = isVertical || isDense ? MARGIN : breadth > 4 ? 16 : 30;
+  const gap = isVertical || isDense ? MARGIN : breadth > 4 ? 16 : 44;
 
   let top = MARGIN;
   for (const graph of graphs) {
-    const extent = isVertical ? spread(graph.layers, nodeWidth, gap, width) : spread(graph.layers, nodeHeight, gap, Infinity);
+    const extent = spread(graph.layers, isVertical ? nodeWidth : nodeHeight, gap);
     for (const vertex of graph.layers.flat()) {
       vertex.across += isVertical ? (width - extent) / 2 : top;
       vertex.along = vertex.layer * pitch + (isVertical ? top + nodeHeight / 2 : (width - (depth - 1) * pitch) / 2);

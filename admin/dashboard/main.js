@@ -9,7 +9,7 @@ import { policyView } from './policy.js';
 import { logsView, tracesView } from './searches.js';
 import { membersView, serviceView, servicesView } from './services.js';
 import { changes, go, link, linkWith, route, setState, state } from './state.js';
-import { errorText, glyph, missingNames, note, segments, tone } from './widgets.js';
+import { errorText, glyph, missingNames, note, segments } from './widgets.js';
 
 /** @import { Page, Resource } from './api.js' */
 /** @import { Child } from './dom.js' */
@@ -154,7 +154,11 @@ function staleNotice({ failure, received }) {
 
 /** @param {Resource<Page>} resource */
 function momentNotice({ received }) {
+  // Members that are down are among the problems.
+  const silent = state.page.mesh.missing.filter((member) => member.reason !== 'it is down');
+  const names = silent.length > 3 ? count(silent.length, 'member') : silent.map((member) => member.node).join(', ');
   return h('div.pin', { role: 'status' },
+    silent.length > 0 && h('a.chip', { href: link('members'), title: missingNames(silent) }, glyph('degraded'), `No data from ${names}`),
     state.isPaused && h('span.chip', `Paused at ${clock(received ?? state.page.mesh.now)}`),
     state.pinnedTime !== null && [
       h('span.chip', `Numbers of ${clock(state.pinnedTime)}`),
@@ -164,13 +168,13 @@ function momentNotice({ received }) {
 
 function timeline() {
   const { total, mesh } = state.page;
-  const { rate, failedShare, grade } = figures(total);
+  const { rate, failedShare } = figures(total);
   return mesh.calls > 0 && h('div.time',
     h('div.row', h('div'), flags(), h('div')),
     h('div.row',
       h('div.label.small', h('div.muted', 'Whole mesh'), 'requests, ', h('span.bad', 'failed')),
       plot(trafficLines(total, 0.004), { height: 40, label: 'Requests and share of failed requests, whole mesh' }),
-      h('div.value.small', h('b', number(rate)), '/s', h('div', failedShare > 0 && grade !== 'refused' && tone(grade), `${percent(failedShare)} failed`))),
+      h('div.value.small', h('b', number(rate)), '/s', h('div', { class: failedShare > 0 && 'bad' }, `${percent(failedShare)} failed`))),
     h('div.row', h('div'), axisLabels(), h('div')));
 }
 

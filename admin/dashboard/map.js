@@ -62,7 +62,8 @@ function undrawn(page, filter) {
     h('a.tile.item', { key: q, href: link('map', { q }) }, h('b', fails && [glyph('failing'), ' '], title), h('small', text));
   if (mesh.calls > 0 && page.matches > MAX_DRAWN) {
     return h('div.body',
-      h('p.lead', h('span.strong', `${count(page.matches, 'service')} match; up to ${MAX_DRAWN} are drawn. `), 'Type a name, or start here:'),
+      h('p.lead', h('span.strong', `${count(Math.min(page.matches, mesh.services), 'service')} match; up to ${MAX_DRAWN} are drawn. `),
+        'Type a name, or start here:'),
       h('div.tiles',
         mesh.failing_calls > 0 && tile('failing', 'Failing now', `${count(mesh.failing_calls, 'call')}, with both ends`, true),
         page.namespaces.map(({ name, services, failing }) =>
@@ -144,13 +145,14 @@ function serviceNode(service, title, { nodeWidth, isDense }) {
   const [{ rate, bytes, p99, grade: callGrade }, grade] = [figures(service), serviceGrade(service)];
   const faulty = service.endpoints.filter((endpoint) => endpoint.state !== 'ready' && (endpoint.since ?? 0) <= (chosenTime() ?? Infinity));
   const isCalled = rate > 0 || bytes > 0 || service.open > 0;
+  const isSlow = callGrade === 'ok' && problemOf(service.name)?.effect.includes('slow');
   const usual = isStream(service) ? `${service.open} open` : latency(p99);
   const hasOneFigure = isDense || (nodeWidth < MIN_FULL_NODE_WIDTH && (callGrade !== 'ok' || isStream(service)));
   return [
     h('b', grade !== 'ok' && glyph(grade, grade), h('span.name', title),
       h('em', faulty.slice(0, 3).map((endpoint) => glyph(endpoint.state, `endpoint on host ${endpoint.node}: ${endpoint.state}`)))),
     h('small', isCalled
-      ? [!hasOneFigure && h('span', volume(service)), h('span', tone(grade), callGrade === 'ok' ? usual : outcome(service, ' fail'))]
+      ? [!hasOneFigure && h('span', volume(service)), h('span', tone(isSlow ? grade : callGrade), callGrade === 'ok' ? usual : outcome(service, ' fail'))]
       : 'not called'),
   ];
 }

@@ -174,14 +174,14 @@ function memberRow(member) {
   const { now, version } = state.page.mesh;
   const [isDown, isGone] = [member.state === 'down', ['down', 'left'].includes(member.state)];
   const order = member.version ? member.version.localeCompare(version, 'en', { numeric: true }) : 0;
-  const left = member.certificate - now;
+  const [left, load] = [member.certificate - now, Math.round(member.load * 100)];
   const title = [h('span.strong', member.name), h('span.muted.mono.optional', ` ${member.address}`)];
   return linkRow(link('logs', { node: member.name }), title,
     h('td', glyph(isDown ? 'down' : member.reason ? 'degraded' : 'ready'), ' ',
       h('span', { class: isDown && 'bad' }, member.state, isGone && ` since ${minute(member.since)}`), member.reason && h('span.muted', `: ${member.reason}`)),
     h('td', { class: order < 0 && 'warn' }, member.version, order !== 0 && (order < 0 ? ' (older)' : ' (newer)')),
     h('td.optional', member.services.map((name) => [h('a.chip', { href: serviceLink(name) }, short(name)), ' '])),
-    h('td.unbroken', isGone ? NONE : [h('span.meter.optional', h('i', { style: `width: ${Math.round(member.load * 100)}%` })), percent(member.load)]),
+    h('td.unbroken', isGone ? NONE : [h('span.meter.optional', h('i', { style: `width: ${load}%` })), `${load} %`]),
     h('td.number.optional', latency(member.response)),
     h('td.number', member.reason.includes('certificate') && tone('degraded'), !member.certificate ? NONE : left > 0 ? `in ${duration(left)}` : 'expired'));
 }

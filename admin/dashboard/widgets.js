@@ -117,7 +117,8 @@ export function outcome(traffic, suffix = '') {
 
 /** @param {Traffic} traffic */
 export function trafficCells(traffic) {
-  const { grade, rate, p50, p95, p99 } = figures(traffic);
+  const { grade, rate, refused, ...now } = figures(traffic);
+  const [p50, p95, p99] = [now.p50, now.p95, now.p99].map((seconds) => (refused > rate / 2 ? null : seconds));
   return [
     h('td.spark.optional', plot(trafficLines(traffic), { height: 20 })),
     h('td.number', volume(traffic)),

@@ -6,7 +6,7 @@
 //! `simulated_mesh --measure` prints the time of `stat --mesh` and the CPU cost of ten dashboards. Use an optimized build.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -35,8 +35,10 @@ const REFUSED: usize = 7;
 /// Age of the traffic and of the fault at the start, in seconds.
 const TRAFFIC_AGE: u64 = 660;
 const FAULT_AGE: u64 = 240;
-/// Traffic older than this is recorded once in 10 s, so that a large mesh starts quickly. In seconds.
-const EXACT_AGE: u64 = 40;
+/// Traffic is recorded once in this many seconds, so that 500 nodes take little CPU time.
+const STEP: u64 = 10;
+
+static EDGES: LazyLock<Vec<u64>> = LazyLock::new(|| (0..BUCKETS).map(upper_edge).collect());
 
 #[derive(Clone, Copy)]
 struct Options {
@@ -64,31 +66,25 @@ struct Node {
 impl Node {
     /// Records the traffic since the last call.
     fn advance(&mut self, now: u64) {
-        for second in self.second + 1..=now {
-            let seconds = if second / 10 < (now - EXACT_AGE) / 10 { 10 } else { 1 };
-            if second % seconds == 0 {
-                let samples: Vec<_> =
-                    self.routes.iter().map(|(_, service)| self.traffic(*service, second, seconds)).collect();
-                self.history.tick(
-                    second,
-                    self.routes.iter().zip(samples).map(|((id, service), counts)| {
-                        let (protocol, open) =
-                            if *service == DATABASE { (Protocol::Tcp, 9) } else { (Protocol::Http, 0) };
-                        Sample { id, protocol, counts, streams: 0, open, waiting: 0 }
-                    }),
-                );
-            }
+        for second in (self.second + 1..=now).filter(|second| second % STEP == 0) {
+            let samples = self.routes.iter().map(|(id, service)| {
+                let (protocol, open) = if *service == DATABASE { (Protocol::Tcp, 9) } else { (Protocol::Http, 0) };
+                Sample { id, protocol, counts: self.traffic(*service, second), streams: 0, open, waiting: 0 }
+            });
+            let samples: Vec<_> = samples.collect();
+            self.history.tick(second, samples);
         }
+        self.history.tick(now, []);
         self.second = self.second.max(now);
     }
 
-    /// The calls of a service through this node in the `seconds` from `second`.
-    fn traffic(&self, service: usize, second: u64, seconds: u64) -> Counts {
+    /// The calls of a service through this node in the [`STEP`] from `second`.
+    fn traffic(&self, service: usize, second: u64) -> Counts {
         let seed = service as u64;
-        let calls = (20 + seed * 37 % 60 + (second / 10 + seed).pow(2) % 7) * seconds;
+        let calls = (20 + seed * 37 % 60 + (second / STEP + seed).pow(2) % 7) * STEP;
         let bytes = Counts { bytes_in: calls * 300, bytes_out: calls * 2_000, ..Counts::default() };
         if service == DATABASE {
-            return Counts { connections: seconds, ..bytes };
+            return Counts { connections: STEP, ..bytes };
         }
         let (code, errors) = match service {
             FAILING if second >= self.fault => (self.failure.0, calls * self.failure.1 / 100),
@@ -96,7 +92,7 @@ impl Node {
             _ => (ErrorCode::Overloaded, 0),
         };
         let median = (3 + seed * 7 % 20) * if errors > 0 { 2 } else { 1 };
-        let bucket = |millis: u64| (0..BUCKETS).take_while(|at| upper_edge(*at) < millis * 1_000_000).count() as u64;
+        let bucket = |millis: u64| EDGES.partition_point(|edge| *edge < millis * 1_000_000) as u64;
         let (slow, slowest) = (calls / 10, calls.div_ceil(50));
         let latency = [(median, calls - slow - slowest), (median * 2, slow), (median * 4, slowest)];
         Counts {
@@ -132,14 +128,14 @@ struct SimulatedMesh {
     /// Nodes that are up and do not hang.
     nodes: BTreeMap<String, Arc<Mutex<Node>>>,
     latency: Duration,
-    /// The members run on another thread, so that the CPU time of the asking side can be measured.
+    /// Members with a latency run on another thread, so that the CPU time of the asking side can be measured.
     runtime: Handle,
 }
 
 impl SimulatedMesh {
     fn new(options: Options, runtime: Handle) -> Self {
         let (now, node_name) = (unix_seconds(), |index: usize| format!("n{index}"));
-        let (start, fault) = (now - TRAFFIC_AGE, now - FAULT_AGE);
+        let (start, fault) = (now - TRAFFIC_AGE, (now - FAULT_AGE) / STEP * STEP);
         let hosts = |service: usize| [service % options.nodes, (service + 1) % options.nodes];
         let crashed = (options.has_traffic && options.nodes > FAILING).then_some(FAILING);
         let failure = if crashed.is_some() { (ErrorCode::Overloaded, 8) } else { (ErrorCode::UpstreamConnect, 100) };
@@ -208,6 +204,13 @@ impl Members for SimulatedMesh {
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
         let Some(member) = self.nodes.get(node).cloned() else { return std::future::pending().await };
         let (is_own, latency) = (node == self.catalog.node, self.latency);
+        if latency.is_zero() {
+            // Real members work in parallel. Here their time must not count against the deadline of the query.
+            tokio::time::pause();
+            let response = member.lock().respond(query, is_own);
+            tokio::time::resume();
+            return response;
+        }
         let response = self.runtime.spawn(async move {
             tokio::time::sleep(latency).await;
             member.lock().respond(query, is_own)

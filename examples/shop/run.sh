@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the shop on three local hosts, buys something, kills a service under load, and says what went through the mesh.
 # No privilege is needed. All that it starts ends with it, however it ends.
+# With --stay the shop stays open, with customers, until it is interrupted.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
@@ -47,7 +48,7 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 trap 'exit 129' HUP
 
-end_programs() { end_each front orders cart catalog-b catalog-c pricing redis db; }
+end_programs() { end_each customers front orders cart catalog-b catalog-c pricing redis db; }
 
 # end_each NAME…: asks them to end, all at once; ends by SIGKILL what does not.
 end_each() {
@@ -69,6 +70,7 @@ start() {
   shift
   "$@" </dev/null >"$work/$name.log" 2>&1 &
   pid[$name]=$!
+  echo $! >"$work/$name.pid"
   disown # or bash would tell of those that are killed
 }
 
@@ -128,7 +130,8 @@ issue a front.shop pricing.shop
 issue b catalog.shop cart.shop customers.shop
 issue c catalog.shop orders.shop db.shop redis.shop
 for host in a b c; do
-  start "$host" "$starling" agent -c "hosts/$host.toml" --set "identity.dir=$work/identity-$host" \
+  sed "s|/var/log/shop|$work|" "hosts/$host.toml" >"$work/$host.toml"
+  start "$host" "$starling" agent -c "$work/$host.toml" --set "identity.dir=$work/identity-$host" \
     --set "node.data_dir=$work/data-$host" --set "admin.socket=$work/$host.sock"
 done
 
@@ -156,6 +159,14 @@ for s in sorted(json.load(sys.stdin), key=lambda s: s["name"]): print("{name:14}
 echo "== from now on, only the calls in policies.yaml are allowed"
 ask a apply -f policies.yaml --dir "$work/CA" -o name 2>"$work/apply.log"
 ask a policy default deny --dir "$work/CA"
+
+if [ "${1:-}" = --stay ]; then
+  start customers "$python" shopper.py stroll
+  echo "== the shop stays open until Ctrl-C; to see a fault: kill \$(cat $work/pricing.pid)"
+  echo "starling dashboard --admin $work/a.sock --remote-key $work/CA/admin.key"
+  while kill -0 "${pid[customers]}"; do sleep 0.2; done
+  fail "the customers have gone"
+fi
 
 echo "== alice buys bread and cheese"
 "$python" shopper.py buy

@@ -4,6 +4,7 @@
     shopper.py look              asks for a page, and says nothing
     shopper.py ask METHOD PATH   one request; shows also which error of the mesh it is
     shopper.py rush PID          many requests at once; kills PID in the middle of them
+    shopper.py stroll            a few customers look and buy, without end
 """
 import concurrent.futures
 import http.client
@@ -13,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+import time
 
 import websockets.sync.client
 
@@ -22,6 +24,8 @@ DEADLINE = 20
 REQUESTS = 600
 CUSTOMERS = 8
 KILL_AT = 200
+# Time between the requests of a customer who strolls, in seconds.
+STROLL_INTERVAL = 0.2
 
 BREAD = (200, {"name": "bread", "origin": "the oven"})
 
@@ -96,6 +100,18 @@ def rush(victim):
         print(failure, file=sys.stderr)
 
 
+def stroll(name):
+    visit = [("GET", "/products"), ("GET", "/products/bread"), ("POST", f"/carts/{name}/bread"), ("GET", "/products/cheese"),
+             ("GET", f"/carts/{name}"), ("GET", "/products/apple"), ("POST", f"/orders/{name}")]
+    customer = Customer()
+    for method, path in itertools.cycle(visit):
+        try:
+            customer.ask(method, path)
+        except (OSError, http.client.HTTPException, ValueError):
+            customer = Customer()
+        time.sleep(STROLL_INTERVAL)
+
+
 match sys.argv[1:]:
     case ["buy"]:
         buy()
@@ -105,5 +121,8 @@ match sys.argv[1:]:
         ask(method, path)
     case ["rush", pid]:
         rush(int(pid))
+    case ["stroll"]:
+        for name in ["alice", "bob", "carol", "dan"]:
+            threading.Thread(target=stroll, args=[name]).start()
     case _:
         sys.exit(__doc__)

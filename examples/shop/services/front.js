@@ -19,7 +19,12 @@ const server = http.createServer(async (request, response) => {
     return;
   }
   try {
-    const answer = await fetch(base + request.url, { method: request.method });
+    // The W3C trace context joins the calls and log lines of one request.
+    const { traceparent } = request.headers;
+    const answer = await fetch(base + request.url, { method: request.method, headers: traceparent ? { traceparent } : {} });
+    if (answer.status >= 500) {
+      console.error(JSON.stringify({ level: 'error', message: `${request.method} ${request.url}: status ${answer.status}`, traceparent }));
+    }
     const body = Buffer.from(await answer.arrayBuffer());
     response.writeHead(answer.status, { 'content-type': answer.headers.get('content-type') ?? 'text/plain' }).end(body);
   } catch (error) {
