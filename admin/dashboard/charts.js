@@ -19,6 +19,8 @@ const FAILING_SHARE = 0.01;
 /** Period of all figures, and minimum length of the axis, in seconds. */
 const MOMENT = 30;
 const MIN_AXIS = 60;
+/** Few failures must stay visible. In percent of the height. */
+const MIN_BAR_HEIGHT = 6;
 /** Estimated width of a character of a flag, in pixels. */
 const CHARACTER_WIDTH = 6.4;
 
@@ -152,7 +154,7 @@ function outline({ style, values }, top) {
   }).filter((point) => point.end > range.start);
   if (style === 'bars') {
     const bars = points.filter((point) => point.value > 0);
-    return bars.map(({ left, right, y }) => `M${left} 100V${y}H${right - Math.min(0.4, (right - left) / 4)}V100z`).join('');
+    return bars.map(({ left, right, y }) => `M${left} 100V${Math.min(Number(y), 100 - MIN_BAR_HEIGHT)}H${right - Math.min(0.4, (right - left) / 4)}V100z`).join('');
   }
   // A bucket without requests has no latency.
   const hasGaps = style.startsWith('p');
@@ -216,7 +218,7 @@ export function flags() {
 
 function gridTimes() {
   const { start, end } = timeRange();
-  const maxLabels = innerWidth < 640 ? 4 : 6;
+  const maxLabels = innerWidth < 640 ? 5 : 6;
   const step = [15, 30, 60, 120, 300, 600].find((seconds) => (end - start) / seconds <= maxLabels + 0.2) ?? 1200;
   const first = Math.ceil(start / step) * step;
   return Array.from({ length: Math.floor((end - first) / step) + 1 }, (_, index) => first + index * step);

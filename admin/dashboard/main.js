@@ -66,6 +66,8 @@ function render() {
   /** @type {Resource<Page>} */
   const resource = use(`mesh ${view.data} ${name}`, `/v1/mesh${queryString({ view: view.data, q, range: state.range })}`);
   state.page = resource.data ?? state.page;
+  // A pinned moment stays on the axis while that moves on.
+  state.pinnedTime &&= Math.max(state.pinnedTime, timeRange().start);
   const filter = new URLSearchParams(resource.dataPath?.split('?')[1]).get('q')?.trim().toLowerCase() ?? '';
   const problem = state.page && mainProblem();
   const content = resource.data ? view.draw(resource.data, filter) : !resource.failure && note('Loading…');
@@ -259,7 +261,8 @@ async function onAddressChange() {
   place = `${view}/${name}`;
   clearTimeout(typingTimer);
   // Elements that disappear under the pointer get no event.
-  if (place !== before) Object.assign(state, { hoveredTime: null, highlighted: '' });
+  state.hoveredTime = null;
+  if (place !== before) state.highlighted = '';
   render();
   searchField().value = parameters.q ?? '';
   if (before && (place !== before || document.activeElement === document.body)) {

@@ -79,8 +79,8 @@ function undrawn(page, filter) {
     check(mesh.services > 0, `${count(mesh.services, 'service')} registered`, ['Add a ', h('code', '[[service]]'), ' to the configuration of an agent.']),
     mesh.calls > 0
       ? check(false, 'The last hour has older calls', h('button.button', { onclick: () => setState({ range: 3600 }) }, 'Show 1 h'))
-      : check(false, 'No program has called a service through the mesh in the last hour', h('code', `curl http://${example}.mesh/`)),
-    check(false, 'Calls bypass the mesh unless they use the capture, the proxy or a listener', h('code', 'starling check'))));
+      : check(false, 'No program has called a service through the mesh in the last hour', h('code', `curl http://${example}.mesh/`))),
+  h('p.muted', 'Calls bypass the mesh unless they use the capture, the proxy or a listener. ', h('code', 'starling check'), ' tests this host.'));
 }
 
 /**

@@ -142,7 +142,8 @@ function endpointLane(endpoint) {
   const load = endpoint.limit ? `${endpoint.in_flight} of ${endpoint.limit}` : `${endpoint.in_flight} open`;
   return chartRow(
     [glyph(endpoint.state, endpoint.state), ' ',
-      h('a.link', { href: link('members', { q: endpoint.node }), title: endpoint.address }, `host ${endpoint.node}`)],
+      h('a.link', { href: link('members', { q: endpoint.node }), title: endpoint.address }, `host ${endpoint.node}`),
+      h('span.narrow-only.muted', ` ${reason}`)],
     h('div.lane', timePointer, marks(),
       start > 0 && h('i.before', { style: `width: calc(${start}% - 1px)` }, isLate && reason),
       !isReady && h('i', { class: endpoint.state, style: `left: ${start}%; right: 0`, title: reason }, !isLate && reason)),

@@ -66,15 +66,15 @@ struct Node {
 impl Node {
     /// Records the traffic since the last call.
     fn advance(&mut self, now: u64) {
-        for second in (self.second + 1..=now).filter(|second| second % STEP == 0) {
+        for second in (self.second + 1..=now).filter(|second| second % STEP == 0 || *second == now) {
             let samples = self.routes.iter().map(|(id, service)| {
                 let (protocol, open) = if *service == DATABASE { (Protocol::Tcp, 9) } else { (Protocol::Http, 0) };
-                Sample { id, protocol, counts: self.traffic(*service, second), streams: 0, open, waiting: 0 }
+                let counts = if second % STEP == 0 { self.traffic(*service, second) } else { Counts::default() };
+                Sample { id, protocol, counts, streams: 0, open, waiting: 0 }
             });
             let samples: Vec<_> = samples.collect();
             self.history.tick(second, samples);
         }
-        self.history.tick(now, []);
         self.second = self.second.max(now);
     }
 
