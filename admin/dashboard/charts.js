@@ -1,7 +1,7 @@
 // The time axis that all charts share, the charts, and the figures of one moment.
 
 import { h, widthOf } from './dom.js';
-import { clock, minute, short, unixSeconds } from './format.js';
+import { clock, minute, short, stepText, unixSeconds } from './format.js';
 import { setState, state } from './state.js';
 
 /** @import { Series, Severity, Traffic } from './api.js' */
@@ -33,7 +33,7 @@ export function mainProblem() {
 export function fault() {
   const problem = mainProblem();
   const step = problem?.steps[0];
-  return problem && step && { at: step.at, text: short(step.text), tone: problem.severity === 'degraded' ? 'warn' : 'bad' };
+  return problem && step && { at: step.at, text: stepText(problem, step.text), tone: problem.severity === 'degraded' ? 'warn' : 'bad' };
 }
 
 /** Start and end of the axis. In a mesh whose traffic has just begun, the axis begins with that traffic. */
@@ -153,7 +153,9 @@ function outline({ style, values }, top) {
     return { value, end, isSplit, left: position(isSplit ? faultTime : start, range), right: position(end, range), y: (100 - (value / top) * 100).toFixed(1) };
   }).filter((point) => point.end > range.start);
   if (style === 'bars') {
-    const bars = points.filter((point) => point.value > 0);
+    // As with lines, the last value stands for the bucket that is not complete yet.
+    const open = points.slice(-1).map((last) => ({ ...last, left: last.right, right: 100 }));
+    const bars = [...points, ...open].filter((point) => point.value > 0);
     return bars.map(({ left, right, y }) => `M${left} 100V${Math.min(Number(y), 100 - MIN_BAR_HEIGHT)}H${right - Math.min(0.4, (right - left) / 4)}V100z`).join('');
   }
   // A bucket without requests has no latency.

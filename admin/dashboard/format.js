@@ -76,6 +76,15 @@ export function short(text, namespace = state.page.mesh.namespace) {
   return text.replace(/\.([\w-]+)(?![\w-]|\.\w)/g, (suffix, name) => (name === namespace ? '' : suffix));
 }
 
+/**
+ * The text of a step. A cause such as `its program …` stands alone here, so it gets the name of its service.
+ * @param {import('./api.js').Problem} problem
+ * @param {string} text
+ */
+export function stepText({ subject }, text) {
+  return short(text.replace(/^its program/, () => `the program of ${subject}`).replace(/^it /, () => `${subject} `));
+}
+
 /** @param {{ source: string, ingress?: boolean }} call */
 export function callerName({ source, ingress }) {
   if (source !== 'unknown') return short(source);

@@ -3,7 +3,7 @@
 import { dropUnused, isSettled, openSession, poll, queryString, store, stored, use } from './api.js';
 import { axisLabels, figures, flags, mainProblem, plot, timeRange, trafficLines } from './charts.js';
 import { h, measure, patch, visible } from './dom.js';
-import { clock, count, minute, number, percent, short } from './format.js';
+import { clock, count, minute, number, percent, short, stepText } from './format.js';
 import { mapView } from './map.js';
 import { policyView } from './policy.js';
 import { logsView, tracesView } from './searches.js';
@@ -139,7 +139,7 @@ function headline() {
   return h('div',
     h('h1', glyph(problem.severity), h('a', { href: problem.to }, short(problem.subject)), ' ', effect,
       ` since ${minute(problem.since)}: ${short(problem.cause)}`),
-    h('ol.steps', problem.steps.map((step) => h('li', h('a', { href: step.to }, h('time', clock(step.at)), ' ', short(step.text))))));
+    h('ol.steps', problem.steps.map((step) => h('li', h('a', { href: step.to }, h('time', clock(step.at)), ' ', stepText(problem, step.text))))));
 }
 
 /** @param {Resource<Page>} resource */

@@ -108,8 +108,8 @@ function graph(page, filter) {
   const moves = calls.length <= MAX_ANIMATED_CALLS && !state.isPaused && !matchMedia('(prefers-reduced-motion: reduce)').matches;
   const edges = calls.map((call, index) => {
     const isChosen = [state.highlighted, selected].includes(callId(call));
-    const hasSiblings = calls.some((other) => other !== call && other.destination === call.destination);
-    return edge(call, layout.curves[index], { maxRate, moves, isChosen, hasSiblings, isDimmed: !isRelated(call), phase: index * 0.29 });
+    const differs = outcome(call) !== outcome(services.get(call.destination) ?? call);
+    return edge(call, layout.curves[index], { maxRate, moves, isChosen, differs, isDimmed: !isRelated(call), phase: index * 0.29 });
   });
   const nodes = [...layout.centers].map(([name, [x, y]]) => {
     const service = services.get(name);
@@ -171,9 +171,9 @@ function callerNode(title, calls) {
 /**
  * @param {Call} call
  * @param {Layout['curves'][number]} curve
- * @param {Record<'moves' | 'isChosen' | 'hasSiblings' | 'isDimmed', boolean> & Record<'maxRate' | 'phase', number>} options
+ * @param {Record<'moves' | 'isChosen' | 'differs' | 'isDimmed', boolean> & Record<'maxRate' | 'phase', number>} options
  */
-function edge(call, { path, middle: [x, y], segments }, { maxRate, moves, isChosen, hasSiblings, isDimmed, phase }) {
+function edge(call, { path, middle: [x, y], segments }, { maxRate, moves, isChosen, differs, isDimmed, phase }) {
   const { rate, bytes, refused, grade, p99 } = figures(call);
   const [key, isBlocked, dim] = [callId(call), refused > rate / 2, isDimmed ? 'dim' : ''];
   const seconds = DOT_SECONDS * segments;
@@ -198,8 +198,8 @@ function edge(call, { path, middle: [x, y], segments }, { maxRate, moves, isChos
     grade === 'refused' && glyph('refused'),
     !call.encrypted && glyph('plaintext'),
     isChosen && `${volume(call)}, ${outcome(call, ' fail')}${p99 ? `, p99 ${latency(p99)}` : ''}`,
-    // With one caller, the node has the same figure.
-    !isChosen && hasSiblings && ['failing', 'degraded'].includes(grade) && outcome(call, ' fail'),
+    // Only a figure that the called node does not show.
+    !isChosen && differs && ['failing', 'degraded'].includes(grade) && outcome(call),
   ].filter(Boolean);
   const attributes = { key, class: `${grade} ${dim} ${isChosen ? 'chosen' : ''}`, style: `left: ${x}px; top: ${y}px`, 'aria-hidden': true };
   return { line, label: content.length > 0 && h('div.edge-label', attributes, content) };

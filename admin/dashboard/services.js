@@ -16,7 +16,7 @@ const MAX_RECENT = 6;
 /** Maximum number of host names in a row. */
 const MAX_HOST_NAMES = 4;
 /** A reason stands before its bar if the bar begins later than this, in percent of the axis. */
-const MAX_LABELLED_START = 60;
+const MAX_LABELLED_START = 75;
 
 /**
  * The worst problem of a service that is not over.

@@ -261,10 +261,10 @@ async fn measure(options: Options, members: &Handle) {
         for (query, seconds) in [("first", LIVE_SECONDS), ("second", LIVE_SECONDS + 1)] {
             let began = Instant::now();
             let stats = view.mesh(seconds).await.stats();
-            let (elapsed, calls, missing) = (began.elapsed(), stats.calls.len(), stats.missing.len());
+            let (elapsed, calls, missing) = (began.elapsed().as_millis(), stats.calls.len(), stats.missing.len());
             let nodes = options.nodes;
             println!(
-                "stat of {nodes} nodes, {hanging} hang, {query} query: {elapsed:.0?}, {calls} calls, {missing} missing"
+                "stat of {nodes} nodes, {hanging} hang, {query} query: {elapsed} ms, {calls} calls, {missing} missing"
             );
         }
     }

@@ -62,10 +62,10 @@ try {
   await sleep(FAULTY);
   await show('map', 'h1', /^pricing fails/);
   await sees(page, '.node', 'pricing');
-  await save(page, 'map', 'tbody tr:nth-child(4)');
+  await save(page, 'map', 'main .panel');
   await page.emulateMedia({ colorScheme: 'dark' });
   await show('map?sel=pricing.shop', '.side', 'Open pricing');
-  await save(page, 'map-dark', 'tbody tr:nth-child(4)');
+  await save(page, 'map-dark', 'main .panel');
   await page.emulateMedia({ colorScheme: 'light' });
   await show('traces?kind=failed&service=front.shop&q=bread', '.waterfall .log', 'no price');
   await save(page, 'trace', '.waterfall');
