@@ -156,7 +156,8 @@ function outline({ style, values }, top) {
     // As with lines, the last value stands for the bucket that is not complete yet.
     const open = points.slice(-1).map((last) => ({ ...last, left: last.right, right: 100 }));
     const bars = [...points, ...open].filter((point) => point.value > 0);
-    return bars.map(({ left, right, y }) => `M${left} 100V${Math.min(Number(y), 100 - MIN_BAR_HEIGHT)}H${right - Math.min(0.4, (right - left) / 4)}V100z`).join('');
+    return bars.map(({ left, right, y }) =>
+      `M${left} 100V${Math.min(Number(y), 100 - MIN_BAR_HEIGHT)}H${right - Math.min(0.4, (right - left) / 4)}V100z`).join('');
   }
   // A bucket without requests has no latency.
   const hasGaps = style.startsWith('p');

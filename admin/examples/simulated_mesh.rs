@@ -257,10 +257,11 @@ async fn measure(options: Options, members: &Handle) {
     let options = Options { latency: Duration::from_millis(20), ..options };
     for hanging in [0, 20] {
         let view = mesh_view(Options { hanging, ..options }, members);
-        // Another period, so that the second query does not get the result of the first.
-        for (query, seconds) in [("first", LIVE_SECONDS), ("second", LIVE_SECONDS + 1)] {
+        for query in ["first", "second"] {
+            // The result of the query before has expired by then.
+            tokio::time::sleep(Duration::from_secs(2)).await;
             let began = Instant::now();
-            let stats = view.mesh(seconds).await.stats();
+            let stats = view.mesh(LIVE_SECONDS).await.stats();
             let (elapsed, calls, missing) = (began.elapsed().as_millis(), stats.calls.len(), stats.missing.len());
             let nodes = options.nodes;
             println!(
