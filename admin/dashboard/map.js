@@ -260,7 +260,7 @@ function details(page) {
     h('header', h('h2', call ? callTitle(call) : short(name)), h('a.link.end', { href: linkWith({ sel: '' }) }, 'Close ', h('kbd', 'Esc'))),
     h('div.body',
       call && now.refused > 0
-        ? h('p.lead', h('a.bad.strong', { href: link('policy') }, `Refused by ${call.refused_by ?? 'a policy'}`))
+        ? h('p.lead', h('a.bad.strong', { href: link('policy') }, `Refused by policy${call.refused_by ? `: ${call.refused_by}` : ''}`))
         : problem && h('p.lead',
           h('span', tone(problem.severity), short(`${problem.subject} ${problem.effect} since ${minute(problem.since)}`)), `: ${short(problem.cause)}.`),
       plot(trafficLines(traffic), { height: 52, label: 'Traffic and share of failures' }),

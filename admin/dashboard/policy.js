@@ -10,6 +10,8 @@ import { callId, callTitle, glyph, note, panel, searchResult, table, tone } from
 
 const MAX_DOCUMENT_ROWS = 100;
 const MAX_CHANGES = 20;
+/** Number of unchanged lines before and after a change. */
+const CONTEXT = 2;
 
 /**
  * @param {Call[]} calls
@@ -78,7 +80,9 @@ function documentTable(documents, calls) {
 
 /** @param {SignedDocument} signed */
 function change({ kind, name, signer, revision, at, diff }) {
-  const lines = [diff].flat().flatMap((text) => text.split('\n')).filter(Boolean);
+  const all = [diff].flat().flatMap((text) => text.split('\n')).filter(Boolean);
+  const isNearChange = (/** @type {number} */ index) => all.slice(Math.max(0, index - CONTEXT), index + CONTEXT + 1).some((line) => line[0] !== ' ');
+  const lines = all.flatMap((line, index) => (isNearChange(index) ? [line] : isNearChange(index + 1) ? ['  …'] : []));
   return h('li', { key: `${kind} ${name}` },
     h('span.strong', signer), ` signed revision ${revision} of ${name}`, h('span.muted', `, ${duration(state.page.mesh.now - at)} ago`),
     lines.length > 0 && h('div.diff', lines.map((line) => h('div', { class: { '-': 'bad', '+': 'added' }[line[0]] }, line))));
