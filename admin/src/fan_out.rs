@@ -66,6 +66,9 @@ impl FanOut {
                 Err(reason) => missing.push(Missing { node, reason }),
             }
         }
+        for (node, _) in pending.iter().filter(|(_, was_punctual)| **was_punctual) {
+            self.late.lock().entry(node.clone()).or_insert(false);
+        }
         missing.extend(pending.into_keys().map(|node| Missing { node, reason: "no response in time".to_owned() }));
         (responses, missing)
     }
@@ -133,7 +136,6 @@ mod tests {
     async fn members_that_hang_delay_one_result_and_cost_no_response() {
         let (fan_out, delay) = (FanOut::new(DEADLINE, 64), |node| if node < 20 { 1_000_000 } else { 20 });
         assert_eq!(ask(&fan_out, 500, delay).await, (DEADLINE, 480, 20));
-        tokio::task::yield_now().await;
         for _ in 0..10 {
             let (elapsed, responses, missing) = ask(&fan_out, 500, delay).await;
             assert!(

@@ -40,12 +40,14 @@ pub trait Members: Send + Sync {
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String>;
 }
 
+type Responses = (Vec<Response>, Vec<Missing>);
+
 /// The history of the whole mesh. Nothing is asked while nobody looks.
 pub struct MeshView {
     members: Arc<dyn Members>,
     fan_out: FanOut,
     meshes: Cache<u64, Arc<Mesh>>,
-    series: Cache<Vec<u8>, Arc<Vec<Response>>>,
+    series: Cache<Vec<u8>, Arc<Responses>>,
     /// With the time of the mesh that each shows.
     pages: Cache<(PageQuery, u64), Bytes>,
     page_ttl: Mutex<Duration>,
@@ -80,7 +82,7 @@ impl MeshView {
                 .series_queries()
                 .map(|(query, nodes)| self.series(query, nodes.into_iter().map(str::to_owned).collect()));
             let (total, rows) = tokio::join!(total, rows);
-            let page = selection.page(total.iter().chain(rows.iter()));
+            let page = selection.page(total.0.iter().chain(&rows.0), [&total.1[..], &rows.1].concat());
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
         self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
@@ -106,12 +108,12 @@ impl MeshView {
         Arc::new(Mesh::new(catalog, self.members.now(), window, responses, missing))
     }
 
-    async fn series(&self, query: SeriesQuery, nodes: Vec<String>) -> Arc<Vec<Response>> {
+    async fn series(&self, query: SeriesQuery, nodes: Vec<String>) -> Arc<Responses> {
         let key = query.encode_to_vec();
-        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, 0, Some(query)).await.0) }).await
+        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, 0, Some(query)).await) }).await
     }
 
-    async fn ask(&self, nodes: Vec<String>, window: u64, series: Option<SeriesQuery>) -> (Vec<Response>, Vec<Missing>) {
+    async fn ask(&self, nodes: Vec<String>, window: u64, series: Option<SeriesQuery>) -> Responses {
         let query = Bytes::from(Query { now: self.members.now(), window, series }.encode_to_vec());
         let ask = |node: &str| {
             let (members, node, query) = (Arc::clone(&self.members), node.to_owned(), query.clone());

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use starling_admin::CheckReport;
 use starling_config::Config;
-use starling_documents::{DocumentName, Hash};
+use starling_documents::{DocumentName, Hash, MESH_KIND};
 use starling_gossip::{Member, State as MemberState, View};
 use starling_history::{Event, EventKind, Frame, HOUR};
 use starling_logs::{Logs, Order, ServiceLog, Store};
@@ -287,7 +287,9 @@ impl MeshWatcher {
         for document in all.filter(|document| document.body().is_some()) {
             self.documents.insert(document.name().clone(), document.hash());
             if before.get(document.name()) != Some(&document.hash()) {
-                texts.push(format!("{} changes to revision {}", document.name(), document.revision()));
+                let name = document.name();
+                let name = if name.kind == MESH_KIND { "the Mesh document".to_owned() } else { name.to_string() };
+                texts.push(format!("{name} changes to revision {}", document.revision()));
             }
         }
         let deleted = before.keys().filter(|name| !self.documents.contains_key(name));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use starling_proto::ErrorCode;
 
 use crate::Counts;
 use crate::diagnosis::{Problem, diagnose};
@@ -403,7 +404,15 @@ pub(crate) fn count_once(sent: &Counts, received: &Counts) -> Counts {
         let (failed, failed_connections) = (first(received.failed), first(received.failed_connections));
         return Counts { requests, failed, connections, failed_connections, ..received.clone() };
     }
-    Counts { requests: requests.max(sent.requests), connections: connections.max(sent.connections), ..sent.clone() }
+    let mut all = Counts {
+        requests: requests.max(sent.requests),
+        connections: connections.max(sent.connections),
+        ..sent.clone()
+    };
+    // A denied call is not retried, so the called nodes know its result.
+    let denied = received.error(ErrorCode::Denied).saturating_sub(sent.error(ErrorCode::Denied));
+    all.add(&Counts { errors: Counts::pairs([(ErrorCode::Denied.number().into(), denied)]), ..Counts::default() });
+    all
 }
 
 /// `starling stat --mesh`, `top` and `edges`.
@@ -511,8 +520,6 @@ impl From<&Event> for EventReport {
 
 #[cfg(test)]
 mod tests {
-    use starling_proto::ErrorCode;
-
     use super::*;
     use crate::testing::{Simulation, errors, requests};
 
@@ -549,6 +556,17 @@ mod tests {
         });
         mesh.silent.insert("c".to_owned());
         assert_eq!(mesh.merged().stats().calls[0].traffic.requests, 14);
+    }
+
+    #[test]
+    fn refusals_of_a_missing_caller_count_as_refused() {
+        let mut mesh = Simulation::new(&[("a", &["web"]), ("b", &["orders"]), ("c", &["web"])]);
+        for node in ["a", "c"] {
+            mesh.run(1, |mesh| mesh.call(node, "web", "b", "orders", &errors(7, ErrorCode::Denied)));
+        }
+        mesh.silent.insert("c".to_owned());
+        let traffic = mesh.merged().stats().calls.remove(0).traffic;
+        assert_eq!((traffic.requests, traffic.refused), (14, 14));
     }
 
     #[test]

@@ -145,9 +145,12 @@ impl<'m> Selection<'m> {
         [(query(vec![Pair::new(ALL, ALL)]), callers), (query(pairs), nodes.collect())]
     }
 
-    /// The page, with the responses to [`Self::series_queries`].
-    pub fn page<'r>(self, responses: impl IntoIterator<Item = &'r Response>) -> Page {
+    /// The page, with the responses to [`Self::series_queries`] and the members that gave none.
+    pub fn page<'r>(self, responses: impl IntoIterator<Item = &'r Response>, mut missing: Vec<Missing>) -> Page {
         let mesh = self.mesh;
+        missing.splice(..0, mesh.missing.iter().cloned());
+        missing.sort_by(|a, b| a.node.cmp(&b.node));
+        missing.dedup_by(|a, b| a.node == b.node);
         let mut sums: BTreeMap<&RouteId, Vec<Counts>> = BTreeMap::new();
         let empty = || (0..self.axis.points).map(|_| Counts::default()).collect::<Vec<_>>();
         let asked: BTreeSet<Pair> = self.series_queries().into_iter().flat_map(|(query, _)| query.pairs).collect();
@@ -189,7 +192,7 @@ impl<'m> Selection<'m> {
                 now: mesh.now,
                 seconds: mesh.seconds,
                 members: mesh.catalog.members.values().filter(|member| member.state != "left").count(),
-                missing: mesh.missing.clone(),
+                missing,
                 services: mesh.catalog.services.len(),
                 calls: mesh.calls.len(),
                 failing_calls: mesh.calls.values().filter(|call| severity(&call.traffic) > Severity::Ok).count(),
@@ -552,7 +555,7 @@ mod tests {
             simulation.ask(Some(query)).into_iter().filter(move |response| nodes.contains(&*response.node))
         });
         let responses: Vec<_> = responses.into_iter().flatten().collect();
-        selection.page(&responses)
+        selection.page(&responses, Vec::new())
     }
 
     fn names(page: &Page) -> Vec<&str> {

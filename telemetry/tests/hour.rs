@@ -25,8 +25,10 @@ fn resident_bytes() -> u64 {
 #[ignore = "a measurement of 18 million requests: docs/benchmarks.md has its command"]
 fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
     let (settings, directory) = (starling_config::Telemetry::default(), tempfile::tempdir().unwrap());
-    let services: Vec<ServiceName> = (0..SERVICES).map(|n| format!("service-{n}.team-{}", n % 50).parse().unwrap()).collect();
-    let [counts, traces] = [("counts", 1), ("traces", 2)].map(|(name, eighths)| Store::open(&directory.path().join(name), settings.disk / 8 * eighths));
+    let services: Vec<ServiceName> =
+        (0..SERVICES).map(|n| format!("service-{n}.team-{}", n % 50).parse().unwrap()).collect();
+    let [counts, traces] = [("counts", 1), ("traces", 2)]
+        .map(|(name, eighths)| Store::open(&directory.path().join(name), settings.disk / 8 * eighths));
     let (telemetry, mut rng) = (Telemetry::try_new(None, &settings, START).unwrap(), SmallRng::seed_from_u64(1));
     let mut record = RequestRecord {
         method: Some(http::Method::GET),
@@ -57,7 +59,12 @@ fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
     let (memory, stores) = (resident_bytes() - before, [counts.status(), traces.status()]);
     let report = telemetry.report(&Query { now: START + HOUR, window: HOUR, series: None }, true);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    println!("memory: {:.1} MiB; pairs: {}; merged into other: {}", mib(memory), report.routes.len(), telemetry.history().losses().0);
+    println!(
+        "memory: {:.1} MiB; pairs: {}; merged into other: {}",
+        mib(memory),
+        report.routes.len(),
+        telemetry.history().losses().0
+    );
     for (name, store) in ["counts", "traces"].iter().zip(&stores) {
         println!("disk for {name}: {:.1} MiB; records that did not fit: {}", mib(store.bytes), store.evicted_records);
     }

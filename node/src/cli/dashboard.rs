@@ -215,7 +215,7 @@ async fn policy(State(dashboard): Shared) -> Response {
     let found = tokio::try_join!(dashboard.client.signed_documents(), dashboard.search.requests(&denied, None, None));
     respond(found.map(|(report, mut denied)| {
         denied.items.retain(|span| span.verdict == "denied");
-        Json(json!({ "documents": store_of(&report).map(|store| documents(&store)).unwrap_or_default(), "denied": denied.items }))
+        Json(json!({ "documents": store_of(&report).map(|store| documents(&store)).unwrap_or_default(), "denied": denied.items, "missing": denied.missing, "need_key": denied.need_key }))
     }))
 }
 
