@@ -307,9 +307,7 @@ impl<'m> Diagnosis<'m> {
         };
 
         let to = service_link(name);
-        // A step stands without the subject of the headline.
-        let text = cause.text.replacen("its program", name, 1).replacen("it calls", &format!("{name} calls"), 1);
-        let mut steps = vec![Step { text, ..cause.step() }];
+        let mut steps = vec![cause.step()];
         let mut add = |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, to: to.clone() });
         if cause.kind.is_loss() && lost < all && !effect.starts_with("has") {
             add(cause.at, format!("{name} has {} of {all} endpoints left", all - lost));
