@@ -51,6 +51,7 @@ pub struct MeshView {
     /// With the time of the mesh that each shows.
     pages: Cache<(PageQuery, u64), Bytes>,
     page_ttl: Mutex<Duration>,
+    other_periods: tokio::sync::Mutex<()>,
 }
 
 impl MeshView {
@@ -63,13 +64,19 @@ impl MeshView {
             series: Cache::default(),
             pages: Cache::default(),
             page_ttl: Mutex::new(RESULT_TTL),
+            other_periods: tokio::sync::Mutex::default(),
         }
     }
 
     /// The mesh, with the traffic of the last `seconds`, at most an hour.
     pub async fn mesh(&self, seconds: u64) -> Arc<Mesh> {
         let seconds = seconds.clamp(1, HOUR);
-        self.meshes.get(seconds, RESULT_TTL, self.ask_all(seconds)).await
+        let ask = async {
+            // Any local program can ask for any period, and must not crowd out the live one.
+            let _turn = if seconds == LIVE_SECONDS { None } else { Some(self.other_periods.lock().await) };
+            self.ask_all(seconds).await
+        };
+        self.meshes.get(seconds, RESULT_TTL, ask).await
     }
 
     /// The JSON of a view of the dashboard.
@@ -118,10 +125,8 @@ impl MeshView {
         let ask = |node: &str| {
             let (members, node, query) = (Arc::clone(&self.members), node.to_owned(), query.clone());
             async move {
-                match Report::parse(members.query(&node, query).await?) {
-                    Some(report) if report.is_withheld => Err("it has telemetry.share = false".to_owned()),
-                    report => report.ok_or_else(|| "its report is malformed".to_owned()),
-                }
+                let report = Report::parse(members.query(&node, query).await?);
+                Ok(report.unwrap_or_else(|| Report::refusal("its report is malformed")))
             }
         };
         let (responses, missing) = self.fan_out.run(nodes, ask).await;
@@ -145,7 +150,7 @@ impl<K: Ord, V: Clone> Cache<K, V> {
         let slot = {
             let mut slots = self.0.lock();
             if slots.len() >= MAX_RESULTS && !slots.contains_key(&key) {
-                slots.pop_first();
+                slots.pop_last();
             }
             let slot = slots.entry(key).or_default();
             if slot.get().is_some_and(|(at, _)| at.elapsed() >= ttl) {
@@ -197,7 +202,8 @@ mod tests {
         async fn query(&self, node: &str, _: Bytes) -> Result<Bytes, String> {
             self.queries.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(5)).await;
-            let report = Report { is_withheld: node == "private", ..Report::default() };
+            let report =
+                if node == "private" { Report::refusal("it has telemetry.share = false") } else { Report::default() };
             Ok(if node == "garbage" { vec![0xff] } else { report.encode_to_vec() }.into())
         }
     }

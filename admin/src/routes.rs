@@ -246,7 +246,7 @@ async fn reload(State(node): State<Node>) -> Response {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: / /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -47,6 +47,8 @@ pub struct RequestsQuery {
     pub status: Option<StatusPattern>,
     /// Trace id.
     pub trace: Option<String>,
+    /// Only requests with a trace id; connections have none.
+    pub traced: bool,
     /// Failed or slow.
     pub kind: Option<SpanKind>,
     /// Text in a service, the request, the result or the trace id.

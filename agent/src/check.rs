@@ -110,7 +110,7 @@ impl Checker {
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies, &tokens));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
-        reports.extend(self.state.recorder.check());
+        reports.extend(self.state.recorder.check(&self.state.config.load()));
         reports
     }
 

@@ -9,7 +9,7 @@ use prost::Message as _;
 use starling_admin::Members;
 use starling_config::Config;
 use starling_history::{Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, Service, UNKNOWN};
-use starling_membership::HistoryReader;
+use starling_membership::{HistoryReader, RemoteReadError};
 use starling_routing::{CircuitBreakerState, Entry};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -56,7 +56,7 @@ impl MeshHistory {
     fn report(&self, query: &Query, is_own: bool) -> Report {
         let (config, proxy) = (self.state.config.load(), &self.state.proxy);
         if !is_own && !config.telemetry.share {
-            return Report { is_withheld: true, ..Report::default() };
+            return Report::refusal("it has telemetry.share = false");
         }
         let mut report = proxy.telemetry.report(query, is_own);
         if query.series.is_some() {
@@ -160,7 +160,11 @@ impl Members for MeshHistory {
         let view = self.state.membership.view().load_full();
         match view.members.values().find(|member| member.name == node && member.state.is_up()) {
             Some(member) if member.id == view.this => self.respond(query, true).await.map_err(str::to_owned),
-            Some(member) => self.state.membership.query_history(member.address.quic(), member.id, query).await,
+            Some(member) => match self.state.membership.query_history(member.address.quic(), member.id, query).await {
+                Ok(report) => Ok(report),
+                Err(RemoteReadError::Refused(reason)) => Ok(Report::refusal(&reason).encode_to_vec().into()),
+                Err(RemoteReadError::Unreachable(reason)) => Err(reason),
+            },
             None => Err("it is down".to_owned()),
         }
     }

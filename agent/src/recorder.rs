@@ -9,12 +9,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use prost::Message as _;
-use starling_admin::CheckReport;
+use starling_admin::{CheckReport, CheckState};
 use starling_config::Config;
 use starling_documents::{DocumentName, Hash, MESH_KIND};
 use starling_gossip::{Member, State as MemberState, View};
 use starling_history::{Event, EventKind, Frame, HOUR};
-use starling_logs::{Logs, Order, ServiceLog, Store};
+use starling_logs::{Logs, Order, ServiceLog, Source, Store};
 use starling_membership::Membership;
 use starling_proto::ServiceName;
 use starling_telemetry::Telemetry;
@@ -162,13 +162,18 @@ impl Recorder {
         let _ = spawn_blocking(move || this.logs.set_services(logs)).await;
     }
 
-    /// Logs that cannot be read, and files that cannot be written or were damaged.
-    pub(crate) fn check(&self) -> Vec<CheckReport> {
+    /// Logs that cannot be read, and files that cannot be written or were damaged. A journal that only `cgroup`
+    /// names is no warning: nobody may want it.
+    pub(crate) fn check(&self, config: &Config) -> Vec<CheckReport> {
         let logs = self.logs.status();
         let stores =
             [self.history.status(), self.traces.status(), logs.store].into_iter().filter_map(|store| store.problem);
         let of_services = logs.problems.into_iter().map(|(service, problem)| {
-            CheckReport::warning("logs", format!("{service}: {}", problem.text), problem.hint)
+            let is_implied = |one: &starling_config::Service| {
+                one.name.to_string() == service && one.log == one.cgroup.as_deref().and_then(Source::of_cgroup)
+            };
+            let state = if config.services.iter().any(is_implied) { CheckState::Ok } else { CheckState::Warning };
+            CheckReport::new("logs", state, format!("{service}: {}", problem.text), problem.hint)
         });
         of_services.chain(stores.map(|problem| CheckReport::warning("history", problem.text, problem.hint))).collect()
     }
@@ -176,7 +181,7 @@ impl Recorder {
     /// Call it within [`Telemetry::with`].
     pub(crate) fn publish_metrics(&self) {
         let (logs, (ring_bytes, not_kept)) = (self.logs.status(), self.telemetry.requests().usage());
-        let (memory, (merged, events)) = {
+        let (memory, (merged, events, unsaved)) = {
             let history = self.telemetry.history();
             (history.memory() + ring_bytes, history.losses())
         };
@@ -185,9 +190,12 @@ impl Recorder {
         gauge!("starling_history_bytes", "place" => "disk")
             .set((history.bytes + traces.bytes + logs.store.bytes) as f64);
         let lost = |store: &starling_logs::StoreStatus| store.evicted_records + store.unwritten_records;
-        for (kind, count) in
-            [("pairs", merged), ("events", events), ("counts", lost(&history)), ("requests", not_kept + lost(&traces))]
-        {
+        for (kind, count) in [
+            ("pairs", merged),
+            ("events", events),
+            ("counts", unsaved + lost(&history)),
+            ("requests", not_kept + lost(&traces)),
+        ] {
             counter!("starling_history_dropped_total", "kind" => kind).absolute(count);
         }
         counter!("starling_log_lines_total").absolute(logs.lines);

@@ -16,10 +16,18 @@ use crate::state::State;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
 
 pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {
-    let RequestsQuery { service, from, method, path, status, trace, kind, grep, since, after, limit } = query;
+    let RequestsQuery { service, from, method, path, status, trace, traced, kind, grep, since, after, limit } = query;
     let (seconds, limit) = search_bounds(since, limit);
-    let filter =
-        SpanFilter { service, from, method, path, status, kind, ..filter(trace.as_deref(), grep.as_deref(), seconds) };
+    let filter = SpanFilter {
+        service,
+        from,
+        method,
+        path,
+        status,
+        traced,
+        kind,
+        ..filter(trace.as_deref(), grep.as_deref(), seconds)
+    };
     find_spans(state, &filter, |_| true, after.and_then(|after| after.parse().ok()), limit)
 }
 

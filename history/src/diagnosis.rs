@@ -13,7 +13,7 @@ use starling_proto::ErrorCode;
 use crate::Counts;
 use crate::mesh::{Call, Endpoint, Member, Mesh, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
-use crate::node_history::RECENT;
+use crate::node_history::{HOUR, RECENT};
 
 /// Shares of failed calls from which a service is degraded, and failing.
 pub(crate) const DEGRADED_SHARE: f64 = 0.001;
@@ -24,6 +24,8 @@ const OUTAGE_SECONDS: u64 = 15;
 const OVERLOAD_DELAY: u64 = 120;
 /// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
 const PARTITION_SECONDS: u64 = 3;
+/// Changes of health within this many seconds belong to one start or failover.
+const FAILOVER_SECONDS: u64 = 30;
 /// Failures that are over stay in the list for this long, in seconds.
 const ENDED_SECONDS: u64 = 900;
 /// Maximum number of names in a sentence, and of steps of a problem.
@@ -171,8 +173,8 @@ pub(crate) struct Diagnosis<'m> {
     calls_from: BTreeMap<&'m str, Vec<(&'m str, &'m Call)>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
-    /// When each program last became unhealthy, by service and node.
-    unhealthy_since: BTreeMap<(&'m str, &'m str), u64>,
+    /// Time of the last event, by kind, service and node.
+    last_events: BTreeMap<(&'m str, &'m str, &'m str), u64>,
     /// Why each member that is down does not respond.
     outages: BTreeMap<&'m str, Fault>,
 }
@@ -188,11 +190,11 @@ impl<'m> Diagnosis<'m> {
                 attempts.entry((&*failed.service, &*failed.node)).or_default().push((&**caller, failed));
             }
         }
-        let unhealthy = mesh.events.iter().filter(|event| event.is(EventKind::Unhealthy));
-        let unhealthy_since = unhealthy.map(|event| ((&*event.services, &*event.node), event.at / 1_000)).collect();
+        let timed = mesh.events.iter().map(|event| ((&*event.kind, &*event.services, &*event.node), event.at / 1_000));
+        let last_events = timed.collect();
         let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
         let outages = down.iter().map(|(node, member)| (&***node, outage(mesh, node, member, &down))).collect();
-        Self { mesh, calls_from, attempts, unhealthy_since, outages }
+        Self { mesh, calls_from, attempts, last_events, outages }
     }
 
     /// What is wrong with one endpoint.
@@ -210,12 +212,15 @@ impl<'m> Diagnosis<'m> {
             return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
         }
         if state == Endpoint::Unhealthy {
-            // Without an event it has been so for over an hour, as the replicas of a leader are.
-            let since = *self.unhealthy_since.get(&(service, node))?;
-            return Some(match program.map_or("", |program| &program.instance.check_failure) {
-                "" => in_program(Cause::ProgramStopped, since, "accepts no connections"),
-                reason => in_program(Cause::HealthCheck, since, &format!("fails its health check ({reason})")),
-            });
+            let since = self.last_event(EventKind::Unhealthy, service, node);
+            return match program.map_or("", |program| &program.instance.check_failure) {
+                "" => {
+                    let since = since.unwrap_or(self.mesh.now.saturating_sub(HOUR));
+                    Some(in_program(Cause::ProgramStopped, since, "accepts no connections"))
+                }
+                _ if self.is_replica(service, node, since) => None,
+                reason => Some(in_program(Cause::HealthCheck, since?, &format!("fails its health check ({reason})"))),
+            };
         }
         if let Some(fault) = self.unreachable(service, node) {
             return Some(fault);
@@ -241,6 +246,22 @@ impl<'m> Diagnosis<'m> {
         }
     }
 
+    fn last_event(&self, kind: EventKind, service: &str, node: &str) -> Option<u64> {
+        self.last_events.get(&(kind.as_str(), service, node)).copied()
+    }
+
+    /// Health checks may select a leader. A replica fails them from its start on, or since another endpoint passes them.
+    fn is_replica(&self, service: &str, node: &str, unhealthy_since: Option<u64>) -> bool {
+        let is_then = |at: Option<u64>| {
+            unhealthy_since.is_none_or(|since| at.is_some_and(|at| at.abs_diff(since) <= FAILOVER_SECONDS))
+        };
+        let endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|service| &service.endpoints);
+        endpoints.filter(|(_, state)| **state == Endpoint::Ready).any(|(leader, _)| {
+            is_then(self.last_event(EventKind::Start, "", node))
+                || is_then(self.last_event(EventKind::Healthy, service, leader))
+        })
+    }
+
     /// Callers cannot connect to a node that gossip has not declared down.
     fn unreachable(&self, service: &str, node: &str) -> Option<Fault> {
         use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
@@ -250,12 +271,16 @@ impl<'m> Diagnosis<'m> {
         };
         let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
         let (at, to) = (failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now), member_link(node));
-        if !self.mesh.nodes.contains_key(node) {
+        if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
             return Some(Fault::new(Cause::HostDown, at, format!("host {node} does not respond"), to));
         }
         let callers = hosts(failed.iter().map(|(caller, _)| *caller));
         let text = format!("{callers} cannot reach host {node} (network partition)");
-        let lasts = failed.iter().any(|(_, one)| one.run.last.saturating_sub(one.run.first) >= PARTITION_SECONDS);
+        // Failures up to the start of its agent were those of a crash or restart.
+        let started = self.last_event(EventKind::Start, "", node).unwrap_or(0);
+        let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
+            run.hits >= PARTITION_SECONDS && run.last.saturating_sub(run.first.max(started)) >= PARTITION_SECONDS
+        });
         lasts.then(|| Fault::new(Cause::Partition, at, text, to))
     }
 
@@ -272,7 +297,7 @@ impl<'m> Diagnosis<'m> {
         let (severity, effect, since, cause) = if let Some(run) =
             active(traffic.failing).filter(|_| is_failing(traffic))
         {
-            let share = current(traffic, run, self.mesh.now).failure_share();
+            let share = current(traffic, run, self.mesh).failure_share();
             let severity = if share >= FAILING_SHARE { Severity::Failing } else { Severity::Degraded };
             let cause = self.cause_of_failures(name, service, traffic, run.first, &faults);
             (severity, format!("fails {} of {calls}", percent(share)), run.first, cause)
@@ -539,9 +564,9 @@ fn is_failing(traffic: &Traffic) -> bool {
     recent.failure_share() >= DEGRADED_SHARE && (window.failures() >= 2 || window.failures() >= window.calls())
 }
 
-/// The counts that describe a run best: the window, unless the run began within it.
-const fn current(traffic: &Traffic, run: Run, now: u64) -> &Counts {
-    if run.first + 3 * RECENT > now { &traffic.recent } else { &traffic.window }
+/// The counts that describe a run best: the window, unless the run began within it or it is a long one.
+const fn current<'t>(traffic: &'t Traffic, run: Run, mesh: &Mesh) -> &'t Counts {
+    if mesh.seconds != 3 * RECENT || run.first + mesh.seconds > mesh.now { &traffic.recent } else { &traffic.window }
 }
 
 /// Since when at least a fifth of the requests have been slow.
@@ -708,6 +733,48 @@ mod tests {
         }
         mesh.run(1, |mesh| mesh.call("a", "front", "b", "orders", &requests(20, 400)));
         assert_eq!(mesh.merged().problems[0].cause, "its program on hosts b, c responds slowly");
+    }
+
+    #[test]
+    fn watches_beside_rare_fast_requests_are_no_hang() {
+        let mut mesh = shop();
+        for second in 0..120 {
+            mesh.run(1, |mesh| {
+                mesh.route("d", "orders", "db", true).1 = 2;
+                if second < 2 || second % 50 == 0 {
+                    mesh.call("b", "orders", "d", "db", &requests(1, 2));
+                }
+            });
+            assert_eq!(mesh.merged().problems, [], "{second}");
+        }
+    }
+
+    #[test]
+    fn replica_is_no_problem_after_a_failover_but_a_failing_check_is() {
+        let mut mesh = shop();
+        mesh.check_failure = "it answers 503";
+        mesh.set_endpoint("orders", "c", Endpoint::Unhealthy);
+        mesh.event("c", EventKind::Unhealthy, "c", "orders");
+        assert_eq!(mesh.merged().problems[0].cause, "its program on host c fails its health check (it answers 503)");
+        mesh.event("b", EventKind::Healthy, "b", "orders");
+        assert_eq!(mesh.merged().problems, []);
+    }
+
+    #[test]
+    fn failed_connections_to_a_host_that_is_back_or_keeps_its_figures_are_no_partition_or_crash() {
+        let fail = |mesh: &mut Simulation| {
+            mesh.histories.get_mut("a").unwrap().add_failed_attempts("orders", "c", ErrorCode::ConnectFailed, 1);
+        };
+        let mut mesh = shop();
+        mesh.run(9, fail);
+        mesh.event("c", EventKind::Start, "c", "");
+        assert_eq!(mesh.merged().problems, []);
+
+        let mut mesh = shop();
+        mesh.refusing.insert("c".to_owned());
+        "suspect".clone_into(&mut mesh.catalog.members.get_mut("c").unwrap().state);
+        mesh.run(1, fail);
+        assert_eq!(mesh.merged().problems, []);
     }
 
     #[test]

@@ -116,6 +116,8 @@ pub struct Mesh {
     /// Oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) missing: Vec<Missing>,
+    /// Those of them that responded, but without a report.
+    pub(crate) refusing: BTreeSet<String>,
     /// Some caller may not have reported its calls.
     pub(crate) is_partial: bool,
     /// Worst first.
@@ -172,6 +174,11 @@ pub(crate) struct Program {
 impl Mesh {
     /// Merges the responses to a query with this `window`, at the Unix second `now`.
     pub fn new(catalog: Catalog, now: u64, window: u64, responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
+        let (refusals, responses): (Vec<_>, Vec<_>) =
+            responses.into_iter().partition(|one| !one.report.refusal.is_empty());
+        let refusing = refusals.iter().map(|response| response.node.clone()).collect();
+        missing
+            .extend(refusals.into_iter().map(|Response { node, report, .. }| Missing { node, reason: report.refusal }));
         missing.sort();
         let recorded = responses.iter().map(|response| response.report.recorded).max().unwrap_or(0);
         let mut mesh = Self {
@@ -184,10 +191,11 @@ impl Mesh {
             nodes: BTreeMap::new(),
             events: Vec::new(),
             missing,
+            refusing,
             problems: Vec::new(),
         };
         // A suspect that misses the query as well counts as down: gossip waits long if most members are lost.
-        for Missing { node, .. } in &mesh.missing {
+        for Missing { node, .. } in mesh.missing.iter().filter(|missing| !mesh.refusing.contains(&missing.node)) {
             if let Some(member) = mesh.catalog.members.get_mut(node).filter(|member| member.state == "suspect") {
                 "down".clone_into(&mut member.state);
             }

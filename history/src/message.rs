@@ -120,12 +120,17 @@ pub struct Report {
     /// Why the certificate of the node needs attention; empty if it does not.
     #[prost(string, tag = "7")]
     pub certificate_problem: String,
-    /// The node has `telemetry.share = false`, and the report is empty.
-    #[prost(bool, tag = "8")]
-    pub is_withheld: bool,
+    /// Why the report is empty, such as `telemetry.share = false`.
+    #[prost(string, tag = "8")]
+    pub refusal: String,
 }
 
 impl Report {
+    /// The response of a node that runs, but reports nothing.
+    pub fn refusal(reason: &str) -> Self {
+        Self { refusal: reason.to_owned(), ..Self::default() }
+    }
+
     /// Decodes the report of another node; `None` if it is malformed or too large.
     pub fn parse(bytes: Bytes) -> Option<Self> {
         let is_bounded = bytes.len() <= MAX_REPORT_BYTES && !has_more_fields(&bytes, MAX_REPORT_FIELDS);

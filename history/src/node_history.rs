@@ -26,6 +26,8 @@ const MAX_POINTS: u64 = 64;
 const MAX_ROUTES: usize = 4_000;
 /// Memory of a route beside its periods, in bytes: names, histograms, and its counters in `telemetry`.
 const ROUTE_BYTES: usize = 6 << 10;
+/// Frames wait this long for a disk that hangs, in seconds.
+const MAX_UNSAVED_SECONDS: u64 = 120;
 const MAX_EVENTS: usize = 2_000;
 /// Maximum number of events in a report: the newest.
 const MAX_REPORTED_EVENTS: usize = 200;
@@ -46,7 +48,7 @@ const USUAL_HALF_LIFE: u64 = 60;
 /// A program hangs if it has left several requests without a response for this long, in seconds, or one for
 /// [`SINGLE_HANG_SECONDS`].
 const HANG_SECONDS: u64 = 4;
-const SINGLE_HANG_SECONDS: u64 = 10;
+const SINGLE_HANG_SECONDS: u64 = 30;
 /// Callers avoid a program that hangs. It counts as hanging for this long after their last request, in seconds.
 const HANG_MEMORY_SECONDS: u64 = 30;
 
@@ -64,6 +66,7 @@ pub struct History {
     max_bytes: usize,
     merged_routes: u64,
     dropped_events: u64,
+    dropped_frames: u64,
     unsaved: Vec<Frame>,
 }
 
@@ -97,6 +100,7 @@ impl History {
             max_bytes,
             merged_routes: 0,
             dropped_events: 0,
+            dropped_frames: 0,
             unsaved: Vec::new(),
         }
     }
@@ -187,9 +191,9 @@ impl History {
         self.routes.values().map(RouteHistory::memory).sum()
     }
 
-    /// Number of routes that were merged into [`OTHER`], and of events that were dropped, for lack of space.
-    pub const fn losses(&self) -> (u64, u64) {
-        (self.merged_routes, self.dropped_events)
+    /// Number of routes that were merged into [`OTHER`], of dropped events, and of frames that were never saved.
+    pub const fn losses(&self) -> (u64, u64, u64) {
+        (self.merged_routes, self.dropped_events, self.dropped_frames)
     }
 
     /// Responds to a query. `is_own`: it comes from this node, which gets all events.
@@ -289,6 +293,9 @@ impl History {
         }
         self.attempts.retain(|_, (_, run)| run.last + MINUTE > now);
         self.events.retain(|event| event.at / 1_000 > oldest);
+        let unsaved = self.unsaved.len();
+        self.unsaved.retain(|frame| frame.second + MAX_UNSAVED_SECONDS > now);
+        self.dropped_frames += (unsaved - self.unsaved.len()) as u64;
     }
 
     /// Merges the routes with the least traffic into [`OTHER`] until a tenth of the budget is free.
@@ -298,29 +305,23 @@ impl History {
             return;
         }
         let separate = self.routes.iter().filter(|(id, _)| id.pair.destination != OTHER);
-        let mut order: Vec<_> = separate.map(|(id, route)| (route.buckets.memory(), id.clone())).collect();
+        let minute = |route: &RouteHistory| route.window(self.second, MINUTE).calls();
+        let mut order: Vec<_> = separate.map(|(id, route)| (minute(route), id.clone())).collect();
         order.sort();
-        let mut merged: BTreeMap<bool, BTreeMap<u64, Counts>> = BTreeMap::new();
-        let mut absorb = |inbound: bool, route: &RouteHistory| {
-            let sums = merged.entry(inbound).or_default();
-            route.buckets.from(0).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
-        };
+        let mut merged: BTreeMap<bool, Vec<RouteHistory>> = BTreeMap::new();
         for (_, id) in order {
             if bytes <= self.max_bytes / 10 * 9 && self.routes.len() <= MAX_ROUTES / 10 * 9 {
                 break;
             }
             let Some(route) = self.routes.remove(&id) else { continue };
             bytes -= route.memory();
-            absorb(id.inbound, &route);
+            merged.entry(id.inbound).or_default().push(route);
             self.merged_routes += 1;
         }
-        for (inbound, mut sums) in merged {
+        for (inbound, routes) in merged {
             let other = self.routes.entry(RouteId { pair: Pair::new(UNKNOWN, OTHER), inbound }).or_default();
-            other.buckets.from(0).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
-            other.buckets = Periods::default();
-            for (number, counts) in &sums {
-                other.buckets.push(*number, counts);
-            }
+            other.buckets = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.buckets));
+            other.seconds = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.seconds));
             other.last = self.second;
         }
     }
@@ -366,7 +367,7 @@ struct RouteHistory {
     buckets: Periods,
     /// The bucket that is not complete yet.
     bucket: Counts,
-    /// Last second with traffic or something open, and what was open and waiting then.
+    /// Last second with traffic or something open, and what was open and waiting then, without `parked`.
     last: u64,
     open: u64,
     waiting: u64,
@@ -376,13 +377,16 @@ struct RouteHistory {
     refused: Run,
     slow: Run,
     last_response: u64,
+    /// Requests that wait although the program responds, such as long polls: in the last two seconds with a response.
+    parked: [u64; 2],
     /// Seconds since the last response in which requests waited, or ended without a response after a long time.
     unanswered: Run,
 }
 
 impl RouteHistory {
     fn add_second(&mut self, second: u64, Sample { protocol, mut counts, streams, open, waiting, .. }: Sample<'_>) {
-        (self.protocol, self.open, self.waiting) = (Some(protocol), open, waiting);
+        (self.protocol, self.open, self.waiting) =
+            (Some(protocol), open, waiting.saturating_sub(self.parked[0].min(self.parked[1])));
         let slow_after = self.usual(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN));
         let late = slow_after.map_or(0, |slow_after| counts.slower_than(slow_after).saturating_sub(streams));
         // Requests that were given up belong to a hang, which may be over by now.
@@ -391,7 +395,10 @@ impl RouteHistory {
         let lost = counts.errors().fold(counts.cancelled, |sum, (_, count)| sum + count);
         if counts.requests > lost {
             (self.last_response, self.unanswered) = (second, Run::default());
-        } else if waiting + late > 0 {
+            // Little's law gives the number of those that are merely in progress.
+            let in_progress = self.usual(0.95).unwrap_or_default().as_millis() * u128::from(counts.requests) / 1_000;
+            self.parked = [self.parked[1], waiting.saturating_sub(u64::try_from(in_progress).unwrap_or(u64::MAX))];
+        } else if self.waiting + late > 0 {
             self.unanswered.hit(second, late);
         }
         if !counts.is_empty() {
@@ -574,8 +581,17 @@ mod tests {
         }
         history.tick(START + 110, []);
         assert!(history.memory() <= budget && history.losses().0 >= 200, "{:?}", history.losses());
-        let report = history.report(&Query { window: HOUR, ..query(START + 110) }, false);
-        assert_eq!(report.routes.iter().map(|route| route.window.requests).sum::<u64>(), 30_000);
+        for (window, expected) in [(HOUR, 30_000), (30, 6_000)] {
+            let report = history.report(&Query { window, ..query(START + 110) }, false);
+            assert_eq!(report.routes.iter().map(|route| route.window.requests).sum::<u64>(), expected);
+        }
+    }
+
+    #[test]
+    fn frames_do_not_pile_up_while_nothing_is_saved() {
+        let (mut history, id) = (history(), outbound("web", "orders"));
+        (1..=600).for_each(|second| history.tick(START + second, [sample(&id, requests(1, 1))]));
+        assert_eq!((history.take_unsaved(false).len(), history.losses().2), (12, 48));
     }
 
     #[test]
@@ -585,7 +601,7 @@ mod tests {
             history.add_event(Event::new(START * 1_000, EventKind::MemberDown, "c", "", String::new()));
         }
         assert_eq!([true, false].map(|is_own| history.report(&query(START), is_own).events.len()), [MAX_EVENTS, 0]);
-        assert_eq!(history.losses(), (0, 5));
+        assert_eq!(history.losses(), (0, 5, 0));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! A compact list of counts by period, in memory and in messages.
 
+use std::collections::BTreeMap;
+
 use prost::Message as _;
 
 use crate::Counts;
@@ -22,6 +24,16 @@ impl Periods {
         self.0.extend_from_slice(&number.to_le_bytes());
         self.0.extend_from_slice(&short.to_le_bytes());
         counts.encode(&mut self.0).expect("a vector grows");
+    }
+
+    /// The sums of several lists.
+    pub(crate) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Self {
+        let (mut sums, mut merged) = (BTreeMap::<u64, Counts>::new(), Self::default());
+        lists.flat_map(|list| list.from(0)).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
+        for (number, counts) in sums {
+            merged.push(number, &counts);
+        }
+        merged
     }
 
     /// The periods from `first` on.

@@ -414,6 +414,8 @@ pub struct SpanFilter {
     pub status: Option<StatusPattern>,
     /// Trace id.
     pub trace: Option<u128>,
+    /// Only requests with a trace id; connections have none.
+    pub traced: bool,
     /// Failed or slow.
     pub kind: Option<SpanKind>,
     /// Lower-case text that occurs in a service, the request, the result or the trace id.
@@ -433,6 +435,7 @@ impl SpanFilter {
             service.as_ref().is_none_or(|one| one.path().as_bytes() == path)
         };
         let is_selected = span.at.saturating_add(span.duration) >= self.since
+            && (!self.traced || span.trace != 0)
             && is(&self.service, span.destination)
             && is(&self.from, span.source)
             && self.method.as_ref().is_none_or(|method| method.as_bytes().eq_ignore_ascii_case(span.method))

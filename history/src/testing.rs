@@ -40,6 +40,10 @@ pub(crate) struct Simulation {
     pub(crate) histories: BTreeMap<String, History>,
     /// Nodes that do not respond to queries.
     pub(crate) silent: BTreeSet<String>,
+    /// Nodes that respond without a report.
+    pub(crate) refusing: BTreeSet<String>,
+    /// Reason of all failing health checks.
+    pub(crate) check_failure: &'static str,
     /// Counts and waiting requests of the current second.
     pending: BTreeMap<String, BTreeMap<RouteId, (Counts, u64)>>,
 }
@@ -58,7 +62,15 @@ impl Simulation {
                 endpoints.insert((*node).to_owned(), Endpoint::Ready);
             }
         }
-        Self { now: START, catalog, histories, silent: BTreeSet::new(), pending: BTreeMap::new() }
+        Self {
+            now: START,
+            catalog,
+            histories,
+            silent: BTreeSet::new(),
+            refusing: BTreeSet::new(),
+            check_failure: "",
+            pending: BTreeMap::new(),
+        }
     }
 
     /// Runs for some seconds, with the traffic that `each_second` adds.
@@ -137,8 +149,16 @@ impl Simulation {
         let respond = |(node, history): (&String, &History)| {
             let mut report = history.report(&query, *node == self.catalog.node);
             let offered = self.catalog.services.iter().filter(|(_, service)| service.endpoints.contains_key(node));
-            let instance = |service: &String| Instance { service: service.clone(), limit: 24, ..Instance::default() };
+            let instance = |service: &String| Instance {
+                service: service.clone(),
+                limit: 24,
+                check_failure: self.check_failure.to_owned(),
+                ..Instance::default()
+            };
             report.instances = offered.map(|(service, _)| instance(service)).collect();
+            if self.refusing.contains(node) {
+                report = Report::refusal("no");
+            }
             let report = Report::parse(report.encode_to_vec().into()).unwrap();
             Response { node: node.clone(), report, elapsed: Duration::from_millis(1) }
         };

@@ -209,8 +209,8 @@ impl Membership {
         self.inner.server.remote_reads().set_history(reader);
     }
 
-    /// Sends an encoded query of the history to a member at its QUIC address. The error says why it has not responded.
-    pub async fn query_history(&self, at: SocketAddr, node: NodeId, query: Bytes) -> Result<Bytes, String> {
+    /// Sends an encoded query of the history to a member at its QUIC address.
+    pub async fn query_history(&self, at: SocketAddr, node: NodeId, query: Bytes) -> Result<Bytes, RemoteReadError> {
         self.shared().peers.query_history(at, node, query).await
     }
 

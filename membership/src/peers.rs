@@ -572,20 +572,21 @@ impl Peers {
         }
     }
 
-    /// Sends a query of the history to a member. The error says why it has not responded.
+    /// Sends a query of the history to a member.
     pub(crate) async fn query_history(
         self: &Arc<Self>,
         at: SocketAddr,
         node: NodeId,
         query: Bytes,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, RemoteReadError> {
         match self.request(at, control_request::Kind::History(query)).await {
             Ok((peer, control_response::Kind::History(report))) if self.member_id(&peer) == Some(node) => Ok(report),
-            Ok(_) => Err(RequestError::UnexpectedResponse.to_string()),
+            Ok(_) => Err(RemoteReadError::Unreachable(RequestError::UnexpectedResponse.to_string())),
             Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
-                Err("its version keeps no history".to_owned())
+                Err(RemoteReadError::Refused("its version keeps no history".to_owned()))
             }
-            Err(error) => Err(error.to_string()),
+            Err(RequestError::Response(error)) => Err(RemoteReadError::Refused(error.detail)),
+            Err(error) => Err(RemoteReadError::Unreachable(error.to_string())),
         }
     }
 }

@@ -21,6 +21,8 @@ const MAX_PATHS: usize = 100;
 const MAX_PATH_BYTES: usize = 512;
 /// Minutes after which a call is forgotten.
 const MINUTES: u64 = 60;
+/// The recording counts as continuous if the node was off for at most this long, in seconds.
+const MAX_RESTART_SECONDS: u64 = 60;
 /// Slots for the calls that were recorded lately.
 const SLOTS: usize = 512;
 /// Calls of [`RecentCalls::tick`] after which each call is recorded again, with its new time.
@@ -107,7 +109,8 @@ impl RecentCalls {
 
     /// Adds the calls of [`Self::save`]. Any later frame is of a run that crashed, whose calls are lost.
     pub(crate) fn restore(&self, frame: &Frame) {
-        self.since.store(if frame.paths_since > 0 { frame.paths_since } else { self.started }, Relaxed);
+        let is_continued = frame.paths_since > 0 && frame.second + MAX_RESTART_SECONDS >= self.started;
+        self.since.store(if is_continued { frame.paths_since } else { self.started }, Relaxed);
         if frame.has_more_paths {
             self.missed.store(frame.second / 60, Relaxed);
         }

@@ -40,10 +40,9 @@ impl Shop {
         File::create(&log).unwrap();
         let mesh = MeshPlan::new(name, 3).start(|number, node| match number {
             0 => {
-                _ = node
-                    .listener_of("127.0.0.1:9001", "orders", "web")
+                node.listener_of("127.0.0.1:9001", "orders", "web")
                     .listener_of("127.0.0.1:9002", "db", "web")
-                    .may_run("web")
+                    .may_run("web");
             }
             1 => {
                 node.service("orders", "127.0.0.1:8080").set("log", format!("{}/*.log", logs.path().display()));
@@ -198,7 +197,9 @@ fn hour_goes_on_over_restarts_and_a_damaged_one_is_set_aside() {
     shop.mesh.agent(1).terminate();
     shop.mesh.agent(1).wait(WAIT_TIMEOUT);
     writeln!(File::options().append(true).open(&shop.log).unwrap(), "ERROR while the agent was off").unwrap();
-    [0, 1].into_iter().for_each(|number| shop.mesh.start_agent(number));
+    for number in [0, 1] {
+        shop.mesh.start_agent(number);
+    }
     shop.mesh.wait_until_converged(WAIT_TIMEOUT);
     wait_until(WAIT_TIMEOUT, "orders is back", || shop.mesh.instances(0, "orders") == 1);
     shop.call("/6", &[]);

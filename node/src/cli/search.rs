@@ -343,8 +343,9 @@ pub(super) async fn list_traces(
     limit: usize,
 ) -> Result<MeshFound<TraceSummary>, ClientError> {
     // A trace has several spans.
-    let found =
-        search.requests(&RequestsQuery { limit: Some((limit * 4).min(MAX_FOUND)), ..query }, only, None).await?;
+    let found = search
+        .requests(&RequestsQuery { traced: true, limit: Some((limit * 4).min(MAX_FOUND)), ..query }, only, None)
+        .await?;
     let MeshFound { items, nodes, missing, need_key, incomplete, missed, problems } = found;
     let mut items = TraceSummary::list(&items);
     let incomplete = incomplete || items.len() > limit;
