@@ -309,8 +309,11 @@ impl OpenListener {
 /// Binds one TCP socket per shard. `is_own`: the address overlaps with listeners of this node that close soon.
 pub(crate) fn bind_tcp(address: SocketAddr, shards: usize, is_own: bool) -> io::Result<Vec<TcpListener>> {
     if !is_own {
-        // Bind without `SO_REUSEPORT` first, to detect another agent of the same user.
-        drop(TcpListener::bind(address)?);
+        // Bind without `SO_REUSEPORT` first, to detect another agent of the same user. A child process that starts
+        // meanwhile holds a copy of this socket for a moment; one that does not listen blocks no later bind.
+        let probe = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        probe.set_reuse_address(true)?;
+        probe.bind(&address.into())?;
     }
     (0..shards).map(|_| bind_shared(address)).collect()
 }
@@ -318,7 +321,8 @@ pub(crate) fn bind_tcp(address: SocketAddr, shards: usize, is_own: bool) -> io::
 /// Binds one UDP socket per shard. `is_own`: sockets of this node hold the address until these replace them.
 pub(crate) fn bind_udp(address: SocketAddr, shards: usize, is_own: bool) -> io::Result<Vec<UdpSocket>> {
     if !is_own {
-        drop(UdpSocket::bind(address)?);
+        // The same probe as for TCP. With the option, a copy of it blocks no later bind.
+        Socket::from(UdpSocket::bind(address)?).set_reuse_port(true)?;
     }
     let bind = |_| {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
