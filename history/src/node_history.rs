@@ -481,7 +481,7 @@ impl RouteHistory {
         self.protocol.unwrap_or(Protocol::Http).as_str().to_owned()
     }
 
-    const fn memory(&self) -> usize {
+    fn memory(&self) -> usize {
         ROUTE_BYTES + self.seconds.memory() + self.buckets.memory()
     }
 }

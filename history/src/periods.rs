@@ -1,6 +1,6 @@
 //! A compact list of counts by period, in memory and in messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message as _;
 
@@ -8,22 +8,24 @@ use crate::Counts;
 
 /// Period number (32 bits) and length of the encoded counts (16 bits), little-endian.
 const HEAD_BYTES: usize = 6;
+/// Size of a chunk, in bytes. Chunks of one size are reused; vectors that grow side by side fragment the heap.
+const CHUNK_BYTES: usize = 1_024;
 
 /// Counts by period number. Empty periods take no space, a busy one about 80 bytes. A number may occur several times.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Periods(Vec<u8>);
+pub(crate) struct Periods(VecDeque<Vec<u8>>);
 
 impl Periods {
     pub(crate) fn push(&mut self, number: u64, counts: &Counts) {
         let length = counts.encoded_len();
         let (Ok(number), Ok(short)) = (u32::try_from(number), u16::try_from(length)) else { return };
-        // Doubling would waste up to half of the memory budget.
-        if self.0.capacity() - self.0.len() < HEAD_BYTES + length {
-            self.0.reserve_exact(HEAD_BYTES + length + self.0.len() / 16);
+        if self.0.back().is_none_or(|chunk| chunk.capacity() - chunk.len() < HEAD_BYTES + length) {
+            self.0.push_back(Vec::with_capacity(CHUNK_BYTES.max(HEAD_BYTES + length)));
         }
-        self.0.extend_from_slice(&number.to_le_bytes());
-        self.0.extend_from_slice(&short.to_le_bytes());
-        counts.encode(&mut self.0).expect("a vector grows");
+        let chunk = self.0.back_mut().expect("a chunk has room");
+        chunk.extend_from_slice(&number.to_le_bytes());
+        chunk.extend_from_slice(&short.to_le_bytes());
+        counts.encode(chunk).expect("a vector grows");
     }
 
     /// The sums of several lists.
@@ -38,7 +40,7 @@ impl Periods {
 
     /// The periods from `first` on.
     pub(crate) fn from(&self, first: u64) -> impl Iterator<Item = (u64, Counts)> {
-        decode(&self.0, first)
+        self.0.iter().flat_map(move |chunk| decode(chunk, first))
     }
 
     /// Sum of the periods from `first` on.
@@ -48,22 +50,19 @@ impl Periods {
         sum
     }
 
-    /// Removes the periods before `first`.
+    /// Removes the chunks whose periods are all before `first`.
     pub(crate) fn expire(&mut self, first: u64) {
-        let old = entries(&self.0).take_while(|(number, _)| *number < first);
-        let bytes: usize = old.map(|(_, counts)| HEAD_BYTES + counts.len()).sum();
-        self.0.drain(..bytes);
-        if self.0.len() < self.0.capacity() / 2 {
-            self.0.shrink_to_fit();
+        while self.0.front().is_some_and(|chunk| entries(chunk).all(|(number, _)| number < first)) {
+            self.0.pop_front();
         }
     }
 
-    pub(crate) const fn memory(&self) -> usize {
-        self.0.capacity()
+    pub(crate) fn memory(&self) -> usize {
+        self.0.iter().map(Vec::capacity).sum()
     }
 
     pub(crate) fn into_bytes(self) -> Vec<u8> {
-        self.0
+        Vec::from(self.0).concat()
     }
 }
 
@@ -93,7 +92,8 @@ mod tests {
         (1..=100).for_each(|number| periods.push(number, &requests(number, 5)));
         assert_eq!(periods.sum(99).requests, 199);
         periods.expire(100);
-        assert_eq!(periods.from(0).collect::<Vec<_>>(), [(100, requests(100, 5))]);
+        assert_eq!(periods.from(100).collect::<Vec<_>>(), [(100, requests(100, 5))]);
+        assert_eq!(periods.memory(), CHUNK_BYTES);
         periods.expire(101);
         assert_eq!(periods.memory(), 0);
     }

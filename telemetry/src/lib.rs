@@ -59,8 +59,9 @@ pub use starling_history::UNKNOWN;
 pub use summary::{RECENT_SECONDS, RouteStats};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
 
-/// One part in this many of `telemetry.memory` holds recent requests; the rest is for the history.
-const REQUEST_LOG_DIVISOR: usize = 8;
+/// Eighths of `telemetry.memory` for the history and for recent requests. The rest is for buffers and compression.
+const HISTORY_EIGHTHS: usize = 5;
+const REQUEST_LOG_EIGHTHS: usize = 1;
 /// Interval at which routes learn their usual latency, in seconds.
 const USUAL_INTERVAL: u64 = 10;
 
@@ -127,10 +128,10 @@ impl Telemetry {
         Ok(Self {
             exposition: Exposition::try_new()?,
             routes: Routes::default(),
-            history: Mutex::new(History::new(now, memory - memory / REQUEST_LOG_DIVISOR)),
+            history: Mutex::new(History::new(now, memory / 8 * HISTORY_EIGHTHS)),
             started: now,
             second: AtomicU64::new(now),
-            requests: RequestLog::new(now, memory / REQUEST_LOG_DIVISOR),
+            requests: RequestLog::new(now, memory / 8 * REQUEST_LOG_EIGHTHS),
             failed_attempts: Mutex::default(),
             access_log: ArcSwapOption::from_pointee(
                 access_log.map(AccessLog::try_open).transpose().map_err(TelemetryError::AccessLog)?,
