@@ -42,7 +42,9 @@ ask stat --mesh -o json | jq -e '.calls[0].requests > 0' >/dev/null
 sleep 30
 before=$(nanoseconds)
 sleep 60
-awk -v used=$(($(nanoseconds) - before)) '/^VmRSS/ { printf "idle: %.2f %% of a core, %.1f MB\n", used / 60e7, $2 * 1024 / 1e6 }' "/proc/$agent/status"
+awk -v used=$(($(nanoseconds) - before)) '{ mb[$1] = $2 * 1024 / 1e6 } END {
+  printf "idle: %.2f %% of a core, %.1f MB, of which %.1f MB are files of the program\n", used / 60e7, mb["VmRSS:"], mb["RssFile:"]
+}' "/proc/$agent/status"
 kill "$agent"
 wait "$agent"
 
