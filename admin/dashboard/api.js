@@ -56,7 +56,7 @@
 /** @typedef {Coverage & { trace: Trace | null, lines: LogLine[] }} FoundTrace */
 /**
  * @typedef {Record<'kind' | 'name' | 'signer' | 'effect', string>
- *   & { revision: number, at: number, conflicts: unknown, diff: string | string[] }} SignedDocument
+ *   & { revision: number, at: number, conflicts: number, diff: string }} SignedDocument
  */
 /** @typedef {Record<'source' | 'destination' | 'method' | 'path' | 'protocol', string> & { policy?: string }} DeniedRequest */
 /** @typedef {Coverage & { documents: SignedDocument[], denied: DeniedRequest[] }} Policy */

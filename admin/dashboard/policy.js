@@ -55,7 +55,7 @@ export function policyView({ calls }) {
 
 /** @param {SignedDocument} signed */
 function hasConflict({ conflicts }) {
-  return Array.isArray(conflicts) ? conflicts.length > 0 : Boolean(conflicts);
+  return conflicts > 0;
 }
 
 /**
@@ -80,7 +80,7 @@ function documentTable(documents, calls) {
 
 /** @param {SignedDocument} signed */
 function change({ kind, name, signer, revision, at, diff }) {
-  const all = [diff].flat().flatMap((text) => text.split('\n')).filter(Boolean);
+  const all = diff.split('\n').filter(Boolean);
   const isNearChange = (/** @type {number} */ index) => all.slice(Math.max(0, index - CONTEXT), index + CONTEXT + 1).some((line) => line[0] !== ' ');
   const lines = all.flatMap((line, index) => (isNearChange(index) ? [line] : isNearChange(index + 1) ? ['  …'] : []));
   return h('li', { key: `${kind} ${name}` },

@@ -48,7 +48,7 @@ impl FanOut {
             let is_running = self.late.lock().get_mut(&node).map(|is_running| std::mem::replace(is_running, true));
             pending.insert(node.clone(), !was_late.contains_key(&node));
             if is_running != Some(true) || pending[&node] {
-                // It runs on after the result is returned, so that a slow member becomes punctual again.
+                // The request continues after the result is returned, so that a slow member becomes punctual again.
                 tokio::spawn(self.request(node.clone(), ask(&node), deadline, sender.clone()));
             }
         }

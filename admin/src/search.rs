@@ -75,7 +75,7 @@ pub struct LogsQuery {
     pub level: Option<Level>,
     /// Only lines of this kind.
     pub only: Option<LogKind>,
-    /// Of access log lines, only those of failed, slow and retried requests.
+    /// Limit access log lines to failed, slow and retried requests.
     pub notable: bool,
     /// Maximum age in seconds; an hour by default.
     pub since: Option<u64>,
@@ -100,7 +100,7 @@ pub enum LogKind {
     Access,
 }
 
-/// One line of `starling logs`.
+/// A log line, as `starling logs` prints it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
     /// When it was written.
@@ -109,9 +109,9 @@ pub struct LogLine {
     pub node: String,
     /// The service.
     pub service: String,
-    /// Its origin.
+    /// Program log or access log.
     pub kind: LogKind,
-    /// Its severity.
+    /// Log level.
     pub level: Level,
     /// May contain control characters and HTML.
     pub text: String,
@@ -191,8 +191,7 @@ impl MeshSearch {
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<Span>, ClientError> {
         let target = |after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
-        let limit = cursors.is_none().then(|| search_bounds(None, query.limit).1);
-        self.search(target, only, cursors, (limit, query.trace.is_none()), |span: &mut Span| &mut span.time).await
+        self.search(target, only, cursors, query.limit, query.trace.is_none(), |span: &mut Span| &mut span.time).await
     }
 
     /// The same for log lines.
@@ -203,8 +202,7 @@ impl MeshSearch {
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<LogLine>, ClientError> {
         let target = |after| path(LOGS_PATH, &LogsQuery { after, ..query.clone() });
-        let limit = cursors.is_none().then(|| search_bounds(None, query.limit).1);
-        self.search(target, only, cursors, (limit, true), |line: &mut LogLine| &mut line.time).await
+        self.search(target, only, cursors, query.limit, true, |line: &mut LogLine| &mut line.time).await
     }
 
     async fn search<T: DeserializeOwned + Send + 'static>(
@@ -212,7 +210,8 @@ impl MeshSearch {
         target: impl Fn(Option<String>) -> String,
         only: Option<&str>,
         mut cursors: Option<&mut Cursors>,
-        (limit, corrects_clocks): (Option<usize>, bool),
+        limit: Option<usize>,
+        corrects_clocks: bool,
         time: fn(&mut T) -> &mut Timestamp,
     ) -> Result<MeshFound<T>, ClientError> {
         let members = self.members().await?;
@@ -257,7 +256,8 @@ impl MeshSearch {
             all.nodes.insert(node);
         }
         timed.sort_by_key(|(time, _)| *time);
-        let excess = limit.map_or(0, |limit| timed.len().saturating_sub(limit));
+        // The cursors have passed all items, so a reader that follows gets all of them.
+        let excess = if cursors.is_some() { 0 } else { timed.len().saturating_sub(search_bounds(None, limit).1) };
         all.incomplete |= excess > 0;
         all.items = timed.into_iter().skip(excess).map(|(_, item)| item).collect();
         Ok(all)

@@ -215,12 +215,13 @@ impl Source for AdminApi {
     }
 
     fn routes(&self) -> Vec<RouteStatReport> {
+        let success = |requests: u64, failed: u64| (requests > 0).then(|| 1.0 - failed as f64 / requests as f64);
         let report = |stats: RouteStats| RouteStatReport {
             direction: stats.direction.as_str().to_owned(),
             src: stats.src,
             dst: stats.dst,
             requests: stats.requests,
-            success: (stats.requests > 0).then(|| 1.0 - stats.failed as f64 / stats.requests as f64),
+            success: success(stats.requests, stats.failed),
             rps: stats.rps,
             p50: stats.p50,
             p99: stats.p99,
@@ -230,8 +231,7 @@ impl Source for AdminApi {
             recent: RecentReport {
                 seconds: RECENT_SECONDS,
                 requests: stats.recent.requests,
-                success: (stats.recent.requests > 0)
-                    .then(|| 1.0 - stats.recent.failed as f64 / stats.recent.requests as f64),
+                success: success(stats.recent.requests, stats.recent.failed),
                 retries: stats.recent.retries,
                 connections: stats.recent.connections,
             },

@@ -28,8 +28,6 @@ struct WatchedInstance {
     reason: String,
     /// The program reported in the last check that it is unhealthy.
     responds: bool,
-    /// The last check could not connect.
-    is_refused: bool,
 }
 
 struct CheckResult {
@@ -79,9 +77,8 @@ pub(crate) async fn watch(
                     checks.spawn(check(Arc::clone(&watched[index].instance), number, Arc::clone(&resolver)));
                 }
                 HealthAction::Publish(is_healthy) => {
-                    let WatchedInstance { instance, reason, is_refused, .. } = &watched[index];
-                    recorder
-                        .on_health(&instance.service, (!is_healthy).then_some(if *is_refused { "" } else { reason }));
+                    let failure = (!is_healthy).then(|| watched[index].check_failure());
+                    recorder.on_health(&watched[index].instance.service, failure);
                     if watched[index].publish(&membership, is_healthy, proxy.drain.is_started()).await.is_err() {
                         return;
                     }
@@ -119,7 +116,6 @@ impl WatchedInstance {
             health: HealthChecker::new(policy, now),
             reason: String::new(),
             responds: false,
-            is_refused: false,
         }
     }
 
@@ -135,9 +131,13 @@ impl WatchedInstance {
             Err(HealthCheckError::Failed(_) | HealthCheckError::Unhealthy(_)) => CheckOutcome::Failed,
         };
         self.responds = matches!(result, Err(HealthCheckError::Unhealthy(_)));
-        self.is_refused = matches!(&result, Err(HealthCheckError::Failed(reason)) if reason.contains("refused"));
         self.reason = result.err().map_or_else(String::new, |reason| reason.to_string());
         self.health.handle_result(number, outcome, &mut rand::rng(), Instant::now())
+    }
+
+    /// The reason of the last failed check; empty if the program refused the connection.
+    fn check_failure(&self) -> &str {
+        if !self.responds && self.reason.contains("refused") { "" } else { &self.reason }
     }
 
     async fn publish(

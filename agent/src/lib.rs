@@ -53,7 +53,7 @@ use dns::DnsServers;
 use identity::IdentityManager;
 use listeners::Listeners;
 use mesh_history::MeshHistory;
-use recorder::{Recorder, SteadyClock};
+use recorder::{HistoryClock, Recorder};
 use reload::Reloader;
 use state::{ClockOffset, OwnAddress, State};
 use traffic_capture::Redirects;
@@ -92,8 +92,8 @@ impl Node {
         let identity = IdentityStore::new(identity);
         let tls = Tls::with_store(&identity).map_err(|error| StartError::System(error.to_string()))?;
         let mut bound = BoundSockets::bind(loaded)?;
-        let steady_clock = SteadyClock::new();
-        let (telemetry, exporter) = open_telemetry(loaded, steady_clock)?;
+        let history_clock = HistoryClock::new();
+        let (telemetry, exporter) = open_telemetry(loaded, history_clock)?;
         let vips = Arc::new(VirtualIpTable::open(bound.vip_range, config.node.data_dir.join("vips.json")));
         let dns = DnsServers::bind(&mut bound, loaded, &vips).await?;
         // Close unused inherited sockets.
@@ -102,7 +102,7 @@ impl Node {
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
         // After the membership has locked the data directory.
-        let recorder = Recorder::open(&config, &telemetry, steady_clock).await;
+        let recorder = Recorder::open(&config, &telemetry, history_clock).await;
         let (drain, watch) = drain::channel();
         let egresses = listeners::egresses(loaded)?;
         let proxy = data_plane::proxy_state(&config, egresses, &identity, &membership, &vips, &telemetry, watch);
@@ -318,7 +318,7 @@ fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
     }
 }
 
-fn open_telemetry(loaded: &Loaded, clock: SteadyClock) -> Result<(Arc<Telemetry>, Exporter), StartError> {
+fn open_telemetry(loaded: &Loaded, clock: HistoryClock) -> Result<(Arc<Telemetry>, Exporter), StartError> {
     let Config { node, log, telemetry, .. } = &loaded.config;
     let opened = Telemetry::try_new(log.access.as_ref(), telemetry, clock.now_ms() / 1_000);
     let opened = opened.and_then(|mut telemetry| Ok((telemetry.export(&loaded.otlp, &node.name)?, telemetry)));

@@ -321,7 +321,7 @@ pub(crate) fn bind_tcp(address: SocketAddr, shards: usize, is_own: bool) -> io::
 /// Binds one UDP socket per shard. `is_own`: sockets of this node hold the address until these replace them.
 pub(crate) fn bind_udp(address: SocketAddr, shards: usize, is_own: bool) -> io::Result<Vec<UdpSocket>> {
     if !is_own {
-        // The same probe as for TCP. With the option, a copy of it blocks no later bind.
+        // Bind without `SO_REUSEPORT` first, then set it, so that a child process's copy of the probe blocks no later bind.
         Socket::from(UdpSocket::bind(address)?).set_reuse_port(true)?;
     }
     let bind = |_| {

@@ -244,9 +244,7 @@ pub(crate) async fn log_tcp_fallbacks(mut peers: watch::Receiver<Arc<TcpOnlyPeer
 pub(crate) fn publish_documents(state: &State) {
     let store = state.membership.documents().load();
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
-    for document in
-        store.mesh().map(|mesh| &mesh.document).into_iter().chain(store.effective_all().map(|found| found.document))
-    {
+    for (document, _) in store.effective_with_mesh() {
         *kinds.entry(document.name().kind.as_str()).or_default() += 1;
     }
     for (kind, count) in kinds.into_iter().take(MAX_DOCUMENT_KINDS) {

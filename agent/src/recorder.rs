@@ -35,7 +35,7 @@ const MAX_DOCUMENT_EVENTS: usize = 10;
 /// The recording of this node.
 pub(crate) struct Recorder {
     node: String,
-    clock: SteadyClock,
+    clock: HistoryClock,
     telemetry: Arc<Telemetry>,
     history: Store,
     pub(crate) traces: Store,
@@ -46,12 +46,12 @@ pub(crate) struct Recorder {
 
 /// Unix time that starts with the wall clock, and does not follow its jumps.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SteadyClock {
+pub(crate) struct HistoryClock {
     start: Instant,
     start_ms: u64,
 }
 
-impl SteadyClock {
+impl HistoryClock {
     pub(crate) fn new() -> Self {
         Self { start: Instant::now(), start_ms: wall_ms() }
     }
@@ -75,7 +75,7 @@ pub(crate) fn wall_ms() -> u64 {
 
 impl Recorder {
     /// Opens the files below `node.data_dir`, and continues the history that they have. Damaged ones are set aside.
-    pub(crate) async fn open(config: &Config, telemetry: &Arc<Telemetry>, clock: SteadyClock) -> Arc<Self> {
+    pub(crate) async fn open(config: &Config, telemetry: &Arc<Telemetry>, clock: HistoryClock) -> Arc<Self> {
         let (config, telemetry) = (config.clone(), Arc::clone(telemetry));
         let open = move || {
             let directory = config.node.data_dir.join("history");
@@ -290,9 +290,7 @@ impl MeshWatcher {
             return Vec::new();
         }
         let (before, mut texts) = (std::mem::take(&mut self.documents), Vec::new());
-        let all =
-            store.mesh().map(|mesh| &mesh.document).into_iter().chain(store.effective_all().map(|one| one.document));
-        for document in all.filter(|document| document.body().is_some()) {
+        for (document, _) in store.effective_with_mesh() {
             self.documents.insert(document.name().clone(), document.hash());
             if before.get(document.name()) != Some(&document.hash()) {
                 let name = document.name();

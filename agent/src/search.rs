@@ -178,7 +178,7 @@ fn access_line(span: Span) -> LogLine {
     LogLine {
         time: span.time.checked_add(Duration::from_secs_f64(span.latency)).unwrap_or(span.time),
         kind: LogKind::Access,
-        level: level(span.is_failed(), span.slow || span.attempts > 1 || !span.failed_attempts.is_empty()),
+        level: level(span.is_failed(), span.slow || span.has_unsuccessful_attempt()),
         text: parts.join("; "),
         node: span.node,
         service: span.destination,

@@ -261,6 +261,12 @@ impl Store {
             .filter(|found| found.document.body().is_some())
     }
 
+    /// The `Mesh` document and [`Self::effective_all`], each with its number of conflicts.
+    pub fn effective_with_mesh(&self) -> impl Iterator<Item = (&Document, usize)> {
+        let mesh = self.mesh().map(|mesh| (&mesh.document, self.mesh_conflicts()));
+        mesh.into_iter().chain(self.effective_all().map(|found| (found.document, found.conflicts.len())))
+    }
+
     /// Number of versions of the `Mesh` document that were signed without knowledge of the one in effect. Their changes
     /// count as far as they do not contradict.
     #[must_use]

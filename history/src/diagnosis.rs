@@ -15,9 +15,10 @@ use crate::mesh::{Call, Endpoint, Member, Mesh, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
 use crate::node_history::{HOUR, RECENT};
 
-/// Shares of failed calls from which a service is degraded, and failing.
+/// Share of failed calls from which a service is degraded.
 pub(crate) const DEGRADED_SHARE: f64 = 0.001;
-pub(crate) const FAILING_SHARE: f64 = 0.01;
+/// Share of failed calls from which a service is failing.
+pub const FAILING_SHARE: f64 = 0.01;
 /// Members that went down within this many seconds count as one outage.
 const OUTAGE_SECONDS: u64 = 15;
 /// A fault may have caused an overload if it began at most this many seconds before.
@@ -64,7 +65,7 @@ pub struct Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// It is over.
+    /// The problem has ended.
     Ok,
     /// Few calls fail, they are slow, or the mesh hides a fault.
     Degraded,
@@ -120,7 +121,7 @@ impl Cause {
 pub struct Step {
     /// Unix seconds.
     pub at: u64,
-    /// What happened.
+    /// Description.
     pub text: String,
     /// Link to the view with the details.
     pub to: String,
@@ -197,7 +198,7 @@ impl<'m> Diagnosis<'m> {
         Self { mesh, calls_from, attempts, last_events, outages }
     }
 
-    /// What is wrong with one endpoint.
+    /// The fault of an endpoint, if any.
     pub(crate) fn of_endpoint(&self, service: &str, node: &str, state: Endpoint) -> Option<Fault> {
         if let Some(outage) = self.outages.get(node) {
             return Some(outage.clone());
@@ -294,6 +295,8 @@ impl<'m> Diagnosis<'m> {
         let (all, lost) = (service.endpoints.len(), faults.iter().filter(|fault| fault.kind.is_loss()).count());
         let calls = if traffic.window.connections > traffic.window.requests { "connections" } else { "requests" };
 
+        // An endpoint has a fault, and callers do not notice it.
+        let mut is_masked = false;
         let (severity, effect, since, cause) = if let Some(run) =
             active(traffic.failing).filter(|_| is_failing(traffic))
         {
@@ -316,6 +319,7 @@ impl<'m> Diagnosis<'m> {
                 .unwrap_or_else(between);
             (Severity::Degraded, format!("is slow (p95 {}, usually {})", latency(now), latency(usual)), since, cause)
         } else if let Some(fault) = faults.first() {
+            is_masked = true;
             let effect = match fault.kind {
                 Cause::Overload => "has an overloaded endpoint".to_owned(),
                 Cause::ProgramErrors => "has a failing endpoint".to_owned(),
@@ -334,14 +338,14 @@ impl<'m> Diagnosis<'m> {
         let to = service_link(name);
         let mut steps = vec![cause.step()];
         let mut add = |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, to: to.clone() });
-        if cause.kind.is_loss() && lost < all && !effect.starts_with("has") {
+        if cause.kind.is_loss() && lost < all && !is_masked {
             add(cause.at, format!("{name} has {} of {all} endpoints left", all - lost));
         }
         if let Some(overload) = faults.iter().find(|fault| fault.kind == Cause::Overload && cause.kind != fault.kind) {
             add(overload.at, overload.text.clone());
         }
         add(since, format!("{name} {effect}"));
-        if effect.starts_with("has") && lost < all && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
+        if is_masked && lost < all && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
             add(since, format!("other endpoints serve all {calls}"));
         }
         let Fault { kind, text, dependency, .. } = cause;
@@ -349,7 +353,7 @@ impl<'m> Diagnosis<'m> {
         Some(Problem { severity, kind, service, subject, effect, since, cause: text, steps, to, dependency })
     }
 
-    /// Of the faults, only those count that can lead to the errors that callers get.
+    /// A fault counts only if it can lead to the errors that callers get.
     fn cause_of_failures(
         &self,
         name: &str,

@@ -18,7 +18,7 @@ mod testing;
 mod waterfall;
 
 pub use counts::Counts;
-pub use diagnosis::{Cause, Problem, Severity, Step};
+pub use diagnosis::{Cause, FAILING_SHARE, Problem, Severity, Step};
 pub use mesh::{
     CallStats, Catalog, Endpoint, EventReport, EventsReport, Member, Mesh, Missing, Response, Service, StatsReport,
     TrafficStats,

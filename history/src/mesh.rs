@@ -16,7 +16,7 @@ const MAX_EVENTS: usize = 5_000;
 /// Openings of circuit breakers for one endpoint within this time are one event, in milliseconds.
 const BREAKER_EVENT_INTERVAL: u64 = 60_000;
 
-/// What a node knows of the mesh by gossip.
+/// Members and services, as a node knows them from gossip.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
     /// Trust domain.
@@ -46,7 +46,7 @@ pub struct Member {
     pub load: f64,
     /// End of its certificate in Unix seconds; 0 if unknown.
     pub certificate: u64,
-    /// It fails and returns again and again.
+    /// The member fails and returns repeatedly.
     pub flapping: bool,
 }
 
@@ -59,26 +59,26 @@ impl Member {
 /// A service of the catalog.
 #[derive(Debug, Clone, Default)]
 pub struct Service {
-    /// Its protocol.
+    /// Protocol, such as `http`.
     pub protocol: String,
     /// Port that clients use.
     pub port: u16,
-    /// Its endpoints by node.
+    /// Endpoints by node name.
     pub endpoints: BTreeMap<String, Endpoint>,
 }
 
 /// An endpoint, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Endpoint {
-    /// It can get requests.
+    /// The endpoint can get requests.
     Ready,
-    /// Its program fails the health check, or accepts no connections.
+    /// The program fails the health check, or accepts no connections.
     Unhealthy,
-    /// Its node drains.
+    /// The node drains.
     Draining,
     /// The circuit breaker of this node is open.
     Ejected,
-    /// Its node is down.
+    /// The node is down.
     Down,
 }
 
@@ -87,7 +87,7 @@ pub enum Endpoint {
 pub struct Response {
     /// Name of the member.
     pub node: String,
-    /// Its report.
+    /// Decoded report.
     pub report: Report,
     /// Time from the query to the response.
     pub elapsed: Duration,
@@ -116,7 +116,7 @@ pub struct Mesh {
     /// Oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) missing: Vec<Missing>,
-    /// Those of them that responded, but without a report.
+    /// Missing members that responded, but without a report.
     pub(crate) refusing: BTreeSet<String>,
     /// Some caller may not have reported its calls.
     pub(crate) is_partial: bool,
@@ -152,7 +152,7 @@ pub(crate) struct Call {
     pub(crate) servers: BTreeSet<String>,
 }
 
-/// What a member has reported about itself.
+/// The state that a member has reported about itself.
 #[derive(Debug, Default)]
 pub(crate) struct NodeState {
     pub(crate) elapsed: Duration,
@@ -216,12 +216,12 @@ impl Mesh {
         mesh
     }
 
-    /// Its moment, in Unix seconds.
+    /// Time of this snapshot, in Unix seconds.
     pub const fn now(&self) -> u64 {
         self.now
     }
 
-    /// What needs attention, worst first.
+    /// Problems, worst first.
     pub fn problems(&self) -> &[Problem] {
         &self.problems
     }
@@ -445,7 +445,7 @@ pub struct CallStats {
     pub destination: String,
     /// Protocol of the last call.
     pub protocol: String,
-    /// What the caller has proved: its service, or else its nodes.
+    /// Authenticated SPIFFE id of the caller: its service, or else its nodes.
     pub identity: String,
     /// False if an ingress or egress without TLS carries the calls. Between nodes there is always mutual TLS.
     pub encrypted: bool,

@@ -243,7 +243,7 @@ impl Run {
 /// A program that a node offers.
 #[derive(Clone, PartialEq, Message)]
 pub struct Instance {
-    /// Its service.
+    /// Service name.
     #[prost(string, tag = "1")]
     pub service: String,
     /// Address of the program.
@@ -351,7 +351,7 @@ impl Event {
     }
 }
 
-/// What a node stores at once: ten seconds of traffic, new events, or the paths at a stop.
+/// One stored record: ten seconds of traffic, new events, or the paths at a stop.
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
     /// Last second of the traffic.

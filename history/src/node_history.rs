@@ -142,7 +142,7 @@ impl History {
         }
     }
 
-    /// What is not on disk yet. `is_last`: the node stops, so the current bucket is complete.
+    /// Frames that are not on disk yet. `is_last`: the node stops, so the current bucket is complete.
     pub fn take_unsaved(&mut self, is_last: bool) -> Vec<Frame> {
         if is_last {
             self.close_bucket();

@@ -42,7 +42,7 @@ pub enum View {
     /// Only the headline and the chart of the whole mesh.
     #[default]
     Summary,
-    /// Who calls whom.
+    /// The service map.
     Map,
     /// The list of services.
     Services,
@@ -66,7 +66,7 @@ pub struct PageQuery {
     pub range: u64,
 }
 
-/// What a view shows.
+/// The services, calls and members that a view shows.
 #[derive(Debug)]
 pub struct Selection<'m> {
     mesh: &'m Mesh,

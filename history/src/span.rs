@@ -57,9 +57,9 @@ pub struct SpanRef<'a> {
     pub is_inbound: bool,
     /// Slower than nearly all requests of its route.
     pub is_slow: bool,
-    /// It failed or was refused.
+    /// The request failed or was refused.
     pub is_failed: bool,
-    /// Its trace is sampled.
+    /// The trace is sampled.
     pub is_sampled: bool,
     /// [`ServiceName::path`] of the caller.
     pub source: &'a [u8],
@@ -267,7 +267,7 @@ fn service(path: &[u8]) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Span {
-    /// Its start.
+    /// Start time.
     pub time: Timestamp,
     /// The node that recorded it.
     pub node: String,
@@ -338,6 +338,11 @@ impl Span {
     /// Whether it failed or was denied.
     pub fn is_failed(&self) -> bool {
         matches!(&*self.verdict, "failed" | "denied")
+    }
+
+    /// Whether it was retried, or its only attempt ended with an error of the mesh.
+    pub const fn has_unsuccessful_attempt(&self) -> bool {
+        self.attempts > 1 || !self.failed_attempts.is_empty()
     }
 
     /// `GET /items`, or the protocol.

@@ -66,7 +66,7 @@ pub struct TraceRow {
     pub duration: f64,
     /// Status and error code.
     pub result: String,
-    /// It failed.
+    /// The request or attempt failed.
     pub failed: bool,
 }
 
@@ -98,7 +98,7 @@ impl TraceSummary {
     fn of(span: &Span) -> Self {
         let kind = match span {
             span if span.is_failed() => "failed",
-            span if span.attempts > 1 || !span.failed_attempts.is_empty() => "retried",
+            span if span.has_unsuccessful_attempt() => "retried",
             span if span.slow => "slow",
             _ => "ok",
         };

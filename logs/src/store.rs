@@ -54,7 +54,7 @@ impl std::error::Error for Problem {}
 pub enum Order {
     /// The order of appending.
     OldestFirst,
-    /// Its reverse.
+    /// The reverse order.
     NewestFirst,
 }
 

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{JoinHandle, Thread, park_timeout};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -18,13 +18,12 @@ use parking_lot::Mutex;
 use self::line::Clock;
 use super::RequestRecord;
 use crate::config;
+use crate::thread_buffer::{BUFFER_INDEX, MAX_BUFFERS};
 
 /// Maximum time to write the remaining lines when the node stops.
 const MAX_FINAL_WRITE: Duration = Duration::from_secs(2);
 const FINAL_WRITE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Number of buffers. Each thread has its own, up to this number.
-const MAX_BUFFERS: usize = 16;
 /// Maximum size of a buffer in bytes: about 0.1 s at 20,000 requests per second.
 const MAX_BUFFERED: usize = 512 * 1024;
 
@@ -165,13 +164,6 @@ impl Default for LineBuffers {
     fn default() -> Self {
         Self(from_fn(|_| Mutex::default()))
     }
-}
-
-static THREADS: AtomicUsize = AtomicUsize::new(0);
-
-thread_local! {
-    /// Index of this thread's buffer.
-    static BUFFER_INDEX: usize = THREADS.fetch_add(1, Relaxed) % MAX_BUFFERS;
 }
 
 impl LineBuffers {

@@ -16,6 +16,7 @@ pub mod rejected;
 mod request_log;
 mod route;
 mod summary;
+mod thread_buffer;
 mod trace;
 
 use std::collections::BTreeMap;
@@ -344,7 +345,7 @@ impl Telemetry {
         report
     }
 
-    /// What is not on disk yet. `is_last`: the node stops.
+    /// Frames that are not on disk yet. `is_last`: the node stops.
     pub fn take_unsaved(&self, is_last: bool) -> Vec<Frame> {
         let mut frames = self.history.lock().take_unsaved(is_last);
         frames.extend(is_last.then(|| self.recent_calls.save(self.second.load(Relaxed))));

@@ -32,7 +32,7 @@ struct Running {
     request_body: Option<Arc<dyn BytesRead>>,
     /// The route in which it counts as open. An outbound request has none until its service is known to exist.
     route: Option<Arc<Route>>,
-    /// It counts as waiting for its response.
+    /// The request counts as waiting for its response.
     is_waiting: bool,
     /// The route reads its byte counters.
     is_followed: bool,

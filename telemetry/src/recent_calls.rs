@@ -133,7 +133,7 @@ impl RecentCalls {
 
     #[inline(never)]
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
-        let (path, minute) = (without_query(&record.target), minute(record.at));
+        let (path, minute) = (record.path(), minute(record.at));
         hasher.write_u64(minute);
         let group = || Group { src: record.src.clone(), dst: record.dst.clone(), method: record.method.clone() };
         self.once(write_path(hasher, path), || self.store(group(), path, minute));
@@ -208,10 +208,6 @@ fn remove_old_paths(paths: &mut HashMap<u64, Path>, minute: u64) -> bool {
 
 fn minute(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60
-}
-
-pub(crate) fn without_query(target: &[u8]) -> &[u8] {
-    memchr::memchr(b'?', target).map_or(target, |end| &target[..end])
 }
 
 /// Hashes a path. Segments that look like an id count as equal.

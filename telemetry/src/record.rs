@@ -51,6 +51,12 @@ pub struct RequestRecord {
 }
 
 impl RequestRecord {
+    /// The target without its query, which may hold secrets.
+    pub(crate) fn path(&self) -> &[u8] {
+        let target: &[u8] = &self.target;
+        memchr::memchr(b'?', target).map_or(target, |end| &target[..end])
+    }
+
     /// A record without results.
     #[must_use]
     pub fn new(direction: Direction, protocol: Protocol, src: Option<ServiceName>, dst: ServiceName) -> Self {

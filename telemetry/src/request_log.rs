@@ -5,8 +5,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, UNIX_EPOCH};
 
 use foldhash::fast::RandomState;
@@ -14,12 +14,10 @@ use parking_lot::Mutex;
 use starling_history::{AttemptRef, SpanRef};
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 
-use crate::recent_calls::without_query;
 use crate::route::micros;
+use crate::thread_buffer::{BUFFER_INDEX, MAX_BUFFERS};
 use crate::{Direction, Peer, RequestRecord, Route, SpanId};
 
-/// Number of buffers; each thread uses one.
-const BUFFERS: usize = 16;
 /// Maximum size of a buffer, in bytes: about 30,000 requests, which wait for at most a second.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
 /// Memory of a chunk beside its records, in bytes.
@@ -31,27 +29,21 @@ const MAX_KEPT_TRACES: usize = 200;
 /// Maximum size of the kept records that wait for the disk, in bytes.
 const MAX_KEPT_BYTES: usize = 2 << 20;
 
-static THREADS: AtomicUsize = AtomicUsize::new(0);
-
-thread_local! {
-    static BUFFER_INDEX: usize = THREADS.fetch_add(1, Relaxed) % BUFFERS;
-}
-
 /// The most recent requests, as records of [`SpanRef`].
 #[derive(Debug)]
 pub struct RequestLog {
-    buffers: [Mutex<Buffer>; BUFFERS],
+    buffers: [Mutex<Buffer>; MAX_BUFFERS],
     ring: Mutex<Ring>,
     /// Notable requests whose traces were not kept.
     not_kept: AtomicU64,
 }
 
-/// What a [`RequestRecord`] does not say.
+/// Facts of a request that are not in its [`RequestRecord`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
-    /// Its duration says nothing about the service.
+    /// The duration says nothing about the service.
     pub(crate) is_stream: bool,
-    /// It was received as a second or later attempt.
+    /// The request was received as a second or later attempt.
     pub(crate) is_retry: bool,
     pub(crate) failed_attempts: &'a [FailedAttempt],
 }
@@ -175,7 +167,7 @@ impl RequestLog {
             destination: record.dst.path().as_bytes(),
             peer: peer.map_or("", SpiffeId::node).as_bytes(),
             method: record.method.as_ref().map_or("", http::Method::as_str).as_bytes(),
-            path: without_query(&record.target),
+            path: record.path(),
             policy: record.policy.as_deref().unwrap_or_default().as_bytes(),
             failed_attempts: if details.failed_attempts.is_empty() { Vec::new() } else { attempts.collect() },
         };

@@ -20,7 +20,7 @@ async function serveSearches(context) {
   const rows = [{ depth: 0, kind: 'hop', service, node: 'n0', name: summary.request, start: 0, duration: 0.03, result: summary.result, failed: true }];
   const lines = ['info', 'warning', 'error'].map((level) => ({ time, node: 'n0', service, kind: 'program', level, text: MARKUP, trace_id: id }));
   const coverage = { nodes: ['n0'], missing: [{ node: 'n2', reason: 'it is down' }], need_key: 3, problems: [{ error: 'host n0: cannot read a.log' }] };
-  const policy = { kind: 'AuthorizationPolicy', name: 'shop/queue', revision: 2, signer: 'alice', at: 1e9, conflicts: 0, effect: '1 rule', diff: ['-a', '+b'] };
+  const policy = { kind: 'AuthorizationPolicy', name: 'shop/queue', revision: 2, signer: 'alice', at: 1e9, conflicts: 0, effect: '1 rule', diff: '-a\n+b' };
   const responses = {
     traces: { items: [summary], ...coverage },
     [id]: { trace: { ...summary, duration: 0.03, rows, corrections: [] }, lines },

@@ -221,10 +221,7 @@ async fn policy(State(dashboard): Shared) -> Response {
 
 /// The documents in effect, newest first, each with its difference from the version before if the node still has that.
 fn documents(store: &Store) -> Vec<Value> {
-    let mesh = store.mesh().map(|mesh| (&mesh.document, store.mesh_conflicts()));
-    let mut all: Vec<_> =
-        mesh.into_iter().chain(store.effective_all().map(|one| (one.document, one.conflicts.len()))).collect();
-    all.retain(|(document, _)| document.body().is_some());
+    let mut all: Vec<_> = store.effective_with_mesh().collect();
     all.sort_by_key(|(document, _)| std::cmp::Reverse(document.signed_at()));
     let spec = |document: &Document| {
         document.body().and_then(|body| serde_json::from_slice::<Value>(body).ok()).unwrap_or_default()

@@ -178,8 +178,9 @@ pub(super) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), 
 
 /// A service may start later, or be gone with its history still there; so a wrong name is no error.
 async fn warn_of_unknown(global: &Global, service: &ServiceName) -> Result<(), Failure> {
-    if let Err(ClientError::NotFound(_)) = Client::new(&global.admin, global.timeout).endpoints(service).await {
-        let services = Client::new(&global.admin, global.timeout).services().await?;
+    let client = Client::new(&global.admin, global.timeout);
+    if let Err(ClientError::NotFound(_)) = client.endpoints(service).await {
+        let services = client.services().await?;
         let same = services.iter().find(|other| other.name.name() == service.name());
         let hint = same.map_or_else(String::new, |other| format!("; did you mean {}?", other.name));
         eprintln!("warning: no node offers '{service}' now{hint}");

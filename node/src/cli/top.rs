@@ -10,7 +10,7 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, TableState};
-use starling_history::{CallStats, StatsReport};
+use starling_history::{CallStats, FAILING_SHARE, StatsReport};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -23,8 +23,6 @@ use super::traffic::{CALLS, mesh_stats, since};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum width of a column, so that one long name leaves room for the figures.
 const MAX_COLUMN_WIDTH: usize = 40;
-/// Share of failed calls from which a row is marked.
-const FAILING_SHARE: f64 = 0.01;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -86,7 +84,7 @@ struct RestoreTerminal;
 
 impl Drop for RestoreTerminal {
     fn drop(&mut self) {
-        // It fails if the terminal is gone.
+        // Restoring fails if the terminal is gone.
         let _ = ratatui::try_restore();
     }
 }

@@ -172,8 +172,7 @@ async fn running_hedge_replaces_a_failed_first_attempt() {
     let listener = web.listener("orders");
     let release = async {
         let failures = |node: &TestNode| node.metric("starling_requests_total", &["inbound", "5xx"]);
-        // On a busy machine, the concurrency limit may refuse other requests as well.
-        eventually("the first attempt fails", || failures(&one) + failures(&two) >= 1).await;
+        eventually("the first attempt fails", || failures(&one) + failures(&two) == 1).await;
         FAILED.notify_one();
     };
     let both = async { tokio::join!(call(listener, get("/late")), release).0 };

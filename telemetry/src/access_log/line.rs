@@ -31,7 +31,7 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
         line.plain("\",\"method\":\"", method.as_str());
     }
     line.plain("\"", "");
-    line.path(record.target.split(|byte| *byte == b'?').next().unwrap_or_default());
+    line.path(record.path());
     if record.status != 0 {
         line.number(",\"status\":", record.status.into());
     }

@@ -1,4 +1,4 @@
-//! What all signals have in common: the resource, the scope, attributes and times.
+//! Parts that all signals share: the resource, the scope, attributes and times.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
