@@ -51,6 +51,17 @@ fn modified(metadata: &Metadata) -> u64 {
     metadata.modified().map_or(0, unix_millis)
 }
 
+/// The rest of `path` after `prefix`, which may end within a file name.
+fn suffix<'a>(path: &'a Path, prefix: &Path) -> Option<&'a str> {
+    path.to_str()?.strip_prefix(prefix.to_str()?)
+}
+
+/// Whether `path` is `log` with a number or a date, as in `a.log.1` or `a.log-20260131`.
+fn is_rotation_of(path: &Path, log: &Path) -> bool {
+    let is_number = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit() || b".-_".contains(&byte));
+    suffix(path, log).is_some_and(|rest| rest.starts_with(['.', '-', '_']) && is_number(rest))
+}
+
 /// `None` if the file is shorter than `offset`.
 fn fingerprint(file: &File, offset: u64) -> Option<u64> {
     let length = offset.min(FINGERPRINT_BYTES);
@@ -279,41 +290,49 @@ impl Files {
             }
             let start = Position::new(tail.position.path.clone(), &tail.file, &metadata, 0);
             let old = std::mem::replace(&mut tail.position, start);
-            if let Some(copy) = self.find_rotated(old, sink) {
-                self.open.insert(index, copy);
-            }
+            let copies = self.find_rotated(old, sink);
+            self.open.splice(index..index, copies);
         }
     }
 
-    /// Finds the content of `position` under another name in its directory, or counts the loss.
-    fn find_rotated(&self, mut position: Position, sink: &mut Sink<'_>) -> Option<Tail> {
+    /// Finds the content of `position` under another name in its directory, or counts the loss. The files of later
+    /// rotations follow it, oldest first.
+    fn find_rotated(&self, mut position: Position, sink: &mut Sink<'_>) -> Vec<Tail> {
         sink.has_moved = true;
-        let stem = position.path.file_stem()?.to_str()?;
-        let entries = fs::read_dir(position.path.parent()?).into_iter().flatten().flatten().take(MAX_MATCHES);
-        let found = entries
-            .filter_map(|entry| {
-                let (path, metadata) = (entry.path(), entry.metadata().ok()?);
-                let id = file_id(&metadata);
-                let may_be_copy = position.offset > 0
-                    && entry.file_name().to_str()?.starts_with(stem)
-                    && path != position.path
-                    && modified(&metadata) >= position.modified;
-                if id != position.id && !may_be_copy || self.is_known(id) {
-                    return None;
-                }
-                let file = open_log(&path, &self.directory).ok().filter(|file| position.fits(file))?;
-                Some((path, id, file))
-            })
-            .max_by_key(|(_, id, _)| *id == position.id);
-        if let Some((path, id, file)) = found {
-            return Some(Tail::new(file, Position { path, id, ..position }));
-        }
-        position.splitter.finish(sink);
-        // The deletion of an old file is no loss.
-        if position.modified + RETENTION >= sink.now || position.path.exists() {
-            sink.count(Loss::Rotated, 1);
-        }
-        None
+        let entries = position.path.parent().and_then(|directory| fs::read_dir(directory).ok());
+        let entries = entries.into_iter().flatten().flatten().take(MAX_MATCHES);
+        let mut files: Vec<_> = entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?))).collect();
+        files.retain(|(_, metadata)| !self.is_known(file_id(metadata)));
+        files.sort_by_key(|(_, metadata)| metadata.modified().ok());
+        let stem = position.path.with_extension("");
+        let renamed = files.iter().filter(|(_, metadata)| file_id(metadata) == position.id);
+        let copies = files.iter().filter(|(path, metadata)| {
+            position.offset > 0
+                && suffix(path, &stem).is_some()
+                && *path != position.path
+                && modified(metadata) >= position.modified
+        });
+        let open = |path: &Path| open_log(path, &self.directory).ok();
+        let found = renamed.chain(copies).find_map(|one| Some((one, open(&one.0).filter(|file| position.fits(file))?)));
+        let Some(((path, metadata), file)) = found else {
+            position.splitter.finish(sink);
+            // The deletion of an old file is no loss.
+            if position.modified + RETENTION >= sink.now || position.path.exists() {
+                sink.count(Loss::Rotated, 1);
+            }
+            return Vec::new();
+        };
+        let later = files.iter().filter(|(other, of_other)| {
+            is_rotation_of(other, &position.path) && of_other.modified().ok() > metadata.modified().ok()
+        });
+        let later = later.take(MAX_OPEN_FILES.saturating_sub(self.open.len() + 1)).filter_map(|(path, metadata)| {
+            let file = open(path)?;
+            let start = Position::new(path.clone(), &file, metadata, 0);
+            Some(Tail::new(file, start))
+        });
+        let mut tails: Vec<_> = later.collect();
+        tails.insert(0, Tail::new(file, Position { path: path.clone(), id: file_id(metadata), ..position }));
+        tails
     }
 
     fn is_known(&self, id: FileId) -> bool {
@@ -366,8 +385,8 @@ impl Files {
         if !self.is_denied {
             let gone: Vec<_> = self.closed.extract_if(|id, _| !ids.contains(id)).collect();
             for (_, position) in gone {
-                let tail = self.find_rotated(position, sink);
-                self.open.extend(tail);
+                let tails = self.find_rotated(position, sink);
+                self.open.extend(tails);
             }
         }
         // Known files come first, so that their copies are not taken for new files.

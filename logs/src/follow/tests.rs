@@ -187,6 +187,26 @@ fn rotation_neither_loses_nor_repeats_lines() {
 }
 
 #[test]
+fn files_of_several_rotations_during_a_stop_are_read_once() {
+    for (options, glob) in [("create", "log/a.log"), ("copytruncate", "log/a.log"), ("create", "log/a.log*")] {
+        let mut host = Host::started(&[glob]);
+        host.write("log/a.log", "read\n");
+        host.poll(3);
+        host.agent = None;
+        for line in ["first\n", "second\n"] {
+            host.write("log/a.log", line);
+            host.logrotate(options);
+        }
+        host.write("log/a.log", "third\n");
+        host.write("log/a.log.offset", "no log\n");
+        host.restart();
+        let mut texts = host.texts_after(30);
+        texts.retain(|text| text != "no log" || !glob.ends_with('*'));
+        assert_eq!(texts, ["read", "first", "second", "third"], "{options} {glob}");
+    }
+}
+
+#[test]
 fn copy_that_is_seen_before_the_truncation_is_not_read_again() {
     let host = Host::started(&["log/a.log*"]);
     host.write("log/a.log", "one\n");
