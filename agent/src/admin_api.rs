@@ -473,9 +473,8 @@ impl AdminThread {
         let until = stop.clone();
         let serve = async move {
             let background = tokio::spawn(background);
-            let node = Arc::clone(&source);
-            tokio::spawn(exporter.run(move || node.metrics(true)));
-            if let Err(error) = server.serve(source, until).await {
+            let export = exporter.run(|| source.metrics(true), &until);
+            if let (Err(error), ()) = tokio::join!(server.serve(Arc::clone(&source), until.clone()), export) {
                 tracing::error!(%error, "the admin API has stopped");
             }
             let _ = background.await;
@@ -488,7 +487,7 @@ impl AdminThread {
         Ok(Self { stop: stop.drop_guard(), thread })
     }
 
-    /// Waits up to a second for open requests.
+    /// Waits up to a second for open requests and the last export.
     pub(crate) async fn stop(self) {
         let Self { stop, thread } = self;
         drop(stop);

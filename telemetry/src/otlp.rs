@@ -17,7 +17,8 @@ use starling_config::{Collector, Otlp, Signal};
 use starling_logs::Line;
 use starling_transport::edge::EdgeError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use crate::RequestRecord;
 use client::Client;
@@ -35,6 +36,8 @@ const LINE_BYTES: usize = 256;
 const MAX_BATCH: usize = 512;
 /// Maximum delay of a record.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
+/// Maximum time that a stop waits for the collectors.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Records of one signal since the start.
 #[derive(Debug, Default)]
@@ -152,15 +155,17 @@ pub(crate) fn open(otlp: &Otlp, node: &str) -> Result<(Queues, Exporter), EdgeEr
 }
 
 impl Exporter {
-    /// Runs as long as there is something to export. `open_metrics` renders all metrics as `OpenMetrics`.
-    pub async fn run(self, open_metrics: impl Fn() -> String) {
+    /// Runs until `stop`, and then sends what is left. `open_metrics` renders all metrics as `OpenMetrics`.
+    pub async fn run(self, open_metrics: impl Fn() -> String, stop: &CancellationToken) {
         let (resource, started) = (&self.resource, nanos(self.started));
-        let spans = drain(self.spans, |batch: &[RequestRecord]| spans::encode(resource, batch));
-        let logs = drain(self.logs, |batch: &[QueuedLine]| logs::encode(resource, batch.iter().map(|(line, _)| line)));
+        let spans = drain(self.spans, stop, |batch: &[RequestRecord]| spans::encode(resource, batch));
+        let logs =
+            drain(self.logs, stop, |batch: &[QueuedLine]| logs::encode(resource, batch.iter().map(|(line, _)| line)));
         let metrics = async move {
             let Some((mut output, interval)) = self.metrics else { return };
-            loop {
-                tokio::time::sleep(interval).await;
+            let mut is_last = false;
+            while !is_last {
+                is_last = stop.run_until_cancelled(sleep(interval)).await.is_none();
                 let requests = metrics::encode(resource, &open_metrics(), started, nanos(SystemTime::now()));
                 for (body, points) in requests {
                     // Values are cumulative, so the next export replaces one that failed.
@@ -168,7 +173,14 @@ impl Exporter {
                 }
             }
         };
-        tokio::join!(spans, logs, metrics);
+        let timeout = async {
+            stop.cancelled().await;
+            sleep(STOP_TIMEOUT).await;
+        };
+        tokio::select! {
+            _ = async { tokio::join!(spans, logs, metrics) } => {}
+            () = timeout => tracing::warn!("the OTLP collector does not respond: the last records are lost"),
+        }
     }
 }
 
@@ -191,27 +203,36 @@ impl Output {
     }
 }
 
-/// Sends the records of a queue until it is closed and empty.
-async fn drain<T>(signal: Option<(Output, mpsc::Receiver<T>)>, encode: impl Fn(&[T]) -> Bytes) {
+/// Sends the records of a queue until it is closed and empty. `stop` closes it.
+async fn drain<T>(
+    signal: Option<(Output, mpsc::Receiver<T>)>,
+    stop: &CancellationToken,
+    encode: impl Fn(&[T]) -> Bytes,
+) {
     let Some((mut output, mut queue)) = signal else { return };
-    while let Some(batch) = next_batch(&mut queue).await {
-        // A stopping node does not wait for the collector.
+    while let Some(batch) = next_batch(&mut queue, stop).await {
+        // A stopping node does not retry.
         output.send(&encode(&batch), batch.len() as u64, || !queue.is_closed()).await;
     }
 }
 
 /// The next batch: all records within [`BATCH_DELAY`] of the first, at most [`MAX_BATCH`]; `None` at the end.
-async fn next_batch<T>(queue: &mut mpsc::Receiver<T>) -> Option<Vec<T>> {
-    let mut batch = vec![queue.recv().await?];
+async fn next_batch<T>(queue: &mut mpsc::Receiver<T>, stop: &CancellationToken) -> Option<Vec<T>> {
+    let mut batch = Vec::new();
+    receive(queue, &mut batch, stop).await;
     let until = Instant::now() + BATCH_DELAY;
-    while batch.len() < MAX_BATCH {
-        let room = MAX_BATCH - batch.len();
-        match timeout_at(until, queue.recv_many(&mut batch, room)).await {
-            Ok(1..) => {}
-            Ok(0) | Err(_) => break,
-        }
+    while batch.len() < MAX_BATCH && matches!(timeout_at(until, receive(queue, &mut batch, stop)).await, Ok(1..)) {}
+    (!batch.is_empty()).then_some(batch)
+}
+
+/// Adds at least one record to a batch, and returns their number; 0 at the end.
+async fn receive<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, stop: &CancellationToken) -> usize {
+    let room = MAX_BATCH - batch.len();
+    if let Some(count) = stop.run_until_cancelled(queue.recv_many(batch, room)).await {
+        return count;
     }
-    Some(batch)
+    queue.close();
+    queue.recv_many(batch, room).await
 }
 
 #[cfg(test)]
@@ -235,6 +256,10 @@ mod tests {
     use crate::{Direction, Hop, Sampler, TraceContext};
 
     fn exporter(url: &Uri) -> (Queue<RequestRecord>, impl Future<Output = ()> + use<>) {
+        exporter_until(url, CancellationToken::new())
+    }
+
+    fn exporter_until(url: &Uri, stop: CancellationToken) -> (Queue<RequestRecord>, impl Future<Output = ()> + use<>) {
         let collector = Collector {
             signal: Signal::Traces,
             url: format!("{url}v1/traces").parse().unwrap(),
@@ -244,7 +269,7 @@ mod tests {
             ca: None,
         };
         let (queues, exporter) = open(&Otlp { collectors: vec![collector], ..Otlp::default() }, "node-1").unwrap();
-        (queues.spans.unwrap(), Box::pin(exporter.run(String::new)))
+        (queues.spans.unwrap(), Box::pin(async move { exporter.run(String::new, &stop).await }))
     }
 
     #[test]
@@ -347,6 +372,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn stop_sends_the_queued_spans() {
+        let ((uri, _received), stop) = (collector(&[StatusCode::OK]).await, CancellationToken::new());
+        let (sender, exporter) = exporter_until(&uri, stop.clone());
+        (0..=MAX_BATCH).for_each(|_| sender.send(sampled()));
+        stop.cancel();
+        exporter.await;
+        assert_eq!(sender.counts.exported.load(Relaxed), MAX_BATCH as u64 + 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn collector_that_hangs_delays_a_stop_by_a_second() {
+        let (silent, stop) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), CancellationToken::new());
+        let uri = format!("http://{}", silent.local_addr().unwrap()).parse().unwrap();
+        let ((sender, exporter), began) = (exporter_until(&uri, stop.clone()), Instant::now());
+        sender.send(sampled());
+        stop.cancel();
+        exporter.await;
+        assert_eq!(began.elapsed(), STOP_TIMEOUT);
+    }
+
+    #[tokio::test]
     async fn refused_spans_are_dropped_and_counted() {
         let (uri, mut received) = collector(&[StatusCode::SERVICE_UNAVAILABLE]).await;
         let (sender, exporter) = exporter(&uri);
@@ -392,19 +438,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn batch_is_limited_by_time_and_size() {
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED_SPANS);
-        let began = Instant::now();
+        let (began, stop) = (Instant::now(), CancellationToken::new());
         for _ in 0..=MAX_BATCH {
             sender.send(sampled()).await.unwrap();
         }
-        assert_eq!(next_batch(&mut queue).await.unwrap().len(), MAX_BATCH);
+        assert_eq!(next_batch(&mut queue, &stop).await.unwrap().len(), MAX_BATCH);
         assert_eq!(began.elapsed(), Duration::ZERO, "a full batch waits for nothing");
-        assert_eq!(next_batch(&mut queue).await.unwrap().len(), 1);
+        assert_eq!(next_batch(&mut queue, &stop).await.unwrap().len(), 1);
         assert_eq!(began.elapsed(), BATCH_DELAY);
         sender.send(sampled()).await.unwrap();
         drop(sender);
-        assert_eq!(next_batch(&mut queue).await.unwrap().len(), 1);
+        assert_eq!(next_batch(&mut queue, &stop).await.unwrap().len(), 1);
         assert_eq!(began.elapsed(), BATCH_DELAY, "nothing more can come");
-        assert!(next_batch(&mut queue).await.is_none());
+        assert!(next_batch(&mut queue, &stop).await.is_none());
     }
 
     #[tokio::test]
