@@ -74,7 +74,7 @@ pub(crate) fn wall_ms() -> u64 {
 }
 
 impl Recorder {
-    /// Opens the files below `node.data_dir`, and continues the history that they have. Damaged ones are set aside.
+    /// Opens the files below `node.data_dir`. Damaged ones are set aside.
     pub(crate) async fn open(config: &Config, telemetry: &Arc<Telemetry>, clock: HistoryClock) -> Arc<Self> {
         let (config, telemetry) = (config.clone(), Arc::clone(telemetry));
         let open = move || {
@@ -89,7 +89,6 @@ impl Recorder {
                 telemetry,
                 check_failures: Mutex::default(),
             };
-            recorder.restore();
             recorder.logs.set_services(service_logs(&config));
             Arc::new(recorder)
         };
@@ -99,9 +98,13 @@ impl Recorder {
         recorder
     }
 
-    /// Advances the history once a second until `stop`, and then saves it. Calls `each_tick` after each.
+    /// Continues the stored history, advances it once a second until `stop`, and then saves it. Calls `each_tick` after
+    /// each tick.
     pub(crate) async fn run(self: Arc<Self>, membership: Membership, stop: CancellationToken, each_tick: impl Fn()) {
         let mut watcher = MeshWatcher::new(&membership);
+        // A full hour takes seconds to read, and the node serves meanwhile.
+        let this = Arc::clone(&self);
+        let _ = spawn_blocking(move || this.restore()).await;
         let mut saving: Option<JoinHandle<()>> = None;
         loop {
             let delay = Duration::from_millis(1_000 - (self.clock.now_ms() + TICK_OFFSET_MS) % 1_000);

@@ -269,7 +269,8 @@ impl History {
             self.events.pop_front();
             self.dropped_events += 1;
         }
-        self.events.push_back(event);
+        // Events of an earlier run may be restored after the first ones of this run.
+        self.events.insert(self.events.partition_point(|other| other.at <= event.at), event);
     }
 
     fn close_bucket(&mut self) {

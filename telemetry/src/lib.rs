@@ -61,7 +61,7 @@ pub use summary::{RECENT_SECONDS, RouteStats};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
 
 /// Eighths of `telemetry.memory` for the history and for recent requests. The rest is for buffers and compression.
-const HISTORY_EIGHTHS: usize = 5;
+const HISTORY_EIGHTHS: usize = 4;
 const REQUEST_LOG_EIGHTHS: usize = 1;
 /// Interval at which routes learn their usual latency, in seconds.
 const USUAL_INTERVAL: u64 = 10;
