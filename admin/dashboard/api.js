@@ -29,7 +29,7 @@
 /**
  * The response of `GET /v1/mesh`; see history/src/page.rs.
  * @typedef {object} Page
- * @property {Record<'name' | 'node' | 'version' | 'namespace', string> & { missing: Missing[] }
+ * @property {Record<'name' | 'node' | 'version' | 'namespace', string> & { missing: Missing[], captured: boolean | null }
  *   & Record<'now' | 'seconds' | 'members' | 'services' | 'calls' | 'failing_calls' | 'problems', number>} mesh
  * @property {{ start: number, step: number, points: number }} axis
  * @property {Problem[]} problems
@@ -40,6 +40,8 @@
  * @property {Member[]} members
  * @property {number} matches
  * @property {{ name: string, services: number, failing: number }[]} namespaces
+ * @property {Record<string, number>} zones
+ * @property {Record<'service' | 'node', string[]>} choices
  */
 /** @typedef {Record<'id' | 'time' | 'source' | 'service' | 'request' | 'result' | 'kind', string> & { latency: number }} TraceSummary */
 /**

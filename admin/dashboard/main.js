@@ -27,7 +27,7 @@ const VIEWS = new Map([
   ['services', { title: 'Services', hint: 'Find a service', data: 'services', draw: servicesView }],
   ['members', { title: 'Members', hint: 'Find a host', data: 'members', draw: membersView }],
   ['traces', { title: 'Traces', hint: 'Path, service, error, trace id', data: 'summary', draw: tracesView }],
-  ['logs', { title: 'Logs', hint: 'Search log lines', data: 'summary', draw: logsView }],
+  ['logs', { title: 'Logs', hint: 'Search log lines', data: 'logs', draw: logsView }],
   ['policy', { title: 'Policy', hint: 'Find a document', data: 'policy', draw: policyView }],
   ['service', { title: 'Services', hint: 'Find a service', data: 'service', draw: serviceView }],
 ]);
@@ -62,7 +62,7 @@ let afterSearch = null;
 function render() {
   const { view: viewName, name, parameters } = route();
   const view = VIEWS.get(viewName) ?? TABS[0][1];
-  const q = view.data === 'service' ? name : ['summary', 'policy'].includes(view.data) ? '' : parameters.q;
+  const q = view.data === 'service' ? name : ['summary', 'logs', 'policy'].includes(view.data) ? '' : parameters.q;
   /** @type {Resource<Page>} */
   const resource = use(`mesh ${view.data} ${name}`, `/v1/mesh${queryString({ view: view.data, q, range: state.range })}`);
   state.page = resource.data ?? state.page;

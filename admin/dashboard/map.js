@@ -77,6 +77,9 @@ function undrawn(page, filter) {
   return h('div.reasons', h('h3', 'The map is empty: no calls in this time range'), h('p.muted', 'This node checked:'), h('ul',
     check(mesh.missing.length === 0, responding, `Missing: ${missingNames(mesh.missing)}`),
     check(mesh.services > 0, `${count(mesh.services, 'service')} registered`, ['Add a ', h('code', '[[service]]'), ' to the configuration of an agent.']),
+    mesh.captured !== null && check(mesh.captured,
+      mesh.captured ? `Service names resolve on host ${mesh.node}` : `Service names do not resolve on host ${mesh.node}, so its programs cannot call them`,
+      h('code', 'sudo starling capture install')),
     mesh.calls > 0
       ? check(false, 'The last hour has older calls', h('button.button', { onclick: () => setState({ range: 3600 }) }, 'Show 1 h'))
       : check(false, 'No program has called a service through the mesh in the last hour', h('code', `curl http://${example}.mesh/`))),

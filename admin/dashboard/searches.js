@@ -7,22 +7,18 @@ import { callerName, clock, count, latency, short, unixSeconds } from './format.
 import { go, link, linkWith, route, serviceLink } from './state.js';
 import { glyph, linkRow, note, panel, searchResult, segments, table } from './widgets.js';
 
-/** @import { Found, FoundTrace, LogLine, Resource, Trace, TraceRow, TraceSummary } from './api.js' */
+/** @import { Found, FoundTrace, LogLine, Page, Resource, Trace, TraceRow, TraceSummary } from './api.js' */
 /** @import { Child } from './dom.js' */
 
 /** Searches cover this many seconds. */
 const SEARCH_PERIOD = 3600;
 const MAX_TRACE_ROWS = 100;
-/** Maximum number of choices of a filter. */
-const MAX_CHOICES = 500;
 /** Deeper calls are not indented further. */
 const MAX_INDENT = 8;
 const TRACE_ID = /^[0-9a-f]{32}$/i;
 
 /** The trace that is shown while none is chosen. It stays when newer ones arrive. */
 let firstTrace = { search: '', id: '' };
-/** The names that have occurred in log lines. */
-const seen = { service: new Set(), node: new Set() };
 
 /**
  * @param {Record<string, string | undefined>} filter
@@ -150,14 +146,16 @@ export function logTable(lines, { searched = '', isBrief = false, isOldestFirst 
   return table(columns, isOldestFirst ? lines.map(row) : rowsWithFault(lines, columns.length, row), 'log');
 }
 
-export function logsView() {
+/** @param {Page} page */
+export function logsView({ choices }) {
   const { parameters } = route();
   const { q = '', service, node, level = '' } = parameters;
   const found = searchLogs({ [TRACE_ID.test(q) ? 'trace' : 'grep']: q, service, node, level });
   const { items = [], nodes = [], incomplete = false } = found.data ?? {};
-  const choice = (/** @type {keyof typeof seen} */ name, /** @type {string} */ label, /** @type {string} */ all, /** @type {string[]} */ names) => {
-    const [value, known] = [parameters[name] ?? '', seen[name]];
-    names.forEach((one) => known.size < MAX_CHOICES && known.add(one));
+  const choice = (/** @type {keyof typeof choices} */ name, /** @type {string} */ label, /** @type {string} */ all) => {
+    const value = parameters[name] ?? '';
+    // Lines can be older than the removal of their service.
+    const known = [...choices[name], ...items.map((line) => line[name])];
     const options = [...new Set(['', value, ...known])].sort().map((one) => h('option', { key: one, value: one }, short(one) || all));
     const onchange = (/** @type {{ target: HTMLSelectElement }} */ event) => go(linkWith({ [name]: event.target.value }));
     return h('select', { 'aria-label': label, value, onchange }, options);
@@ -165,8 +163,8 @@ export function logsView() {
   const header = [
     found.data && h('span.muted', `${incomplete ? 'the last ' : ''}${count(items.length, 'line')}, newest first, from ${count(nodes.length, 'host')}`),
     h('div.controls',
-      choice('service', 'Service', 'All services', items.map((line) => line.service)),
-      choice('node', 'Host', 'All hosts', nodes),
+      choice('service', 'Service', 'All services'),
+      choice('node', 'Host', 'All hosts'),
       segments('Level', [['', 'All'], ['warning', 'Warnings'], ['error', 'Errors']], level, (value) => go(linkWith({ level: value })))),
   ];
   const reason = q || service || node || level

@@ -154,11 +154,11 @@ function endpointLane(endpoint) {
  * @param {Page} page
  * @param {string} filter
  */
-export function membersView({ members, matches, mesh }, filter) {
+export function membersView({ members, matches, mesh, zones: hosts }, filter) {
   const columns = ['Host', 'State', 'Version', 'Services.optional', 'Load', 'Response.number.optional', 'Certificate ends.number'];
   const zones = [...new Set(members.map((member) => member.zone))];
   const rows = zones.map((zone) => [
-    zones.join() && h('tr.group', { key: zone }, h('td', { colspan: columns.length }, zone ? `Zone ${zone}` : 'No zone')),
+    zones.join() && h('tr.group', { key: zone }, h('td', { colspan: columns.length }, `${zone ? `Zone ${zone}` : 'No zone'}, ${count(hosts[zone], 'host')}`)),
     members.filter((member) => member.zone === zone).map(memberRow),
   ]);
   const summary = filter ? `${matches} of ${mesh.members} match` : `${mesh.members - mesh.missing.length} of ${mesh.members} responded`;

@@ -140,6 +140,7 @@ impl SimulatedMesh {
         let crashed = (options.has_traffic && options.nodes > FAILING).then_some(FAILING);
         let failure = if crashed.is_some() { (ErrorCode::Overloaded, 8) } else { (ErrorCode::UpstreamConnect, 100) };
         let mut catalog = Catalog { mesh: "corp.example".to_owned(), node: node_name(0), ..Catalog::default() };
+        catalog.is_captured = Some(options.has_traffic);
         let mut nodes = Vec::new();
         for index in 0..options.nodes {
             let (state, since) = if crashed == Some(index) { ("down", fault) } else { ("alive", start) };

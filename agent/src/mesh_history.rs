@@ -151,6 +151,7 @@ impl Members for MeshHistory {
         Catalog {
             mesh: proxy.identity.load().trust_domain().to_string(),
             node: self.state.config.load().node.name.clone(),
+            is_captured: self.state.capture.is_resolving(),
             members: members.collect(),
             services: services.collect(),
         }

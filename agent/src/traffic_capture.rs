@@ -81,6 +81,11 @@ impl CaptureStatus {
         (state.redirected.unwrap_or(false), state.udp_redirected)
     }
 
+    /// Whether the last test lookup led here; `None` without one.
+    pub(crate) fn is_resolving(&self) -> Option<bool> {
+        self.state.lock().names_resolve
+    }
+
     pub(crate) fn set_redirects(&self, redirected: bool, udp_redirected: bool) {
         let (before, missed) = {
             let mut state = self.state.lock();

@@ -23,6 +23,8 @@ pub struct Catalog {
     pub mesh: String,
     /// Name of this node.
     pub node: String,
+    /// Whether the programs of this host resolve the names of services; `None` if that is not known or not configured.
+    pub is_captured: Option<bool>,
     /// Members by name.
     pub members: BTreeMap<String, Member>,
     /// Services by name.

@@ -28,6 +28,8 @@ const MAX_MEMBERS: usize = 60;
 const MEMBERS_PER_ZONE: usize = 10;
 const MAX_SERVICES_PER_MEMBER: usize = 4;
 const MAX_NAMESPACES: usize = 200;
+/// Maximum number of names that a filter offers.
+const MAX_CHOICES: usize = 2_000;
 const MAX_PROBLEMS: usize = 30;
 const MAX_EVENTS: usize = 30;
 /// Number of points of a series, at most.
@@ -50,6 +52,8 @@ pub enum View {
     Service,
     /// The list of members.
     Members,
+    /// The names that the filters of the log search offer.
+    Logs,
     /// The calls that policies refused.
     Policy,
 }
@@ -77,6 +81,8 @@ pub struct Selection<'m> {
     /// Number of services or members that match, also those that are not shown.
     matches: usize,
     namespaces: Vec<Namespace>,
+    zones: BTreeMap<String, usize>,
+    choices: Choices,
     max_endpoints: usize,
 }
 
@@ -94,6 +100,8 @@ impl<'m> Selection<'m> {
             members: Vec::new(),
             matches: 0,
             namespaces: Vec::new(),
+            zones: BTreeMap::new(),
+            choices: Choices::default(),
             max_endpoints: MAX_LISTED_ENDPOINTS,
         };
         let in_range = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now);
@@ -118,6 +126,12 @@ impl<'m> Selection<'m> {
                 selection.max_endpoints = MAX_ENDPOINTS;
             }
             View::Members => selection.select_members(&text),
+            View::Logs => {
+                selection.choices = Choices {
+                    service: mesh.catalog.services.keys().take(MAX_CHOICES).cloned().collect(),
+                    node: mesh.catalog.members.keys().take(MAX_CHOICES).cloned().collect(),
+                };
+            }
             View::Policy => {
                 let refused = mesh.calls.iter().filter(|(_, call)| call.traffic.refused.is_some());
                 selection.calls = refused.map(|(pair, _)| pair).take(MAX_CALL_ROWS).collect();
@@ -189,6 +203,7 @@ impl<'m> Selection<'m> {
                 name: mesh.catalog.mesh.clone(),
                 node: mesh.catalog.node.clone(),
                 version: env!("CARGO_PKG_VERSION"),
+                captured: mesh.catalog.is_captured,
                 now: mesh.now,
                 seconds: mesh.seconds,
                 members: mesh.catalog.members.values().filter(|member| member.state != "left").count(),
@@ -208,6 +223,8 @@ impl<'m> Selection<'m> {
             members: self.members(),
             matches: self.matches,
             namespaces: self.namespaces,
+            zones: self.zones,
+            choices: self.choices,
         }
     }
 
@@ -283,6 +300,9 @@ impl<'m> Selection<'m> {
         };
         let mut found: Vec<_> = members.iter().filter(|(name, member)| is_hit(name, member)).collect();
         self.matches = found.len();
+        for (_, member) in &found {
+            *self.zones.entry(member.zone.clone()).or_default() += 1;
+        }
         let is_fine =
             |name: &str, member: &Member| member.state == "left" || self.member_reason(name, member).is_empty();
         found.sort_by_key(|(name, member)| (&member.zone, is_fine(name, member)));
@@ -412,6 +432,16 @@ pub struct Page {
     matches: usize,
     /// Only if the map has too many services.
     namespaces: Vec<Namespace>,
+    /// Number of matching members by zone.
+    zones: BTreeMap<String, usize>,
+    choices: Choices,
+}
+
+/// The names that the filters of the log search offer.
+#[derive(Debug, Default, Serialize)]
+struct Choices {
+    service: Vec<String>,
+    node: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -419,6 +449,7 @@ struct Summary {
     name: String,
     node: String,
     version: &'static str,
+    captured: Option<bool>,
     now: u64,
     /// Length of the period of all figures.
     seconds: u64,

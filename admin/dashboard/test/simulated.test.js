@@ -77,7 +77,7 @@ test('empty views give the reason', async (t) => {
   const page = await (await profileFor(t)).open(idle);
   await sees(page, 'h1', 'No requests in the last hour');
   await visit(page, {
-    map: /3 of 3 members responded.*No program has called a service.*curl http:\/\/\w+.shop.mesh/,
+    map: /3 of 3 members responded.*names do not resolve on host n0.*capture install.*No program has called a service.*curl http:\/\/\w+.shop.mesh/,
     'map?q=nothing': 'No service matches “nothing”',
     'services?q=nothing': 'No service of 3 has “nothing” in its name',
     'service/api.shop': 'No calls in this time range',
@@ -129,7 +129,7 @@ for (const colorScheme of ['light', 'dark']) {
       'map?sel=orders.shop': 'Open orders',
       services: 'Endpoints',
       'service/orders.shop': /503 overloaded.*onerror/,
-      members: 'Zone east',
+      members: /Zone east, \d hosts?/,
       traces: 'Log lines of this request',
       logs: '3 lines',
       policy: 'alice signed',
@@ -152,6 +152,12 @@ test('HTML and terminal escapes in paths and log lines stay text', async (t) => 
   const views = { traces: `GET /${MARKUP_AS_TEXT}503`, 'logs?q=img': `7be1c04f${MARKUP_AS_TEXT}`, policy: `GET /${MARKUP_AS_TEXT}` };
   await visit(page, views, async () => assert.equal(await page.locator('img').count(), 0));
   await visit(page, { logs: /Not searched: n2 \(it is down\).*3 other hosts.*--remote-key.*cannot read a.log/ });
+});
+
+test('log filters offer services and hosts without a line among the results', async (t) => {
+  const { context, open } = await profileFor(t);
+  await serveSearches(context);
+  await visit(await open(medium), { logs: /All services.*api.*orders.*All hosts.*n4/ });
 });
 
 test('eight tabs load and stay live', async (t) => {
