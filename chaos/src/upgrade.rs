@@ -76,7 +76,10 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         upgrade.mesh.restart_agent(number, CONVERGENCE_TIMEOUT);
         upgrade.wait_for_members();
         match step {
-            0 => upgrade.change_policies(),
+            0 => {
+                upgrade.check_history();
+                upgrade.change_policies();
+            }
             1 => upgrade.change_members(),
             _ => {}
         }
@@ -174,6 +177,15 @@ impl<'o> Upgrade<'o> {
         self.apply(older, 1, "orders", ORDERS, owner);
         self.apply(older, 2, "private", PRIVATE, ["--key", &self.key("alice")]);
         self.starling(older, 0, &[&["revoke", "node-5"][..], &owner].concat());
+    }
+
+    /// The first upgraded host names the members of the older version as missing in the history of the mesh.
+    #[track_caller]
+    fn check_history(&self) {
+        wait_until(CONVERGENCE_TIMEOUT, "`stat --mesh` names the members without a history", || {
+            let Output { stdout, stderr, .. } = self.starling(Version::New, SERVERS[0], &["stat", "--mesh"]);
+            stdout.contains("orders") && stderr.contains("node-0") && stderr.contains("its version keeps no history")
+        });
     }
 
     /// An editor changes policies with the new command line and an old agent, and vice versa.

@@ -397,7 +397,7 @@ impl Process {
             }
         };
         let counted = tokio::time::timeout(DEADLINE, counting).await;
-        assert!(counted.is_ok(), "{name} with {label} is {last:?}, expected {at_least}");
+        assert!(counted.is_ok(), "{name} with {label} is {last:?}, expected {at_least}\n{}", self.agent.log_tail(10));
     }
 
     /// Waits until the node has this many endpoints of the service.
