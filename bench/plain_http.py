@@ -44,7 +44,10 @@ class Client:
             if not piece:
                 raise ConnectionError(f"the node hung up after {answer!r}")
             answer += piece
-        return answer.startswith(b"HTTP/1.1 200")
+            # An error response has another body.
+            if not b"HTTP/1.1 200".startswith(answer[:12]):
+                return False
+        return True
 
 
 def answers(port):

@@ -10,11 +10,14 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 import time
 
 from agents import Agents, give_up, listener, offer
 
 SECONDS = 4
+REST_SECONDS = 70  # the slowest timer of an idle node has a minute
+LOG_LINE = b'{"level":"info","message":"GET /cart 200","traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"}\n'
 SMALL, LARGE = b"x" * 128, os.urandom(200_000)
 FEW = b"host: orders.mesh\r\naccept: */*\r\n"
 BROWSER = FEW + (
@@ -128,11 +131,14 @@ async def answered():
     raise RuntimeError("no answer from the mesh")
 
 
-async def rest():
+async def rest(agents, log):
     async with await asyncio.start_server(application, "127.0.0.1", PORTS["application"]):
         await answered()
         await clients(2, FEW)
-        await asyncio.sleep(5 * SECONDS)  # it runs at a fiftieth of its speed
+        log.write(LOG_LINE * 2_000)
+        for command in (["stat", "--mesh"], ["stat", "--mesh"], ["members"]):
+            await asyncio.to_thread(agents.command, "--admin", f"{agents.work}/caller/admin.sock", *command)
+        await asyncio.sleep(REST_SECONDS)
 
 
 async def load(program):
@@ -161,7 +167,7 @@ def count(starling, work, *more, **options):
         agents.start("caller", ["web"], *(listener(PORTS[port], service) for port, service in WAYS_IN.items()), *more, **options)
         # `front` speaks HTTP/2, and is the caller's own way to `orders`.
         agents.start("server", OFFERS, *(offer(name, PORTS[port], protocol) for name, (port, protocol) in OFFERS.items()), **options)
-        asyncio.run(work)
+        asyncio.run(work(agents))
         if any(ends := agents.end()):
             give_up(f"the agents ended with {ends}")
 
@@ -169,12 +175,15 @@ def count(starling, work, *more, **options):
 def main():
     work, starling, other = sys.argv[1], *map(os.path.abspath, sys.argv[2:4])
     if work == "rest":
-        # With all that a user's node has: there need not be a collector.
+        # With all that a user's node has. The application takes the place of the collector.
         callgrind = ("valgrind", "--tool=callgrind", "--demangle=no", f"--callgrind-out-file={other}/%p")
-        return count(starling, rest(), '[telemetry]\notlp = "http://127.0.0.1:4318"\nsampling = 1.0\n', within=callgrind, only=False)
+        otlp = f'otlp = "http://127.0.0.1:{PORTS["application"]}"\notlp_signals = ["traces", "metrics", "logs"]\nsampling = 1.0\n'
+        with tempfile.NamedTemporaryFile(buffering=0) as log:
+            web = f'{offer("web", PORTS["application"])}log = "{log.name}"\n'
+            return count(starling, lambda agents: rest(agents, log), f"[telemetry]\n{otlp}", web, within=callgrind, only=False)
     backend = subprocess.Popen([other, "serve", f"127.0.0.1:{PORTS['calls']}"])
     try:
-        count(starling, load(other))
+        count(starling, lambda _: load(other))
     finally:
         backend.kill()
         backend.wait()
