@@ -173,12 +173,13 @@ impl Exporter {
                 }
             }
         };
+        let export = Box::pin(async { _ = tokio::join!(spans, logs, metrics) });
         let timeout = async {
             stop.cancelled().await;
             sleep(STOP_TIMEOUT).await;
         };
         tokio::select! {
-            _ = async { tokio::join!(spans, logs, metrics) } => {}
+            () = export => {}
             () = timeout => tracing::warn!("the OTLP collector does not respond: the last records are lost"),
         }
     }
