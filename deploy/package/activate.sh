@@ -1,0 +1,29 @@
+#!/bin/sh
+# Creates the user, and starts or restarts the units. install.sh and the RPM run it after they have installed the files.
+set -eu
+PATH=$PATH:/usr/sbin:/sbin
+
+if ! getent passwd starling >/dev/null; then
+	useradd --system --user-group --home-dir /var/lib/starling --no-create-home --shell "$(command -v nologin || echo /bin/false)" starling
+fi
+# The units create them, too; `starling validate` needs them before.
+install -d -o starling -g starling /var/lib/starling
+install -d -o starling -g starling -m 750 /var/log/starling
+
+# Units that an administrator has disabled stay disabled in an upgrade.
+if [ "${1:-}" != upgrade ]; then
+	systemctl --quiet enable starling-shut.service starling-capture-restore.path starling-capture.service starling-capture-keep.service starling.service
+fi
+# While an image of a machine is built, systemd does not run.
+[ -d /run/systemd/system ] || exit 0
+
+systemctl daemon-reload
+if systemctl --quiet is-active starling.service; then
+	systemctl --quiet enable --now starling-shut.service starling-capture-restore.path
+	systemctl try-restart starling-capture-keep.service starling.service
+	# Now the agent serves both the redirects of the version before and those of this one.
+	systemctl try-reload-or-restart starling-capture.service
+elif [ "${1:-}" != upgrade ]; then
+	systemctl start starling-shut.service starling.service
+fi
+[ -e /etc/starling/identity ] || echo "Join the mesh with \`starling join -\`, or copy this host's identity to /etc/starling/identity; then run: systemctl start starling"
