@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use starling_proto::{MAX_SHARDS, TransportMode};
 
 /// The sockets of one port, one for each worker thread, bound in their order.
@@ -61,11 +61,11 @@ impl Port {
             io::ErrorKind::AddrInUse => BindError::InUse(address),
             _ => BindError::Io { address, source },
         };
-        let (address, probe) = find_free_port(address, carriers)?;
-        drop(probe);
-        let mut sockets = Vec::with_capacity(shards);
-        for shard in (0..=u8::MAX).take(shards) {
-            let tcp = if carriers == TransportMode::Quic { None } else { Some(listening(address).map_err(failed)?) };
+        let (address, first) = bind_first(address, carriers)?;
+        let mut sockets = vec![first];
+        for shard in (0..=u8::MAX).take(shards).skip(1) {
+            let tcp =
+                (carriers != TransportMode::Quic).then(|| listening(address, true)).transpose().map_err(failed)?;
             sockets.push(ShardSocket { socket: bound(address, true).map_err(failed)?, tcp, shard });
         }
         if shards > 1 {
@@ -90,10 +90,9 @@ const LISTEN_BACKLOG: i32 = 1_024;
 /// Attempts to find a port that is free for both UDP and TCP.
 const MAX_PORT_ATTEMPTS: usize = 16;
 
-/// Sockets that reserve a port. Without `SO_REUSEPORT`, so that a second node of the same user is detected.
-type Probe = (UdpSocket, Option<TcpListener>);
-
-fn find_free_port(wanted: SocketAddr, carriers: TransportMode) -> Result<(SocketAddr, Probe), BindError> {
+/// The sockets of the first worker thread. They are bound without `SO_REUSEPORT`, so that a second node of the same user is
+/// detected, and get it afterwards. A separate probe would stay open in a child process that starts meanwhile.
+fn bind_first(wanted: SocketAddr, carriers: TransportMode) -> Result<(SocketAddr, ShardSocket), BindError> {
     let tries = if wanted.port() == 0 { MAX_PORT_ATTEMPTS } else { 1 };
     let mut taken = BindError::TcpInUse(wanted);
     for _ in 0..tries {
@@ -101,13 +100,11 @@ fn find_free_port(wanted: SocketAddr, carriers: TransportMode) -> Result<(Socket
             io::ErrorKind::AddrInUse => BindError::InUse(wanted),
             _ => BindError::Io { address: wanted, source },
         };
-        let udp = UdpSocket::bind(wanted).map_err(failed)?;
-        let address = udp.local_addr().map_err(failed)?;
-        if carriers == TransportMode::Quic {
-            return Ok((address, (udp, None)));
-        }
-        match TcpListener::bind(address) {
-            Ok(tcp) => return Ok((address, (udp, Some(tcp)))),
+        let socket = bound(wanted, false).map_err(failed)?;
+        SockRef::from(&socket).set_reuse_port(true).map_err(failed)?;
+        let address = socket.local_addr().map_err(failed)?;
+        match (carriers != TransportMode::Quic).then(|| listening(address, false)).transpose() {
+            Ok(tcp) => return Ok((address, ShardSocket { socket, tcp, shard: 0 })),
             Err(source) if source.kind() == io::ErrorKind::AddrInUse => taken = BindError::TcpInUse(address),
             Err(source) => return Err(BindError::Io { address, source }),
         }
@@ -115,13 +112,14 @@ fn find_free_port(wanted: SocketAddr, carriers: TransportMode) -> Result<(Socket
     Err(taken)
 }
 
-/// Listens on a port that other worker threads share.
-fn listening(address: SocketAddr) -> io::Result<TcpListener> {
+/// Listens on a port that other worker threads share. `is_bound`: one of them has it already.
+fn listening(address: SocketAddr, is_bound: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     // A restarted node must not wait for old connections in TIME_WAIT.
     socket.set_reuse_address(true)?;
-    socket.set_reuse_port(true)?;
+    socket.set_reuse_port(is_bound)?;
     socket.bind(&address.into())?;
+    socket.set_reuse_port(true)?;
     socket.listen(LISTEN_BACKLOG)?;
     Ok(socket.into())
 }
@@ -189,12 +187,24 @@ mod tests {
 
     #[test]
     fn used_tcp_port_is_reported_unless_tcp_is_disabled() {
-        let (address, (udp, tcp)) = find_free_port(anywhere(), TransportMode::Both).unwrap();
+        let (address, ShardSocket { socket: udp, tcp, .. }) = bind_first(anywhere(), TransportMode::Both).unwrap();
         drop(udp);
         let error = Port::bind(address, 1, TransportMode::Both).unwrap_err();
         assert!(matches!(error, BindError::TcpInUse(taken) if taken == address), "{error}");
         assert_eq!(Port::bind(address, 1, TransportMode::Quic).unwrap().local_addr(), address);
         drop(tcp);
+    }
+
+    #[test]
+    fn packet_reaches_the_worker_thread_of_its_connection_id() {
+        let port = Port::bind(anywhere(), 3, TransportMode::Both).unwrap();
+        let (address, peer) = (port.local_addr(), UdpSocket::bind(anywhere()).unwrap());
+        for ShardSocket { socket, shard, .. } in &port.into_sockets() {
+            peer.send_to(&[0x40, *shard], address).unwrap();
+            socket.set_nonblocking(false).unwrap();
+            socket.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+            assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 2);
+        }
     }
 
     #[test]
