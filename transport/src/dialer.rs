@@ -21,11 +21,13 @@ use crate::tcp::{Registry, TcpConnection, handshake, prepare};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
 use crate::{Alpn, CloseReason, Connection, Limits, Tls, TransportMode, UdpReachability};
 
-/// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network. QUIC
-/// retransmits a lost first packet later than this, so TCP may win for some seconds.
+/// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network.
 const QUIC_HEAD_START: Duration = Duration::from_millis(200);
 /// The same for a peer that UDP did not reach last time.
 const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
+/// Minimum time for a second QUIC handshake after TCP has won. It gets three times as long as TCP needed, and at most the
+/// head start.
+const MIN_QUIC_RETRY: Duration = Duration::from_millis(50);
 /// Start of rustls' message for a received alert.
 const ALERT: &str = "received fatal alert";
 
@@ -127,11 +129,13 @@ impl Dialer {
         self.over_tcp(Target { address, expected: expected.into(), alpn, timeout }).await
     }
 
-    /// Starts with QUIC and adds TCP after the head start. The first connection wins; on a tie QUIC.
+    /// Starts with QUIC and adds TCP after the head start. If TCP connects first and UDP has not failed before, QUIC gets a
+    /// short second attempt: a peer that was still starting has missed the first packet, which QUIC repeats only later.
     async fn race(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
         let Target { address, timeout, .. } = target;
         let paths = self.tls.udp_reachability();
-        let head_start = if paths.is_tcp_only(address) { SHORT_QUIC_HEAD_START } else { QUIC_HEAD_START };
+        let was_tcp_only = paths.is_tcp_only(address);
+        let head_start = if was_tcp_only { SHORT_QUIC_HEAD_START } else { QUIC_HEAD_START };
         let mut quic = pin!(self.over_quic(target));
         if head_start < timeout
             && let Ok(made) = tokio::time::timeout(head_start, &mut quic).await
@@ -146,7 +150,7 @@ impl Dialer {
             self.over_tcp(Target { timeout: timeout.saturating_sub(head_start), ..target }).await
         };
         let mut over_tcp = pin!(over_tcp);
-        let mut tcp_failed = None;
+        let (tcp_began, mut tcp_failed) = (Instant::now(), None);
         loop {
             tokio::select! {
                 biased;
@@ -162,6 +166,13 @@ impl Dialer {
                 },
                 made = &mut over_tcp, if tcp_failed.is_none() => match made {
                     Ok(connection) => {
+                        let needed = tcp_began.elapsed();
+                        let left = timeout.saturating_sub(head_start + needed);
+                        let timeout = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
+                        if !was_tcp_only && let Ok(quic) = Box::pin(self.over_quic(Target { timeout, ..target })).await {
+                            paths.on_quic_connected(address);
+                            return Ok(quic);
+                        }
                         paths.on_tcp_connected(address, &connection.peer().spiffe);
                         return Ok(connection.into_tcp_fallback());
                     }

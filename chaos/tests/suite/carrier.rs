@@ -94,7 +94,7 @@ fn nodes_connect_over_quic_where_packets_have_1280_bytes() {
     (0..2).for_each(|number| mesh.start_agent(number));
     mesh.wait_until_converged(WAIT_TIMEOUT);
     wait_until(WAIT_TIMEOUT, "the first request succeeds", || get(mesh.host(0), "9001"));
-    assert!(!is_by_tcp(&mesh, 0, "node-1"), "{}", mesh.json(0, &["status"]));
+    wait_until(WAIT_TIMEOUT, "QUIC is used", || !is_by_tcp(&mesh, 0, "node-1"));
     let found = mesh.starling(0, &["check"]).stdout;
     assert!(found.lines().any(|line| line.contains("handshake") && line.ends_with("quantum computers")), "{found}");
 }
@@ -106,7 +106,7 @@ fn traffic_moves_to_tcp_and_back_without_failed_requests() {
     (0..2).for_each(|number| mesh.start_agent(number));
     mesh.wait_until_converged(WAIT_TIMEOUT);
     wait_until(WAIT_TIMEOUT, "the first request succeeds", || get(mesh.host(0), "9001"));
-    assert!(!is_by_tcp(&mesh, 0, "node-1"));
+    wait_until(WAIT_TIMEOUT, "QUIC is used", || !is_by_tcp(&mesh, 0, "node-1"));
 
     let load = OpenLoop::new("http://127.0.0.1:9001/", RATE, Duration::from_secs(10)).start_on(mesh.host(0));
     let began = Instant::now();

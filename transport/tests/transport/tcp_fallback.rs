@@ -61,6 +61,28 @@ async fn tcp_is_not_used_while_udp_works() {
 }
 
 #[tokio::test]
+async fn peer_that_has_missed_the_first_packets_is_reached_over_quic() {
+    let mesh = Mesh::new();
+    // On a busy machine, one second attempt can take too long.
+    for attempt in 0..5 {
+        let (target, _relay, server) = without_udp(&mesh).await;
+        let Ok(deaf) = tokio::net::UdpSocket::bind(target.address).await else { continue };
+        let tls = mesh.tls(&format!("client-{attempt}"));
+        let start = async {
+            deaf.recv(&mut [0; 2048]).await.unwrap();
+            drop(deaf);
+            Relay::at(target.address, server).await
+        };
+        let dialer = dialer(&tls);
+        let (connection, _udp) = tokio::join!(connect(&dialer, &target), start);
+        if connection.unwrap().protocol() == TransportProtocol::Quic {
+            return assert!(tls.udp_reachability().tcp_only_peers().is_empty());
+        }
+    }
+    panic!("each connection is over TCP");
+}
+
+#[tokio::test]
 async fn peer_refused_over_quic_is_refused_over_tcp() {
     let mesh = Mesh::new();
     let address = mesh.start_node("web-1");
