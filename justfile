@@ -100,6 +100,10 @@ release *ARGS:
 package *ARGS:
     deploy/package/build {{ARGS}}
 
+# adds this version to the download site in DIR: apt repository, RPM, archive, image, checksums
+publish DIR *ARGS:
+    deploy/release/publish {{DIR}} {{ARGS}}
+
 # the package on Debian machines with systemd, in containers (root); BINARY is a build of starling
 test-package BINARY *ARGS:
     deploy/package/test --binary {{BINARY}} {{ARGS}}

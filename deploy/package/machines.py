@@ -17,11 +17,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-PACKAGES = "systemd-sysv,systemd-resolved,libnss-resolve,dbus,adduser,iproute2,nftables,curl,python3,logrotate,redis-tools"
+PACKAGES = "systemd-sysv,systemd-resolved,libnss-resolve,dbus,adduser,iproute2,nftables,curl,python3,logrotate,redis-tools,rpm,procps"
 START_TIMEOUT = 60.0
 T = TypeVar("T")
 
@@ -44,6 +44,14 @@ def wait(what: str, condition: Callable[[], T], seconds: float = 30) -> T:
         if time.monotonic() > end:
             raise TimeoutError(f"not within {seconds:.0f} s: {what}")
         time.sleep(0.1)
+
+
+@contextlib.contextmanager
+def step(what: str) -> Iterator[None]:
+    """Prints how long it took."""
+    start = time.monotonic()
+    yield
+    print(f"ok {time.monotonic() - start:6.1f} s  {what}", flush=True)
 
 
 def file_system() -> Path:
@@ -97,6 +105,12 @@ class Network:
     def start(self, *command: str) -> None:
         """Runs a program at 10.98.0.254 until the end."""
         self.programs.append(subprocess.Popen(["ip", "netns", "exec", self.tag, *command], stdin=subprocess.DEVNULL))
+
+    def print_journals(self) -> None:
+        """Failed units and the last lines of the agents, on stderr."""
+        for machine in self.machines:
+            log = machine.run("systemctl --failed --plain --no-legend; journalctl --no-pager --lines 30 --unit 'starling*'", check=False)
+            print(f"\n== {machine.name}\n{log}", file=sys.stderr)
 
     def close(self) -> None:
         """Removes all that this object made."""
