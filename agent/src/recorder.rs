@@ -102,7 +102,7 @@ impl Recorder {
     /// each tick.
     pub(crate) async fn run(self: Arc<Self>, membership: Membership, stop: CancellationToken, each_tick: impl Fn()) {
         let mut watcher = MeshWatcher::new(&membership);
-        // A full hour takes seconds to read, and the node serves meanwhile.
+        // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
         let _ = spawn_blocking(move || this.restore()).await;
         let mut saving: Option<JoinHandle<()>> = None;

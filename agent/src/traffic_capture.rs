@@ -81,7 +81,7 @@ impl CaptureStatus {
         (state.redirected.unwrap_or(false), state.udp_redirected)
     }
 
-    /// Whether the last test lookup led here; `None` without one.
+    /// Result of the last test lookup of a service name; `None` before the first.
     pub(crate) fn is_resolving(&self) -> Option<bool> {
         self.state.lock().names_resolve
     }

@@ -267,7 +267,7 @@ fn link(program: &Path, link: &Path) {
 /// Runs a program under libfaketime, with the offset in the file `clock`. Monotonic time is not affected.
 fn with_clock(program: &Path, clock: Option<&Path>) -> Program {
     let Some(clock) = clock else { return Program::new(program) };
-    // Not by the program `faketime`: it fails if a killed one with the same process id has left its semaphore behind.
+    // The wrapper `faketime` is avoided: it fails if a killed one with the same process id has left its semaphore behind.
     let mut faked = Program::new("env");
     faked.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1").env("FAKETIME_TIMESTAMP_FILE", clock);
     assert!(Path::new("/usr/bin/faketime").exists(), "this test needs the package faketime");

@@ -23,7 +23,7 @@ pub struct Catalog {
     pub mesh: String,
     /// Name of this node.
     pub node: String,
-    /// Whether the programs of this host resolve the names of services; `None` if that is not known or not configured.
+    /// Service names resolve on this host. `None` before the first test lookup, or without a DNS server.
     pub is_captured: Option<bool>,
     /// Members by name.
     pub members: BTreeMap<String, Member>,

@@ -351,7 +351,7 @@ impl Event {
     }
 }
 
-/// One stored record: ten seconds of traffic, new events, or the paths at a stop.
+/// A record of the history on disk: ten seconds of traffic, new events, or the paths at a stop.
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
     /// Last second of the traffic.

@@ -340,7 +340,7 @@ impl Span {
         matches!(&*self.verdict, "failed" | "denied")
     }
 
-    /// Whether it was retried, or its only attempt ended with an error of the mesh.
+    /// The request was retried, or its only attempt ended with an error of the mesh.
     pub const fn has_unsuccessful_attempt(&self) -> bool {
         self.attempts > 1 || !self.failed_attempts.is_empty()
     }

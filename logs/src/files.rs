@@ -56,7 +56,7 @@ fn suffix<'a>(path: &'a Path, prefix: &Path) -> Option<&'a str> {
     path.to_str()?.strip_prefix(prefix.to_str()?)
 }
 
-/// Whether `path` is `log` with a number or a date, as in `a.log.1` or `a.log-20260131`.
+/// A rotated file has the name of `log` plus a number or a date, as in `a.log.1` or `a.log-20260131`.
 fn is_rotation_of(path: &Path, log: &Path) -> bool {
     let is_number = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit() || b".-_".contains(&byte));
     suffix(path, log).is_some_and(|rest| rest.starts_with(['.', '-', '_']) && is_number(rest))

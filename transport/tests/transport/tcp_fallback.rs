@@ -63,7 +63,7 @@ async fn tcp_is_not_used_while_udp_works() {
 #[tokio::test]
 async fn peer_that_has_missed_the_first_packets_is_reached_over_quic() {
     let mesh = Mesh::new();
-    // On a busy machine, one second attempt can take too long.
+    // The repeated QUIC handshake can time out on a busy machine, so the test dials up to five times.
     for attempt in 0..5 {
         let (target, _relay, server) = without_udp(&mesh).await;
         let Ok(deaf) = tokio::net::UdpSocket::bind(target.address).await else { continue };
