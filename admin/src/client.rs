@@ -23,7 +23,7 @@ use crate::identity::{
 use crate::remote::{RemoteNonce, RemoteRequest};
 use crate::report::{
     CallsReport, CheckReport, EndpointReport, ErrorResponse, MemberReport, MembersReport, ReloadReport,
-    RouteStatReport, ServiceReport, StatusReport, WhyReport,
+    RouteStatReport, ServiceChange, ServiceReport, StatusReport, WhyReport,
 };
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.
@@ -222,6 +222,20 @@ impl Client {
     /// See [`Source::reload`](super::Source::reload).
     pub async fn reload(&self) -> Result<ReloadReport, ClientError> {
         self.request(Method::POST, "/v1/reload", Bytes::new()).await
+    }
+
+    /// See [`Source::change_services`](super::Source::change_services).
+    pub async fn change_services(&self, change: &ServiceChange) -> Result<ReloadReport, ClientError> {
+        match change {
+            ServiceChange::Register(name, keys) => {
+                let body = serde_json::to_vec(keys).map_err(|error| self.malformed(&error))?;
+                self.request(Method::PUT, &format!("/v1/services/{name}"), body.into()).await
+            }
+            ServiceChange::Deregister(name) => {
+                self.request(Method::DELETE, &format!("/v1/services/{name}"), Bytes::new()).await
+            }
+            ServiceChange::Drain => self.request(Method::POST, "/v1/drain", Bytes::new()).await,
+        }
     }
 
     /// See [`Source::calls`](super::Source::calls).

@@ -29,6 +29,9 @@ pub struct IdentityReport {
     pub enroller: bool,
     /// Fingerprint of the mesh; missing without a `Mesh` document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh: Option<String>,
+    /// The same, under the name that released versions have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
 }
 

@@ -33,8 +33,8 @@ pub use mesh_view::{LIVE_SECONDS, Members, MeshView};
 pub use remote::{RemoteError, RemoteNonce, RemoteRequest, RemoteResponse};
 pub use report::{
     CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
-    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, ReloadError,
-    ReloadReport, ReportedLoad, RouteStatReport, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
+    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration, ReloadError,
+    ReloadReport, ReportedLoad, RouteStatReport, ServiceChange, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
 pub use routes::{RemoteReader, error_response, mesh_routes, require_local_host};
 pub use search::{
@@ -97,6 +97,8 @@ pub trait Source: Send + Sync {
     async fn add_documents(&self, text: &str, part: DocumentsPart) -> Result<DocumentsReport, RefusedDocument>;
     /// Reloads the configuration, and returns once it is in effect. An error changes nothing.
     async fn reload(&self) -> Result<ReloadReport, ReloadError>;
+    /// Changes the services of this node, and returns once its own programs see the change.
+    async fn change_services(&self, change: ServiceChange) -> Result<ReloadReport, ReloadError>;
     /// Whether the gossip loop is running. The error describes what is blocked.
     fn live(&self) -> Result<(), String>;
     /// Whether the node has its identity and listeners and has joined, has no seeds, or has timed out waiting for them.

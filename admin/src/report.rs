@@ -417,12 +417,42 @@ impl fmt::Display for ChangeReport {
     }
 }
 
+/// A service of `starling register`. The fields are keys of `[[service]]`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[allow(missing_docs, reason = "the reference of the configuration describes the keys")]
+pub struct Registration {
+    pub address: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<serde_json::Value>,
+}
+
+/// A change of the services that a node offers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceChange {
+    /// Adds or replaces a service.
+    Register(ServiceName, Registration),
+    /// Removes a registered service.
+    Deregister(ServiceName),
+    /// Marks all services as draining until the agent restarts.
+    Drain,
+}
+
 /// Why a configuration was not applied. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReloadError {
     /// The configuration has errors, each with file, key, cause and hint.
     #[error("{0}")]
     Refused(String),
+    /// The service to remove is unknown.
+    #[error("'{0}' is not registered at this node")]
+    NotRegistered(ServiceName),
     /// The node did not start from a file.
     #[error("this node was not started from a configuration file")]
     NoFile,

@@ -9,7 +9,7 @@ use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use http_body_util::BodyExt;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
@@ -23,7 +23,7 @@ use crate::dashboard::dashboard_files;
 use crate::identity::{DocumentsPart, KeyringError};
 use crate::mesh_view::{LIVE_SECONDS, MeshView};
 use crate::remote::{RemoteError, RemoteRequest, RemoteResponse};
-use crate::report::{ErrorResponse, ForceLeaveError, ReloadError};
+use crate::report::{ErrorResponse, ForceLeaveError, ReloadError, ServiceChange};
 use crate::search::{LOGS_PATH, REQUESTS_PATH};
 
 /// Maximum size of signed documents in a request, in bytes.
@@ -89,6 +89,8 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route("/v1/identity/renew", post(renew))
             .route("/v1/documents", post(add_documents).layer(DefaultBodyLimit::max(MAX_DOCUMENTS_BYTES)))
             .route("/v1/remote/{member}", post(read_remote))
+            .route("/v1/services/{service}", put(register).delete(deregister))
+            .route("/v1/drain", post(drain))
             .route("/v1/reload", post(reload)),
         Access::Remote => api.merge(for_administrators()),
         Access::Loopback | Access::Public => api,
@@ -238,11 +240,39 @@ async fn force_leave(
 
 /// Applies the configuration as it is on disk now.
 async fn reload(State(node): State<Node>) -> Response {
-    respond(node.reload().await, |error| match error {
+    respond(node.reload().await, explain_reload_error)
+}
+
+async fn register(State(node): State<Node>, Path(service): Path<String>, body: Bytes) -> Response {
+    match (service.parse(), serde_json::from_slice(&body)) {
+        (Ok(name), Ok(keys)) => change_services(&node, ServiceChange::Register(name, keys)).await,
+        (Err(error), _) => error_response(StatusCode::BAD_REQUEST, format!("{error}"), ""),
+        (_, Err(error)) => error_response(StatusCode::BAD_REQUEST, error.to_string(), ""),
+    }
+}
+
+async fn deregister(State(node): State<Node>, Path(service): Path<String>) -> Response {
+    match service.parse() {
+        Ok(name) => change_services(&node, ServiceChange::Deregister(name)).await,
+        Err(error) => error_response(StatusCode::BAD_REQUEST, format!("{error}"), ""),
+    }
+}
+
+async fn drain(State(node): State<Node>) -> Response {
+    change_services(&node, ServiceChange::Drain).await
+}
+
+async fn change_services(node: &Node, change: ServiceChange) -> Response {
+    respond(node.change_services(change).await, explain_reload_error)
+}
+
+fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
+    match error {
+        ReloadError::NotRegistered(_) => (StatusCode::NOT_FOUND, "`starling status` lists the offered services"),
         ReloadError::Refused(_) => (StatusCode::UNPROCESSABLE_ENTITY, ""),
         ReloadError::NoFile => (StatusCode::NOT_FOUND, ""),
         ReloadError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
-    })
+    }
 }
 
 async fn not_found(uri: Uri) -> Response {

@@ -20,7 +20,7 @@ use starling_admin::{
     GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
     MembersReport, MeshView, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
     RemoteNonce, RemoteReader, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport,
-    SeenCertificateReport, Server, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport, WhyReport,
+    SeenCertificateReport, Server, ServiceChange, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport, WhyReport,
 };
 use starling_gossip::{State as MemberState, View};
 use starling_history::Span;
@@ -121,7 +121,7 @@ impl Source for AdminApi {
             not_ready: None,
             members: count_members(&view),
             services: ServiceTotals {
-                offered: config.services.iter().map(|service| service.name.clone()).collect(),
+                offered: self.state.offered_services(),
                 known: clusters.iter().count(),
                 endpoints: clusters.iter().map(|cluster| cluster.len()).sum(),
             },
@@ -427,6 +427,12 @@ impl Source for AdminApi {
         let reloader = Arc::clone(&self.reloader);
         let reloaded = self.on_main_thread(async move { reloader.reload().await }).await;
         reloaded.unwrap_or(Err(ReloadError::Stopped))
+    }
+
+    async fn change_services(&self, change: ServiceChange) -> Result<ReloadReport, ReloadError> {
+        let reloader = Arc::clone(&self.reloader);
+        let changed = self.on_main_thread(async move { reloader.change_services(change).await }).await;
+        changed.unwrap_or(Err(ReloadError::Stopped))
     }
 
     fn live(&self) -> Result<(), String> {

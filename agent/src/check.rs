@@ -12,7 +12,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_gossip::{State as MemberState, View};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
-use starling_proxy::inbound::Resolver;
+use starling_proxy::inbound::{Readiness, Resolver};
 use starling_routing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -101,6 +101,7 @@ impl Checker {
         };
         let mut reports = rules::evaluate(&facts);
         reports.extend(captured);
+        reports.extend(self.state.workload_status.load().checks.iter().cloned());
         let store = self.state.membership.documents().load();
         let mut tokens = reports::tokens(self.state.membership.known_token_uses().await);
         // Duplicate uses of an expired token were already reported.
@@ -213,7 +214,8 @@ impl Checker {
     async fn refusing_services(&self) -> Vec<String> {
         let mut connects = JoinSet::new();
         let resolver = Arc::<Resolver>::default();
-        for instance in self.state.proxy.local_services.all() {
+        let instances = self.state.proxy.local_services.all().into_iter();
+        for instance in instances.filter(|instance| instance.readiness == Readiness::Ready) {
             let resolver = Arc::clone(&resolver);
             connects.spawn(async move {
                 let connected = instance.application.connect(&resolver).await;

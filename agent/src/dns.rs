@@ -41,11 +41,14 @@ pub(crate) struct DnsServers {
     intercepts: Arc<AtomicBool>,
     /// Listeners on virtual IPs, inherited from the previous process.
     inherited: BTreeMap<SocketAddrV4, TcpListener>,
+    programs: Programs,
     /// `dns.listen` is off.
     is_off: bool,
     /// The server for this host's programs is bound; with `has_ipv6` also on `::1`.
     is_bound: bool,
     has_ipv6: bool,
+    /// Programs use `dns.resolv_conf`, so they need the agent for all names.
+    is_only_server: bool,
     /// Domains outside the mesh that may resolve to virtual IPs.
     private_domains: Vec<String>,
     /// The `starling capture install` command for this agent.
@@ -57,6 +60,7 @@ impl DnsServers {
         bound: &mut BoundSockets,
         loaded: &Loaded,
         vips: &Arc<VirtualIpTable>,
+        programs: Programs,
     ) -> Result<Self, ConfigError> {
         let (on_demand, requests) = OnDemandListeners::new();
         let intercepts = Arc::default();
@@ -66,12 +70,17 @@ impl DnsServers {
             requests,
             intercepts,
             inherited: bound.inherited_fds.take_virtual_ip_listeners(bound.vip_range),
+            programs,
             is_off: false,
             is_bound: false,
             has_ipv6: false,
+            is_only_server: false,
             private_domains: loaded.config.dns.private_domains.clone(),
             install: traffic_capture::install_command(loaded),
         };
+        if programs == Programs::Pods {
+            vips.set_complete(false);
+        }
         let Some(Listen { address, explicit }) = loaded.config.dns.listen else {
             return Ok(Self { is_off: true, ..dns });
         };
@@ -89,6 +98,13 @@ impl DnsServers {
                 let path = namespace.netns.path().display();
                 dns.servers.push(server.map_err(|error| problem(&key, format!("within '{path}': {error}"), ""))?);
             }
+        }
+        if let Some(path) = &loaded.config.dns.resolv_conf {
+            write_resolv_conf(path, address.ip()).map_err(|error| {
+                let cause = format!("{} cannot be written: {error}", path.display());
+                problem(&loaded.key("dns.resolv_conf"), cause, "choose a path that the agent may write to")
+            })?;
+            dns.is_only_server = true;
         }
         let report = |state: String| ListenerReport { name: "dns.listen".to_owned(), address, state };
         let mut ports = BTreeSet::new();
@@ -133,7 +149,8 @@ impl DnsServers {
         address: SocketAddr,
         zone: &Zone,
     ) -> std::io::Result<DnsServer> {
-        let upstreams = Upstreams::system(Path::new(RESOLV_CONF), bound.vip_range).with_redirect_flag(&self.intercepts);
+        let upstreams = if self.is_only_server { Upstreams::of_host } else { Upstreams::system };
+        let upstreams = upstreams(Path::new(RESOLV_CONF), bound.vip_range).with_redirect_flag(&self.intercepts);
         let zone = zone.clone();
         let server =
             match (bound.inherited_fds.take_listeners(address).pop(), bound.inherited_fds.take_udp_socket(address)) {
@@ -145,31 +162,36 @@ impl DnsServers {
                 }
             }?;
         let (tcp, udp) = server.sockets();
-        FdStore::keep(iter::once((address, tcp)));
+        FdStore::keep(tcp.map(|tcp| (address, tcp)).into_iter());
         FdStore::keep(iter::once((address, udp)));
         Ok(server.with_on_demand_listeners(Arc::clone(&self.on_demand)))
     }
 
-    /// Starts the DNS servers and the listeners on virtual IPs.
+    /// Starts the DNS servers and the listeners on virtual IPs. Returns the counters for the DNS servers of pods.
     pub(crate) fn serve(
         self,
         state: &Arc<State>,
         tcp: Vec<mpsc::Sender<VipConnection>>,
         udp: Vec<mpsc::Sender<UdpSocketConfig>>,
         stop: &CancellationToken,
-    ) {
+    ) -> Arc<DnsCounts> {
         let (proxy, status) = (&state.proxy, &state.capture);
         status.set_install_command(self.install);
         let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
-        tokio::spawn(
-            Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited).serve(self.requests),
-        );
+        if self.programs == Programs::Host {
+            let vips = Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited);
+            tokio::spawn(vips.serve(self.requests));
+        }
         tokio::spawn(mark_complete(Arc::clone(state)));
+        if self.is_only_server {
+            status.skip_lookups();
+        }
         tokio::spawn(Arc::clone(status).monitor_lookups());
         if self.is_bound {
             tokio::spawn(Arc::clone(status).intercept_dns(self.intercepts, self.has_ipv6));
         }
-        let counts: Vec<_> = self.servers.iter().map(DnsServer::counts).collect();
+        let of_pods = Arc::<DnsCounts>::default();
+        let counts: Vec<_> = self.servers.iter().map(DnsServer::counts).chain([Arc::clone(&of_pods)]).collect();
         // A weak reference avoids a cycle: the state owns the telemetry.
         let state = Arc::downgrade(state);
         proxy.telemetry.with(traffic_capture::describe_capture_metrics);
@@ -182,7 +204,26 @@ impl DnsServers {
         for server in self.servers {
             tokio::spawn(server.with_guard(Arc::clone(&guard)).run(stop.clone()));
         }
+        of_pods
     }
+}
+
+/// The programs whose calls a node carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Programs {
+    /// Those of its host, and of the network namespaces in its configuration.
+    Host,
+    /// Only pods that are added with [`Workloads::serve_pod`](crate::Workloads::serve_pod). Programs of the host cannot call
+    /// with the node's certificate.
+    Pods,
+}
+
+/// Copies `/etc/resolv.conf` with `server` as the only one: musl asks all at once, and takes the first response. The file
+/// is not replaced, because containers mount it.
+fn write_resolv_conf(path: &Path, server: IpAddr) -> std::io::Result<()> {
+    let original = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
+    let others = original.lines().filter(|line| !line.trim_start().starts_with("nameserver"));
+    std::fs::write(path, others.fold(format!("nameserver {server}\n"), |text, line| text + line + "\n"))
 }
 
 /// Until the node has joined, an unknown name may still be a service.

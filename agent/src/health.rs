@@ -11,7 +11,7 @@ use starling_membership::{Membership, MembershipError};
 use starling_proto::{CHECK_FAILS_LABEL, Protocol};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::health_check::{self, HealthCheckError};
-use starling_proxy::inbound::{LocalInstance, Resolver};
+use starling_proxy::inbound::{LocalInstance, Readiness, Resolver};
 use starling_routing::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -99,6 +99,7 @@ impl WatchedInstance {
             .local_services
             .all()
             .iter()
+            .filter(|instance| instance.readiness != Readiness::NotReady)
             .map(|instance| known(instance).unwrap_or_else(|| Self::new(instance, now)))
             .collect()
     }
@@ -153,7 +154,7 @@ impl WatchedInstance {
             let reason = if self.reason.is_empty() { "it accepts no connections" } else { &self.reason };
             tracing::warn!(%service, %address, reason, "the program behind a service does not serve");
         }
-        membership.set_health(service, LocalInstance::NUMBER, is_healthy).await?;
+        membership.set_health(service, self.instance.number, is_healthy).await?;
         self.publish_response(membership, is_healthy, is_draining).await
     }
 

@@ -5,6 +5,7 @@ mod admin_api;
 mod bind;
 mod certificates;
 mod check;
+mod cluster_keys;
 mod data_plane;
 mod dns;
 mod health;
@@ -13,6 +14,7 @@ mod listeners;
 mod mesh_history;
 mod node_metrics;
 mod recorder;
+mod registrations;
 mod reload;
 mod reports;
 mod search;
@@ -21,10 +23,16 @@ mod traffic_capture;
 mod updates;
 mod vips;
 pub mod watchdog;
+mod workloads;
 
 pub use certificates::certificate_warnings;
+pub use dns::Programs;
 pub use listeners::check_tls_files;
+pub use registrations::MAX_INSTANCES;
 pub use reload::{ConfigSource, ReadConfig};
+pub use starling_admin::CheckReport;
+pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
+pub use workloads::Workloads;
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -36,7 +44,7 @@ use starling_admin::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_host::dns::VirtualIpTable;
 use starling_membership::{
-    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError, PodRules,
+    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
 use starling_proxy::ProxyState;
 use starling_proxy::shard::ShardError;
@@ -48,6 +56,7 @@ use tokio_util::sync::CancellationToken;
 use admin_api::{AdminApi, AdminThread};
 use bind::BoundSockets;
 use check::Checker;
+use cluster_keys::ClusterKeys;
 use data_plane::Shards;
 use dns::DnsServers;
 use identity::IdentityManager;
@@ -68,6 +77,7 @@ const STOP_REASON: &str = "this node stops";
 /// A running node.
 pub struct Node {
     state: Arc<State>,
+    workloads: Workloads,
     address: OwnAddress,
     identity: Arc<IdentityManager>,
     reloader: Arc<Reloader>,
@@ -88,6 +98,11 @@ impl Node {
     /// # Errors
     /// If a configured address or file is not available. Nothing runs then.
     pub async fn start(loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
+        Self::start_for(Programs::Host, loaded, identity).await
+    }
+
+    /// The same for other programs than those of the host.
+    pub async fn start_for(programs: Programs, loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
         let config = loaded.config.clone();
         let identity = IdentityStore::new(identity);
         let tls = Tls::with_store(&identity).map_err(|error| StartError::System(error.to_string()))?;
@@ -95,7 +110,7 @@ impl Node {
         let history_clock = HistoryClock::new();
         let (telemetry, exporter) = open_telemetry(loaded, history_clock)?;
         let vips = Arc::new(VirtualIpTable::open(bound.vip_range, config.node.data_dir.join("vips.json")));
-        let dns = DnsServers::bind(&mut bound, loaded, &vips).await?;
+        let dns = DnsServers::bind(&mut bound, loaded, &vips, programs).await?;
         // Close unused inherited sockets.
         drop(std::mem::take(&mut bound.inherited_fds));
         // Join last, so that peers never see a failed start.
@@ -110,7 +125,7 @@ impl Node {
         let policies = updates::start_policies(&proxy, &membership).await;
         let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
         let clock = Arc::<ClockOffset>::default();
-        let enrollment = enrollment_server(&config, &identity, &membership, &clock);
+        let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
         let shards = Shards::start(&config, &mut bound, &proxy, &tls, (&membership, &enrollment), &stop_shards)?;
         for instance in proxy.local_services.all() {
             membership.register(instance.record(&config.node.zone, false)).await?;
@@ -125,13 +140,15 @@ impl Node {
         let redirects = Redirects::new(&bound, &config);
         tokio::spawn(Arc::clone(&redirects).keep_active());
         let watchdog = start_watchdog(&membership, &stop)?;
-        let listeners = Listeners::new(bound.listeners, shards.listener_senders, shards.udp_senders.clone());
+        let listeners = Listeners::new(bound.listeners, shards.listener_senders.clone(), shards.udp_senders.clone());
         telemetry.with(node_metrics::describe);
         let (listening, monitors) =
             ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock), Arc::clone(&recorder)));
         let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
         let identity = Arc::new(IdentityManager::new(&state));
-        let reloader = Arc::new(Reloader::new(&state, &identity, listeners));
+        let dns_counts = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
+        let workloads = Workloads { state: Arc::clone(&state), shards: shards.listener_senders, dns_counts };
+        let reloader = Arc::new(Reloader::start(&workloads, &identity, listeners, cluster_keys).await);
         let checker = Arc::new(Checker::new(&state, &identity));
         tokio::spawn(updates::open_start_gate(proxy, membership.clone(), policies, state.has_other_seeds()));
         tokio::spawn(clock.measure(membership.clone(), stop.clone()));
@@ -139,7 +156,6 @@ impl Node {
         tokio::spawn(enrollment.keep_uses_equal());
         tokio::spawn(Arc::clone(&identity).run(stop.clone()));
         tokio::spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
-        dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         tokio::spawn(Arc::clone(&checker).run_periodically(stop.clone()));
         let history = MeshHistory::new(&state, &identity);
         membership.serve_history(history.reader());
@@ -152,12 +168,17 @@ impl Node {
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);
-        Ok(Self { state, address, identity, reloader, admin_api, admin, redirects, drain, shards, stop_shards, stop })
+        Ok(Self { state, workloads, address, identity, reloader, admin_api, admin, redirects, drain, shards, stop_shards, stop })
     }
 
     /// Members, services and gossip counters.
     pub fn membership(&self) -> &Membership {
         &self.state.membership
+    }
+
+    /// Adds and removes programs.
+    pub const fn workloads(&self) -> &Workloads {
+        &self.workloads
     }
 
     /// The admin API, for calls within the process.
@@ -203,6 +224,11 @@ impl Node {
     /// # Errors
     /// If requests were aborted after the drain timeout.
     pub async fn stop(self) -> Result<(), Unfinished> {
+        self.stop_with(async |_| {}).await
+    }
+
+    /// The same. Calls `set_paused` before the node stops accepting connections, and when it accepts them again.
+    pub async fn stop_with(self, set_paused: impl AsyncFn(bool)) -> Result<(), Unfinished> {
         let (State { membership, proxy, capture, .. }, drain) = (&*self.state, self.drain);
         let timeout = proxy.defaults.load().drain_timeout;
         let deadline = tokio::time::Instant::now() + timeout;
@@ -215,8 +241,11 @@ impl Node {
         // End the redirects before the listeners close, so that new connections reach their original destination.
         self.redirects.end();
         capture.end();
+        set_paused(true).await;
         while finished && !drain.close().await {
+            set_paused(false).await;
             finished = drain.settle(deadline).await && tokio::time::Instant::now() < deadline;
+            set_paused(true).await;
         }
         if !finished {
             drain.close_for_good().await;
@@ -260,22 +289,19 @@ fn enrollment_server(
     identity: &IdentityStore,
     membership: &Membership,
     clock: &Arc<ClockOffset>,
-) -> Arc<EnrollmentServer> {
+) -> (Arc<EnrollmentServer>, Arc<ClusterKeys>) {
     let clock = Arc::clone(clock);
-    let pods = config.identity.pods.as_ref().map(|pods| PodRules {
-        issuer: pods.issuer.clone(),
-        jwks: pods.jwks.clone(),
-        accounts: pods.accounts.iter().map(|account| (account.name.clone(), account.services.clone())).collect(),
-    });
+    let cluster_keys = Arc::<ClusterKeys>::default();
+    cluster_keys.configure(config.identity.pods.as_ref());
     let config = EnrollmentConfig {
         identity: identity.clone(),
         identity_dir: config.identity.dir.clone(),
         data_dir: config.node.data_dir.clone(),
         renew_grace: config.identity.renew_grace,
-        pods,
+        pods: Arc::clone(&cluster_keys) as _,
         clock_offset: Box::new(move || clock.certain_seconds()),
     };
-    EnrollmentServer::new(config, membership)
+    (EnrollmentServer::new(config, membership), cluster_keys)
 }
 
 /// Watches the gossip loop and the main thread that runs it.

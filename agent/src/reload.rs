@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use starling_admin::{ChangeReport, ReloadError, ReloadReport};
+use starling_admin::{ChangeReport, ReloadError, ReloadReport, ServiceChange};
 use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded};
 use starling_membership::MembershipError;
-use starling_proto::ServiceName;
+use starling_proto::{Endpoint, ServiceName};
 use starling_proxy::inbound::LocalInstance;
 use starling_proxy::outbound::Attestor;
 use starling_telemetry::AccessLog;
@@ -15,13 +15,14 @@ use starling_transport::edge::EdgeClient;
 use starling_transport::{Identity, IdentityFiles};
 use tracing::level_filters::LevelFilter;
 
+use crate::cluster_keys::ClusterKeys;
 use crate::identity::IdentityManager;
 use crate::listeners::{self, ListenerSpec, Listeners};
+use crate::registrations::Registrations;
 use crate::state::State;
+use crate::workloads::Workloads;
 use crate::{certificates, data_plane};
 
-/// A removed or replaced instance serves callers with an outdated view for this long.
-const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
 /// thousands of endpoints.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,15 +31,30 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Reloader {
     state: Arc<State>,
     identity: Arc<IdentityManager>,
-    /// Locked for a whole reload, so that only one runs at a time.
-    listeners: tokio::sync::Mutex<Listeners>,
+    workloads: Workloads,
+    cluster_keys: Arc<ClusterKeys>,
+    /// Locked for a whole change, so that only one runs at a time.
+    changeable: tokio::sync::Mutex<Changeable>,
     source: OnceLock<Arc<ConfigSource>>,
 }
 
+struct Changeable {
+    listeners: Listeners,
+    registrations: Registrations,
+}
+
 impl Reloader {
-    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>, listeners: Listeners) -> Self {
-        let (state, identity) = (Arc::clone(state), Arc::clone(identity));
-        Self { state, identity, listeners: listeners.into(), source: OnceLock::new() }
+    /// Also offers the registered services again.
+    pub(crate) async fn start(
+        workloads: &Workloads,
+        identity: &Arc<IdentityManager>,
+        listeners: Listeners,
+        cluster_keys: Arc<ClusterKeys>,
+    ) -> Self {
+        let (state, identity) = (Arc::clone(&workloads.state), Arc::clone(identity));
+        let registrations = Registrations::restore(&state.config.load_full(), workloads).await;
+        let changeable = Changeable { listeners, registrations }.into();
+        Self { state, identity, workloads: workloads.clone(), cluster_keys, changeable, source: OnceLock::new() }
     }
 
     pub(crate) fn set_source(&self, source: ConfigSource) {
@@ -64,7 +80,7 @@ impl Reloader {
     }
 
     async fn read_and_apply(&self) -> Result<ReloadReport, ReloadError> {
-        let mut open = self.listeners.lock().await;
+        let Changeable { listeners: open, registrations } = &mut *self.changeable.lock().await;
         if self.state.proxy.drain.is_started() {
             return Err(ReloadError::Stopped);
         }
@@ -100,19 +116,23 @@ impl Reloader {
         changes.extend(applied.into_iter().map(|key| ChangeReport::new("changed", key)));
         changes.extend(self.apply_routes(&current, &config));
         changes.extend(self.apply_services(&current, &config, egresses).await?);
+        registrations.remove_configured(&config);
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
         self.state.set_listener_reports(reports);
         self.state.ingresses.store(Arc::new(open.certificates()));
         self.state.config.store(Arc::clone(&config));
         self.state.recorder.on_reload(&config, changes.len()).await;
-        self.wait_until_applied(&current, &config).await?;
+        let (before, after) = (offered(&current), offered(&config));
+        let expected = |(name, _): &(&ServiceName, _)| ((*name).clone(), after.iter().any(|(one, _)| one == name));
+        self.wait_until_applied(&before.iter().chain(&after).map(expected).collect::<Vec<_>>()).await?;
         let warnings = loaded.warnings.iter().map(ToString::to_string).collect();
         Ok(ReloadReport { changes, restart, warnings })
     }
 
     fn apply_settings(&self, current: &Config, config: &Config, set_log_level: &dyn Fn(LevelFilter)) {
         let proxy = &self.state.proxy;
+        self.cluster_keys.configure(config.identity.pods.as_ref());
         proxy.defaults.store(Arc::new(config.defaults.clone()));
         proxy.limits.store(Arc::new(config.limits.clone()));
         proxy.unknown.store(Arc::new(config.capture.unknown));
@@ -159,22 +179,20 @@ impl Reloader {
         let (before, after) = (offered(current), offered(config));
         let mut changes = Vec::new();
         for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
-            // Withdraw first, so that callers switch before requests are refused here.
-            self.state.membership.withdraw(name, LocalInstance::NUMBER).await.map_err(stopped)?;
-            self.forget_later(self.state.proxy.local_services.remove(name));
+            self.workloads.withdraw(name, LocalInstance::FIRST).await.map_err(stopped)?;
             changes.push(ChangeReport::new("removed", format!("{kind} {name}")));
         }
         let action =
             |name: &ServiceName| if before.iter().any(|(other, _)| *other == name) { "changed" } else { "added" };
         for service in config.services.iter().filter(|service| !current.services.contains(service)) {
-            self.add_instance(data_plane::service_instance(service)).await?;
+            self.workloads.offer(data_plane::service_instance(service)).await.map_err(stopped)?;
             changes.push(ChangeReport::new(action(&service.name), format!("service {}", service.name)));
         }
         for (egress, tls) in egresses {
             if !current.egresses.contains(&egress) {
-                self.add_instance(data_plane::egress_instance(&egress, tls)).await?;
+                self.workloads.offer(data_plane::egress_instance(&egress, tls)).await.map_err(stopped)?;
                 changes.push(ChangeReport::new(action(&egress.name), format!("egress {}", egress.name)));
-            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name)
+            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name, LocalInstance::FIRST)
                 && let (Some(current), Some(read)) = (instance.application.tls(), tls)
                 && current.adopt(&read)
             {
@@ -184,34 +202,36 @@ impl Reloader {
         Ok(changes)
     }
 
-    async fn add_instance(&self, instance: LocalInstance) -> Result<(), ReloadError> {
-        let record = instance.record(&self.state.config.load().node.zone, false);
-        self.forget_later(self.state.proxy.local_services.add(instance));
-        self.state.membership.register(record).await.map_err(stopped)
+    /// Registers or deregisters a service, or drains all of them.
+    pub(crate) async fn change_services(&self, change: ServiceChange) -> Result<ReloadReport, ReloadError> {
+        let registrations = &mut self.changeable.lock().await.registrations;
+        let config = self.state.config.load_full();
+        let (changes, expected) = match change {
+            ServiceChange::Register(name, keys) => {
+                (registrations.register(&config, name.clone(), keys).await?, vec![(name, true)])
+            }
+            ServiceChange::Deregister(name) => (registrations.deregister(&config, &name).await?, vec![(name, false)]),
+            ServiceChange::Drain => {
+                self.state.membership.go_away("this node drains").await.map_err(stopped)?;
+                let draining = |name| ChangeReport::new("draining", format!("service {name}"));
+                (self.state.offered_services().iter().map(draining).collect(), Vec::new())
+            }
+        };
+        changes.iter().for_each(|change| tracing::info!("{change}"));
+        self.wait_until_applied(&expected).await?;
+        Ok(ReloadReport { changes, restart: Vec::new(), warnings: Vec::new() })
     }
 
-    fn forget_later(&self, removed: Option<Arc<LocalInstance>>) {
-        let Some(removed) = removed else { return };
-        let proxy = Arc::clone(&self.state.proxy);
-        tokio::spawn(async move {
-            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-            proxy.local_services.forget(&removed);
-        });
-    }
-
-    /// Waits until local callers see the new set of services.
-    async fn wait_until_applied(&self, current: &Config, config: &Config) -> Result<(), ReloadError> {
+    /// Waits until local callers see for each service whether this node offers it.
+    async fn wait_until_applied(&self, expected: &[(ServiceName, bool)]) -> Result<(), ReloadError> {
         // A status request returns after the membership has processed all earlier commands.
         self.state.membership.status().await.map_err(stopped)?;
         let own = self.state.proxy.identity.load().spiffe().clone();
+        let is_own = |endpoint: &Endpoint| endpoint.spiffe == own && endpoint.key.instance == LocalInstance::FIRST;
         let mut services = self.state.proxy.services.subscribe();
         let known = services.wait_for(|services| {
-            let is_known = |name: &ServiceName| {
-                services.get(name).is_some_and(|endpoints| endpoints.iter().any(|endpoint| endpoint.spiffe == own))
-            };
-            let (before, after) = (offered(current), offered(config));
-            let is_offered = |name: &ServiceName| after.iter().any(|(offered, _)| *offered == name);
-            before.iter().chain(&after).all(|(name, _)| is_known(name) == is_offered(name))
+            let is_known = |name| services.get(name).is_some_and(|endpoints| endpoints.iter().any(is_own));
+            expected.iter().all(|(name, is_offered)| is_known(name) == *is_offered)
         });
         let _ = tokio::time::timeout(APPLY_TIMEOUT, known).await;
         Ok(())

@@ -128,6 +128,7 @@ pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityRepo
     let (identity, store) = (state.proxy.identity.load_full(), state.membership.documents().load());
     let mesh = store.mesh().map(|mesh| &mesh.spec);
     let is_own = |key: NodeId| key == identity.node_id();
+    let fingerprint = store.fingerprint().map(|fingerprint| fingerprint.to_string());
     IdentityReport {
         spiffe: identity.spiffe().to_string(),
         id: identity.node_id(),
@@ -137,7 +138,8 @@ pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityRepo
         renews: renewal_time(&identity, mesh).map(timestamp_of),
         problem: problem.or_else(|| Some(format!("not renewed: {}", failure?.error))),
         enroller: mesh.is_some_and(|mesh| mesh.enrollers().any(|(_, entry)| is_own(entry.gossip_key.id()))),
-        fingerprint: store.fingerprint().map(|fingerprint| fingerprint.to_string()),
+        mesh: fingerprint.clone(),
+        fingerprint,
     }
 }
 

@@ -14,7 +14,7 @@ use starling_config::{Config, Host, Loaded};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
-use starling_proto::{MemberIdentity, Seed};
+use starling_proto::{MemberIdentity, Seed, ServiceName};
 use starling_proxy::ProxyState;
 use starling_transport::edge::EdgeServer;
 use starling_transport::{ConnectionPool, Tls};
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::recorder::Recorder;
 use crate::traffic_capture::CaptureStatus;
 use crate::watchdog::{Watchdog, WatchdogCounts, blocked_message};
+use crate::workloads::WorkloadStatus;
 
 /// Interval of reading the status of gossip.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,6 +60,7 @@ pub(crate) struct State {
     pub(crate) capture: Arc<CaptureStatus>,
     /// TLS servers of all ingresses.
     pub(crate) ingresses: ArcSwap<Vec<EdgeServer>>,
+    pub(crate) workload_status: ArcSwap<WorkloadStatus>,
     pub(crate) started: Instant,
     listener_reports: Mutex<Vec<ListenerReport>>,
     latest: Mutex<LatestStatus>,
@@ -96,6 +98,7 @@ impl State {
             tls,
             capture: CaptureStatus::new(proxy.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
             ingresses: ArcSwap::from_pointee(ingresses),
+            workload_status: ArcSwap::default(),
             started,
             listener_reports: Mutex::new(listener_reports),
             latest: Mutex::new(LatestStatus { status: None, at: started }),
@@ -171,6 +174,15 @@ impl State {
     /// Whether the node has other seeds than itself, and no other member is up.
     pub(crate) fn is_alone(&self) -> bool {
         self.has_other_seeds() && self.others_up() == 0
+    }
+
+    /// The services of local programs, without egresses.
+    pub(crate) fn offered_services(&self) -> Vec<ServiceName> {
+        let instances = self.proxy.local_services.all();
+        let local = instances.iter().filter(|instance| instance.application.is_local());
+        let mut services: Vec<_> = local.map(|instance| instance.service.clone()).collect();
+        services.dedup();
+        services
     }
 
     pub(crate) fn others_up(&self) -> usize {
@@ -252,6 +264,9 @@ impl State {
     pub(crate) fn is_ready(&self) -> Result<(), String> {
         if self.proxy.drain.is_started() {
             return Err("the node is draining".to_owned());
+        }
+        if let Some(reason) = &self.workload_status.load().not_ready {
+            return Err(reason.clone());
         }
         self.check_ready()
     }

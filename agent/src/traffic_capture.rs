@@ -38,8 +38,8 @@ const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct CaptureStatus {
     range: VirtualIpRange,
     suffix: String,
-    /// Without a DNS server, names are not expected to resolve.
-    has_dns: bool,
+    /// Whether the resolver of the agent itself is expected to find services.
+    has_dns: AtomicBool,
     state: Mutex<Observations>,
     /// The `starling capture install` command for this agent.
     install: OnceLock<String>,
@@ -63,7 +63,12 @@ impl CaptureStatus {
     pub(crate) fn new(range: VirtualIpRange, suffix: &str, has_dns: bool) -> Arc<Self> {
         let suffix = suffix.to_owned();
         let (state, install) = (Mutex::default(), OnceLock::new());
-        Arc::new(Self { range, suffix, has_dns, state, install, stop: CancellationToken::new() })
+        Arc::new(Self { range, suffix, has_dns: has_dns.into(), state, install, stop: CancellationToken::new() })
+    }
+
+    /// Programs have another resolver than the agent, so its own lookups show nothing.
+    pub(crate) fn skip_lookups(&self) {
+        self.has_dns.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn set_install_command(&self, command: String) {
@@ -151,7 +156,7 @@ impl CaptureStatus {
     /// Periodically resolves a name of the mesh through the system resolver.
     pub(crate) async fn monitor_lookups(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(LOOKUP_INTERVAL);
-        while self.has_dns && self.stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        while self.has_dns.load(Ordering::Relaxed) && self.stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let finds = self.names_resolve().await;
             let before = self.state.lock().names_resolve.replace(finds);
             if before == Some(true) && !finds && !self.stop.is_cancelled() {
@@ -178,7 +183,7 @@ impl CaptureStatus {
     /// Results for `starling check`.
     pub(crate) async fn check(&self, listeners: Vec<ListenerReport>) -> Vec<CheckReport> {
         let mut reports = Vec::new();
-        if self.has_dns {
+        if self.has_dns.load(Ordering::Relaxed) {
             let redirected = capture::redirect_works(self.range).await;
             let found = check_names(&self.suffix, self.names_resolve().await, redirected, was_installed());
             reports.push(match found {

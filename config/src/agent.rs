@@ -19,7 +19,7 @@ use super::problem::Source;
 use super::raw::{Raw, Value};
 use super::read::{Invalid, OFF, Read, invalid, is_off, parse_duration, text, unknown_word};
 use super::schema::{Field, Type, keys};
-use super::section::Diagnostics;
+use super::section::{Diagnostics, Section};
 use super::suggest::did_you_mean;
 use super::{otlp, read, schema, suggest};
 
@@ -92,7 +92,7 @@ keys! {
         /// Fingerprint of the mesh that a pod joins, as `starling identity` shows it. `identity.token_file` requires it.
         fingerprint: Option<String> = Type::new("64 hexadecimal digits", read_fingerprint).optional("none");
         /// If this node is an enroller: pods that may join with their service account token.
-        pods: Option<Pods> = schema::table().restart();
+        pods: Option<Pods> = schema::table();
     }
 }
 
@@ -104,8 +104,15 @@ keys! {
         issuer: String = Type::new("string", |raw| text(raw).map(str::to_owned))
             .required("write the issuer that `kubectl get --raw /.well-known/openid-configuration` shows");
         /// File with the output of `kubectl get --raw /openid/v1/jwks`. It is read again for each pod that joins.
-        jwks: PathBuf = schema::path()
-            .required("write the path of a file with the output of `kubectl get --raw /openid/v1/jwks`");
+        jwks: Option<PathBuf> = schema::path().optional("none");
+        /// The same as text, in place of `jwks`.
+        keys: Option<String> = Type::new("JSON", |raw| text(raw).map(str::to_owned)).optional("none");
+        /// `https` URL of the current keys. They are downloaded when a pod joins, and replace `jwks` and `keys`.
+        url: Option<http::Uri> = Type::new("URL", read_https_url).optional("none").check(check_key_sources);
+        /// Root certificates for `url`, as PEM text.
+        url_ca: Option<String> = Type::new("string", |raw| text(raw).map(str::to_owned)).optional("the roots of the system");
+        /// File with a bearer token for `url`.
+        url_token_file: Option<PathBuf> = schema::path().optional("none");
         /// Services that specific service accounts may run.
         accounts: Vec<Account> = schema::tables("none").key("account");
     }
@@ -139,8 +146,10 @@ keys! {
     /// `[dns]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Dns {
-        /// Address of the DNS server, over UDP and TCP. It also listens on port 14: see [capture](#capture).
+        /// Address of the DNS server, over UDP and TCP. It also listens on port 14: see [capture](#capture). At an address other than loopback, other hosts get the names of the mesh, too.
         listen: Option<Listen> = listen_address("127.0.0.1:5391").restart();
+        /// File that the agent writes for containers that share its network: `/etc/resolv.conf` with `dns.listen`, at port 53, as the only server.
+        resolv_conf: Option<PathBuf> = schema::path().optional("none").restart();
         /// DNS suffix of services: `orders.mesh`, `orders.shop.mesh`.
         suffix: String = Type::new("string", read_suffix).default(DNS_SUFFIX).restart();
         /// Range of virtual IP addresses of services. Within 127.0.0.0/8, outside 127.0.0.0/24, prefix /26 or shorter.
@@ -412,6 +421,20 @@ fn read_renew_grace(raw: &Raw) -> Read<Duration> {
         _ => {
             Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30d\", at most \"365d\", or \"off\""))
         }
+    }
+}
+
+fn read_https_url(raw: &Raw) -> Read<http::Uri> {
+    let text = text(raw)?;
+    let url = text.parse().ok().filter(|url: &http::Uri| url.scheme_str() == Some("https"));
+    url.ok_or_else(|| invalid(format!("'{text}' is not an https URL"), "`starling k8s trust` writes this section"))
+}
+
+/// Checks that `[identity.pods]` has keys. Runs at `url`, which is read last.
+#[allow(clippy::ref_option, reason = "checks of keys take a reference")]
+fn check_key_sources(section: &Section<'_>, _: &Option<http::Uri>) {
+    if !["jwks", "keys", "url"].into_iter().any(|key| section.is_set(key)) {
+        section.report("jwks", "is missing, and so are keys and url", "`starling k8s trust` writes this section");
     }
 }
 

@@ -32,6 +32,10 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
             diagnostics.key("telemetry.otlp").problem(cause, "did you mean port 4318, or otlp_protocol = \"grpc\"?"),
         );
     }
+    if config.dns.resolv_conf.is_some() && config.dns.listen.is_none_or(|listen| listen.address.port() != 53) {
+        let hint = "write dns.listen = \"127.0.0.1:53\"";
+        diagnostics.report(diagnostics.key("dns.resolv_conf").problem("needs a DNS server at port 53", hint));
+    }
     check_references(config, diagnostics);
     check_ports(config, diagnostics);
 }
@@ -111,7 +115,7 @@ fn check_addresses(config: &Config, diagnostics: &Diagnostics<'_>) {
     }
 }
 
-fn check_services(config: &Config, diagnostics: &Diagnostics<'_>) {
+pub(crate) fn check_services(config: &Config, diagnostics: &Diagnostics<'_>) {
     let key = |index: usize| diagnostics.key(&format!("service[{index}].name"));
     for (index, service) in config.services.iter().enumerate() {
         check_suffix(config, diagnostics, &key(index), &service.name);
@@ -192,7 +196,7 @@ struct Socket {
 }
 
 /// Reports port conflicts between two sockets of the agent, and between the agent and the program of a service.
-fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
+pub(crate) fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
     let sockets = sockets(config, diagnostics);
     for (index, later) in sockets.iter().enumerate() {
         let earlier = sockets[..index].iter().find(|earlier| earlier.layer == later.layer && collide(earlier, later));
@@ -242,7 +246,7 @@ fn sockets(config: &Config, diagnostics: &Diagnostics<'_>) -> Vec<Socket> {
     ] {
         // After an invalid address, a conflict of the default would be misleading.
         if let Some(Listen { address, explicit }) = listen
-            && explicit == diagnostics.is_set(path)
+            && (explicit || !diagnostics.is_set(path))
         {
             add(path, address, layer);
         }

@@ -32,7 +32,7 @@ pub use agent::{
 pub use config::Config;
 pub use edge::{Egress, HostPort, Ingress};
 pub use host::Host;
-pub use loaded::{Loaded, load};
+pub use loaded::{Loaded, load, read_service};
 pub use otlp::{Collector, Otlp, OtlpProtocol, Signal};
 pub use problem::{ConfigError, Key, Location, Problem, SetValue, Source};
 pub use read::parse_duration;

@@ -15,9 +15,9 @@ use super::host::Host;
 use super::otlp::Otlp;
 use super::problem::{ConfigError, Key, Location, Problem, SetValue};
 use super::section::{Diagnostics, Findings, Section};
-use super::service::User;
+use super::service::{Service, User};
 use super::sources::Sources;
-use super::{checks, default};
+use super::{checks, default, raw};
 
 /// Default of `starling join --dir`.
 const JOIN_DIR: &str = "/etc/starling/identity";
@@ -60,6 +60,27 @@ pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
     let config = config.expect("a configuration without errors is complete");
     let otlp = Otlp::new(&config.telemetry, &sources.env, &mut warnings);
     Ok(Loaded { config, otlp, files: read.files, values, warnings, keys, fallback })
+}
+
+/// Reads a service that is added to a running node, by the rules of `[[service]]`. `keys`: its keys as a JSON object.
+///
+/// # Errors
+/// One line for each key with an error.
+pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Service, String> {
+    let describe = |problems: Vec<Problem>| {
+        let line = |Problem { key, cause, hint, .. }| format!("{}: {cause}; {hint}", key.replace("service[0].", ""));
+        problems.into_iter().map(line).collect::<Vec<_>>().join("\n")
+    };
+    let text = toml::to_string(keys).map_err(|error| error.to_string())?;
+    let table = raw::parse(&Path::new("").into(), &text).map_err(describe)?;
+    let host = Host::detect();
+    let diagnostics = Diagnostics::new(&host, &[], Sources::default().main_location());
+    let service: Option<Service> = Section::root(&diagnostics, table).read();
+    let config = Config { services: service.iter().cloned().collect(), ..running.clone() };
+    checks::check_services(&config, &diagnostics);
+    checks::check_ports(&config, &diagnostics);
+    let problems = diagnostics.into_findings().problems;
+    service.filter(|_| problems.is_empty()).ok_or_else(|| describe(problems))
 }
 
 impl Loaded {

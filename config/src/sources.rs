@@ -49,6 +49,8 @@ const IGNORED_SUFFIXES: &[&str] = &[
 pub struct Sources {
     /// The main file, [`default::FILE`] by default. `conf.d/*.toml` in the same directory follow in the order of their names.
     pub file: Option<PathBuf>,
+    /// TOML that follows the files, from `--config-text`.
+    pub text: Option<String>,
     /// Variables `STARLING_<SECTION>_<KEY>`, such as `STARLING_NODE_DATA_DIR`, and `OTEL_*`. Others are ignored.
     pub env: Vec<(String, String)>,
     /// `section.key=value`.
@@ -74,7 +76,7 @@ impl Sources {
         let unicode = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         };
-        Self { file, env: std::env::vars_os().filter_map(unicode).collect(), set }
+        Self { file, text: None, env: std::env::vars_os().filter_map(unicode).collect(), set }
     }
 
     fn main_file(&self) -> Arc<Path> {
@@ -92,7 +94,7 @@ impl Sources {
         let mut merged = SourceValues::default();
         let mut problems = Vec::new();
         let main = self.main_file();
-        let optional = self.file.is_none() && (self.env_sets_a_key() || !self.set.is_empty());
+        let optional = self.file.is_none() && (self.env_sets_a_key() || !self.set.is_empty() || self.text.is_some());
         let fragments = fragments(&main, &mut problems, &mut merged.warnings);
         let all = std::iter::once((Arc::clone(&main), optional)).chain(fragments.into_iter().map(|path| (path, false)));
         for (path, optional) in all {
@@ -104,6 +106,11 @@ impl Sources {
                 Ok(None) => {}
                 Err(errors) => problems.extend(errors),
             }
+        }
+        match self.text.as_ref().map(|text| raw::parse(&Path::new("--config-text").into(), text)) {
+            Some(Ok(table)) => raw::merge(&mut merged.table, table),
+            Some(Err(errors)) => problems.extend(errors),
+            None => {}
         }
         let all_files_read = problems.is_empty();
         for (name, value) in &self.env {

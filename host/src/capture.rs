@@ -6,6 +6,7 @@
 //! - [`VirtualIpListeners`]: one listener for each virtual IP and port where the redirect is missing
 
 mod nftables;
+mod pod;
 mod redirect;
 mod redirect_lease;
 mod registration;
@@ -25,6 +26,7 @@ pub use crate::loopback::{has_address, is_own_address};
 use crate::netns::Netns;
 pub use crate::sock_diag::{PortOwner, find_port_owner};
 pub use nftables::NftError;
+pub use pod::{PodRules, PodSockets};
 pub use redirect::{
     CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,
 };

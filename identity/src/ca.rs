@@ -120,6 +120,14 @@ pub fn init(dir: &Path, trust_domain: &TrustDomain) -> Result<(), CaError> {
     Ok(())
 }
 
+/// A self-signed certificate of a TLS server outside the mesh, and its key, both as PEM.
+pub fn self_signed(host: &str, lifetime: Duration) -> Result<(String, String), CaError> {
+    let (key, mut params) = (KeyPair::generate()?, CertificateParams::new([host.to_owned()])?);
+    params.distinguished_name = common_name(host);
+    (params.not_before, params.not_after) = validity(SystemTime::now(), lifetime);
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
 /// A certificate that nobody trusts, with its key.
 pub(crate) fn temporary_root(
     domain: &TrustDomain,

@@ -39,6 +39,10 @@ pub struct Pod {
     pub account: String,
     /// End of the token, in Unix seconds.
     pub expires: u64,
+    /// Start of the token, in Unix seconds.
+    pub issued: u64,
+    /// Name of its Kubernetes node; tokens have it since Kubernetes 1.30.
+    pub host: Option<String>,
 }
 
 impl Pod {
@@ -46,6 +50,12 @@ impl Pod {
     #[must_use]
     pub fn node_name(&self) -> String {
         node_name(&self.name, &self.namespace)
+    }
+
+    /// Name of its node if it is a node agent: `worker-1.starling.pod`.
+    #[must_use]
+    pub fn node_agent_name(&self) -> Option<String> {
+        Some(node_name(self.host.as_ref()?, &self.namespace))
     }
 }
 
@@ -63,9 +73,9 @@ fn node_name(pod: &str, namespace: &str) -> String {
 
 /// Name of the node that joins with this token. `None` if it names no pod.
 #[must_use]
-pub fn read_node_name(token: &str) -> Option<String> {
-    let Kubernetes { namespace, pod, .. } = read(token)?;
-    Some(node_name(&pod?.name, &namespace))
+pub fn read_node_name(token: &str, is_node_agent: bool) -> Option<String> {
+    let Kubernetes { namespace, pod, node, .. } = read(token)?;
+    Some(node_name(&node.filter(|_| is_node_agent).or(pod)?.name, &namespace))
 }
 
 /// The service that the service account of this token stands for by default.
@@ -111,6 +121,8 @@ pub enum PodTokenError {
 struct Claims {
     iss: String,
     exp: u64,
+    #[serde(default)]
+    iat: u64,
     #[serde(rename = "kubernetes.io")]
     kubernetes: Option<Kubernetes>,
 }
@@ -119,12 +131,14 @@ struct Claims {
 struct Kubernetes {
     namespace: String,
     pod: Option<Reference>,
+    node: Option<Reference>,
     serviceaccount: Reference,
 }
 
 #[derive(Deserialize)]
 struct Reference {
     name: String,
+    #[serde(default)]
     uid: String,
 }
 
@@ -171,6 +185,8 @@ fn pod(
         namespace: kubernetes.namespace,
         account: kubernetes.serviceaccount.name,
         expires: claims.exp,
+        issued: claims.iat,
+        host: kubernetes.node.map(|node| node.name),
     })
 }
 

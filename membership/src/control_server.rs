@@ -215,6 +215,7 @@ impl ControlServer {
                 }
                 tracing::info!(peer = %from.peer().spiffe, "peer drains");
             }
+            Some(control_push::Kind::DialBack(_)) => peers.on_dial_back(from.peer()),
             None => {}
         }
         Ok(())

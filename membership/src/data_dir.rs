@@ -33,7 +33,8 @@ use starling_proto::mesh::v1::{KeyringState, SignedValue};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::file::{if_writable, is_unwritable, read_limited, write_atomically, write_secret_atomically};
+pub use self::file::write_atomically;
+pub(crate) use self::file::{if_writable, is_unwritable, read_limited, write_secret_atomically};
 use self::keyring_file::KeyringFile;
 use self::members_file::MembersFile;
 use self::records_file::RecordsFile;

@@ -19,7 +19,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use starling_documents::{PublicKey, Store};
 use starling_identity::enrollment::{self, Binding, CHALLENGE, Proof, VerifiedEnrollment};
-use starling_identity::service_account::Pod;
+use starling_identity::service_account::{Pod, PodTokenError};
 use starling_identity::{CertificateRequest, Enroller, SigningKey};
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
 use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, decode};
@@ -31,7 +31,7 @@ use self::absence::{Absences, RECORD_INTERVAL};
 pub use self::client::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, renew_own_certificate,
 };
-pub use self::rules::PodRules;
+pub use self::rules::{PodRules, PodRulesSource};
 use self::rules::{Admitted, Context, PodGrant, Refused};
 pub(crate) use self::token_exchange::TokenExchange;
 pub(crate) use self::token_uses::TokenUses;
@@ -220,7 +220,10 @@ impl EnrollmentServer {
             named.next().map(|member| member.id)
         };
         let refused = |refused: Refused| (refused.code(), refused.to_string());
-        let pod = self.pod_of(request, &store);
+        let pod = self.pod_of(request, &store).await;
+        if matches!(request.proof, Proof::Certificate { .. }) && self.tokens.uses().is_replaced(&request.gossip_key.0) {
+            return Err(refused(Refused::Replaced));
+        }
         let uses = self.tokens.uses_of(request, &pod, &self.config.identity).await;
         let is_of_other_host = |name: &str, pod: &Pod| {
             let mut named = view.members.values().filter(|member| member.name == name);
@@ -265,10 +268,12 @@ impl EnrollmentServer {
     }
 
     /// Verifies the service account token of a request.
-    fn pod_of(&self, request: &VerifiedEnrollment, store: &Store) -> Result<PodGrant, Refused> {
-        match (&request.proof, &self.config.pods) {
-            (Proof::ServiceAccount(token), Some(rules)) => rules.verify(token, store),
-            _ => Err(Refused::ServiceAccount),
+    async fn pod_of(&self, request: &VerifiedEnrollment, store: &Store) -> Result<PodGrant, Refused> {
+        let Proof::ServiceAccount(token) = &request.proof else { return Err(Refused::ServiceAccount) };
+        let verify = |rules: Option<PodRules>| rules.ok_or(Refused::ServiceAccount)?.verify(token, store);
+        match verify(self.config.pods.rules(false).await) {
+            Err(Refused::PodToken(PodTokenError::UnknownKey(_))) => verify(self.config.pods.rules(true).await),
+            verified => verified,
         }
     }
 }
@@ -283,8 +288,8 @@ pub struct EnrollmentConfig {
     pub data_dir: PathBuf,
     /// How long an expired certificate can be renewed.
     pub renew_grace: Duration,
-    /// Pods that may join; `None` if this node accepts no service account tokens.
-    pub pods: Option<PodRules>,
+    /// Pods that may join.
+    pub pods: Arc<dyn PodRulesSource>,
     /// How far this node's clock is ahead of those of the members, in seconds.
     pub clock_offset: Box<dyn Fn() -> f64 + Send + Sync>,
 }

@@ -94,6 +94,10 @@ impl Membership {
             heartbeat: Arc::new(Heartbeat::new(now)),
         });
 
+        let peers = Arc::downgrade(&shared.peers);
+        let request = move |at| peers.upgrade().is_some_and(|peers| peers.request_dial_back(at));
+        config.tls.reverse_dials().request_with(Box::new(request));
+
         let others: Vec<_> = stored.members.iter().filter(|member| member.id != this).cloned().collect();
         let trust_domain = config.identity.load().trust_domain().clone();
         let previous_services = Arc::new(previous_services(&others, &stored.records, &trust_domain));

@@ -50,11 +50,11 @@ pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
 pub use counters::Counts;
-pub use data_dir::{DataDirError, known_addresses};
+pub use data_dir::{DataDirError, known_addresses, write_atomically};
 pub use documents::{Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, EnrollmentConfig, EnrollmentServer, JoinRequest, PodJoinRequest, PodRules,
-    RenewRequest, renew_own_certificate,
+    PodRulesSource, RenewRequest, renew_own_certificate,
 };
 pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;

@@ -13,11 +13,13 @@ mod documents;
 mod failure;
 mod join;
 mod keyring;
+mod kubernetes;
 mod manifest;
 mod members;
 mod output;
 mod plan;
 mod policy;
+mod register;
 mod revoke;
 mod search;
 mod services;
@@ -35,7 +37,10 @@ use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, Va
 use clap_complete::Shell;
 use serde_json::json;
 use starling_host::memory::forbid_core_files;
+use starling_kubernetes::cni::NodeDirs;
+use starling_proto::ServiceName;
 
+use crate::admin::ServiceChange;
 use agent::block_on;
 use args::Global;
 use failure::Failure;
@@ -63,6 +68,16 @@ enum Verb {
     DemoService(demo::ServiceArguments),
     /// Apply the changed configuration and certificates to the running agent; an error changes nothing
     Reload,
+    /// Offer a program as a service of this node, until `deregister`; survives restarts of the agent
+    Register(register::Arguments),
+    /// Stop offering a registered service; open requests finish
+    Deregister {
+        /// Name of the service
+        #[arg(value_parser = args::service)]
+        name: ServiceName,
+    },
+    /// Ask callers to prefer other nodes for all services of this one, until the agent restarts
+    Drain,
     /// Check a configuration and show the values that are not defaults
     Validate(configuration::ValidateArguments),
     /// Create the root certificate of a mesh and the identities of its nodes
@@ -114,6 +129,15 @@ enum Verb {
     /// Redirect traffic of programs to the agent, without changing them
     #[command(subcommand)]
     Capture(capture::Verb),
+    /// Print Kubernetes manifests with an agent as sidecar in each pod
+    Inject(kubernetes::InjectArguments),
+    /// Add sidecars to labelled pods when they are created; the Helm chart runs it
+    Webhook(kubernetes::WebhookArguments),
+    /// Hold a new pod back until the node agent has captured it; the container runtime runs it
+    Cni(NodeDirs),
+    /// Admit the pods of a Kubernetes cluster, and the programs of the Helm chart
+    #[command(subcommand)]
+    K8s(kubernetes::Verb),
     /// Show a summary of this node and its mesh
     Status,
     /// Check host, agent and mesh; each problem has a hint
@@ -183,6 +207,9 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Demo(arguments) => block_on(demo::run(&arguments)),
         Verb::DemoService(arguments) => block_on(demo::serve(arguments)),
         Verb::Reload => block_on(configuration::reload(&global)),
+        Verb::Register(arguments) => block_on(register::register(&global, arguments)),
+        Verb::Deregister { name } => block_on(register::change(&global, ServiceChange::Deregister(name))),
+        Verb::Drain => block_on(register::change(&global, ServiceChange::Drain)),
         Verb::Validate(arguments) => configuration::validate(&global, arguments),
         Verb::Ca(verb) => block_on(ca::run(&global, verb)),
         Verb::Token(verb) => block_on(token::run(&global, verb)),
@@ -203,6 +230,10 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Admin(verb) => block_on(admin::run(&global, verb)),
         Verb::Keyring(verb) => block_on(keyring::run(&global, verb)),
         Verb::Capture(verb) => capture::run(&global, verb),
+        Verb::Inject(arguments) => block_on(kubernetes::inject(&global, arguments)),
+        Verb::Webhook(arguments) => block_on(kubernetes::webhook(&global, arguments)),
+        Verb::Cni(dirs) => kubernetes::cni(&dirs),
+        Verb::K8s(verb) => kubernetes::run(verb),
         Verb::Status => block_on(status::status(&global)),
         Verb::Check(arguments) => block_on(status::check(&global, &arguments)),
         Verb::ForceLeave(arguments) => block_on(members::force_leave(&global, &arguments)),

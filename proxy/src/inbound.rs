@@ -31,7 +31,7 @@ use self::context::{IncomingStream, Slot};
 use self::request::{ExchangeFailure, ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use local_services::{EndpointSettings, LocalInstance, LocalServices, PolicyTrial};
+pub use local_services::{EndpointSettings, LocalInstance, LocalServices, PolicyTrial, Readiness};
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -181,13 +181,16 @@ fn admit(
     let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
     let instance =
-        state.local_services.find(&destination).filter(|_| head.instance == LocalInstance::NUMBER).ok_or_else(
+        state.local_services.find(&destination, head.instance).ok_or_else(
             || Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")),
         )?;
     let stream = authorization::Stream::new(peer, &permit, &instance, head);
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
     let audited = stream.authorize(&state.telemetry)?;
+    if instance.readiness == Readiness::NotReady {
+        return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
+    }
     Ok(AdmittedRequest { instance, permit, audited })
 }
 

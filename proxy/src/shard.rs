@@ -13,6 +13,7 @@ use starling_transport::{ConnectionPool, Dialer, Incoming, Limits, Listener, Poo
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::outbound::udp::UdpListener;
@@ -32,6 +33,8 @@ const IN_USE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum number of nodes that are kept connected. Other nodes of a very large service are dialed when a request
 /// selects them.
 const MAX_WARM_PEERS: usize = 128;
+/// Maximum number of concurrent dials on the request of peers.
+const MAX_REVERSE_DIALS: usize = 32;
 
 /// A connection to a virtual IP, accepted by another thread.
 pub type VipConnection = (std::net::TcpStream, SocketAddrV4);
@@ -154,6 +157,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
         add_udp(&outbound, socket);
     }
     tokio::spawn(add_new_udp(Arc::clone(&outbound), config.new_udp));
+    tokio::spawn(dial_on_request(Arc::clone(&inbound), Arc::clone(&dialer), tls));
     tokio::spawn(expire_idle(Arc::clone(&inbound)));
     tokio::spawn(inbound::recheck_permits(Arc::clone(&inbound)));
     tokio::spawn(keep_connected(outbound, config.directory.clone()));
@@ -193,6 +197,24 @@ async fn serve_peers(
                 is_paused = false;
                 listener.resume();
             }
+        }
+    }
+}
+
+/// Dials peers that cannot dial this node because it is behind NAT, and serves their requests.
+async fn dial_on_request(context: Arc<inbound::Context>, dialer: Arc<Dialer>, tls: Tls) {
+    let mut dials = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(peer) = tls.reverse_dials().next_request(), if dials.len() < MAX_REVERSE_DIALS => {
+                let (dialer, timeout) = (Arc::clone(&dialer), context.state.defaults.load().connect_timeout);
+                dials.spawn(async move { dialer.connect_reverse(&peer, timeout).await });
+            }
+            Some(Ok(dialed)) = dials.join_next() => match dialed {
+                Ok(connection) => drop(tokio::spawn(inbound::serve(Arc::clone(&context), connection))),
+                Err(error) => tracing::debug!(%error, "a reverse connection failed"),
+            },
+            else => return,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -45,7 +45,7 @@ impl Connection {
             alpn,
             unused_stream: Mutex::new(None),
             has_unused_stream: AtomicBool::new(false),
-            monitor,
+            monitor: monitor.map(OnceLock::from).unwrap_or_default(),
             watched: AtomicBool::new(false),
             outstanding: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
@@ -67,6 +67,12 @@ impl Connection {
     pub(crate) fn with_unused_stream(self, stream: (SendStream, RecvStream)) -> Self {
         *self.0.unused_stream.lock() = Some(stream);
         self.0.has_unused_stream.store(true, Ordering::Release);
+        self
+    }
+
+    /// Detects silence on an accepted connection that carries requests of this node.
+    pub(crate) fn with_monitor(self, monitor: &Arc<SilenceMonitorHandle>) -> Self {
+        self.0.monitor.get_or_init(|| Arc::clone(monitor));
         self
     }
 
@@ -139,7 +145,7 @@ impl Connection {
         let mut opening = pin!(self.0.raw.open_bi());
         poll_fn(|cx| {
             let opened = opening.as_mut().poll(cx);
-            if opened.is_pending() && self.0.alpn == Alpn::Data {
+            if opened.is_pending() && self.0.alpn != Alpn::Control && self.0.alpn != Alpn::Enroll {
                 self.on_draining();
             }
             opened
@@ -206,7 +212,7 @@ impl Connection {
     pub fn begin_request(&self) -> OutstandingRequest {
         let link = &self.0;
         link.outstanding.fetch_add(1, Ordering::Relaxed);
-        if let Some(monitor) = &link.monitor
+        if let Some(monitor) = link.monitor.get()
             && !link.watched.load(Ordering::Relaxed)
             && !link.watched.swap(true, Ordering::Relaxed)
         {
@@ -244,7 +250,7 @@ impl Connection {
     /// Marks the connection as draining.
     pub fn on_draining(&self) {
         if !self.0.draining.swap(true, Ordering::Relaxed)
-            && let Some(monitor) = &self.0.monitor
+            && let Some(monitor) = self.0.monitor.get()
         {
             monitor.on_changed();
         }
@@ -291,8 +297,8 @@ pub(crate) struct ConnectionInner {
     /// The stream that proved that the peer accepts this node; the first request uses it.
     unused_stream: Mutex<Option<(SendStream, RecvStream)>>,
     has_unused_stream: AtomicBool,
-    /// Detects silence; `None` on accepted connections.
-    monitor: Option<Arc<SilenceMonitorHandle>>,
+    /// Detects silence; unset on connections that only serve.
+    monitor: OnceLock<Arc<SilenceMonitorHandle>>,
     watched: AtomicBool,
     outstanding: AtomicUsize,
     silent: AtomicBool,

@@ -201,6 +201,26 @@ impl Shared {
         Duration::from_millis(self.connect_timeout.load(Ordering::Relaxed))
     }
 
+    /// Dials a peer. One behind NAT is also asked to dial this node; the first connection counts.
+    async fn connect(
+        &self,
+        spiffe: &SpiffeId,
+        address: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Connection, ConnectError> {
+        let direct = self.dialer.connect(address, Some(spiffe), Alpn::Data, timeout);
+        let Some(reverse) = self.dialer.tls().reverse_dials().request(spiffe, address) else { return direct.await };
+        let mut error = ConnectError::Timeout(timeout);
+        tokio::select! {
+            Some(made) = async { direct.await.map_err(|failed| error = failed).ok() } => return Ok(made),
+            Ok(Ok(made)) = tokio::time::timeout(timeout, reverse) => {
+                return Ok(made.with_monitor(self.dialer.silence_monitor_handle()));
+            }
+            else => {}
+        }
+        Err(error)
+    }
+
     fn close_silent(&self, spiffe: &SpiffeId) {
         for connection in self.state.lock().connections(spiffe) {
             let outstanding = connection.begin_request();
@@ -315,7 +335,7 @@ impl Driver {
                     {
                         return Event::Distrusted { spiffe, wait };
                     }
-                    let outcome = shared.dialer.connect(address, Some(&spiffe), Alpn::Data, timeout).await;
+                    let outcome = shared.connect(&spiffe, address, timeout).await;
                     Event::Dialed { number, spiffe, outcome }
                 });
             }

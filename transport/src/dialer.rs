@@ -19,7 +19,7 @@ use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
 use crate::tcp::{Registry, TcpConnection, handshake, prepare};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
-use crate::{Alpn, CloseReason, Connection, Limits, Tls, TransportMode, UdpReachability};
+use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, TransportMode, UdpReachability};
 
 /// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network.
 const QUIC_HEAD_START: Duration = Duration::from_millis(200);
@@ -87,6 +87,14 @@ impl Dialer {
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
         self.dial(Target { address, expected, alpn: Alpn::Enroll, timeout }).await
+    }
+
+    /// Dials a peer that has asked for it, and that will send requests over the connection.
+    pub async fn connect_reverse(&self, peer: &PoolTarget, timeout: Duration) -> Result<Connection, ConnectError> {
+        if self.tls.open_connections().count(&peer.spiffe) >= self.limits.connections_each {
+            return Err(ConnectError::Busy);
+        }
+        self.connect(peer.address, Some(&peer.spiffe), Alpn::Reverse, timeout).await
     }
 
     async fn dial(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
@@ -265,7 +273,8 @@ impl Dialer {
         self.tls.udp_reachability()
     }
 
-    pub(crate) fn tls(&self) -> &Tls {
+    /// The TLS settings of the node.
+    pub fn tls(&self) -> &Tls {
         &self.tls
     }
 

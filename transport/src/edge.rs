@@ -166,14 +166,22 @@ impl EdgeClient {
     /// # Errors
     /// If the host name is invalid, or there are no roots.
     pub fn load(host: &str, roots: Option<&Path>, protocol: EdgeProtocol) -> Result<Self, EdgeError> {
-        let path = roots.unwrap_or_else(|| Path::new("the system's roots"));
+        match roots {
+            Some(path) => Self::new(host, of_pem(&read(path)?, path)?, path, protocol),
+            None => Self::new(host, of_system(), Path::new("the system's roots"), protocol),
+        }
+    }
+
+    /// The same with the roots as PEM text.
+    pub fn with_roots(host: &str, roots: &str, protocol: EdgeProtocol) -> Result<Self, EdgeError> {
+        let name = Path::new("the roots");
+        Self::new(host, of_pem(roots, name)?, name, protocol)
+    }
+
+    fn new(host: &str, store: RootCertStore, path: &Path, protocol: EdgeProtocol) -> Result<Self, EdgeError> {
         let failed = |what: &dyn fmt::Display| EdgeError::new(path, what);
         let host = ServerName::try_from(host.to_owned()).map_err(|error| failed(&error))?;
         let provider = Arc::new(provider());
-        let store = match roots {
-            Some(path) => of_file(path)?,
-            None => of_system(),
-        };
         let roots_hash = hash(&store);
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| failed(&error))?;
@@ -216,9 +224,9 @@ fn hash(roots: &RootCertStore) -> u64 {
     hasher.finish()
 }
 
-fn of_file(path: &Path) -> Result<RootCertStore, EdgeError> {
+fn of_pem(text: &str, path: &Path) -> Result<RootCertStore, EdgeError> {
     let mut store = RootCertStore::empty();
-    for root in certificates(path)? {
+    for root in pem::certificates(text).map_err(|error| EdgeError::of_pem(path, &error))? {
         store.add(root).map_err(|error| EdgeError::new(path, error))?;
     }
     Ok(store)

@@ -28,6 +28,7 @@ mod port;
 #[cfg(feature = "raw")]
 pub mod raw;
 mod raw_connection;
+mod reverse;
 mod silence_detector;
 mod socket;
 mod stream;
@@ -53,6 +54,7 @@ pub use limits::Limits;
 pub use listener::{Incoming, Listener, ListenerError};
 pub use port::{BindError, Port, ShardSocket};
 pub use raw_connection::TransportProtocol;
+pub use reverse::{RequestDial, ReverseDials};
 pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent};
 pub use tls::{Expected, Tls, TlsError};
 pub use udp_reachability::{TcpOnlyPeers, UdpReachability};
@@ -69,18 +71,23 @@ pub enum Alpn {
     Control,
     /// Enrollment, the only purpose that needs no client certificate (`starling-enroll/1`).
     Enroll,
+    /// Requests of the side that has accepted the connection (`starling-reverse/1`), see [`ReverseDials`].
+    Reverse,
 }
 
 impl Alpn {
+    pub(crate) const ALL: [Self; 4] = [Self::Data, Self::Control, Self::Enroll, Self::Reverse];
+
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Self::Data => b"starling/1".to_vec(),
             Self::Control => b"starling-control/1".to_vec(),
             Self::Enroll => b"starling-enroll/1".to_vec(),
+            Self::Reverse => b"starling-reverse/1".to_vec(),
         }
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        [Self::Data, Self::Control, Self::Enroll].into_iter().find(|alpn| alpn.bytes() == bytes)
+        Self::ALL.into_iter().find(|alpn| alpn.bytes() == bytes)
     }
 }

@@ -77,7 +77,9 @@ impl Limits {
     /// Streams that the peer may open: bidirectional, unidirectional.
     pub(crate) fn remote_stream_counts(&self, alpn: Alpn, accepted: bool) -> (u32, u32) {
         match (alpn, accepted) {
-            (Alpn::Data, true) => (self.streams, 0),
+            (Alpn::Data, true) | (Alpn::Reverse, false) => (self.streams, 0),
+            // The credit for one stream shows the dialer that its certificate was accepted.
+            (Alpn::Reverse, true) => (1, 0),
             (Alpn::Data | Alpn::Enroll, false) => (0, 0),
             (Alpn::Control, _) => (CONTROL_STREAMS, CONTROL_STREAMS),
             (Alpn::Enroll, true) => (ENROLL_STREAMS, 0),

@@ -97,7 +97,12 @@ impl Listener {
                     if let Ok(Some(incoming)) = finished
                         && !self.is_over_limit(incoming.connection())
                     {
-                        return Some(incoming);
+                        match incoming {
+                            Incoming::Data(connection) if connection.alpn() == Alpn::Reverse => {
+                                self.tls.reverse_dials().deliver(connection);
+                            }
+                            incoming => return Some(incoming),
+                        }
                     }
                 }
                 incoming = self.endpoint.accept() => self.begin_quic(incoming?),
@@ -217,7 +222,7 @@ impl Incoming {
 
     fn new(connection: Connection) -> Self {
         match connection.alpn() {
-            Alpn::Data => Self::Data(connection),
+            Alpn::Data | Alpn::Reverse => Self::Data(connection),
             Alpn::Control => Self::Control(connection),
             Alpn::Enroll => Self::Enroll(connection),
         }

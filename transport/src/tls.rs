@@ -33,7 +33,7 @@ use crate::certificate_backoff::CertificateBackoff;
 use crate::connection::{ConnectionCounts, OpenConnections};
 use crate::limits::Limits;
 use crate::udp_reachability::UdpReachability;
-use crate::{Alpn, Identity, IdentityStore, socket};
+use crate::{Alpn, Identity, IdentityStore, ReverseDials, socket};
 
 /// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).
 const WINDOW_OF_OWN_STREAMS: VarInt = VarInt::from_u32(0x05);
@@ -59,6 +59,7 @@ impl Tls {
             refusals: Arc::default(),
             udp_reachability: Arc::default(),
             open: OpenConnections::default(),
+            reverse_dials: ReverseDials::default(),
             certificate_backoff: CertificateBackoff::default(),
         }));
         // Checked once, so that later calls cannot fail.
@@ -80,6 +81,11 @@ impl Tls {
     /// Peers that are reached over TCP only.
     pub fn udp_reachability(&self) -> &Arc<UdpReachability> {
         &self.0.udp_reachability
+    }
+
+    /// Connections with peers behind NAT.
+    pub fn reverse_dials(&self) -> &ReverseDials {
+        &self.0.reverse_dials
     }
 
     /// Peers whose connections to this node use X25519 alone, because they run an earlier version.
@@ -162,7 +168,7 @@ impl Tls {
                 certified: Arc::clone(&identity.certified),
                 verification: verdict.clone(),
             }));
-        config.alpn_protocols = vec![Alpn::Data.bytes(), Alpn::Control.bytes(), Alpn::Enroll.bytes()];
+        config.alpn_protocols = Alpn::ALL.map(Alpn::bytes).into();
         // No resumption, since a resumed session would not verify the peer again.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -227,7 +233,7 @@ impl Tls {
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match alpn {
             Alpn::Enroll => config.with_no_client_auth(),
-            Alpn::Data | Alpn::Control => {
+            Alpn::Data | Alpn::Control | Alpn::Reverse => {
                 config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.certified))))
             }
         };
@@ -252,6 +258,7 @@ struct Shared {
     refusals: Arc<Refusals>,
     udp_reachability: Arc<UdpReachability>,
     open: OpenConnections,
+    reverse_dials: ReverseDials,
     certificate_backoff: CertificateBackoff,
 }
 

@@ -41,10 +41,12 @@ const MAX_WAITING: usize = 256;
 /// Timeout of a lookup that waits for the listeners of a service.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// DNS server for the mesh's names, on a UDP and a TCP port. Responds to local clients only.
+/// DNS server for the mesh's names, on a UDP and a TCP port. At a loopback address it responds to local clients only.
+/// At other addresses it answers names of the mesh for everyone, but forwards no query of another host.
 pub struct DnsServer {
     udp: Arc<UdpSocket>,
-    tcp: TcpListener,
+    /// `None` in a pod.
+    tcp: Option<TcpListener>,
     handler: Arc<QueryHandler>,
 }
 
@@ -56,7 +58,7 @@ impl DnsServer {
         tcp.bind(address)?;
         let tcp = tcp.listen(128)?;
         let udp = UdpSocket::bind(tcp.local_addr()?).await?;
-        Self::new(tcp, udp, zone, upstreams)
+        Self::new(Some(tcp), udp, zone, upstreams)
     }
 
     /// Uses sockets that are already bound to the same address.
@@ -68,19 +70,30 @@ impl DnsServer {
     ) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
         udp.set_nonblocking(true)?;
-        Self::new(TcpListener::from_std(tcp)?, UdpSocket::from_std(udp)?, zone, upstreams)
+        Self::new(Some(TcpListener::from_std(tcp)?), UdpSocket::from_std(udp)?, zone, upstreams)
     }
 
-    fn new(tcp: TcpListener, udp: UdpSocket, zone: Zone, upstreams: Upstreams) -> io::Result<Self> {
+    /// Answers names of the mesh on a socket in the network namespace of a pod. `counts` may be shared with other servers.
+    pub fn for_pod(udp: std::net::UdpSocket, zone: Zone, counts: &Arc<DnsCounts>) -> io::Result<Self> {
+        udp.set_nonblocking(true)?;
+        let mut server = Self::new(None, UdpSocket::from_std(udp)?, zone, Upstreams::Refuse)?;
+        if let Some(handler) = Arc::get_mut(&mut server.handler) {
+            // The addresses of the pod are not those of this host.
+            (handler.serves_others, handler.counts) = (true, Arc::clone(counts));
+        }
+        Ok(server)
+    }
+
+    fn new(tcp: Option<TcpListener>, udp: UdpSocket, zone: Zone, upstreams: Upstreams) -> io::Result<Self> {
         let own = udp.local_addr()?;
-        loopback::serve_this_host(&tcp, own.ip());
+        tcp.iter().for_each(|tcp| loopback::serve_this_host(tcp, own.ip()));
         loopback::serve_this_host(&udp, own.ip());
         let handler = QueryHandler {
             guard: Arc::new(of_services(&zone)),
             zone,
             upstreams: upstreams.excluding(own),
             openings: None,
-            is_loopback: own.ip().is_loopback(),
+            serves_others: !own.ip().is_loopback(),
             forwarding: TaskLimit::new(MAX_FORWARDED),
             connections: TaskLimit::new(MAX_TCP_CONNECTIONS),
             counts: Arc::default(),
@@ -114,12 +127,12 @@ impl DnsServer {
 
     /// Local address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.tcp.local_addr()
+        self.udp.local_addr()
     }
 
     /// Listening sockets.
-    pub fn sockets(&self) -> (&TcpListener, &UdpSocket) {
-        (&self.tcp, &self.udp)
+    pub fn sockets(&self) -> (Option<&TcpListener>, &UdpSocket) {
+        (self.tcp.as_ref(), &self.udp)
     }
 
     /// Runs until cancelled.
@@ -127,7 +140,7 @@ impl DnsServer {
         tokio::select! {
             () = stop.cancelled() => {}
             () = serve_udp(&self.udp, &self.handler) => {}
-            () = serve_tcp(&self.tcp, &self.handler, &stop) => {}
+            Some(()) = async { serve_tcp(self.tcp.as_ref()?, &self.handler, &stop).await; Some(()) } => {}
         }
     }
 }
@@ -143,10 +156,8 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
                 continue;
             }
         };
-        if !handler.is_local(client) {
-            continue;
-        }
-        let pending = match handler.handle(&buffer[..length]) {
+        let Some(is_local) = handler.admit(client) else { continue };
+        let pending = match handler.handle(&buffer[..length], is_local) {
             HandledQuery::Reply(reply) => {
                 send(socket, &Zone::fit(reply, &buffer[..length]), client).await;
                 continue;
@@ -186,15 +197,13 @@ async fn serve_tcp(listener: &TcpListener, handler: &Arc<QueryHandler>, stop: &C
                 continue;
             }
         };
-        if !handler.is_local(client) {
-            continue;
-        }
+        let Some(is_local) = handler.admit(client) else { continue };
         let place = handler.enter(&handler.connections);
         let (handler, stop) = (Arc::clone(handler), stop.clone());
         tokio::spawn(async move {
             tokio::select! {
                 // Errors of a single client are ignored.
-                _ = handler.serve_connection(stream, client) => {}
+                _ = handler.serve_connection(stream, client, is_local) => {}
                 _ = place => {}
                 () = stop.cancelled() => {}
             }
@@ -222,21 +231,23 @@ struct QueryHandler {
     /// `None` if virtual IPs always lead into the mesh.
     openings: Option<Arc<OnDemandListeners>>,
     guard: Arc<RebindingGuard>,
-    /// Bound to a loopback address.
-    is_loopback: bool,
+    /// Clients on other hosts get the names of the mesh.
+    serves_others: bool,
     forwarding: TaskLimit,
     connections: TaskLimit,
     counts: Arc<DnsCounts>,
 }
 
 impl QueryHandler {
-    /// Redirected queries of this host come from its other addresses.
-    fn is_local(&self, client: SocketAddr) -> bool {
-        let local = is_loopback(client) || (self.is_loopback && capture::is_own_address(client.ip()));
-        if !local {
+    /// Whether a client is on this host; `None` if it gets no response. Redirected queries of this host come from its other
+    /// addresses.
+    fn admit(&self, client: SocketAddr) -> Option<bool> {
+        let is_local = is_loopback(client) || capture::is_own_address(client.ip());
+        if !is_local && !self.serves_others {
             self.counts.on(QueryResult::Foreign);
+            return None;
         }
-        local
+        Some(is_local)
     }
 
     /// Counts the query or connection that makes room.
@@ -248,7 +259,7 @@ impl QueryHandler {
         place
     }
 
-    fn handle(&self, query: &[u8]) -> HandledQuery {
+    fn handle(&self, query: &[u8], is_local: bool) -> HandledQuery {
         let reply = |reply: Option<Vec<u8>>| reply.map_or(HandledQuery::Nothing, HandledQuery::Reply);
         match self.zone.handle(query, SystemTime::now()) {
             ZoneResponse::Reply(reply, code) => {
@@ -257,7 +268,7 @@ impl QueryHandler {
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
             ZoneResponse::Address(address, service) => {
-                let known = self.openings.as_ref().map_or(Some(true), |openings| openings.get(&service));
+                let known = self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&service));
                 if known.is_some() {
                     self.counts.on(QueryResult::Answered);
                 }
@@ -267,7 +278,11 @@ impl QueryHandler {
                     None => HandledQuery::Pending(Pending::Open(address, service)),
                 }
             }
-            ZoneResponse::Forward => HandledQuery::Pending(Pending::Forward),
+            ZoneResponse::Forward if is_local => HandledQuery::Pending(Pending::Forward),
+            ZoneResponse::Forward => {
+                self.counts.on(QueryResult::Foreign);
+                reply(Zone::refuse(query, ResponseCode::Refused))
+            }
             ZoneResponse::Ignore => {
                 self.counts.on(QueryResult::Rejected);
                 HandledQuery::Nothing
@@ -293,7 +308,7 @@ impl QueryHandler {
         }
     }
 
-    async fn serve_connection(&self, mut stream: TcpStream, client: SocketAddr) -> io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream, client: SocketAddr, is_local: bool) -> io::Result<()> {
         let mut query = Vec::new();
         loop {
             let length = tokio::time::timeout(TCP_IDLE, stream.read_u16()).await??;
@@ -303,7 +318,7 @@ impl QueryHandler {
             }
             query.resize(length.into(), 0);
             tokio::time::timeout(TCP_IDLE, stream.read_exact(&mut query)).await??;
-            let reply = match self.handle(&query) {
+            let reply = match self.handle(&query, is_local) {
                 HandledQuery::Reply(reply) => Some(reply),
                 HandledQuery::Nothing => None,
                 HandledQuery::Pending(pending) => {

@@ -18,7 +18,7 @@ pub(crate) fn if_writable<T>(written: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Replaces a file atomically: after a crash, either the old or the new content is found.
-pub(crate) fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
+pub fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
     write_with_mode(path, contents, 0o644)
 }
 

@@ -93,7 +93,7 @@ impl EnrollClient {
 
     /// Joins the mesh as a pod.
     pub async fn join_as_pod(&self, request: &PodJoinRequest<'_>) -> Result<Enrolled, EnrollError> {
-        let PodJoinRequest { token, fingerprint, seeds, name, dir } = *request;
+        let PodJoinRequest { token, fingerprint, seeds, name, dir, is_node_agent } = *request;
         let addresses: Vec<String> = seeds.iter().map(ToString::to_string).collect();
         let join = async || {
             let domain = self.find_domain(seeds, fingerprint).await?;
@@ -103,7 +103,7 @@ impl EnrollClient {
             let keys = EnrollmentKeys { gossip: gossip_key(dir)?, certificate: SigningKey::generate(), proof: None };
             let proof = enrollment_content::Proof::ServiceAccountToken(token.to_owned());
             // Older enrollers grant any name that is asked for.
-            let name = &service_account::read_node_name(token).unwrap_or_else(|| name.to_owned());
+            let name = &service_account::read_node_name(token, is_node_agent).unwrap_or_else(|| name.to_owned());
             self.enroll(name, &mesh, &keys, proof, &addresses).await
         };
         let enrolled = patiently(join).await?;
@@ -364,6 +364,8 @@ pub struct PodJoinRequest<'r> {
     pub name: &'r str,
     /// Directory for its identity.
     pub dir: &'r Path,
+    /// Ask for the name of the Kubernetes node instead of that of the pod.
+    pub is_node_agent: bool,
 }
 
 /// A node renews its certificate, which may have expired.

@@ -1,16 +1,16 @@
 //! Who gets a certificate: hosts with a join token or their last certificate, and pods with their service account
-//! token. No I/O, except that [`PodRules`] reads the keys of the cluster.
+//! token. No I/O.
 
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use rustls_pki_types::CertificateDer;
 use starling_documents::{Enroller, PublicKey, REVOCATION_KIND, Revocation, Store};
 use starling_identity::certificate::{public_key, validity};
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError};
 use starling_identity::trust::{Role, unix_time};
-use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust, ca};
+use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
 use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern};
 
 /// Maximum difference between an enroller's clock and those of the members.
@@ -65,6 +65,8 @@ pub(super) struct UsedToken {
     pub(super) namespace: Option<String>,
     /// Signer of the join token.
     pub(super) signer: Option<PublicKey>,
+    /// Start of the pod's token, in Unix seconds; 0 for a join token.
+    pub(super) issued: u64,
 }
 
 /// Why a request is refused.
@@ -110,6 +112,8 @@ pub(super) enum Refused {
     Account(String),
     #[error("this pod has joined already with another key, as the node with the id {0}")]
     PodSpent(NodeId),
+    #[error("the pod of this node has joined again with another key")]
+    Replaced,
 }
 
 impl Refused {
@@ -120,7 +124,7 @@ impl Refused {
             Self::TokenExpired(_) | Self::TooLate(_) => "expired",
             Self::TokenRevoked | Self::HolderRevoked(_) | Self::OlderThanRevocation(_) => "revoked",
             Self::Spent(_) => "spent",
-            Self::PodSpent(_) => "pod-spent",
+            Self::PodSpent(_) | Self::Replaced => "pod-spent",
             Self::OtherName { .. } | Self::NameTaken { .. } | Self::PodName(_) => "name-taken",
             Self::Service(_) | Self::Account(_) => "services",
             Self::Clock(_) => "clock",
@@ -184,7 +188,7 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     let max_uses = grant.uses as usize;
     check_uses(request, max_uses, context.uses).map_err(Refused::Spent)?;
     let (expires, signer) = (grant.expires, Some(grant.signer));
-    let token = UsedToken { id: grant.id(), max_uses, expires, namespace: None, signer };
+    let token = UsedToken { id: grant.id(), max_uses, expires, namespace: None, signer, issued: 0 };
     Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), token: Some(token) })
 }
 
@@ -217,13 +221,16 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
     check_uses(request, 1, context.uses).map_err(Refused::PodSpent)?;
     // A pod gets new tokens for as long as it runs. So its UID stays used until its certificate ends.
     let expires = pod.expires.max(unix_time(context.now).as_secs() + context.entry.max_lifetime_seconds);
-    let token = UsedToken { id: pod.id, max_uses: 1, expires, namespace: Some(pod.namespace.clone()), signer: None };
+    let (namespace, issued) = (Some(pod.namespace.clone()), pod.issued);
+    let token = UsedToken { id: pod.id, max_uses: 1, expires, namespace, signer: None, issued };
     Ok(Admitted { name: name_of_pod(request, pod, context), services: services.clone(), token: Some(token) })
 }
 
 /// Agents of older versions ask for the name of the pod alone. If it is also their `node.name`, they start with no other.
+/// A node agent outlives its pod, so it asks for the name of its Kubernetes node.
 fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod, context: &Context<'_>) -> String {
-    if request.name == pod.name && !(context.is_of_other_host)(&request.name, pod) {
+    let is_of_pod = request.name == pod.name && !(context.is_of_other_host)(&request.name, pod);
+    if is_of_pod || pod.node_agent_name().as_ref() == Some(&request.name) {
         request.name.clone()
     } else {
         pod.node_name()
@@ -314,22 +321,26 @@ pub(super) struct PodGrant {
 pub struct PodRules {
     /// Issuer of their tokens.
     pub issuer: String,
-    /// File with the JWKS of the issuer.
-    pub jwks: PathBuf,
+    /// JWKS of the issuer; `None` if it is not available.
+    pub key_set: Option<String>,
     /// Service accounts with the services of their pods. The first match counts.
     pub accounts: Vec<(ServicePattern, Vec<ServicePattern>)>,
 }
 
+/// Provides the current [`PodRules`] for each pod that joins, because clusters replace their keys.
+#[async_trait]
+pub trait PodRulesSource: Send + Sync {
+    /// `None` if this node admits no pods. `is_outdated`: the last rules lack the key of a token.
+    async fn rules(&self, is_outdated: bool) -> Option<PodRules>;
+}
+
 impl PodRules {
-    /// Verifies a token for any mesh, or for this one. Reads the keys for each one, because the API server replaces them.
+    /// Verifies a token for any mesh, or for this one.
     pub(super) fn verify(&self, token: &str, store: &Store) -> Result<PodGrant, Refused> {
-        let key_set = ca::read(&self.jwks).map_err(|error| {
-            tracing::error!(%error, "no pod can join");
-            Refused::NoKeySet
-        })?;
+        let key_set = self.key_set.as_ref().ok_or(Refused::NoKeySet)?;
         let fingerprints = store.mesh_documents().map(|version| format!("{AUDIENCE}:{}", version.hash()));
         let audiences: Vec<_> = fingerprints.chain([AUDIENCE.to_owned()]).collect();
-        let pod = service_account::verify(token, &self.issuer, &audiences, &key_set)?;
+        let pod = service_account::verify(token, &self.issuer, &audiences, key_set)?;
         Ok(PodGrant { services: self.services(&pod), pod })
     }
 
@@ -702,7 +713,7 @@ mod tests {
     fn rules(accounts: &[(&str, &[&str])]) -> PodRules {
         let pattern = |text: &&str| text.parse().unwrap();
         let accounts = accounts.iter().map(|(name, services)| (pattern(name), services.iter().map(pattern).collect()));
-        PodRules { issuer: "issuer".to_owned(), jwks: "/nonexistent/jwks.json".into(), accounts: accounts.collect() }
+        PodRules { issuer: "issuer".to_owned(), key_set: None, accounts: accounts.collect() }
     }
 
     #[test]

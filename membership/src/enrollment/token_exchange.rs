@@ -58,9 +58,9 @@ impl TokenExchange {
         pod: &Result<PodGrant, Refused>,
         identity: &IdentityStore,
     ) -> Vec<PublicKey> {
-        let token = match (&request.proof, pod) {
-            (Proof::Grant(grant), _) => grant.id(),
-            (_, Ok(grant)) => grant.pod.id,
+        let (token, issued) = match (&request.proof, pod) {
+            (Proof::Grant(grant), _) => (grant.id(), 0),
+            (_, Ok(grant)) => (grant.pod.id, grant.pod.issued),
             _ => return Vec::new(),
         };
         let now = unix_now();
@@ -68,12 +68,17 @@ impl TokenExchange {
         self.uses.merge(registered.into_iter().filter(|one| one.expires > now));
         let identity = identity.load_full();
         self.uses.expire(now, |key| identity.trust().is_key_revoked(key));
-        self.keys_of(token)
+        // A later token does not help a pod whose key was revoked.
+        let all = self.keys_of(token, 0);
+        let revoked = all.into_iter().find(|key| pod.is_ok() && identity.trust().is_key_revoked(key.id()));
+        revoked.map_or_else(|| self.keys_of(token, issued), |key| vec![key])
     }
 
-    fn keys_of(&self, token: NodeId) -> Vec<PublicKey> {
+    /// The keys that have used a token. A pod loses a key in memory when its node boots, and gets a new token then: so
+    /// uses with a token from before `issued` do not count.
+    fn keys_of(&self, token: NodeId, issued: u64) -> Vec<PublicKey> {
         let uses = self.uses.of(token.as_bytes());
-        uses.iter().filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey)).collect()
+        uses.iter().filter(|one| one.issued >= issued).filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey)).collect()
     }
 
     /// Records the use of a token before anybody gets a certificate for it: on disk, and at the other enrollers that
@@ -93,6 +98,7 @@ impl TokenExchange {
             namespace: token.namespace.clone().unwrap_or_default(),
             signer: token.signer.map(|signer| Bytes::copy_from_slice(&signer.0)).unwrap_or_default(),
             order: 0,
+            issued: token.issued,
         };
         let (one, is_new) = self.uses.add(one, unix_millis());
         if let Err(error) = self.uses.save().await {
@@ -103,7 +109,7 @@ impl TokenExchange {
         }
         self.spread(self.uses.of(&one.token), &one.token).await;
         // Another host may have used it at the same time, or at an enroller that this one had not met yet.
-        if let Err(first) = rules::check_uses(request, token.max_uses, &self.keys_of(token.id)) {
+        if let Err(first) = rules::check_uses(request, token.max_uses, &self.keys_of(token.id, token.issued)) {
             if is_new {
                 self.uses.remove(&one);
                 let token = one.token.clone();

@@ -49,10 +49,10 @@ impl TokenUses {
         self.known.lock().uses.values().cloned().collect()
     }
 
-    /// Uses of one token, the first one first.
+    /// Uses of one token, the first one first; for a pod, the first one with its latest token.
     pub(super) fn of(&self, token: &[u8]) -> Vec<TokenUse> {
         let mut uses: Vec<_> = self.known.lock().of(token).cloned().collect();
-        uses.sort_by(|a, b| (a.order, &a.gossip_key).cmp(&(b.order, &b.gossip_key)));
+        uses.sort_by(|a, b| (b.issued, a.order, &a.gossip_key).cmp(&(a.issued, b.order, &b.gossip_key)));
         uses
     }
 
@@ -61,6 +61,13 @@ impl TokenUses {
         let known = self.known.lock();
         let mut pods = known.uses.values().filter(|one| one.pod && [namespace, ""].contains(&&*one.namespace));
         pods.any(|one| NodeId::from_public_key(&one.gossip_key) == key)
+    }
+
+    /// Has the pod that joined with this key joined again with another one?
+    pub(super) fn is_replaced(&self, gossip_key: &[u8]) -> bool {
+        let known = self.known.lock();
+        let mut own = known.uses.values().filter(|one| one.gossip_key == gossip_key);
+        own.any(|one| known.of(&one.token).any(|other| other.issued > one.issued))
     }
 
     /// Adds a use of this moment, or extends a known one. Returns it, and whether it is new.
@@ -165,8 +172,8 @@ impl Known {
             return self.withdraw(&one);
         }
         match self.uses.get_mut(&id(&one)) {
-            Some(known) if known.expires >= one.expires => return,
-            Some(known) => known.expires = one.expires,
+            Some(known) if known.expires >= one.expires && known.issued >= one.issued => return,
+            Some(known) => (known.expires, known.issued) = (known.expires.max(one.expires), known.issued.max(one.issued)),
             None if self.withdrawn.get(&id(&one)).is_some_and(|order| one.order <= *order) => return,
             None => {
                 if self.uses.len() >= MAX_USES {

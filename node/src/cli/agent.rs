@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::Args;
 use sd_notify::NotifyState;
-use starling_agent::{ConfigSource, Node, StartError, Unfinished};
+use starling_agent::{ConfigSource, Node, Programs, StartError, Unfinished};
 use starling_host::fd_limit;
 use starling_transport::{Identity, IdentityFiles};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -24,7 +24,7 @@ use tracing_subscriber::reload;
 use super::args::Configuration;
 use super::failure::{Exit, Failure};
 use super::{configuration, join};
-use crate::config::{self, Config, ConfigError, Host, Loaded, Log};
+use crate::config::{self, Config, ConfigError, Host, Loaded, Sources};
 
 /// Module that logs why a request over HTTP/2 is malformed. At most one line a second is written.
 const H2_SERVER: &str = "h2::server";
@@ -42,23 +42,53 @@ pub(super) struct Arguments {
 
 pub(super) fn run(Arguments { configuration, join }: Arguments) -> Result<(), Failure> {
     join::hide_token(join.as_deref());
-    let (sources, host) = (configuration.sources(), Host::detect());
+    run_for(Programs::Host, configuration.sources(), join.as_deref())
+}
+
+/// Runs an agent, which first joins with `token` if it has no identity.
+pub(super) fn run_for(programs: Programs, sources: Sources, token: Option<&str>) -> Result<(), Failure> {
+    let host = Host::detect();
     let config = config::load(&sources, &host)?.config;
-    let unwritten = block_on(join::before_start(&config, join.as_deref()))?;
-    // Host defaults are detected once, so that a reload only applies explicit changes.
-    let read = move |unwritten: &IdentityFiles| {
-        let mut loaded = config::load(&sources, &host)?;
-        let identity = configuration::load_identity(&mut loaded, unwritten)?;
-        Ok::<_, ConfigError>((loaded, identity))
-    };
-    // Validate first, so that an invalid file never causes a partial start.
-    let (loaded, identity) = read(&unwritten)?;
-    // Flushes the log when dropped.
-    let (_log_writer, set_log_level) = start_log(&loaded.config.log);
-    log_start(&loaded, &identity);
-    fd_limit::raise_fd_limit();
-    let config_source = ConfigSource { read: Box::new(read), set_log_level: Box::new(set_log_level) };
-    block_on(serve(&loaded, (identity, unwritten), config_source))
+    let unwritten = block_on(join::before_start(&config, token))?;
+    block_on(serve(programs, Prepared::new(sources, host, unwritten)?))
+}
+
+/// A valid configuration with its identity. The log has started.
+pub(super) struct Prepared {
+    loaded: Loaded,
+    identity: Identity,
+    /// Files of the identity that are not on disk.
+    unwritten: IdentityFiles,
+    config_source: ConfigSource,
+    log_writer: WorkerGuard,
+}
+
+impl Prepared {
+    /// Validates first, so that an invalid file never causes a partial start. `host` is detected once, so that a reload
+    /// only applies explicit changes.
+    pub(super) fn new(sources: Sources, host: Host, unwritten: IdentityFiles) -> Result<Self, Failure> {
+        let read = move |unwritten: &IdentityFiles| {
+            let mut loaded = config::load(&sources, &host)?;
+            let identity = configuration::load_identity(&mut loaded, unwritten)?;
+            Ok::<_, ConfigError>((loaded, identity))
+        };
+        let (loaded, identity) = read(&unwritten)?;
+        let (log_writer, set_log_level) = start_log(loaded.config.log.level);
+        log_start(&loaded, &identity);
+        fd_limit::raise_fd_limit();
+        let config_source = ConfigSource { read: Box::new(read), set_log_level: Box::new(set_log_level) };
+        Ok(Self { loaded, identity, unwritten, config_source, log_writer })
+    }
+
+    /// Starts the node. The guard flushes the log when it is dropped.
+    pub(super) async fn start(self, programs: Programs) -> Result<(Node, WorkerGuard), Failure> {
+        let node = Box::pin(Node::start_for(programs, &self.loaded, self.identity)).await?;
+        node.reload_with(self.config_source);
+        if !self.unwritten.is_empty() {
+            node.write_identity(self.unwritten);
+        }
+        Ok((node, self.log_writer))
+    }
 }
 
 /// Logs names and addresses first: they explain most problems, and waiting for seeds can take seconds.
@@ -78,18 +108,11 @@ fn log_start(loaded: &Loaded, identity: &Identity) {
 }
 
 /// Runs the node until SIGTERM or SIGINT. A second signal aborts the drain.
-async fn serve(
-    loaded: &Loaded,
-    (identity, unwritten): (Identity, IdentityFiles),
-    config_source: ConfigSource,
-) -> Result<(), Failure> {
+async fn serve(programs: Programs, prepared: Prepared) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen()?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let node = Node::start(loaded, identity).await?;
-    node.reload_with(config_source);
-    if !unwritten.is_empty() {
-        node.write_identity(unwritten);
-    }
+    let (name, advertised) = (prepared.loaded.config.node.name.clone(), prepared.loaded.config.mesh.advertise);
+    let (node, _log_writer) = prepared.start(programs).await?;
     let mut ready = false;
     let mut moved = pin!(node.moved());
     loop {
@@ -97,7 +120,7 @@ async fn serve(
             () = node.ready(), if !ready => {
                 ready = true;
                 notify(&[NotifyState::Ready]);
-                tracing::info!(node = loaded.config.node.name, "ready");
+                tracing::info!(node = name, "ready");
                 if node.is_alone() {
                     tracing::warn!("no seed has responded: this node is alone until one does; starling check shows details");
                 }
@@ -105,7 +128,7 @@ async fn serve(
             _ = hangup.recv() => node.reload(),
             address = &mut moved => return Err(Failure::new(
                 Exit::Failed,
-                format!("the address of this host has changed from {} to {address}: the agent has to start again", loaded.config.mesh.advertise),
+                format!("the address of this host has changed from {advertised} to {address}: the agent has to start again"),
                 "systemd restarts it (Restart=always)",
             )),
             name = signals.next() => {
@@ -170,11 +193,11 @@ impl From<Unfinished> for Failure {
 
 /// Logs to stderr; libraries only from `warn` up. A separate thread writes, so that a blocked log collector does not
 /// block the node. Returns the guard of that thread, and a function that changes the level.
-fn start_log(log: &Log) -> (WorkerGuard, impl Fn(LevelFilter) + Send + Sync + 'static) {
+pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter) + Send + Sync + 'static) {
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let levels =
         |level: LevelFilter| Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("starling", level);
-    let (filter, handle) = reload::Layer::new(levels(log.level));
+    let (filter, handle) = reload::Layer::new(levels(level));
     let (writer, thread) =
         NonBlockingBuilder::default().buffered_lines_limit(MAX_QUEUED_LINES).thread_name("log").finish(io::stderr());
     let malformed_writer = writer.clone();

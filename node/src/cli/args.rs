@@ -90,6 +90,9 @@ pub(super) struct MainFile {
 pub(super) struct Configuration {
     #[command(flatten)]
     pub(super) main: MainFile,
+    /// Configuration as TOML, in addition to the files: for containers
+    #[arg(long, value_name = "TOML")]
+    pub(super) config_text: Option<String>,
     /// Set one key, such as --set node.zone=eu-1a; overrides files and variables
     #[arg(long, value_name = "KEY=VALUE")]
     pub(super) set: Vec<String>,
@@ -103,7 +106,7 @@ impl MainFile {
 
 impl Configuration {
     pub(super) fn sources(self) -> Sources {
-        Sources::of_process(self.main.config, self.set)
+        Sources { text: self.config_text, ..Sources::of_process(self.main.config, self.set) }
     }
 }
 

@@ -168,14 +168,17 @@ fn problems(problems: &[Problem]) -> Vec<serde_json::Value> {
 }
 
 pub(super) async fn reload(global: &Global) -> Result<(), Failure> {
-    let report = global.client().reload().await?;
+    print_changes(global, &global.client().reload().await?)
+}
+
+pub(super) fn print_changes(global: &Global, report: &ReloadReport) -> Result<(), Failure> {
     for warning in &report.warnings {
         eprintln!("warning: {warning}");
     }
     match global.output {
-        Format::Json | Format::Yaml => print_document(global.output, &report),
+        Format::Json | Format::Yaml => print_document(global.output, report),
         Format::Name => Ok(write_stdout(&lines(report.changes.iter().map(|change| &change.what)))?),
-        Format::Table | Format::Wide => Ok(write_stdout(&reload_text(&report))?),
+        Format::Table | Format::Wide => Ok(write_stdout(&reload_text(report))?),
     }
 }
 

@@ -143,7 +143,7 @@ fn failed(error: &EnrollError) -> Failure {
                 "clock" => "set the clock of the enroller",
                 "pod-token" => "the token must be a projected one with the audience starling, of a pod that runs",
                 "pod-spent" => "keep identity.dir in a volume of the pod, or replace the pod",
-                "unsupported" => "set [identity.pods] on the enrollers",
+                "unsupported" => "add the output of `starling k8s trust` to the configuration of the enrollers, and reload it",
                 _ => "",
             },
         ),
@@ -158,8 +158,9 @@ fn failed(error: &EnrollError) -> Failure {
 }
 
 /// Joins with the service account token of this pod.
-async fn join_as_pod(config: &Config, token_file: &Path) -> Result<Enrolled, Failure> {
+pub(super) async fn join_as_pod(config: &Config, is_node_agent: bool) -> Result<Enrolled, Failure> {
     let unreadable = |error: String| Failure::new(Exit::Failed, error, "identity.token_file names the projected token");
+    let token_file = config.identity.token_file.as_ref().ok_or_else(|| unreadable("there is no token".to_owned()))?;
     let token = ca::read(token_file).map_err(|error| unreadable(error.to_string()))?;
     let fingerprint: Hash = config.identity.fingerprint.as_deref().unwrap_or_default().parse().map_err(unreadable)?;
     let client = EnrollClient::new(config.mesh.bind, config.mesh.carriers).map_err(|error| failed(&error))?;
@@ -169,6 +170,7 @@ async fn join_as_pod(config: &Config, token_file: &Path) -> Result<Enrolled, Fai
         seeds: &config.mesh.seeds,
         name: &config.node.name,
         dir: &config.identity.dir,
+        is_node_agent,
     };
     client.join_as_pod(&request).await.map_err(|error| failed(&error))
 }
@@ -176,24 +178,30 @@ async fn join_as_pod(config: &Config, token_file: &Path) -> Result<Enrolled, Fai
 /// Gets an identity before the agent starts, if there is none and a token is given. Replaces an unusable certificate,
 /// with the token if enrollers refuse to renew it. Returns the files that could not be written.
 pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result<IdentityFiles, Failure> {
-    let dir = &config.identity.dir;
-    if dir.join(ca::name::NODE_CERTIFICATE).exists()
-        && let Some(unwritten) = replace_unusable(config).await
-    {
+    if let Some(unwritten) = replace_unusable(config).await {
         return Ok(unwritten);
     }
     let joined = match (token, &config.identity.token_file) {
-        (Some(token), _) => join(&read_token(token)?, None, dir, false).await?,
-        (None, Some(file)) => join_as_pod(config, file).await?,
+        (Some(token), _) => join(&read_token(token)?, None, &config.identity.dir, false).await?,
+        (None, Some(_)) => join_as_pod(config, false).await?,
         (None, None) => return Ok(IdentityFiles::default()),
     };
     eprintln!("joined {} as {}", joined.peer.spiffe.trust_domain(), joined.peer.spiffe.node());
     Ok(IdentityFiles::default())
 }
 
-/// Renews the certificate on disk if it has expired or does not match its key. `None` if enrollers refuse.
+/// The same for the agent of a Kubernetes node.
+pub(super) async fn identity_of_node_agent(config: &Config) -> Result<IdentityFiles, Failure> {
+    match replace_unusable(config).await {
+        Some(unwritten) => Ok(unwritten),
+        None => join_as_pod(config, true).await.map(|_| IdentityFiles::default()),
+    }
+}
+
+/// Renews the certificate on disk if it has expired or does not match its key. `None` if there is none, or if enrollers
+/// refuse.
 async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
-    let dir = &config.identity.dir;
+    let dir = Some(&config.identity.dir).filter(|dir| dir.join(ca::name::NODE_CERTIFICATE).exists())?;
     let cause = match Identity::load(dir) {
         Err(error) if error.is_of_certificate() && dir.join(ca::name::DOCUMENTS).exists() => error,
         _ => return Some(IdentityFiles::default()),

@@ -201,6 +201,15 @@ fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, Str
 
 /// Reads a file of YAML documents, or stdin if it is `-`. Fails if there is none.
 pub(super) fn read_yaml(file: &Path) -> Result<Vec<Node>, Failure> {
+    read_with(file, yaml::parse)
+}
+
+/// The same for manifests that Kubernetes will read.
+pub(super) fn read_kubernetes(file: &Path) -> Result<Vec<Value>, Failure> {
+    Ok(read_with(file, yaml::parse_as_kubectl)?.iter().map(Node::to_value).collect())
+}
+
+fn read_with(file: &Path, parse: fn(&str) -> Result<Vec<Node>, FileError>) -> Result<Vec<Node>, Failure> {
     let failed = |reason: String| Failure::new(Exit::Failed, format!("{}: {reason}", shown_name(file)), "");
     let read = if file == Path::new("-") {
         text_file::read(std::io::stdin(), MAX_FILE)
@@ -208,7 +217,7 @@ pub(super) fn read_yaml(file: &Path) -> Result<Vec<Node>, Failure> {
         std::fs::File::open(file).and_then(|opened| text_file::read(opened, MAX_FILE))
     };
     let text = read.map_err(|error| failed(error.to_string()))?;
-    let all = yaml::parse(&text).map_err(|error| failure(file, &[error]))?;
+    let all = parse(&text).map_err(|error| failure(file, &[error]))?;
     if all.is_empty() { Err(failed("there is no document in it".to_owned())) } else { Ok(all) }
 }
 

@@ -39,6 +39,15 @@ pub(super) struct FileError {
 pub(super) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
     // Without `strict_booleans`, a service called `on` or `no` would be a boolean.
     let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true, reject_unsupported_tags: true };
+    parse_with(text, options)
+}
+
+/// The same as kubectl reads it, by YAML 1.1: `yes` is a boolean, and `0644` is octal.
+pub(super) fn parse_as_kubectl(text: &str) -> Result<Vec<Node>, FileError> {
+    parse_with(text, serde_saphyr::options! { with_snippet: false, legacy_octal_numbers: true })
+}
+
+fn parse_with(text: &str, options: serde_saphyr::Options) -> Result<Vec<Node>, FileError> {
     let documents: Vec<Node> =
         serde_saphyr::from_multiple_with_options(text, options).map_err(|error| syntax_error(text, &error))?;
     let entries = documents.into_iter().flat_map(|document| match document.content {

@@ -240,6 +240,10 @@ impl Source for FakeNode {
         if state.is_empty() { Err(KeyringError::Malformed) } else { Err(KeyringError::Stale(4)) }
     }
 
+    async fn change_services(&self, _: starling::admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
+        self.reload().await
+    }
+
     async fn reload(&self) -> Result<ReloadReport, ReloadError> {
         if self.unready.load(Ordering::Relaxed) {
             return Err(ReloadError::Refused("the configuration has 1 error\nstarling.toml:2: node.nmae".to_owned()));

@@ -242,6 +242,10 @@ impl Source for Agent {
         unreachable!("{UNUSED}")
     }
 
+    async fn change_services(&self, _: starling::admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
+        unreachable!("{UNUSED}")
+    }
+
     fn live(&self) -> Result<(), String> {
         Ok(())
     }

@@ -32,7 +32,7 @@ impl LocalServices {
     /// Creates the initial table.
     #[must_use]
     pub fn new(instances: impl IntoIterator<Item = LocalInstance>) -> Self {
-        let offered = instances.into_iter().map(|instance| (instance.service.clone(), Arc::new(instance))).collect();
+        let offered = instances.into_iter().map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance))).collect();
         Self {
             current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
@@ -41,12 +41,12 @@ impl LocalServices {
         }
     }
 
-    /// Finds the instance of a service, including a former one.
+    /// Finds an instance of a service, including a former one.
     #[must_use]
-    pub fn find(&self, service: &ServiceName) -> Option<Arc<LocalInstance>> {
+    pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
         let instances = self.current.load();
-        let former = || instances.former.iter().rfind(|instance| instance.service == *service);
-        instances.offered.get(service).or_else(former).map(Arc::clone)
+        let former = || instances.former.iter().rfind(|instance| instance.service == *service && instance.number == number);
+        instances.offered.get(&(service.clone(), number)).or_else(former).map(Arc::clone)
     }
 
     /// The instances that are currently offered.
@@ -61,13 +61,13 @@ impl LocalServices {
         self.current.load().iter().map(|instance| instance.meter.in_flight()).sum()
     }
 
-    /// Adds an instance. Returns the one that it replaces, of the same service. Requests of that one
+    /// Adds an instance. Returns the one that it replaces, of the same service and number. Requests of that one
     /// continue; call [`forget`](Self::forget) for it later.
     pub fn add(&self, instance: LocalInstance) -> Option<Arc<LocalInstance>> {
         let instance = Arc::new(instance);
         let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| instance.set_policy(policies, trials);
         set_policy(&self.policies.load());
-        let replaced = self.replace(&instance.service, Some(&instance));
+        let replaced = self.replace(&(instance.service.clone(), instance.number), Some(&instance));
         // The policies may have changed meanwhile.
         set_policy(&self.policies.load());
         self.changes.send_replace(());
@@ -76,8 +76,8 @@ impl LocalServices {
 
     /// Stops offering an instance. It still serves clients that do not know of the change, until
     /// [`forget`](Self::forget).
-    pub fn remove(&self, service: &ServiceName) -> Option<Arc<LocalInstance>> {
-        let removed = self.replace(service, None)?;
+    pub fn remove(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
+        let removed = self.replace(&(service.clone(), number), None)?;
         self.changes.send_replace(());
         Some(removed)
     }
@@ -116,15 +116,15 @@ impl LocalServices {
         self.changes.subscribe()
     }
 
-    /// Offers `next` for a service. The instance that was offered becomes a former one, and is returned.
-    fn replace(&self, service: &ServiceName, next: Option<&Arc<LocalInstance>>) -> Option<Arc<LocalInstance>> {
+    /// Offers `next` under a key. The instance that was offered becomes a former one, and is returned.
+    fn replace(&self, key: &InstanceKey, next: Option<&Arc<LocalInstance>>) -> Option<Arc<LocalInstance>> {
         let before = self.current.rcu(|instances| {
             let mut instances = Instances::clone(instances);
-            instances.former.extend(instances.offered.remove(service));
-            instances.offered.extend(next.map(|next| (service.clone(), Arc::clone(next))));
+            instances.former.extend(instances.offered.remove(key));
+            instances.offered.extend(next.map(|next| (key.clone(), Arc::clone(next))));
             instances
         });
-        before.offered.get(service).map(Arc::clone)
+        before.offered.get(key).map(Arc::clone)
     }
 }
 
@@ -133,6 +133,10 @@ impl LocalServices {
 pub struct LocalInstance {
     /// Name of the service.
     pub service: ServiceName,
+    /// Distinguishes the instances of one service on this node.
+    pub number: u32,
+    /// Whether it takes requests, apart from its health checks.
+    pub readiness: Readiness,
     /// The application that serves the requests.
     pub application: Application,
     /// Protocol of the application.
@@ -158,6 +162,20 @@ pub struct LocalInstance {
     /// For an application with protocol `detect`: it accepted a connection, but does not support HTTP/2.
     is_http1: AtomicBool,
 }
+
+/// State of an instance according to its orchestrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// Serves requests.
+    Ready,
+    /// Announced as unhealthy; its requests are refused.
+    NotReady,
+    /// Announced as draining; serves requests until it ends.
+    Terminating,
+}
+
+/// Service and number of an instance.
+type InstanceKey = (ServiceName, u32);
 
 /// Selects services.
 pub(super) type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
@@ -205,8 +223,8 @@ fn timeline() -> Timeline {
 }
 
 impl LocalInstance {
-    /// Number of every instance in records and between nodes: a node offers one instance of a service.
-    pub const NUMBER: u32 = 0;
+    /// Number of an instance that is configured or registered. Those of pods are higher.
+    pub const FIRST: u32 = 0;
 
     /// Creates an instance without load.
     #[must_use]
@@ -216,6 +234,8 @@ impl LocalInstance {
         let (health, refused_connections, is_http1) = (None, AtomicU32::new(0), AtomicBool::new(false));
         Self {
             service,
+            number: Self::FIRST,
+            readiness: Readiness::Ready,
             application,
             protocol,
             port,
@@ -238,18 +258,24 @@ impl LocalInstance {
         Self { limiter: limiter(policy), ..self }
     }
 
+    /// Sets the concurrency limit that a `[[service]]` has by default.
+    #[must_use]
+    pub fn with_default_limit(self) -> Self {
+        self.with_limit(ConcurrencyLimit::default())
+    }
+
     /// Builds the record that announces the instance to the mesh.
     #[must_use]
     pub fn record(&self, zone: &str, draining: bool) -> v1::ServiceRecord {
         v1::ServiceRecord {
             service: self.service.path().to_owned(),
-            instance: Self::NUMBER,
+            instance: self.number,
             port: self.port.into(),
             protocol: v1::Protocol::from(self.protocol).into(),
             labels: self.labels.clone(),
             zone: zone.to_owned(),
-            healthy: true,
-            draining,
+            healthy: self.readiness != Readiness::NotReady,
+            draining: draining || self.readiness == Readiness::Terminating,
             weight: self.settings.weight,
             tier: self.settings.tier.into(),
             route: (!self.settings.route.is_empty()).then(|| (&self.settings.route).into()),
@@ -342,7 +368,7 @@ impl Drop for InFlight {
 /// An immutable table of the local instances.
 #[derive(Debug, Clone, Default)]
 struct Instances {
-    offered: BTreeMap<ServiceName, Arc<LocalInstance>>,
+    offered: BTreeMap<InstanceKey, Arc<LocalInstance>>,
     /// Instances that were replaced or removed within the last seconds. They still have requests, or clients that do
     /// not know of the change.
     former: Vec<Arc<LocalInstance>>,

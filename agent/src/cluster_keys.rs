@@ -1,0 +1,111 @@
+//! The keys with which a Kubernetes cluster signs the tokens of its pods, for an enroller. Clusters replace them, some
+//! every week, so they are downloaded when a pod joins.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, HOST};
+use http::{Request, Uri};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
+use starling_config::Pods;
+use starling_host::dial;
+use starling_membership::{PodRules, PodRulesSource};
+use starling_transport::ca;
+use starling_transport::edge::{EdgeClient, EdgeProtocol};
+
+/// Age at which downloaded keys are downloaded again, so that removed ones stop working.
+const MAX_AGE: Duration = Duration::from_mins(5);
+/// Minimum time between two downloads: everyone can send a token with an unknown key.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// A pod that joins waits for the download.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of a key set, in bytes.
+const MAX_SIZE: usize = 256 << 10;
+
+/// `[identity.pods]`, with the last keys that were downloaded.
+#[derive(Default)]
+pub(crate) struct ClusterKeys {
+    config: ArcSwapOption<Pods>,
+    download: tokio::sync::Mutex<Option<Download>>,
+}
+
+struct Download {
+    /// The configuration that it belongs to.
+    config: Arc<Pods>,
+    attempted: Instant,
+    /// The last good result.
+    key_set: Option<String>,
+}
+
+impl ClusterKeys {
+    pub(crate) fn configure(&self, pods: Option<&Pods>) {
+        if self.config.load().as_deref() != pods {
+            self.config.store(pods.cloned().map(Arc::new));
+        }
+    }
+
+    async fn downloaded(&self, config: &Arc<Pods>, is_outdated: bool) -> Option<String> {
+        let url = config.url.as_ref()?;
+        let mut last = self.download.lock().await;
+        last.take_if(|last| !Arc::ptr_eq(&last.config, config));
+        let is_due = |last: &Download| {
+            last.attempted.elapsed() >= if is_outdated || last.key_set.is_none() { MIN_INTERVAL } else { MAX_AGE }
+        };
+        if last.as_ref().is_none_or(is_due) {
+            let result = tokio::time::timeout(TIMEOUT, download(url, config)).await;
+            let key_set = result.unwrap_or_else(|_| Err("no response".into())).inspect_err(|error| {
+                tracing::warn!(%url, %error, "cannot download the keys of the cluster; the known ones stay in use");
+            });
+            let key_set = key_set.ok().or_else(|| last.take()?.key_set);
+            *last = Some(Download { config: Arc::clone(config), attempted: Instant::now(), key_set });
+        }
+        last.as_ref()?.key_set.clone()
+    }
+}
+
+#[async_trait]
+impl PodRulesSource for ClusterKeys {
+    async fn rules(&self, is_outdated: bool) -> Option<PodRules> {
+        let config = self.config.load_full()?;
+        let from_file = || {
+            let read = ca::read(config.jwks.as_ref()?);
+            read.inspect_err(|error| tracing::error!(%error, "no pod can join")).ok()
+        };
+        Some(PodRules {
+            issuer: config.issuer.clone(),
+            key_set: self.downloaded(&config, is_outdated).await.or_else(from_file).or_else(|| config.keys.clone()),
+            accounts: config.accounts.iter().map(|account| (account.name.clone(), account.services.clone())).collect(),
+        })
+    }
+}
+
+async fn download(url: &Uri, config: &Pods) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let authority = url.authority().ok_or("the URL has no host")?;
+    let host = authority.host().trim_matches(['[', ']']);
+    let tls = match &config.url_ca {
+        Some(roots) => EdgeClient::with_roots(host, roots, EdgeProtocol::Http1)?,
+        None => EdgeClient::load(host, None, EdgeProtocol::Http1)?,
+    };
+    let mut request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()));
+    if let Some(file) = &config.url_token_file {
+        request = request.header(AUTHORIZATION, format!("Bearer {}", ca::read(file)?.trim()));
+    }
+    let request = request.header(HOST, authority.as_str()).body(Empty::<Bytes>::new())?;
+    let stream = tls.connect(dial::connect_local_by_name(host, url.port_u16().unwrap_or(443)).await?).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let exchange = async move {
+        let response = sender.send_request(request).await?;
+        if !response.status().is_success() {
+            return Err(format!("status {}", response.status()).into());
+        }
+        let body = Limited::new(response.into_body(), MAX_SIZE).collect().await?.to_bytes();
+        let key_set: serde_json::Value = serde_json::from_slice(&body)?;
+        if key_set["keys"].is_array() { Ok(key_set.to_string()) } else { Err("the response is no JWKS".into()) }
+    };
+    tokio::join!(exchange, connection).0
+}

@@ -1,0 +1,121 @@
+//! Programs that come and go while the node runs: their service instances, and the capture of pods.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_admin::CheckReport;
+use starling_host::capture::{PodRules, PodSockets};
+use starling_host::dns::{DnsCounts, DnsServer, Zone};
+use starling_host::netns::Netns;
+use starling_membership::MembershipError;
+use starling_proto::ServiceName;
+use starling_proxy::inbound::LocalInstance;
+use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
+use starling_proxy::shard::BoundListener;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::state::State;
+
+/// A removed or replaced instance serves callers with an outdated view for this long.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Changes the programs of a running node. Use it on the node's main thread.
+#[derive(Clone)]
+pub struct Workloads {
+    pub(crate) state: Arc<State>,
+    pub(crate) shards: Vec<mpsc::Sender<BoundListener>>,
+    pub(crate) dns_counts: Arc<DnsCounts>,
+}
+
+impl Workloads {
+    /// Offers an instance, in place of the one with the same service and number. Open requests continue.
+    pub async fn offer(&self, instance: LocalInstance) -> Result<(), MembershipError> {
+        let record = instance.record(&self.state.config.load().node.zone, false);
+        self.forget_later(self.state.proxy.local_services.add(instance));
+        self.state.membership.register(record).await
+    }
+
+    /// Withdraws an instance. Callers switch before their requests are refused.
+    pub async fn withdraw(&self, service: &ServiceName, number: u32) -> Result<(), MembershipError> {
+        self.state.membership.withdraw(service, number).await?;
+        self.forget_later(self.state.proxy.local_services.remove(service, number));
+        Ok(())
+    }
+
+    /// Withdraws an instance and refuses its requests at once, because another program may get its address.
+    pub async fn withdraw_now(&self, service: &ServiceName, number: u32) -> Result<(), MembershipError> {
+        self.withdraw(service, number).await?;
+        let instances = &self.state.proxy.local_services;
+        while let Some(former) = instances.find(service, number) {
+            instances.forget(&former);
+        }
+        Ok(())
+    }
+
+    fn forget_later(&self, removed: Option<Arc<LocalInstance>>) {
+        let Some(removed) = removed else { return };
+        let proxy = Arc::clone(&self.state.proxy);
+        tokio::spawn(async move {
+            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+            proxy.local_services.forget(&removed);
+        });
+    }
+
+    /// Whether the certificate of this node names a service.
+    pub fn may_run(&self, service: &ServiceName) -> bool {
+        self.state.proxy.identity.load().services().matches(service)
+    }
+
+    /// Whether an authorization policy, or the default of the mesh, can deny calls of a service.
+    pub fn is_protected(&self, service: &ServiceName) -> bool {
+        self.state.proxy.local_services.policies().for_service(service).is_some_and(|policy| policy.is_enforced())
+    }
+
+    /// Notifies when [`Workloads::is_protected`] may have changed.
+    pub fn policy_changes(&self) -> watch::Receiver<()> {
+        self.state.proxy.local_services.policy_changes()
+    }
+
+    /// The capture rules of a pod without shut ports.
+    pub fn pod_rules(&self) -> PodRules {
+        let proxy = &self.state.proxy;
+        PodRules { range: proxy.vips.range(), suffix: proxy.suffix.clone(), shut_ports: [].into(), node: Vec::new() }
+    }
+
+    /// Serves the connections and DNS queries of a pod until the result is dropped. Its requests are sent as `source`.
+    pub async fn serve_pod(
+        &self,
+        sockets: &PodSockets,
+        netns: &Arc<Netns>,
+        source: &ServiceName,
+    ) -> io::Result<DropGuard> {
+        let (stop, proxy) = (CancellationToken::new(), &self.state.proxy);
+        let guard = stop.clone().drop_guard();
+        let zone = Zone::try_new(&proxy.suffix, Arc::clone(&proxy.vips)).map_err(io::Error::other)?;
+        for socket in &sockets.dns {
+            let server = DnsServer::for_pod(socket.try_clone()?, zone.clone(), &self.dns_counts)?;
+            tokio::spawn(server.run(stop.clone()));
+        }
+        let (source, netns) = (Some(source.clone()), Some(Arc::clone(netns)));
+        let listener = LiveListener::new(ListenerConfig { kind: ListenerKind::Captured, source, netns }, stop);
+        for shard in &self.shards {
+            // Sending fails only if the node is stopping.
+            let _ = shard.send((sockets.capture.try_clone()?, listener.clone())).await;
+        }
+        Ok(guard)
+    }
+
+    /// Sets additional results of `starling check`, and the reason why `/ready` fails.
+    pub fn set_status(&self, checks: Vec<CheckReport>, not_ready: Option<String>) {
+        self.state.workload_status.store(Arc::new(WorkloadStatus { checks, not_ready }));
+    }
+}
+
+/// See [`Workloads::set_status`].
+#[derive(Debug, Default)]
+pub(crate) struct WorkloadStatus {
+    pub(crate) checks: Vec<CheckReport>,
+    pub(crate) not_ready: Option<String>,
+}

@@ -1,0 +1,38 @@
+# Written by deploy/kubernetes/render from values.yaml.
+seeds: []
+fingerprint: ""
+publishSigningKeys: true
+image:
+  repository: localhost/starling
+  tag: ""
+imagePullSecrets: []
+config: ""
+suffix: mesh
+clusterDomain: cluster.local
+nodeAgent:
+  enabled: true
+  gossipPort: 7946
+  quicPort: 7947
+  adminPort: 4191
+  adminAddress: 127.0.0.1
+  shards: 2
+  priorityClassName: system-node-critical
+  nodeSelector: {}
+  tolerations:
+    - operator: Exists
+  resources:
+    requests: { cpu: 50m, memory: 96Mi }
+cni:
+  confDir: /etc/cni/net.d
+  binDir: ""
+  kubeletDir: /var/lib/kubelet
+webhook:
+  enabled: true
+  port: 10250
+  replicas: 2
+gateway:
+  enabled: true
+  replicas: 2
+enroller:
+  trustDomain: cluster.local
+  hostNetwork: true

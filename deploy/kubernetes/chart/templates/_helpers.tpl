@@ -1,0 +1,102 @@
+{{/* The values as YAML. `helm upgrade --reuse-values` leaves out those that the last version lacked. */}}
+{{- define "starling.values" -}}
+{{- $values := mergeOverwrite (.Files.Get "defaults.yaml" | fromYaml) (deepCopy .Values) -}}
+{{- if kindIs "string" $values.seeds }}{{ $_ := set $values "seeds" (splitList "," $values.seeds | compact) }}{{ end -}}
+{{- if and $values.seeds (not (regexMatch "^[0-9a-fA-F]{64}$" (toString $values.fingerprint))) -}}
+{{- fail "seeds need the fingerprint of their mesh: --set fingerprint=$(starling identity --fingerprint)" -}}
+{{- end -}}
+{{- if and $values.fingerprint (not $values.seeds) }}{{ fail "a fingerprint needs seeds: --set seeds='{10.0.0.1:7947}'" }}{{ end -}}
+{{- if kindIs "map" $values.image -}}
+{{- $_ := set $values "image" (printf "%s:%v" $values.image.repository ($values.image.tag | default .Chart.AppVersion)) -}}
+{{- end -}}
+{{- $_ := set $values "ownMesh" (not $values.seeds) -}}
+{{- if $values.ownMesh -}}
+{{- $domain := printf "starling-enroller.%s.svc.%s" .Release.Namespace $values.clusterDomain -}}
+{{- $_ := set $values "seeds" (list (printf "dns:starling-enroller-0.%s:7960" $domain) (printf "dns:starling-enroller-1.%s:7961" $domain)) -}}
+{{- end -}}
+{{- toYaml $values -}}
+{{- end }}
+
+{{/* Name and labels of an object. Arguments: root, component, and whether it has a namespace. */}}
+{{- define "starling.metadata" -}}
+{{- $root := index . 0 -}}
+metadata:
+  name: starling-{{ index . 1 }}
+  {{- if index . 2 }}
+  namespace: {{ $root.Release.Namespace }}
+  {{- end }}
+  labels:
+    {{- include "starling.selector" (index . 1) | nindent 4 }}
+    app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+{{- end }}
+
+{{- define "starling.selector" -}}
+app.kubernetes.io/name: starling
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+
+{{- define "starling.account" -}}
+apiVersion: v1
+kind: ServiceAccount
+{{ include "starling.metadata" (append . true) }}
+{{- end }}
+
+{{/* A role for the account of a component, which ends with its `rules:`. Arguments: root, component, Role or ClusterRole. */}}
+{{- define "starling.role" -}}
+{{- $kind := index . 2 -}}
+{{- $metadata := include "starling.metadata" (list (index . 0) (index . 1) (eq $kind "Role")) -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+{{ $metadata }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: starling-{{ index . 1 }} }
+subjects: [{ kind: ServiceAccount, name: starling-{{ index . 1 }}, namespace: {{ (index . 0).Release.Namespace }} }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}
+{{ $metadata }}
+rules:
+{{- end }}
+
+{{/* Fields of each pod. Arguments: values, component. */}}
+{{- define "starling.pod" -}}
+serviceAccountName: starling-{{ index . 1 }}
+enableServiceLinks: false
+{{- with (index . 0).imagePullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* Replicas of a component prefer different nodes. */}}
+{{- define "starling.spread" -}}
+nodeSelector: { kubernetes.io/os: linux }
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        {{- include "starling.selector" . | nindent 8 }}
+{{- end }}
+
+{{/* Fields of a container that passes the Pod Security level `restricted`. */}}
+{{- define "starling.restricted" -}}
+image: {{ .image | quote }}
+resources:
+  requests: { cpu: 10m, memory: 48Mi }
+  limits: { memory: 512Mi }
+securityContext:
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+  seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{- define "starling.fingerprint" -}}
+- name: STARLING_IDENTITY_FINGERPRINT
+  {{- if .ownMesh }}
+  valueFrom: { secretKeyRef: { name: starling-enrollers, key: fingerprint } }
+  {{- else }}
+  value: {{ .fingerprint | quote }}
+  {{- end }}
+{{- end }}

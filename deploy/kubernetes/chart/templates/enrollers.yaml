@@ -1,0 +1,90 @@
+{{- $v := include "starling.values" . | fromYaml }}
+{{- if $v.ownMesh }}
+{{ include "starling.account" (list . "bootstrap") }}
+---
+{{ include "starling.role" (list . "bootstrap" "Role") }}
+  - { apiGroups: [""], resources: [secrets], resourceNames: [starling-ca, starling-enrollers], verbs: [get, create, patch] }
+---
+# The Job keeps a mesh that exists. Its name changes with its template, which cannot be changed.
+apiVersion: batch/v1
+kind: Job
+{{- $hash := list .Chart.Version $v.image $v.imagePullSecrets $v.enroller.trustDomain | toJson | sha256sum | trunc 8 }}
+{{ include "starling.metadata" (list . (printf "bootstrap-%s" $hash) true) }}
+spec:
+  template:
+    spec:
+      {{- include "starling.pod" (list $v "bootstrap") | nindent 6 }}
+      nodeSelector: { kubernetes.io/os: linux }
+      restartPolicy: OnFailure
+      containers:
+        - name: bootstrap
+          {{- include "starling.restricted" $v | nindent 10 }}
+          args: [k8s, bootstrap, --trust-domain={{ $v.enroller.trustDomain }}]
+          volumeMounts: [{ name: tmp, mountPath: /tmp }]
+      volumes: [{ name: tmp, emptyDir: { medium: Memory } }]
+---
+{{ include "starling.account" (list . "enroller") }}
+---
+apiVersion: v1
+kind: Service
+{{ include "starling.metadata" (list . "enroller" true) }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "starling.selector" "enroller" | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+{{ include "starling.metadata" (list . "enroller" true) }}
+spec:
+  serviceName: starling-enroller
+  replicas: 2
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "starling.selector" "enroller" | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "starling.selector" "enroller" | nindent 8 }}
+    spec:
+      {{- include "starling.pod" (list $v "enroller") | nindent 6 }}
+      {{- include "starling.spread" "enroller" | nindent 6 }}
+      {{- if $v.enroller.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      containers:
+        - name: enroller
+          {{- include "starling.restricted" $v | nindent 10 }}
+          args:
+            - k8s
+            - enroller
+            - starling-enroller-$(INDEX)
+            - --secret=/var/run/secrets/starling
+            - --namespace={{ .Release.Namespace }}
+            {{- with $v.config }}
+            - {{ printf "--config-text=%s" . | toJson }}
+            {{- end }}
+          env:
+            - { name: INDEX, valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } } }
+            - { name: STARLING_MESH_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: STARLING_MESH_SEEDS, value: {{ join "," $v.seeds | quote }} }
+            - { name: STARLING_MESH_GOSSIP_PORT, value: "795$(INDEX)" }
+            - { name: STARLING_MESH_QUIC_PORT, value: "796$(INDEX)" }
+            - { name: STARLING_NODE_SHARDS, value: "1" }
+            - { name: STARLING_ADMIN_LISTEN, value: "off" }
+          startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 120 }
+          livenessProbe: { exec: { command: [starling, status] }, periodSeconds: 30, timeoutSeconds: 10 }
+          volumeMounts:
+            - { name: secret, mountPath: /var/run/secrets/starling, readOnly: true }
+            - { name: identity, mountPath: /etc/starling/identity }
+            - { name: run, mountPath: /run/starling }
+            - { name: data, mountPath: /var/lib/starling }
+      volumes:
+        - { name: secret, secret: { secretName: starling-enrollers } }
+        - { name: identity, emptyDir: {} }
+        - { name: run, emptyDir: { medium: Memory } }
+        - { name: data, emptyDir: {} }
+{{- end }}

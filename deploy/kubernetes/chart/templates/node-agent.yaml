@@ -1,0 +1,93 @@
+{{- $v := include "starling.values" . | fromYaml }}
+{{- if $v.nodeAgent.enabled }}
+{{ include "starling.account" (list . "node") }}
+---
+# A node agent only reads: a node that is broken into changes nothing on others.
+{{ include "starling.role" (list . "node" "ClusterRole") }}
+  - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  - { apiGroups: [""], resources: [namespaces], resourceNames: [{{ .Release.Namespace }}], verbs: [get] }
+---
+{{ include "starling.role" (list . "node" "Role") }}
+  - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
+---
+apiVersion: apps/v1
+kind: DaemonSet
+{{ include "starling.metadata" (list . "node" true) }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "starling.selector" "node" | nindent 6 }}
+  # The new agent takes the sockets of the pods from the old one. So the pods declare no ports, which would conflict.
+  updateStrategy:
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  template:
+    metadata:
+      labels:
+        {{- include "starling.selector" "node" | nindent 8 }}
+    spec:
+      {{- include "starling.pod" (list $v "node") | nindent 6 }}
+      hostNetwork: true
+      dnsPolicy: {{ if $v.ownMesh }}ClusterFirstWithHostNet{{ else }}Default{{ end }}
+      priorityClassName: {{ $v.nodeAgent.priorityClassName | quote }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $v.nodeAgent.nodeSelector | toJson }}
+      tolerations: {{ toJson $v.nodeAgent.tolerations }}
+      terminationGracePeriodSeconds: 35
+      containers:
+        - name: agent
+          image: {{ $v.image | quote }}
+          args:
+            - k8s
+            - node
+            - --node-name=$(NODE_NAME)
+            - --cni-conf-dir={{ $v.cni.confDir }}
+            {{- with $v.cni.binDir }}
+            - --cni-bin-dir={{ . }}
+            {{- end }}
+            - --kubelet-dir={{ $v.cni.kubeletDir }}
+            {{- with $v.config }}
+            - {{ printf "--config-text=%s" . | toJson }}
+            {{- end }}
+          env:
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: STARLING_MESH_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: STARLING_MESH_SEEDS, value: {{ join "," $v.seeds | quote }} }
+            - { name: STARLING_MESH_GOSSIP_PORT, value: {{ $v.nodeAgent.gossipPort | quote }} }
+            - { name: STARLING_MESH_QUIC_PORT, value: {{ $v.nodeAgent.quicPort | quote }} }
+            - { name: STARLING_NODE_SHARDS, value: {{ $v.nodeAgent.shards | quote }} }
+            - { name: STARLING_ADMIN_LISTEN, value: "{{ $v.nodeAgent.adminAddress }}:{{ $v.nodeAgent.adminPort }}" }
+            - { name: STARLING_DNS_SUFFIX, value: {{ $v.suffix | quote }} }
+            - { name: STARLING_IDENTITY_TOKEN_FILE, value: /var/run/secrets/starling/token }
+            {{- include "starling.fingerprint" $v | nindent 12 }}
+          # The admin socket belongs to this pod. Until it exists, the previous agent would answer the other probes.
+          startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 600 }
+          readinessProbe: { httpGet: { host: 127.0.0.1, port: {{ $v.nodeAgent.adminPort }}, path: /ready }, periodSeconds: 2 }
+          livenessProbe: { httpGet: { host: 127.0.0.1, port: {{ $v.nodeAgent.adminPort }}, path: /live }, failureThreshold: 6 }
+          resources: {{ toJson $v.nodeAgent.resources }}
+          securityContext:
+            runAsUser: 0
+            runAsGroup: 0
+            readOnlyRootFilesystem: true
+            # To enter the network namespace of a pod, and to add rules and sockets there. CNI directories may belong to other users.
+            capabilities: { drop: [ALL], add: [SYS_ADMIN, NET_ADMIN, NET_BIND_SERVICE, DAC_OVERRIDE] }
+            seccompProfile: { type: RuntimeDefault }
+            appArmorProfile: { type: Unconfined }
+          volumeMounts:
+            - { name: starling-node-token, mountPath: /var/run/secrets/starling, readOnly: true }
+            - { name: run, mountPath: /run/starling }
+            - { name: netns, mountPath: /run/netns, mountPropagation: HostToContainer }
+            - { name: cni-state, mountPath: /var/lib/cni }
+            - { name: cni-conf, mountPath: {{ $v.cni.confDir }} }
+            - { name: cni-bin, mountPath: {{ $v.cni.binDir | default "/opt" }} }
+      volumes:
+        # The CNI plugin looks for a volume of this name.
+        - name: starling-node-token
+          projected:
+            sources:
+              - serviceAccountToken: { audience: {{ if $v.ownMesh }}starling{{ else }}"starling:{{ lower $v.fingerprint }}"{{ end }}, path: token }
+        - { name: run, emptyDir: { medium: Memory } }
+        - { name: netns, hostPath: { path: /var/run/netns, type: DirectoryOrCreate } }
+        - { name: cni-state, hostPath: { path: /var/lib/cni, type: DirectoryOrCreate } }
+        - { name: cni-conf, hostPath: { path: {{ $v.cni.confDir }} } }
+        - { name: cni-bin, hostPath: { path: {{ $v.cni.binDir | default "/opt" }} } }
+{{- end }}

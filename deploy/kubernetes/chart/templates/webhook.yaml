@@ -1,0 +1,75 @@
+{{- $v := include "starling.values" . | fromYaml }}
+{{- if $v.webhook.enabled }}
+{{- $modes := ternary (list "sidecar") (list "sidecar" "enabled") $v.nodeAgent.enabled }}
+{{ include "starling.account" (list . "webhook") }}
+---
+{{ include "starling.role" (list . "webhook" "ClusterRole") }}
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations]
+    resourceNames: [starling-webhook]
+    verbs: [get, list, watch, update]
+---
+apiVersion: v1
+kind: Service
+{{ include "starling.metadata" (list . "webhook" true) }}
+spec:
+  selector:
+    {{- include "starling.selector" "webhook" | nindent 4 }}
+  ports: [{ name: https, port: 443, targetPort: {{ $v.webhook.port }} }]
+---
+apiVersion: apps/v1
+kind: Deployment
+{{ include "starling.metadata" (list . "webhook" true) }}
+spec:
+  replicas: {{ $v.webhook.replicas }}
+  selector:
+    matchLabels:
+      {{- include "starling.selector" "webhook" | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "starling.selector" "webhook" | nindent 8 }}
+    spec:
+      {{- include "starling.pod" (list $v "webhook") | nindent 6 }}
+      {{- include "starling.spread" "webhook" | nindent 6 }}
+      containers:
+        - name: webhook
+          {{- include "starling.restricted" $v | nindent 10 }}
+          args:
+            - webhook
+            - --port={{ $v.webhook.port }}
+            - --image={{ $v.image }}
+            - --seed={{ join "," $v.seeds }}
+            - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
+            - --suffix={{ $v.suffix }}
+            {{- with $v.config }}
+            - {{ printf "--config-text=%s" . | toJson }}
+            {{- end }}
+          env:
+            {{- include "starling.fingerprint" $v | nindent 12 }}
+          readinessProbe: { tcpSocket: { port: {{ $v.webhook.port }} }, periodSeconds: 2 }
+          lifecycle: { preStop: { sleep: { seconds: 3 } } }
+          volumeMounts: [{ name: tmp, mountPath: /tmp }]
+      volumes: [{ name: tmp, emptyDir: { medium: Memory } }]
+---
+# The replicas add their certificates as `caBundle`.
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+{{ include "starling.metadata" (list . "webhook" false) }}
+webhooks:
+  {{- $labelled := dict "key" "starling.mesh/inject" "operator" "In" "values" $modes }}
+  {{- $unlabelled := dict "key" "starling.mesh/inject" "operator" "DoesNotExist" }}
+  {{- $others := dict "key" "kubernetes.io/metadata.name" "operator" "NotIn" "values" (list "kube-system" .Release.Namespace) }}
+  {{- range $name, $selectors := dict "namespace" (list (list $others $labelled) $unlabelled) "pod" (list (list $others) $labelled) }}
+  - name: {{ $name }}.sidecar.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 5
+    clientConfig: { service: { name: starling-webhook, namespace: {{ $.Release.Namespace }}, path: /inject } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }]
+    namespaceSelector: { matchExpressions: {{ first $selectors | toJson }} }
+    objectSelector: { matchExpressions: [{{ last $selectors | toJson }}] }
+  {{- end }}
+{{- end }}

@@ -1,0 +1,61 @@
+# Nodes of an existing mesh, such as 10.0.0.1:7947. Without any, the cluster makes a mesh of its own.
+seeds: []
+# Fingerprint of that mesh: `starling identity --fingerprint` on one of its hosts.
+fingerprint: ""
+# With seeds: let everyone read the public keys that sign pod tokens, so that enrollers get new ones by themselves.
+publishSigningKeys: true
+
+image:
+  repository: localhost/starling
+  # Default: the version of the chart.
+  tag: ""
+imagePullSecrets: []
+
+# TOML that is added to the configuration of all agents.
+config: ""
+# Domain of the mesh, as `dns.suffix` on its other hosts.
+suffix: mesh
+clusterDomain: cluster.local
+
+# One agent on each node, for pods with the label starling.mesh/inject=enabled.
+nodeAgent:
+  enabled: true
+  # Ports of the node. Open the first two between all hosts of the mesh.
+  gossipPort: 7946
+  quicPort: 7947
+  adminPort: 4191
+  # 0.0.0.0 lets Prometheus read /metrics.
+  adminAddress: 127.0.0.1
+  # Worker threads.
+  shards: 2
+  priorityClassName: system-node-critical
+  nodeSelector: {}
+  tolerations:
+    - operator: Exists
+  resources:
+    requests: { cpu: 50m, memory: 96Mi }
+
+# Directories of the nodes.
+cni:
+  confDir: /etc/cni/net.d
+  # Default: /opt/cni/bin or /opt/lib/cni, whichever has the main plugin.
+  binDir: ""
+  kubeletDir: /var/lib/kubelet
+
+# Adds sidecars to pods with the label starling.mesh/inject=sidecar; without node agents also to those with `enabled`.
+webhook:
+  enabled: true
+  # The API server must reach this port of the pods. Private GKE clusters allow only 443 and 10250.
+  port: 10250
+  replicas: 2
+
+# Serves Services with the annotation starling.mesh/import. Needs node agents.
+gateway:
+  enabled: true
+  replicas: 2
+
+# The two enrollers of a cluster without seeds.
+enroller:
+  trustDomain: cluster.local
+  # They use UDP 7950 and 7951, and UDP and TCP 7960 and 7961, of their nodes. Gossip does not pass the NAT of pod networks.
+  hostNetwork: true

@@ -1,0 +1,402 @@
+# Written by deploy/kubernetes/render from the chart.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: starling
+  labels: { pod-security.kubernetes.io/enforce: privileged }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: starling-gateway
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-gateway
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
+  - { apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [starling-gateway], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-node
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  - { apiGroups: [""], resources: [namespaces], resourceNames: [starling], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-webhook
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations]
+    resourceNames: [starling-webhook]
+    verbs: [get, list, watch, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: starling-gateway
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-gateway }
+subjects: [{ kind: ServiceAccount, name: starling-gateway, namespace: starling }]
+---
+# A node agent only reads: a node that is broken into changes nothing on others.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: starling-node
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-node }
+subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
+---
+# Enrollers outside the cluster download its public keys from /openid/v1/jwks.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: starling-signing-keys
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: signing-keys
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:service-account-issuer-discovery" }
+subjects: [{ apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:unauthenticated" }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: starling-webhook
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-webhook }
+subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
+subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
+---
+# The replicas read each other's addresses from its EndpointSlices.
+apiVersion: v1
+kind: Service
+metadata:
+  name: starling-gateway
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  selector:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+  ports: [{ name: https, port: 443, targetPort: 10250 }]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: starling
+      app.kubernetes.io/component: node
+  # The new agent takes the sockets of the pods from the old one. So the pods declare no ports, which would conflict.
+  updateStrategy:
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: starling
+        app.kubernetes.io/component: node
+    spec:
+      serviceAccountName: starling-node
+      enableServiceLinks: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: "system-node-critical"
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"operator":"Exists"}]
+      terminationGracePeriodSeconds: 35
+      containers:
+        - name: agent
+          image: "localhost/starling:0.2.0"
+          args:
+            - k8s
+            - node
+            - --node-name=$(NODE_NAME)
+            - --cni-conf-dir=/etc/cni/net.d
+            - --kubelet-dir=/var/lib/kubelet
+          env:
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: STARLING_MESH_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: STARLING_MESH_SEEDS, value: "SEEDS" }
+            - { name: STARLING_MESH_GOSSIP_PORT, value: "7946" }
+            - { name: STARLING_MESH_QUIC_PORT, value: "7947" }
+            - { name: STARLING_NODE_SHARDS, value: "2" }
+            - { name: STARLING_ADMIN_LISTEN, value: "127.0.0.1:4191" }
+            - { name: STARLING_DNS_SUFFIX, value: "mesh" }
+            - { name: STARLING_IDENTITY_TOKEN_FILE, value: /var/run/secrets/starling/token }
+            - name: STARLING_IDENTITY_FINGERPRINT
+              value: "FINGERPRINT"
+          # The admin socket belongs to this pod. Until it exists, the previous agent would answer the other probes.
+          startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 600 }
+          readinessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /ready }, periodSeconds: 2 }
+          livenessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /live }, failureThreshold: 6 }
+          resources: {"requests":{"cpu":"50m","memory":"96Mi"}}
+          securityContext:
+            runAsUser: 0
+            runAsGroup: 0
+            readOnlyRootFilesystem: true
+            # To enter the network namespace of a pod, and to add rules and sockets there. CNI directories may belong to other users.
+            capabilities: { drop: [ALL], add: [SYS_ADMIN, NET_ADMIN, NET_BIND_SERVICE, DAC_OVERRIDE] }
+            seccompProfile: { type: RuntimeDefault }
+            appArmorProfile: { type: Unconfined }
+          volumeMounts:
+            - { name: starling-node-token, mountPath: /var/run/secrets/starling, readOnly: true }
+            - { name: run, mountPath: /run/starling }
+            - { name: netns, mountPath: /run/netns, mountPropagation: HostToContainer }
+            - { name: cni-state, mountPath: /var/lib/cni }
+            - { name: cni-conf, mountPath: /etc/cni/net.d }
+            - { name: cni-bin, mountPath: /opt }
+      volumes:
+        # The CNI plugin looks for a volume of this name.
+        - name: starling-node-token
+          projected:
+            sources:
+              - serviceAccountToken: { audience: "starling:FINGERPRINT", path: token }
+        - { name: run, emptyDir: { medium: Memory } }
+        - { name: netns, hostPath: { path: /var/run/netns, type: DirectoryOrCreate } }
+        - { name: cni-state, hostPath: { path: /var/lib/cni, type: DirectoryOrCreate } }
+        - { name: cni-conf, hostPath: { path: /etc/cni/net.d } }
+        - { name: cni-bin, hostPath: { path: /opt } }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: starling-gateway
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: gateway
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: starling
+      app.kubernetes.io/component: gateway
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: starling
+        app.kubernetes.io/component: gateway
+        starling.mesh/inject: enabled
+    spec:
+      serviceAccountName: starling-gateway
+      enableServiceLinks: false
+      nodeSelector: { kubernetes.io/os: linux }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: starling
+              app.kubernetes.io/component: gateway
+      # Names of the mesh skip the search domains.
+      dnsConfig: { options: [{ name: ndots, value: "1" }] }
+      containers:
+        - name: gateway
+          image: "localhost/starling:0.2.0"
+          resources:
+            requests: { cpu: 10m, memory: 48Mi }
+            limits: { memory: 512Mi }
+          securityContext:
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          args: [k8s, gateway, --suffix=mesh]
+          readinessProbe: { tcpSocket: { port: 4191 }, periodSeconds: 2 }
+          # Until kube-proxy has removed the pod.
+          lifecycle: { preStop: { sleep: { seconds: 3 } } }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: starling
+      app.kubernetes.io/component: webhook
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: starling
+        app.kubernetes.io/component: webhook
+    spec:
+      serviceAccountName: starling-webhook
+      enableServiceLinks: false
+      nodeSelector: { kubernetes.io/os: linux }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: starling
+              app.kubernetes.io/component: webhook
+      containers:
+        - name: webhook
+          image: "localhost/starling:0.2.0"
+          resources:
+            requests: { cpu: 10m, memory: 48Mi }
+            limits: { memory: 512Mi }
+          securityContext:
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          args:
+            - webhook
+            - --port=10250
+            - --image=localhost/starling:0.2.0
+            - --seed=SEEDS
+            - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
+            - --suffix=mesh
+          env:
+            - name: STARLING_IDENTITY_FINGERPRINT
+              value: "FINGERPRINT"
+          readinessProbe: { tcpSocket: { port: 10250 }, periodSeconds: 2 }
+          lifecycle: { preStop: { sleep: { seconds: 3 } } }
+          volumeMounts: [{ name: tmp, mountPath: /tmp }]
+      volumes: [{ name: tmp, emptyDir: { medium: Memory } }]
+---
+# The replicas add their certificates as `caBundle`.
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata:
+  name: starling-webhook
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+webhooks:
+  - name: namespace.sidecar.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 5
+    clientConfig: { service: { name: starling-webhook, namespace: starling, path: /inject } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }]
+    namespaceSelector: { matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]},{"key":"starling.mesh/inject","operator":"In","values":["sidecar"]}] }
+    objectSelector: { matchExpressions: [{"key":"starling.mesh/inject","operator":"DoesNotExist"}] }
+  - name: pod.sidecar.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 5
+    clientConfig: { service: { name: starling-webhook, namespace: starling, path: /inject } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }]
+    namespaceSelector: { matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}] }
+    objectSelector: { matchExpressions: [{"key":"starling.mesh/inject","operator":"In","values":["sidecar"]}] }

@@ -1,0 +1,200 @@
+//! Capture in the network namespace of a Kubernetes pod: its rules, and the agent's sockets there.
+//!
+//! Only names of the mesh and virtual IPs are redirected, so all other traffic of a pod works without an agent. While no
+//! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use socket2::{SockFilter, SockRef};
+
+use super::nftables::{self, NftError};
+use super::ruleset::PRIORITY;
+use super::{CAPTURE_PORT, DNS_PORT, find_nft};
+use crate::dns::VirtualIpRange;
+use crate::loopback;
+
+const TABLE: &str = "inet starling-pod";
+/// Offset of the name in a DNS query over UDP: after the headers of UDP and DNS.
+const NAME_OFFSET: usize = 8 + 12;
+/// Maximum size of the labels before the suffix, in bytes: a service and its namespace.
+const MAX_PREFIX: usize = 2 * 64;
+/// Connections that wait in the kernel, also while one agent replaces another.
+const BACKLOG: i32 = 4096;
+
+/// The rules of one pod. Call its methods on a thread in the pod's network namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodRules {
+    /// TCP connections to these addresses are redirected.
+    pub range: VirtualIpRange,
+    /// Domain of the mesh.
+    pub suffix: String,
+    /// Ports that only the pod itself and its node may connect to.
+    pub shut_ports: BTreeSet<u16>,
+    /// Addresses from which the agent and the kubelet connect to the pod.
+    pub node: Vec<IpAddr>,
+}
+
+impl PodRules {
+    /// Replaces the rules atomically. Returns them as [`PodRules::list`] does.
+    pub fn install(&self) -> Result<Vec<u8>, NftError> {
+        nftables::run_script(&find_nft(), &self.script())?;
+        Self::list()
+    }
+
+    /// The installed rules, to compare them with an earlier state.
+    pub fn list() -> Result<Vec<u8>, NftError> {
+        nftables::list_table(&find_nft(), TABLE)
+    }
+
+    /// Removes the rules, if there are any.
+    pub fn remove() -> Result<(), NftError> {
+        nftables::run_script(&find_nft(), &removal())
+    }
+
+    /// A query for the mesh gets another port before connection tracking sees it, and its response gets port 53 back. A
+    /// redirect by itself would apply to all later queries of the same socket.
+    fn script(&self) -> String {
+        let names = (2..=MAX_PREFIX).fold(String::new(), |mut rules, prefix| {
+            let matches = bytes_at(NAME_OFFSET + prefix, &wire_name(&self.suffix));
+            let _ = writeln!(rules, "    {matches}udp dport set {DNS_PORT} accept");
+            rules
+        });
+        format!(
+            "{removal}
+table {TABLE} {{
+  chain names {{
+{names}  }}
+  chain output {{
+    type filter hook output priority -300; policy accept;
+    udp dport 53 jump names
+    oifname lo tcp sport {CAPTURE_PORT} tcp flags == rst | ack tcp sequence 0 drop
+  }}
+  chain redirects {{
+    type nat hook output priority {PRIORITY}; policy accept;
+    ip daddr {range} meta l4proto tcp redirect to :{CAPTURE_PORT}
+    udp dport {DNS_PORT} redirect to :{DNS_PORT}
+  }}
+  chain input {{
+    type filter hook input priority 200; policy accept;
+    iifname lo udp sport {DNS_PORT} udp sport set 53
+{shut}  }}
+}}
+",
+            removal = removal(),
+            range = self.range,
+            shut = self.shut(),
+        )
+    }
+
+    fn shut(&self) -> String {
+        if self.shut_ports.is_empty() {
+            return String::new();
+        }
+        let ports = self.shut_ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let node = self.node.iter().map(|ip| format!("{} saddr {ip} accept; ", if ip.is_ipv4() { "ip" } else { "ip6" }));
+        format!(
+            "    iifname lo accept
+    {node}
+    tcp dport {{ {ports} }} ct direction original reject with tcp reset
+    udp dport {{ {ports} }} ct direction original reject
+",
+            node = node.collect::<String>()
+        )
+    }
+}
+
+/// Deleting a missing table is an error; adding an existing one is not.
+fn removal() -> String {
+    format!("add table {TABLE}\ndelete table {TABLE}")
+}
+
+/// A domain as DNS messages end with it (RFC 1035, section 3.1).
+fn wire_name(domain: &str) -> Vec<u8> {
+    let label = |label: &str| [&[u8::try_from(label.len()).unwrap_or(0)], label.as_bytes()].concat();
+    domain.split('.').flat_map(label).chain([0]).collect()
+}
+
+/// Matches bytes after the start of the UDP header, letters in either case.
+fn bytes_at(offset: usize, bytes: &[u8]) -> String {
+    bytes.chunks(8).zip((offset..).step_by(8)).fold(String::new(), |mut matches, (chunk, offset)| {
+        let (mask, value) = chunk.iter().fold((0_u64, 0_u64), |(mask, value), byte| {
+            let bits = if byte.is_ascii_alphabetic() { 0xdf } else { 0xff };
+            (mask << 8 | u64::from(bits), value << 8 | u64::from(byte & bits))
+        });
+        let _ = write!(matches, "@th,{},{} & {mask:#x} == {value:#x} ", offset * 8, chunk.len() * 8);
+        matches
+    })
+}
+
+/// The sockets that [`PodRules`] redirect to.
+#[derive(Debug)]
+pub struct PodSockets {
+    /// Accepts connections to virtual IPs.
+    pub capture: TcpListener,
+    /// Receive DNS queries: over IPv4, and over IPv6 if the pod has it.
+    pub dns: Vec<UdpSocket>,
+}
+
+impl PodSockets {
+    /// Call it on a thread in the pod's network namespace.
+    pub fn bind() -> io::Result<Self> {
+        let capture = TcpListener::bind((Ipv4Addr::LOCALHOST, CAPTURE_PORT))?;
+        SockRef::from(&capture).listen(BACKLOG)?;
+        capture.set_nonblocking(true)?;
+        loopback::serve_this_host(&capture, Ipv4Addr::LOCALHOST.into());
+        let mut dns = vec![UdpSocket::bind((Ipv4Addr::LOCALHOST, DNS_PORT))?];
+        dns.extend(UdpSocket::bind((Ipv6Addr::LOCALHOST, DNS_PORT)));
+        Ok(Self { capture, dns })
+    }
+
+    /// The file descriptors, to pass them to the next agent.
+    pub fn fds(&self) -> Vec<BorrowedFd<'_>> {
+        [self.capture.as_fd()].into_iter().chain(self.dns.iter().map(AsFd::as_fd)).collect()
+    }
+
+    /// The sockets of [`PodSockets::fds`].
+    pub fn from_fds(fds: impl IntoIterator<Item = OwnedFd>) -> Option<Self> {
+        let mut fds = fds.into_iter();
+        Some(Self { capture: fds.next()?.into(), dns: fds.map(Into::into).collect() })
+    }
+
+    /// Drops the first packet of new connections, or accepts it again. Closing a socket would reset those that wait in
+    /// its backlog.
+    pub fn set_paused(&self, is_paused: bool) -> io::Result<()> {
+        const LOAD_BYTE: u16 = 0x30; // BPF_LD | BPF_B | BPF_ABS
+        const JUMP_IF_SET: u16 = 0x45; // BPF_JMP | BPF_JSET | BPF_K
+        const RETURN: u16 = 0x06; // BPF_RET | BPF_K
+        const FLAGS: u32 = 13;
+        const SYN: u32 = 0x02;
+        let socket = SockRef::from(&self.capture);
+        if !is_paused {
+            return socket.detach_filter();
+        }
+        socket.attach_filter(&[
+            SockFilter::new(LOAD_BYTE, 0, 0, FLAGS),
+            SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+            SockFilter::new(RETURN, 0, 0, 0),
+            SockFilter::new(RETURN, 0, 0, u32::MAX),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suffix_matches_in_either_case_and_only_at_the_end_of_a_name() {
+        assert_eq!(bytes_at(22, &wire_name("mesh")), "@th,176,48 & 0xffdfdfdfdfff == 0x44d45534800 ");
+    }
+
+    #[test]
+    fn long_suffix_is_matched_in_parts() {
+        let matches = bytes_at(22, &wire_name("mesh.a-1"));
+        assert_eq!(matches, "@th,176,64 & 0xffdfdfdfdfffdfff == 0x44d45534803412d @th,240,16 & 0xffff == 0x3100 ");
+    }
+}

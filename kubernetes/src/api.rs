@@ -1,0 +1,149 @@
+//! The API server, as a pod reaches it. Objects are untyped here: the types of `k8s-openapi` add megabytes to the program.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::StreamExt;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::runtime::watcher::{self, Event};
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+/// Duration of one watch request, in seconds. A connection to a server that has lost power shows no error before its end.
+const WATCH_SECONDS: u32 = 20;
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Short, because a new pod waits until its node agent sees it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Group, version and name of a kind of objects.
+pub(crate) type Kind = (&'static str, &'static str, &'static str);
+
+pub(crate) const POD: Kind = ("", "v1", "Pod");
+pub(crate) const SERVICE: Kind = ("", "v1", "Service");
+pub(crate) const NAMESPACE: Kind = ("", "v1", "Namespace");
+
+/// Objects by namespace and name.
+pub(crate) type Objects<T> = BTreeMap<(String, String), T>;
+
+/// The objects of a namespace.
+pub(crate) fn in_namespace<'o, T>(objects: &'o Objects<T>, namespace: &'o str) -> impl Iterator<Item = &'o T> {
+    let from = objects.range((namespace.to_owned(), String::new())..);
+    from.take_while(move |(key, _)| key.0 == namespace).map(|(_, object)| object)
+}
+
+/// A client with the service account of this pod.
+#[derive(Clone)]
+pub(crate) struct Cluster(kube::Client);
+
+impl Cluster {
+    /// Sends no request.
+    pub(crate) fn connect() -> anyhow::Result<Self> {
+        let mut config = kube::Config::incluster().context("this command runs in a pod of the Helm chart")?;
+        (config.connect_timeout, config.read_timeout) = (Some(CONNECT_TIMEOUT), Some(READ_TIMEOUT));
+        Ok(Self(config.try_into()?))
+    }
+
+    /// Namespace of this pod.
+    pub(crate) fn namespace(&self) -> &str {
+        self.0.default_namespace()
+    }
+
+    /// The objects of a kind: of one namespace, or of the cluster.
+    pub(crate) fn api(&self, (group, version, kind): Kind, namespace: Option<&str>) -> kube::Api<DynamicObject> {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
+        match namespace {
+            Some(namespace) => kube::Api::namespaced_with(self.0.clone(), namespace, &resource),
+            None => kube::Api::all_with(self.0.clone(), &resource),
+        }
+    }
+}
+
+/// A copy of objects that follows the API server, and stays as it is while that is away.
+#[derive(Debug)]
+pub(crate) struct Mirror<T> {
+    /// `None` before the first complete list.
+    pub(crate) objects: Option<Objects<T>>,
+    /// The error of the last request.
+    pub(crate) error: Option<String>,
+}
+
+/// Watches objects until the receiver is dropped. Changes of fields that `T` lacks notify nobody.
+pub(crate) fn mirror<T>(api: kube::Api<DynamicObject>, fields: &str, labels: &str) -> watch::Receiver<Mirror<T>>
+where
+    T: DeserializeOwned + PartialEq + Send + Sync + 'static,
+{
+    let (sender, receiver) = watch::channel(Mirror { objects: None, error: None });
+    let config = watcher::Config::default().fields(fields).labels(labels).timeout(WATCH_SECONDS);
+    let follow = async move {
+        let mut events = pin!(watcher::watcher(api, config));
+        let mut listed = Objects::new();
+        loop {
+            // A watch that is established again sends no event. One that fails sends an error within this time.
+            let next = tokio::time::timeout(CONNECT_TIMEOUT + 2 * RETRY_DELAY, events.next());
+            let event = tokio::select! {
+                event = next => event.ok().flatten(),
+                () = sender.closed() => return,
+            };
+            let has_failed = matches!(event, Some(Err(_)));
+            sender.send_if_modified(|mirror| mirror.apply(event, &mut listed));
+            if has_failed {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    };
+    tokio::spawn(follow);
+    receiver
+}
+
+impl<T: DeserializeOwned + PartialEq> Mirror<T> {
+    /// Returns whether anything has changed. `listed` collects a list until it is complete.
+    fn apply(&mut self, event: Option<watcher::Result<Event<DynamicObject>>>, listed: &mut Objects<T>) -> bool {
+        let event = match event {
+            Some(Err(error)) => {
+                let is_new = self.error.replace(error.to_string()).is_none();
+                if is_new {
+                    tracing::warn!(%error, "cannot watch the API server; the last known state stays in use");
+                }
+                return is_new;
+            }
+            Some(Ok(event)) => event,
+            None => return self.error.take().is_some(),
+        };
+        let has_recovered = !matches!(event, Event::Init) && self.error.take().is_some();
+        let has_changed = match (event, &mut self.objects) {
+            (Event::Init, _) => {
+                listed.clear();
+                false
+            }
+            (Event::InitApply(object), _) => {
+                listed.extend(parse(&object).map(|parsed| (key(&object), parsed)));
+                false
+            }
+            (Event::InitDone, objects) => {
+                *objects = Some(std::mem::take(listed));
+                true
+            }
+            (Event::Apply(object), Some(objects)) => parse(&object).is_some_and(|parsed| {
+                objects.get(&key(&object)) != Some(&parsed) && {
+                    objects.insert(key(&object), parsed);
+                    true
+                }
+            }),
+            (Event::Delete(object), Some(objects)) => objects.remove(&key(&object)).is_some(),
+            (Event::Apply(_) | Event::Delete(_), None) => false,
+        };
+        has_recovered || has_changed
+    }
+}
+
+fn key(object: &DynamicObject) -> (String, String) {
+    (object.metadata.namespace.clone().unwrap_or_default(), object.metadata.name.clone().unwrap_or_default())
+}
+
+fn parse<T: DeserializeOwned>(object: &DynamicObject) -> Option<T> {
+    let parsed = serde_json::to_value(object).and_then(serde_json::from_value);
+    parsed.inspect_err(|error| tracing::warn!(name = object.metadata.name, %error, "an object is ignored")).ok()
+}

@@ -1,0 +1,127 @@
+//! The chained CNI plugin (CNI specification 1.1): holds a new pod back until the node agent has captured it. It has no
+//! credentials, and talks only to the agent's socket.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use serde_json::{Value, json};
+
+use crate::cni_install;
+use crate::node_socket::{self, Request, Sandbox};
+use crate::plan::Plan;
+
+/// Maximum wait for the agent. The kubelet then tries again, but only after ten seconds or more.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout of a request; longer than the agent's own wait for an unknown pod.
+const ADD_TIMEOUT: Duration = Duration::from_secs(10);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time without a pod of the agent after which the installation counts as removed,
+const ABSENCE: Duration = Duration::from_secs(20);
+/// and the same after an agent has stopped for a successor.
+const ABSENCE_AFTER_STOP: Duration = Duration::from_mins(5);
+/// File that an agent writes when it stops for a successor.
+pub(crate) const STOPPED: &str = "stopped";
+/// A volume that only pods of the agent have, below their directory of the kubelet.
+const AGENT_VOLUME: &str = "volumes/kubernetes.io~projected/starling-node-token";
+/// Error code "Try again later".
+const TRY_AGAIN: u32 = 11;
+/// Error code "Failed to decode content".
+const MALFORMED: u32 = 6;
+/// Maximum size of the configuration on stdin, in bytes.
+const MAX_CONFIG: u64 = 4 << 20;
+
+/// Directories of a node.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub struct NodeDirs {
+    /// State of the node agent. The results of the runtime's CNI calls are in `results` beside it
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/cni/starling")]
+    pub state_dir: PathBuf,
+    /// CNI configuration
+    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    pub cni_conf_dir: PathBuf,
+    /// CNI plugins; of several directories, the one with the main plugin is used
+    #[arg(long, value_name = "DIR", default_values = ["/opt/cni/bin", "/opt/lib/cni"])]
+    pub cni_bin_dir: Vec<PathBuf>,
+    /// Root directory of the kubelet
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet")]
+    pub kubelet_dir: PathBuf,
+}
+
+/// Handles the call in the environment and on stdin. Returns the output; `Err` for a failure.
+pub fn run(dirs: &NodeDirs) -> Result<Option<Value>, Value> {
+    let variable = |name: &str| env::var(name).unwrap_or_default();
+    let command = variable("CNI_COMMAND");
+    if command.is_empty() {
+        return Err(json!({"code": 4, "msg": "CNI_COMMAND is not set: the container runtime runs this command"}));
+    }
+    let config = serde_json::from_reader::<_, Value>(io::stdin().take(MAX_CONFIG));
+    let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str()).unwrap_or("1.0.0").to_owned();
+    let error = |code: u32, text: String| json!({"cniVersion": version, "code": code, "msg": format!("starling: {text}")});
+    let netns = variable("CNI_NETNS");
+    match &*command {
+        "VERSION" => {
+            let supported = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+            Ok(Some(json!({"cniVersion": version, "supportedVersions": supported})))
+        }
+        "ADD" => {
+            let config = config.map_err(|cause| error(MALFORMED, cause.to_string()))?;
+            let mut result = config["prevResult"].as_object().cloned().unwrap_or_default();
+            result.insert("cniVersion".to_owned(), version.clone().into());
+            let sandbox = Sandbox::new(&netns, &config["prevResult"]);
+            add(dirs, &variable("CNI_ARGS"), sandbox).map_err(|cause| error(TRY_AGAIN, cause))?;
+            Ok(Some(result.into()))
+        }
+        // A pod can always be deleted. An agent that misses this finds the namespace gone.
+        "DEL" => {
+            let request = Request::Delete { netns: Sandbox::new(&netns, &Value::Null).netns };
+            let _ = node_socket::request(&dirs.state_dir, &request, DELETE_TIMEOUT);
+            Ok(None)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// `arguments`: `KEY=VALUE` pairs with semicolons between them.
+fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String> {
+    let arguments: BTreeMap<_, _> = arguments.split(';').filter_map(|pair| pair.split_once('=')).collect();
+    // Other containers of the host may use the same network.
+    let (Some(&uid), Some(&namespace)) = (arguments.get("K8S_POD_UID"), arguments.get("K8S_POD_NAMESPACE")) else {
+        return Ok(());
+    };
+    let request = Request::Add { uid: uid.to_owned(), namespace: namespace.to_owned(), sandbox };
+    let started = Instant::now();
+    let mut agent_seen = started;
+    loop {
+        let cause = match node_socket::request(&dirs.state_dir, &request, ADD_TIMEOUT) {
+            Ok(response) => return response,
+            Err(cause) => cause,
+        };
+        if !Plan::load(&dirs.state_dir).must_wait(uid, namespace) {
+            return Ok(());
+        }
+        if is_agent_expected(dirs) {
+            agent_seen = Instant::now();
+        } else if agent_seen.elapsed() > ABSENCE {
+            // This node was off when the chart was uninstalled.
+            cni_install::uninstall(dirs);
+            let _ = fs::remove_dir_all(&dirs.state_dir);
+            return Ok(());
+        }
+        if started.elapsed() > AGENT_TIMEOUT {
+            return Err(format!("the node agent does not respond ({cause}); see its pod of the DaemonSet starling-node"));
+        }
+        thread::sleep(RETRY_DELAY);
+    }
+}
+
+/// Whether this node has a pod of the agent, or is about to get one. True if that is unknown.
+fn is_agent_expected(dirs: &NodeDirs) -> bool {
+    let age = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok()?.elapsed().ok();
+    let Ok(pods) = fs::read_dir(dirs.kubelet_dir.join("pods")) else { return true };
+    age(&dirs.state_dir.join(STOPPED)).is_some_and(|age| age < ABSENCE_AFTER_STOP)
+        || pods.flatten().any(|pod| pod.path().join(AGENT_VOLUME).exists())
+}

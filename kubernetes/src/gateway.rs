@@ -1,0 +1,248 @@
+//! The gateway through which pods outside the mesh call imported services. It is a pod of the mesh that forwards TCP
+//! connections, and keeps an `EndpointSlice` for each importing Service. Node agents need no right to write that way.
+//!
+//! All replicas compute the same ports and slices, so none has to lead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
+
+use kube::api::{DeleteParams, Patch, PatchParams};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use starling_host::capture::agent_name;
+use starling_proto::{NodeId, ServiceName};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use crate::api::{self, Cluster, Kind, Objects};
+use crate::objects::{IMPORT, Service};
+
+const ENDPOINT_SLICE: Kind = ("discovery.k8s.io", "v1", "EndpointSlice");
+const CLUSTER_ROLE: Kind = ("rbac.authorization.k8s.io", "v1", "ClusterRole");
+/// Name of the gateway's Service and of its `ClusterRole`.
+const NAME: &str = "starling-gateway";
+const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
+const MANAGER: &str = "gateway.starling.mesh";
+/// Ports of imports: below those that Linux gives to outgoing connections.
+const PORTS: Range<u16> = 10_000..30_000;
+/// Accepts connections once the gateway is ready.
+const READY_PORT: u16 = 4191;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for open connections after SIGTERM.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Slice {
+    address_type: String,
+    endpoints: Option<Vec<Endpoint>>,
+    ports: Option<Vec<SlicePort>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Endpoint {
+    addresses: Vec<String>,
+    conditions: BTreeMap<String, bool>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct SlicePort {
+    name: String,
+    port: u16,
+}
+
+/// A port of an importing Service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Import {
+    /// Namespace and name of the Service.
+    service: (String, String),
+    port_name: String,
+    /// Host name and port in the mesh.
+    target: (String, u16),
+}
+
+/// Serves until `terminated`, and then until its connections have ended. `suffix`: domain of the mesh.
+pub async fn run(suffix: &str, terminated: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let cluster = Cluster::connect()?;
+    let mut services = api::mirror::<Service>(cluster.api(api::SERVICE, None), "", "");
+    let own = cluster.api(ENDPOINT_SLICE, Some(cluster.namespace()));
+    let mut replicas = api::mirror::<Slice>(own, "", &format!("{SERVICE_LABEL}={NAME}"));
+    let mut written = api::mirror::<Slice>(cluster.api(ENDPOINT_SLICE, None), "", &format!("{MANAGER_LABEL}={MANAGER}"));
+    let (connections, mut listeners, mut ready) = (TaskTracker::new(), BTreeMap::new(), None);
+    let mut terminated = pin!(terminated);
+    loop {
+        let mut is_done = true;
+        let imports = services.borrow().objects.as_ref().map(|services| imports(services, suffix));
+        if let Some(imports) = imports {
+            listeners.retain(|port, (target, _)| imports.get(port).is_some_and(|import| import.target == *target));
+            for (port, import) in imports.iter().filter(|(port, _)| !listeners.contains_key(*port)).collect::<Vec<_>>() {
+                match listen(*port).await {
+                    Ok(listener) => {
+                        let task = tokio::spawn(accept(listener, Some(import.target.clone()), connections.clone()));
+                        listeners.insert(*port, (import.target.clone(), AbortOnDropHandle::new(task)));
+                    }
+                    // The previous listener of the port closes in a moment.
+                    Err(_) => is_done = false,
+                }
+            }
+            if ready.is_none() && tokio::net::lookup_host((agent_name(suffix), 0)).await.is_ok() {
+                ready = Some(tokio::spawn(accept(listen(READY_PORT).await?, None, connections.clone())));
+                tracing::info!("ready");
+            }
+            let slices = (replicas.borrow().objects.clone(), written.borrow().objects.clone());
+            if let (Some(replicas), Some(written)) = slices
+                && let Err(error) = write_slices(&cluster, &wanted_slices(&imports, &replicas), &written).await
+            {
+                tracing::warn!(%error, "cannot write an EndpointSlice");
+                is_done = false;
+            }
+        }
+        tokio::select! {
+            () = &mut terminated => break,
+            Ok(()) = services.changed() => {}
+            Ok(()) = replicas.changed() => {}
+            Ok(()) = written.changed() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_done || ready.is_none() => {}
+        }
+    }
+    connections.close();
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
+    Ok(())
+}
+
+/// The imports by the gateway's port. A port follows from the name of its Service, so it rarely changes when others do.
+fn imports(services: &Objects<Service>, suffix: &str) -> BTreeMap<u16, Import> {
+    let mut imports = BTreeMap::new();
+    for (key, service) in services {
+        let Some(text) = service.metadata.annotation(IMPORT) else { continue };
+        let name = text.strip_suffix(&format!(".{suffix}")).unwrap_or(text).parse::<ServiceName>();
+        let Some(name) = name.ok().filter(|_| service.spec.selector.is_empty()) else {
+            tracing::warn!(namespace = key.0, service = key.1, "{IMPORT} needs a service name, and no selector");
+            continue;
+        };
+        for port in service.spec.ports.iter().filter(|port| port.protocol == "TCP") {
+            let hash = NodeId::from_public_key(format!("{}/{}/{}", key.0, key.1, port.name).as_bytes());
+            let start = usize::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) % PORTS.len();
+            let free = PORTS.cycle().skip(start).take(PORTS.len()).find(|port| !imports.contains_key(port));
+            let target = (format!("{}.{}.{suffix}.", name.name(), name.namespace()), port.port);
+            imports.extend(free.map(|free| (free, Import { service: key.clone(), port_name: port.name.clone(), target })));
+        }
+    }
+    imports
+}
+
+/// The slice of each importing Service, by the name of that Service.
+fn wanted_slices(imports: &BTreeMap<u16, Import>, replicas: &Objects<Slice>) -> Objects<Slice> {
+    let mut slices = Objects::new();
+    let Some(address_type) = replicas.values().map(|slice| &slice.address_type).min() else { return slices };
+    let of_family = replicas.values().filter(|slice| slice.address_type == *address_type);
+    let endpoints: Vec<_> = of_family.flat_map(|slice| slice.endpoints.iter().flatten()).cloned().collect();
+    let endpoints = Some(endpoints).filter(|endpoints| !endpoints.is_empty());
+    for (port, import) in imports {
+        let new = || Slice { address_type: address_type.clone(), endpoints: endpoints.clone(), ports: None };
+        let ports = slices.entry(import.service.clone()).or_insert_with(new).ports.get_or_insert_default();
+        ports.push(SlicePort { name: import.port_name.clone(), port: *port });
+    }
+    slices
+}
+
+/// The gateway's `ClusterRole` owns the slices, so that they are removed with the chart. One that fails does not hold up
+/// the others.
+async fn write_slices(cluster: &Cluster, wanted: &Objects<Slice>, written: &Objects<Slice>) -> kube::Result<()> {
+    let (mut names, mut result) = (BTreeSet::new(), Ok(()));
+    for ((namespace, service), slice) in wanted {
+        let key = (namespace.clone(), format!("{service}-starling"));
+        if written.get(&key) != Some(slice) {
+            let (group, version, kind) = CLUSTER_ROLE;
+            let uid = cluster.api(CLUSTER_ROLE, None).get(NAME).await?.metadata.uid;
+            let mut object: Value = json!(slice);
+            (object["apiVersion"], object["kind"]) = ("discovery.k8s.io/v1".into(), ENDPOINT_SLICE.2.into());
+            object["metadata"] = json!({
+                "name": key.1,
+                "labels": {SERVICE_LABEL: service, MANAGER_LABEL: MANAGER},
+                "ownerReferences": [{"apiVersion": format!("{group}/{version}"), "kind": kind, "name": NAME, "uid": uid}],
+            });
+            let (api, apply) = (cluster.api(ENDPOINT_SLICE, Some(namespace)), PatchParams::apply(NAME).force());
+            result = result.and(api.patch(&key.1, &apply, &Patch::Apply(object)).await.map(drop));
+        }
+        names.insert(key);
+    }
+    for (namespace, name) in written.keys().filter(|key| !names.contains(key)) {
+        match cluster.api(ENDPOINT_SLICE, Some(namespace)).delete(name, &DeleteParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            deleted => result = result.and(deleted.map(drop)),
+        }
+    }
+    result
+}
+
+/// Listens on all addresses of the pod.
+pub(crate) async fn listen(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
+        listener => listener,
+    }
+}
+
+/// Forwards each connection to `target`; without one, closes it.
+async fn accept(listener: TcpListener, target: Option<(String, u16)>, connections: TaskTracker) {
+    loop {
+        match (listener.accept().await, target.clone()) {
+            (Ok((client, _)), Some(target)) => drop(connections.spawn(forward(client, target))),
+            (Ok(_), None) => {}
+            (Err(_), _) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// An error on one side resets both, so that neither takes the data for complete.
+async fn forward(mut client: TcpStream, target: (String, u16)) {
+    let reset = |stream: &TcpStream| rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+    let mut server = match TcpStream::connect((&*target.0, target.1)).await {
+        Ok(server) => server,
+        Err(error) => {
+            tracing::debug!(service = target.0, %error, "cannot reach an imported service");
+            let _ = reset(&client);
+            return;
+        }
+    };
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
+    if let Ok(peer) = client.peer_addr() {
+        starling_host::dial::keep_alive(&client, peer.ip());
+    }
+    if tokio::io::copy_bidirectional(&mut client, &mut server).await.is_err() {
+        let _ = (reset(&client), reset(&server));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn services(names: &[&str], selector: &Value) -> Objects<Service> {
+        let ports = json!([{"name": "http", "port": 80, "protocol": "TCP"}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
+        let service = json!({"metadata": {"annotations": {IMPORT: "web.mesh"}}, "spec": {"ports": ports, "selector": selector}});
+        names.iter().map(|name| (("old".to_owned(), (*name).to_owned()), Service::deserialize(&service).unwrap())).collect()
+    }
+
+    #[test]
+    fn port_of_an_import_stays_when_another_one_is_added() {
+        let before = imports(&services(&["b"], &Value::Null), "mesh");
+        let after = imports(&services(&["a", "b", "c"], &Value::Null), "mesh");
+        let (port, import) = before.first_key_value().unwrap();
+        assert_eq!((before.len(), after.len(), &after[port]), (1, 3, import));
+        assert_eq!(import.target, ("web.default.mesh.".to_owned(), 80));
+    }
+
+    #[test]
+    fn service_with_a_selector_is_not_imported() {
+        assert_eq!(imports(&services(&["a"], &json!({"app": "a"})), "mesh"), BTreeMap::new());
+    }
+}

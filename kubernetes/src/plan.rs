@@ -1,0 +1,213 @@
+//! The wanted state of a node: which of its pods are captured, and which services they offer. The node agent stores it,
+//! so that it can start without the API server, and so that the CNI plugin knows which pods must wait for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Objects, in_namespace};
+use crate::objects::{INJECT, Namespace, Offer, Pod, SIDECAR, Service};
+
+const FILE: &str = "pods.json";
+
+/// The wanted state. Versions of the agent and of the plugin may differ, so fields are only ever added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Plan {
+    /// The pods of the node that have not finished, and exported Services without pods, by UID.
+    pub(crate) workloads: BTreeMap<String, Workload>,
+    /// Namespaces whose new pods wait for the agent.
+    pub(crate) waiting_namespaces: BTreeSet<String>,
+    /// Zone of the node.
+    pub(crate) zone: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(crate) struct Workload {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    /// Service account of a pod that is captured.
+    pub(crate) account: Option<String>,
+    /// Number of its instances. Numbers are reused, because the catalog remembers each withdrawn one.
+    pub(crate) number: u32,
+    pub(crate) ip: Option<IpAddr>,
+    /// It has a network namespace of its own.
+    pub(crate) has_sandbox: bool,
+    pub(crate) is_ready: bool,
+    pub(crate) is_terminating: bool,
+    pub(crate) version: Option<String>,
+    pub(crate) offers: Vec<Offer>,
+    pub(crate) open_ports: Vec<u16>,
+    /// Why it is not in the mesh as its labels and annotations ask.
+    pub(crate) problem: Option<String>,
+    /// Its label asks for a sidecar, and it has none.
+    pub(crate) lacks_sidecar: bool,
+}
+
+/// The objects that a plan is made from.
+#[derive(Clone, Copy)]
+pub(crate) struct Sources<'s> {
+    pub(crate) pods: &'s Objects<Pod>,
+    pub(crate) services: &'s Objects<Service>,
+    pub(crate) namespaces: &'s Objects<Namespace>,
+    /// Namespace of the agent.
+    pub(crate) own_namespace: &'s str,
+}
+
+impl Plan {
+    /// The stored plan; empty if there is none.
+    pub(crate) fn load(dir: &Path) -> Self {
+        fs::read(dir.join(FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
+        crate::replace_file(&dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
+    }
+
+    /// Whether a pod must not start before the agent has captured it.
+    pub(crate) fn must_wait(&self, uid: &str, namespace: &str) -> bool {
+        self.waiting_namespaces.contains(namespace) && self.workloads.get(uid).is_none_or(|pod| pod.account.is_some())
+    }
+
+    /// The plan that follows this one. Workloads keep their numbers.
+    pub(crate) fn updated(&self, sources: Sources<'_>) -> Self {
+        let running = sources.pods.values().filter(|pod| !pod.has_finished());
+        let pods = running.map(|pod| (pod.metadata.uid.clone(), Workload::of_pod(pod, sources)));
+        let external = sources.services.values().filter(|one| one.is_exported() && one.spec.selector.is_empty());
+        let external = external.map(|service| (service.metadata.uid.clone(), Workload::of_service(service)));
+        let mut workloads: BTreeMap<_, _> = pods.chain(external).collect();
+        // A number rests for one plan, so that no caller mistakes a new pod for the previous one.
+        let taken: BTreeSet<u32> = self.workloads.values().map(|workload| workload.number).collect();
+        let mut free = (1..=u32::MAX).filter(|number| !taken.contains(number));
+        for (uid, workload) in &mut workloads {
+            workload.number = self.workloads.get(uid).map(|known| known.number).or_else(|| free.next()).unwrap_or(0);
+        }
+        let labelled = sources.namespaces.values().filter(|one| one.metadata.label(INJECT) == Some("enabled"));
+        let captured = workloads.values().filter(|pod| pod.account.is_some()).map(|pod| &pod.namespace);
+        // After a power failure, the agent may need the pods of these two namespaces to start.
+        let may_wait = |name: &&String| *name != "kube-system" && *name != sources.own_namespace;
+        let waiting = labelled.map(|one| &one.metadata.name).chain(captured).filter(may_wait).cloned().collect();
+        Self { workloads, waiting_namespaces: waiting, zone: self.zone.clone() }
+    }
+}
+
+impl Workload {
+    fn of_pod(pod: &Pod, sources: Sources<'_>) -> Self {
+        let metadata = &pod.metadata;
+        let namespace = sources.namespaces.get(&(String::new(), metadata.namespace.clone()));
+        let mode = metadata.label(INJECT).or_else(|| namespace?.metadata.label(INJECT));
+        let (has_sidecar, has_sandbox) = (metadata.label(SIDECAR).is_some(), !pod.spec.host_network);
+        let (is_member, services) =
+            (mode == Some("enabled") && !has_sidecar, in_namespace(sources.services, &metadata.namespace));
+        let offers = match (is_member, has_sidecar) {
+            (true, _) => pod.offers(services),
+            (false, true) => Ok(Vec::new()),
+            (false, false) => Ok(services.filter(|one| one.is_exported()).flat_map(|one| one.offers_of(pod)).collect()),
+        };
+        let mut workload = Self {
+            namespace: metadata.namespace.clone(),
+            name: metadata.name.clone(),
+            account: (is_member && has_sandbox).then(|| pod.account().to_owned()),
+            has_sandbox,
+            lacks_sidecar: mode == Some("sidecar") && !has_sidecar && has_sandbox,
+            ..Self::default()
+        };
+        match offers {
+            // The status of other pods would only cause writes.
+            Ok(offers) if offers.is_empty() && !is_member => return workload,
+            Ok(offers) => workload.offers = offers,
+            Err(problem) => workload.problem = Some(problem),
+        }
+        Self {
+            ip: pod.status.ip.parse().ok(),
+            is_ready: pod.is_ready(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
+            version: pod.version().map(str::to_owned),
+            open_ports: pod.open_ports(),
+            ..workload
+        }
+    }
+
+    /// Each node reaches a Service without a selector at its cluster IP.
+    fn of_service(service: &Service) -> Self {
+        let ip = service.spec.cluster_ip.parse().ok();
+        Self {
+            namespace: service.metadata.namespace.clone(),
+            name: service.metadata.name.clone(),
+            ip,
+            is_ready: true,
+            offers: service.offers(None),
+            problem: ip.is_none().then(|| "an exported Service needs a selector or a cluster IP".to_owned()),
+            ..Self::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn objects<T: DeserializeOwned>(all: &[Value]) -> Objects<T> {
+        let text = |object: &Value, key: &str| object["metadata"][key].as_str().unwrap_or_default().to_owned();
+        let entry = |one: &Value| ((text(one, "namespace"), text(one, "name")), T::deserialize(one.clone()).unwrap());
+        all.iter().map(entry).collect()
+    }
+
+    fn pod(namespace: &str, name: &str, labels: &Value) -> Value {
+        json!({"metadata": {"namespace": namespace, "name": name, "uid": name, "labels": labels}})
+    }
+
+    fn updated(plan: &Plan, pods: &[Value]) -> Plan {
+        let namespace = |name: &str| json!({"metadata": {"name": name, "labels": {INJECT: "enabled"}}});
+        let exported = json!({
+            "metadata": {"namespace": "old", "name": "db", "annotations": {"starling.mesh/export": "enabled"}},
+            "spec": {"selector": {"app": "db"}, "ports": [{"port": 5432}]},
+        });
+        let namespaces = &objects(&[namespace("shop"), namespace("kube-system")]);
+        plan.updated(Sources { pods: &objects(pods), services: &objects(&[exported]), namespaces, own_namespace: "own" })
+    }
+
+    #[test]
+    fn label_of_a_pod_overrides_that_of_its_namespace() {
+        let pods = [
+            pod("shop", "by-namespace", &Value::Null),
+            pod("shop", "opted-out", &json!({INJECT: "disabled"})),
+            pod("shop", "has-sidecar", &json!({SIDECAR: "injected"})),
+            pod("bank", "by-label", &json!({INJECT: "enabled"})),
+            pod("old", "exported", &json!({"app": "db"})),
+        ];
+        let plan = updated(&Plan::default(), &pods);
+        let captured = plan.workloads.iter().filter(|(_, pod)| pod.account.is_some()).map(|(uid, _)| uid);
+        assert_eq!(captured.collect::<Vec<_>>(), ["by-label", "by-namespace"]);
+        assert_eq!(plan.workloads["exported"].offers[0].name, "db");
+    }
+
+    #[test]
+    fn only_pods_of_the_mesh_wait_for_the_agent() {
+        let pods = [pod("shop", "out", &json!({INJECT: "disabled"})), pod("own", "gateway", &json!({INJECT: "enabled"}))];
+        let plan = updated(&Plan::default(), &pods);
+        assert!(plan.must_wait("new", "shop"));
+        for (uid, namespace) in [("out", "shop"), ("new", "old"), ("dns", "kube-system"), ("gateway", "own")] {
+            assert!(!plan.must_wait(uid, namespace), "{namespace}/{uid}");
+        }
+    }
+
+    #[test]
+    fn finished_pod_is_released_and_others_keep_their_numbers() {
+        let [mut a, b, c, d] = ["a", "b", "c", "d"].map(|name| pod("shop", name, &Value::Null));
+        let numbers = |plan: &Plan| plan.workloads.values().map(|pod| pod.number).collect::<Vec<_>>();
+        let first = updated(&Plan::default(), &[a.clone(), b.clone()]);
+        a["status"] = json!({"phase": "Succeeded", "podIP": "10.244.1.2"});
+        let second = updated(&first, &[a, b.clone(), c.clone()]);
+        assert_eq!(numbers(&second), [2, 3]);
+        assert_eq!(numbers(&updated(&second, &[b, c, d])), [2, 3, 1]);
+    }
+}

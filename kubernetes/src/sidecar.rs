@@ -1,0 +1,307 @@
+//! Adds an agent to a pod, as a native sidecar that passes the Pod Security level `restricted`.
+//!
+//! Without privileges there are no redirects. The other containers get a `resolv.conf` that names the agent, which
+//! listens on the virtual IP of each service that they look up.
+
+use std::fmt::Write;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use starling_proto::{Protocol, Seed};
+
+use crate::objects::{INJECT, Offer, Pod, SERVICE, SIDECAR, Service};
+
+const CONTAINER: &str = "starling";
+/// Annotation of a pod: `nftables` adds an init container with `NET_ADMIN` that redirects virtual IPs.
+const CAPTURE: &str = "starling.mesh/capture";
+/// User of the image.
+const USER: u32 = 65532;
+const ADMIN_PORT: u16 = 4191;
+/// A sysctl that Kubernetes counts as safe. The agent needs port 53, and those of services.
+const UNPRIVILEGED_PORTS: &str = "net.ipv4.ip_unprivileged_port_start";
+
+/// Settings of the sidecars.
+#[derive(Debug, Clone)]
+pub struct Sidecar {
+    /// Container image.
+    pub image: String,
+    /// Nodes to join through.
+    pub seeds: Vec<Seed>,
+    /// Fingerprint of the mesh.
+    pub fingerprint: String,
+    /// Domain of the mesh.
+    pub suffix: String,
+    /// TOML that is added to the configuration.
+    pub config: String,
+}
+
+/// Result of [`Sidecar::inject_all`].
+#[derive(Debug, Default)]
+pub struct Injected {
+    /// Number of pods and pod templates that have a sidecar now.
+    pub pods: usize,
+    /// Each begins with the kind and the name of its object.
+    pub warnings: Vec<String>,
+}
+
+impl Sidecar {
+    /// Adds the sidecar to all pods and pod templates in manifests. The Services among them give the ports.
+    pub fn inject_all(&self, manifests: &mut [Value]) -> Result<Injected, String> {
+        let mut objects = Vec::new();
+        for manifest in manifests {
+            match manifest["items"].is_array() {
+                true => objects.extend(manifest["items"].as_array_mut().into_iter().flatten()),
+                false => objects.push(manifest),
+            }
+        }
+        let services = objects.iter().filter(|object| object["kind"] == "Service" && object["apiVersion"] == "v1");
+        let services = services.map(|object| Service::deserialize(&**object).map_err(|error| describe(object, &error)));
+        let services: Vec<Service> = services.collect::<Result<_, _>>()?;
+        let mut injected = Injected::default();
+        for object in objects {
+            let (header, is_pod) = (json!({"kind": object["kind"], "metadata": object["metadata"]}), object["kind"] == "Pod");
+            let paths = ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().skip(usize::from(!is_pod));
+            let path = paths.into_iter().find(|path| object.pointer(&format!("{path}/spec/containers")).is_some());
+            let Some(pod) = path.and_then(|path| object.pointer_mut(path)) else { continue };
+            let namespace = header["metadata"]["namespace"].as_str().unwrap_or_default();
+            let neighbours = services.iter().filter(|service| service.metadata.namespace == namespace);
+            let warnings = self.inject(pod, namespace, neighbours).map_err(|error| describe(&header, &error))?;
+            injected.pods += usize::from(pod["metadata"]["labels"][SIDECAR].is_string());
+            injected.warnings.extend(warnings.iter().map(|warning| describe(&header, warning)));
+        }
+        Ok(injected)
+    }
+
+    /// Adds the sidecar to one pod or template, in place of an earlier one. Returns warnings.
+    pub(crate) fn inject<'s>(
+        &self,
+        manifest: &mut Value,
+        namespace: &str,
+        services: impl Iterator<Item = &'s Service>,
+    ) -> Result<Vec<String>, String> {
+        let mut pod = Pod::deserialize(&*manifest).map_err(|error| error.to_string())?;
+        namespace.clone_into(&mut pod.metadata.namespace);
+        if pod.metadata.label(INJECT) == Some("disabled") {
+            return Ok(Vec::new());
+        }
+        if pod.spec.host_network {
+            return Ok(vec!["no sidecar: the pod has the network of its node".to_owned()]);
+        }
+        let is_own = |one: &Value| one["name"] == CONTAINER || one["name"] == "starling-capture";
+        let is_taken = |key: &str| manifest["spec"][key].as_array().is_some_and(|all| all.iter().any(is_own));
+        if is_taken("containers") || (is_taken("initContainers") && pod.metadata.label(SIDECAR).is_none()) {
+            return Err(format!("the pod has another container called {CONTAINER}"));
+        }
+        let (offers, warnings) = offers(&pod, services)?;
+        let mut added = vec![self.container(&pod, &offers)];
+        match pod.metadata.annotation(CAPTURE) {
+            None => {}
+            Some("nftables") => added.push(self.capture_container()),
+            Some(other) => return Err(format!("{CAPTURE}: '{other}' is not valid; write \"nftables\"")),
+        }
+        *field(field(field(manifest, "metadata")?, "labels")?, SIDECAR)? = "injected".into();
+        let spec = field(manifest, "spec")?;
+        list(spec, "initContainers")?.retain(|one| !is_own(one));
+        let resolver = json!({"name": "starling-run", "mountPath": "/etc/resolv.conf", "subPath": "resolv.conf", "readOnly": true});
+        for key in ["initContainers", "containers"] {
+            for container in list(spec, key)? {
+                add_missing(list(container, "volumeMounts")?, "mountPath", resolver.clone());
+            }
+        }
+        // First, so that the other init containers reach the mesh.
+        list(spec, "initContainers")?.splice(..0, added);
+        let sysctls = list(field(spec, "securityContext")?, "sysctls")?;
+        add_missing(sysctls, "name", json!({"name": UNPRIVILEGED_PORTS, "value": "0"}));
+        let (volumes, own) = (list(spec, "volumes")?, self.volumes());
+        volumes.retain(|volume| own.iter().all(|one| one["name"] != volume["name"]));
+        volumes.extend(own);
+        Ok(warnings)
+    }
+
+    fn container(&self, pod: &Pod, offers: &[Offer]) -> Value {
+        let seeds = self.seeds.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let admin = format!("0.0.0.0:{ADMIN_PORT}");
+        let variables = [
+            ("MESH_SEEDS", &*seeds),
+            ("IDENTITY_FINGERPRINT", &self.fingerprint),
+            ("IDENTITY_TOKEN_FILE", "/var/run/secrets/starling/token"),
+            ("ADMIN_LISTEN", &admin),
+            ("DNS_LISTEN", "127.0.0.1:53"),
+            ("DNS_RESOLV_CONF", "/run/starling/resolv.conf"),
+            ("DNS_SUFFIX", &self.suffix),
+            ("NODE_SHARDS", "1"),
+        ];
+        let mut env = vec![json!({"name": "POD_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})];
+        env.extend(variables.map(|(key, value)| json!({"name": format!("STARLING_{key}"), "value": value})));
+        let config = offers.iter().fold(self.config.clone(), |config, offer| config + &service_config(pod, offer));
+        json!({
+            "name": CONTAINER,
+            "image": self.image,
+            "restartPolicy": "Always",
+            "args": ["agent", "--config-text", config],
+            "env": env,
+            "startupProbe": {"httpGet": {"path": "/ready", "port": ADMIN_PORT}, "periodSeconds": 1, "failureThreshold": 120},
+            "livenessProbe": {"httpGet": {"path": "/live", "port": ADMIN_PORT}, "failureThreshold": 6},
+            // A sidecar gets SIGTERM only after the other containers have ended. Callers must leave before that.
+            "lifecycle": {"preStop": {"exec": {"command": ["starling", "drain"]}}},
+            "resources": resources(),
+            "securityContext": {
+                "runAsNonRoot": true,
+                "runAsUser": USER,
+                "runAsGroup": USER,
+                "allowPrivilegeEscalation": false,
+                "readOnlyRootFilesystem": true,
+                "capabilities": {"drop": ["ALL"]},
+                "seccompProfile": {"type": "RuntimeDefault"},
+            },
+            "volumeMounts": [
+                {"name": "starling-token", "mountPath": "/var/run/secrets/starling", "readOnly": true},
+                {"name": "starling-identity", "mountPath": "/etc/starling/identity"},
+                {"name": "starling-run", "mountPath": "/run/starling"},
+                {"name": "starling-data", "mountPath": "/var/lib/starling"},
+            ],
+        })
+    }
+
+    fn capture_container(&self) -> Value {
+        json!({
+            "name": "starling-capture",
+            "image": self.image,
+            "args": ["capture", "install", "--no-resolver", "--agent-user", USER.to_string(), "--config-text", self.config],
+            "env": [{"name": "STARLING_DNS_SUFFIX", "value": self.suffix}],
+            "resources": resources(),
+            "securityContext": {"runAsNonRoot": false, "runAsUser": 0, "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]}},
+        })
+    }
+
+    fn volumes(&self) -> [Value; 4] {
+        let token = json!({"audience": format!("starling:{}", self.fingerprint), "path": "token"});
+        [
+            json!({"name": "starling-token", "projected": {"sources": [{"serviceAccountToken": token}]}}),
+            json!({"name": "starling-identity", "emptyDir": {"medium": "Memory"}}),
+            json!({"name": "starling-run", "emptyDir": {"medium": "Memory"}}),
+            json!({"name": "starling-data", "emptyDir": {}}),
+        ]
+    }
+}
+
+/// A quota may demand limits.
+fn resources() -> Value {
+    json!({"requests": {"cpu": "10m", "memory": "48Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}})
+}
+
+/// The services of a pod, and warnings. By default, enrollers grant only the name of the service account, and an agent
+/// does not start with a service that its certificate lacks.
+fn offers<'s>(pod: &Pod, services: impl Iterator<Item = &'s Service>) -> Result<(Vec<Offer>, Vec<String>), String> {
+    let (mut offers, account) = (pod.offers(services)?, pod.account());
+    if offers.is_empty() && account != "default" {
+        offers.extend(pod.annotated_offer());
+    }
+    let is_annotated = pod.metadata.annotation(SERVICE).is_some();
+    let warning = |Offer { name, .. }: &Offer| match is_annotated {
+        true => format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]"),
+        false => format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}"),
+    };
+    let warnings = offers.iter().filter(|offer| offer.name != account).map(warning).collect();
+    offers.retain(|offer| is_annotated || offer.name == account);
+    Ok((offers, warnings))
+}
+
+/// `[[service]]` for a port. The kubelet replaces `$(NAME)` with a variable, and `$$` with `$`.
+fn service_config(pod: &Pod, offer: &Offer) -> String {
+    let quoted = |text: &str| json!(text.replace('$', "$$"));
+    let Offer { name, port, target, protocol, .. } = offer;
+    let mut text = format!(
+        "\n[[service]]\nname = \"{name}.$(POD_NAMESPACE)\"\naddress = \"127.0.0.1:{target}\"\nport = {port}\nprotocol = \"{protocol}\"\n"
+    );
+    let _ = match pod.probe_path(*target) {
+        _ if *protocol == Protocol::Udp => Ok(()),
+        Some(path) => writeln!(text, "health = {{ http = {} }}", quoted(path)),
+        None => writeln!(text, "health = {{ tcp = true }}"),
+    };
+    if let Some(version) = pod.version().filter(|version| !version.is_empty()) {
+        let _ = writeln!(text, "labels = {{ version = {} }}", quoted(version));
+    }
+    text
+}
+
+fn describe(object: &Value, what: &impl std::fmt::Display) -> String {
+    let text = |value: &Value| value.as_str().unwrap_or("?").to_owned();
+    format!("{} {}: {what}", text(&object["kind"]), text(&object["metadata"]["name"]))
+}
+
+/// A field of an object, which is created if it is missing.
+fn field<'v>(object: &'v mut Value, key: &str) -> Result<&'v mut Value, String> {
+    if object.is_object() || object.is_null() { Ok(&mut object[key]) } else { Err(format!("'{key}' is not in an object")) }
+}
+
+fn list<'v>(object: &'v mut Value, key: &str) -> Result<&'v mut Vec<Value>, String> {
+    let value = field(object, key)?;
+    if value.is_null() {
+        *value = json!([]);
+    }
+    value.as_array_mut().ok_or_else(|| format!("'{key}' is not a list"))
+}
+
+fn add_missing(list: &mut Vec<Value>, key: &str, entry: Value) {
+    if list.iter().all(|other| other[key] != entry[key]) {
+        list.push(entry);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sidecar() -> Sidecar {
+        let seeds = vec!["10.0.0.1:7947".parse().unwrap()];
+        let (image, suffix) = ("starling:1".to_owned(), "mesh".to_owned());
+        Sidecar { image, seeds, fingerprint: "ab".repeat(32), suffix, config: String::new() }
+    }
+
+    fn manifests(account: &str) -> Vec<Value> {
+        let container = json!({"name": "app", "readinessProbe": {"httpGet": {"path": "/up?\"$(A)", "port": 8080}}});
+        let spec = json!({"serviceAccountName": account, "containers": [container], "initContainers": [{"name": "init"}]});
+        let template = json!({"metadata": {"labels": {"app": "orders"}}, "spec": spec});
+        let service = json!({"selector": {"app": "orders"}, "ports": [{"name": "http", "port": 80, "targetPort": 8080}]});
+        vec![
+            json!({"kind": "Deployment", "metadata": {"name": "orders"}, "spec": {"template": template}}),
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "orders"}, "spec": service}),
+        ]
+    }
+
+    #[test]
+    fn sidecar_starts_first_and_offers_the_service_of_the_file() {
+        let mut manifests = manifests("orders");
+        assert_eq!(sidecar().inject_all(&mut manifests).unwrap().warnings, [""; 0]);
+        let containers = &manifests[0]["spec"]["template"]["spec"]["initContainers"];
+        let config = containers[0]["args"][2].as_str().unwrap();
+        assert!(config.contains("address = \"127.0.0.1:8080\"\nport = 80\nprotocol = \"http\"\n"), "{config}");
+        assert!(config.contains(r#"health = { http = "/up?\"$$(A)" }"#), "{config}");
+        assert_eq!(containers[1]["volumeMounts"][0]["mountPath"], "/etc/resolv.conf");
+    }
+
+    #[test]
+    fn second_injection_changes_nothing() {
+        let mut once = manifests("orders");
+        sidecar().inject_all(&mut once).unwrap();
+        let mut twice = once.clone();
+        assert_eq!(sidecar().inject_all(&mut twice).unwrap().pods, 1);
+        assert_eq!(once, twice);
+    }
+
+    #[test]
+    fn service_that_the_certificate_would_lack_is_left_out_with_a_warning() {
+        let mut manifests = manifests("default");
+        let warnings = sidecar().inject_all(&mut manifests).unwrap().warnings;
+        assert!(warnings[0].starts_with("Deployment orders: orders is not offered"), "{warnings:?}");
+        assert!(!manifests[0].to_string().contains("[[service]]"));
+    }
+
+    #[test]
+    fn malformed_pod_is_an_error() {
+        for spec in [json!({"containers": 1}), json!({"containers": [{}], "securityContext": 1}), json!({"containers": [{}], "volumes": {}})] {
+            assert!(sidecar().inject_all(&mut [json!({"kind": "Pod", "spec": spec})]).is_err(), "{spec}");
+        }
+    }
+}

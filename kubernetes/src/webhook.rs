@@ -1,0 +1,189 @@
+//! The admission webhook that adds sidecars to new pods.
+//!
+//! Each replica makes a certificate of its own, and adds it to the `caBundle` of the webhook's configuration. So no key
+//! leaves a pod, and the chart renders the same each time.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::routing::post;
+use axum::{Json, Router};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use kube::api::{DynamicObject, PostParams};
+use serde_json::{Value, json};
+use starling_transport::edge::{EdgeProtocol, EdgeServer};
+use starling_transport::{ca, certificate_end};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+
+use crate::api::{self, Cluster, Kind, Mirror, Objects, in_namespace};
+use crate::objects::{SIDECAR, Service};
+use crate::sidecar::Sidecar;
+
+const CONFIGURATION: Kind = ("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration");
+/// Name of the configuration and of the Service.
+const NAME: &str = "starling-webhook";
+const LIFETIME: Duration = Duration::from_hours(90 * 24);
+const RENEW_AFTER: Duration = Duration::from_hours(30 * 24);
+/// Maximum number of certificates in the bundle. A replica whose certificate is dropped adds it again.
+const MAX_CERTIFICATES: usize = 16;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time for the API servers to read a new bundle.
+const PROPAGATION_TIME: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a request, in bytes. The API server accepts objects of 3 MiB.
+const MAX_REQUEST: usize = 4 << 20;
+const MAX_CONNECTIONS: usize = 256;
+
+type Injector = (Sidecar, watch::Receiver<Mirror<Service>>);
+
+/// Serves until an error. The port opens when the API server can use it.
+pub async fn run(sidecar: Sidecar, port: u16) -> anyhow::Result<()> {
+    let cluster = Cluster::connect()?;
+    let mut services = api::mirror(cluster.api(api::SERVICE, None), "", "");
+    let mut bundle = Bundle::new(&cluster);
+    let (certificate, tls) = bundle.new_certificate().await?;
+    services.wait_for(|services| services.objects.is_some()).await?;
+    let router = Router::new().route("/inject", post(review)).layer(DefaultBodyLimit::max(MAX_REQUEST));
+    let listener = crate::gateway::listen(port).await.with_context(|| format!("cannot listen on port {port}"))?;
+    tracing::info!(port, "ready");
+    tokio::select! {
+        () = accept(listener, &tls, router.with_state(Arc::new((sidecar, services)))) => Ok(()),
+        result = bundle.keep(certificate, &tls) => result,
+    }
+}
+
+async fn accept(listener: TcpListener, tls: &EdgeServer, router: Router) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let (tls, service) = (tls.clone(), TowerToHyperService::new(router.clone()));
+        tokio::spawn(async move {
+            if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+                let mut server = hyper::server::conn::http1::Builder::new();
+                let _ = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn review(State(injector): State<Arc<Injector>>, Json(review): Json<Value>) -> Json<Value> {
+    let (sidecar, services) = &*injector;
+    let response = respond(sidecar, services.borrow().objects.as_ref().unwrap_or(&Objects::new()), &review["request"]);
+    Json(json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}))
+}
+
+/// A pod with wrong annotations is refused: its controller then shows the cause.
+fn respond(sidecar: &Sidecar, services: &Objects<Service>, request: &Value) -> Value {
+    let (mut pod, namespace) = (request["object"].clone(), request["namespace"].as_str().unwrap_or_default());
+    if pod["metadata"]["labels"][SIDECAR].is_string() {
+        return json!({"uid": request["uid"], "allowed": true});
+    }
+    match sidecar.inject(&mut pod, namespace, in_namespace(services, namespace)) {
+        Ok(warnings) => {
+            warnings.iter().for_each(|warning| tracing::warn!(namespace, "{warning}"));
+            let patch = ["metadata", "spec"].map(|key| json!({"op": "add", "path": format!("/{key}"), "value": pod[key]}));
+            let patch = BASE64_STANDARD.encode(json!(patch).to_string());
+            json!({"uid": request["uid"], "allowed": true, "patchType": "JSONPatch", "patch": patch, "warnings": warnings})
+        }
+        Err(cause) => json!({"uid": request["uid"], "allowed": false, "status": {"code": 400, "message": cause}}),
+    }
+}
+
+/// The `caBundle` of the configuration.
+struct Bundle {
+    api: kube::Api<DynamicObject>,
+    changes: watch::Receiver<Mirror<Value>>,
+    host: String,
+}
+
+impl Bundle {
+    fn new(cluster: &Cluster) -> Self {
+        let api = cluster.api(CONFIGURATION, None);
+        let changes = api::mirror(api.clone(), &format!("metadata.name={NAME}"), "");
+        Self { api, changes, host: format!("{NAME}.{}.svc", cluster.namespace()) }
+    }
+
+    /// Returns when the API server trusts the certificate.
+    async fn new_certificate(&mut self) -> anyhow::Result<(String, EdgeServer)> {
+        let (certificate, key) = ca::self_signed(&self.host, LIFETIME)?;
+        let dir = tempfile::tempdir()?;
+        let files = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+        std::fs::write(&files.0, &certificate).and_then(|()| std::fs::write(&files.1, key))?;
+        let server = EdgeServer::load(&[files], EdgeProtocol::Http1)?;
+        self.add(&certificate).await;
+        tokio::time::sleep(PROPAGATION_TIME).await;
+        Ok((certificate, server))
+    }
+
+    /// Renews the certificate, and adds it again when a deployment tool has replaced the configuration.
+    async fn keep(mut self, mut certificate: String, tls: &EdgeServer) -> anyhow::Result<()> {
+        let mut renewals = tokio::time::interval_at(tokio::time::Instant::now() + RENEW_AFTER, RENEW_AFTER);
+        loop {
+            tokio::select! {
+                Ok(()) = self.changes.changed() => self.add(&certificate).await,
+                _ = renewals.tick() => {
+                    let renewed;
+                    (certificate, renewed) = self.new_certificate().await?;
+                    tls.adopt(&renewed);
+                }
+            }
+        }
+    }
+
+    async fn add(&self, certificate: &str) {
+        // A conflict means that another replica has written first.
+        while let Err(error) = self.try_add(certificate).await {
+            tracing::warn!(%error, "cannot add the certificate to the MutatingWebhookConfiguration {NAME} yet");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn try_add(&self, certificate: &str) -> kube::Result<()> {
+        let mut configuration = self.api.get(NAME).await?;
+        let mut has_changed = false;
+        for webhook in configuration.data["webhooks"].as_array_mut().into_iter().flatten() {
+            let bundle = &mut webhook["clientConfig"]["caBundle"];
+            let text = BASE64_STANDARD.decode(bundle.as_str().unwrap_or_default()).unwrap_or_default();
+            let text = String::from_utf8_lossy(&text);
+            if !text.contains(certificate) {
+                *bundle = BASE64_STANDARD.encode(with_certificate(&text, certificate)).into();
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.api.replace(NAME, &PostParams::default(), &configuration).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The newest certificates of a bundle that have not expired, and one more.
+fn with_certificate(bundle: &str, certificate: &str) -> String {
+    let is_valid = |one: &&str| certificate_end(one).is_some_and(|end| end > SystemTime::now());
+    let valid: Vec<_> = bundle.split_inclusive("-----END CERTIFICATE-----\n").filter(is_valid).collect();
+    valid[valid.len().saturating_sub(MAX_CERTIFICATES - 1)..].concat() + certificate
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bundle_keeps_the_newest_valid_certificates() {
+        let new = |lifetime| ca::self_signed("webhook.svc", lifetime).unwrap().0;
+        let valid: Vec<_> = (0..=MAX_CERTIFICATES).map(|_| new(LIFETIME)).collect();
+        assert_eq!(with_certificate(&(new(Duration::ZERO) + &valid[0]), &valid[1]), valid[..2].concat());
+        let (last, earlier) = valid.split_last().unwrap();
+        assert_eq!(with_certificate(&earlier.concat(), last), valid[1..].concat());
+    }
+}

@@ -1,0 +1,317 @@
+//! `starling inject`, `webhook`, `cni` and `k8s`: commands for Kubernetes, and the programs that the Helm chart runs.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::Context;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::{Args, Subcommand};
+use serde_json::Value;
+use starling_agent::{Node, Programs};
+use starling_documents::Hash;
+use starling_kubernetes::bootstrap::{self, ClusterTrust};
+use starling_kubernetes::cni::{self, NodeDirs};
+use starling_kubernetes::node_agent::{self, Ending, NodeAgent};
+use starling_kubernetes::sidecar::Sidecar;
+use starling_kubernetes::{gateway, webhook};
+use starling_proto::{Seed, ServicePattern, TrustDomain};
+use starling_transport::{IdentityFiles, ca};
+use tracing::level_filters::LevelFilter;
+
+use super::agent::{self, Prepared, ShutdownSignals, block_on, start_log};
+use super::args::{Configuration, Global, path};
+use super::failure::{Exit, Failure};
+use super::output::{Format, print_document, write_stdout};
+use super::{join, manifest};
+use crate::config::{self, Host, Sources, default};
+
+/// Agents with the network of a Kubernetes node have no listeners for its programs, which could call as any service.
+const NO_LISTENERS: [&str; 4] = ["dns.listen=off", "capture.listen=off", "proxy.http=off", "proxy.socks5=off"];
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The kernel releases the lock of the previous agent and its ports in any order.
+const PORT_RELEASE_TIME: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Print the configuration with which an enroller admits the pods of the cluster that kubectl reaches
+    Trust(TrustArguments),
+    /// Run the node agent; the Helm chart does this on each node
+    Node(NodeArguments),
+    /// Forward connections of pods outside the mesh to imported services; the Helm chart runs it
+    Gateway {
+        /// Domain of the mesh
+        #[arg(long, default_value = default::DNS_SUFFIX)]
+        suffix: String,
+    },
+    /// Create a mesh in Secrets, unless it exists; the Helm chart runs it if there are no seeds
+    Bootstrap {
+        /// Name of the mesh
+        #[arg(long, value_name = "DOMAIN")]
+        trust_domain: TrustDomain,
+    },
+    /// Run an enroller of that mesh, which admits the pods of this cluster; the Helm chart runs it
+    Enroller {
+        #[command(flatten)]
+        configuration: Configuration,
+        /// Name of the pod
+        name: String,
+        /// Mount of the Secret with the identities
+        #[arg(long, value_name = "DIR")]
+        secret: PathBuf,
+        #[command(flatten)]
+        rule: AccountRule,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AccountRule {
+    /// Namespace of the Helm chart
+    #[arg(long, default_value = "starling")]
+    namespace: String,
+    /// Service that node agents may run and call as, such as 'shop/*'; repeatable
+    #[arg(long = "service", value_name = "SERVICE", value_parser = super::ca::service, default_value = "*/*")]
+    services: Vec<ServicePattern>,
+}
+
+impl AccountRule {
+    fn to_toml(&self, trust: &ClusterTrust) -> String {
+        trust.to_toml(&self.namespace, &self.services.iter().map(ToString::to_string).collect::<Vec<_>>())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TrustArguments {
+    /// Context of the kubeconfig [default: the current one]
+    #[arg(long)]
+    context: Option<String>,
+    #[command(flatten)]
+    rule: AccountRule,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NodeArguments {
+    #[command(flatten)]
+    configuration: Configuration,
+    /// Name of the Kubernetes node
+    #[arg(long, value_name = "NAME")]
+    node_name: String,
+    #[command(flatten)]
+    dirs: NodeDirs,
+    /// Only wait: another agent has taken over
+    #[arg(long, hide = true)]
+    standby: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SidecarArguments {
+    /// Node that the pods join through, such as 10.0.0.1:7947; repeatable [default: the agent of this host]
+    #[arg(long = "seed", value_name = "ADDR", value_delimiter = ',', value_parser = config::parse_seed)]
+    seeds: Vec<Seed>,
+    /// Fingerprint of the mesh [default: that of the agent of this host]
+    #[arg(long)]
+    fingerprint: Option<Hash>,
+    /// Container image
+    #[arg(long, default_value = concat!("localhost/starling:", env!("CARGO_PKG_VERSION")))]
+    image: String,
+    /// Domain of the mesh
+    #[arg(long, default_value = default::DNS_SUFFIX)]
+    suffix: String,
+    /// Configuration of the sidecars, as TOML
+    #[arg(long, value_name = "TOML", default_value = "")]
+    config_text: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InjectArguments {
+    /// Manifests as YAML or JSON; `-` reads stdin
+    #[arg(short, long, value_parser = path())]
+    file: PathBuf,
+    #[command(flatten)]
+    sidecar: SidecarArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct WebhookArguments {
+    /// Port that the API server connects to
+    #[arg(long, default_value_t = 10250)]
+    port: u16,
+    #[command(flatten)]
+    sidecar: SidecarArguments,
+}
+
+pub(super) fn run(verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Trust(arguments) => Ok(write_stdout(&arguments.rule.to_toml(&trust(arguments.context.as_deref())?))?),
+        Verb::Node(arguments) if arguments.standby => block_on(until_terminated(async {
+            node_agent::stand_by(&arguments.dirs).await;
+            Err(anyhow::anyhow!("the agent that has replaced this one is gone: this one starts again"))
+        })),
+        Verb::Node(arguments) => run_node_agent(arguments),
+        Verb::Gateway { suffix } => block_on(async {
+            let (_log, mut signals) = (start_log(LevelFilter::INFO), ShutdownSignals::listen()?);
+            starling_host::fd_limit::raise_fd_limit();
+            Ok(gateway::run(&suffix, async { _ = signals.next().await }).await?)
+        }),
+        Verb::Bootstrap { trust_domain } => block_on(async {
+            let is_new = bootstrap::create_mesh(&trust_domain).await?;
+            Ok(write_stdout(if is_new { "created the mesh\n" } else { "the mesh exists, and is kept\n" })?)
+        }),
+        Verb::Enroller { configuration, name, secret, rule } => {
+            let mut sources = configuration.sources();
+            sources.text.get_or_insert_default().push_str(&rule.to_toml(&ClusterTrust::of_this_pod()?));
+            sources.set.extend(NO_LISTENERS.map(str::to_owned));
+            bootstrap::copy_identity(&name, &secret, &config::load(&sources, &Host::detect())?.config.identity.dir)?;
+            agent::run_for(Programs::Pods, sources, None)
+        }
+    }
+}
+
+/// The first process of a container ignores SIGTERM unless it handles it.
+async fn until_terminated(task: impl Future<Output = anyhow::Result<()>>) -> Result<(), Failure> {
+    let mut signals = ShutdownSignals::listen()?;
+    tokio::select! {
+        result = task => Ok(result?),
+        _ = signals.next() => Ok(()),
+    }
+}
+
+/// Uses kubectl, which knows all ways in which a kubeconfig authenticates.
+fn trust(context: Option<&str>) -> Result<ClusterTrust, Failure> {
+    let kubectl = |arguments: &[&str]| {
+        let mut command = Command::new("kubectl");
+        command.args(context.map(|context| format!("--context={context}"))).args(arguments).stderr(Stdio::inherit());
+        let hint = "run this where `kubectl get nodes` works, and copy its output to the enrollers";
+        let failed = |cause: String| Failure::new(Exit::Failed, format!("kubectl {}: {cause}", arguments.join(" ")), hint);
+        let output = command.output().map_err(|error| failed(error.to_string()))?;
+        if !output.status.success() {
+            return Err(failed(output.status.to_string()));
+        }
+        serde_json::from_slice::<Value>(&output.stdout).map_err(|error| failed(error.to_string()))
+    };
+    let discovery = kubectl(&["get", "--raw", "/.well-known/openid-configuration"])?;
+    let keys = Some(kubectl(&["get", "--raw", "/openid/v1/jwks"])?.to_string());
+    let kubeconfig = kubectl(&["config", "view", "--minify", "--flatten", "--output=json"])?;
+    let issuer = discovery["issuer"].as_str().context("the cluster names no issuer")?.to_owned();
+    let cluster = &kubeconfig["clusters"][0]["cluster"];
+    let server = cluster["server"].as_str().context("the kubeconfig names no server")?.trim_end_matches('/');
+    let url_ca = cluster["certificate-authority-data"].as_str().and_then(|data| BASE64_STANDARD.decode(data).ok());
+    let url_ca = url_ca.and_then(|pem| String::from_utf8(pem).ok());
+    Ok(ClusterTrust { issuer, keys, url: format!("{server}/openid/v1/jwks"), url_ca, url_token_file: None })
+}
+
+fn run_node_agent(NodeArguments { configuration, node_name, dirs, .. }: NodeArguments) -> Result<(), Failure> {
+    let mut sources = configuration.sources();
+    let below = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
+    sources.set.extend([below("identity.dir", "identity"), below("node.data_dir", "data")]);
+    sources.set.extend(NO_LISTENERS.map(str::to_owned));
+    let (ending, _lock) = block_on(serve_pods(sources, dirs.clone(), node_name))?;
+    match ending {
+        Ending::Terminated => Ok(()),
+        Ending::Uninstalled => Ok(std::fs::remove_dir_all(dirs.state_dir)?),
+        // The kubelet would restart a container that ends. `exec` closes all ports and the lock.
+        Ending::Replaced => Err(Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--standby").exec().into()),
+    }
+}
+
+/// Everything that can fail early comes before the previous agent is asked to stop.
+async fn serve_pods(
+    mut sources: Sources,
+    dirs: NodeDirs,
+    node_name: String,
+) -> Result<(Ending, Option<std::fs::File>), Failure> {
+    let mut signals = ShutdownSignals::listen()?;
+    let starting = async {
+        let mut agent = NodeAgent::prepare(dirs, node_name).await?;
+        sources.set.splice(..0, agent.zone().map(|zone| format!("node.zone={zone}")));
+        let host = Host::detect();
+        let config = config::load(&sources, &host)?.config;
+        let has_identity = config.identity.dir.join(ca::name::NODE_CERTIFICATE).exists();
+        let prepared = Prepared::new(sources, host, join_as_node_agent(&config).await?)?;
+        let lock = agent.take_over().await?;
+        tokio::time::sleep(PORT_RELEASE_TIME).await;
+        Ok::<_, Failure>((agent, prepared, lock, has_identity.then_some(config)))
+    };
+    let (agent, prepared, lock, rejoin) = tokio::select! {
+        started = Box::pin(starting) => started?,
+        _ = signals.next() => return Ok((Ending::Terminated, None)),
+    };
+    let (node, _log): (Node, _) = prepared.start(Programs::Pods).await?;
+    // A renewal keeps the services of the old certificate. Only a token gets those that the enrollers grant now.
+    let rejoin = async {
+        if let Some(config) = rejoin
+            && let Err(error) = join::join_as_pod(&config, true).await
+        {
+            tracing::warn!("the stored certificate stays in use: {error}");
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        ending = Box::pin(agent.serve(node, async { _ = signals.next().await })) => Ok((ending?, Some(lock))),
+        never = Box::pin(rejoin) => never,
+    }
+}
+
+/// Waits for the enrollers: they may start at the same time, and the kubelet's backoff grows to minutes.
+async fn join_as_node_agent(config: &config::Config) -> Result<IdentityFiles, Failure> {
+    loop {
+        match join::identity_of_node_agent(config).await {
+            Err(error) if error.exit() == Exit::Unreachable => eprintln!("{error}"),
+            result => return result,
+        }
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
+    }
+}
+
+impl SidecarArguments {
+    async fn resolve(self, global: &Global) -> Result<Sidecar, Failure> {
+        let missing = |option: &str| {
+            let hint = "or run this on a host of the mesh, with access to its agent";
+            Failure::new(Exit::Usage, format!("{option} is required"), hint)
+        };
+        let (client, mut seeds) = (global.client(), self.seeds);
+        let fingerprint = match self.fingerprint {
+            Some(fingerprint) => Some(fingerprint.to_string()),
+            None => client.identity().await.ok().and_then(|identity| identity.fingerprint),
+        };
+        let fingerprint = fingerprint.ok_or_else(|| missing("--fingerprint"))?;
+        if seeds.is_empty() {
+            seeds.push(Seed::Addr(client.status().await.map_err(|_| missing("--seed"))?.node.address));
+        }
+        Ok(Sidecar { image: self.image, seeds, fingerprint, suffix: self.suffix, config: self.config_text })
+    }
+}
+
+pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Result<(), Failure> {
+    let sidecar = arguments.sidecar.resolve(global).await?;
+    let mut manifests = manifest::read_kubernetes(&arguments.file)?;
+    let failed = |cause: &str| format!("{}: {cause}", arguments.file.display());
+    let injected = sidecar.inject_all(&mut manifests).map_err(|cause| Failure::failed(failed(&cause)))?;
+    injected.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if injected.pods == 0 {
+        let hint = "pods, and all objects with a pod template, get a sidecar";
+        return Err(Failure::new(Exit::Failed, failed("no object has got a sidecar"), hint));
+    }
+    if global.output == Format::Json {
+        return print_document(Format::Json, &serde_json::json!({"apiVersion": "v1", "kind": "List", "items": manifests}));
+    }
+    Ok(write_stdout(&serde_saphyr::to_string_multiple(&manifests).map_err(Failure::failed)?)?)
+}
+
+pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Result<(), Failure> {
+    let (sidecar, _log) = (arguments.sidecar.resolve(global).await?, start_log(LevelFilter::INFO));
+    until_terminated(webhook::run(sidecar, arguments.port)).await
+}
+
+/// The runtime reads results and errors from stdout.
+pub(super) fn cni(dirs: &NodeDirs) -> Result<(), Failure> {
+    match cni::run(dirs) {
+        Ok(result) => result.map_or(Ok(()), |result| print_document(Format::Json, &result)),
+        Err(error) => {
+            print_document(Format::Json, &error)?;
+            Err(Failure::failed(error["msg"].as_str().unwrap_or_default()))
+        }
+    }
+}
