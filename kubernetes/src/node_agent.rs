@@ -127,7 +127,7 @@ impl NodeAgent {
             agent.report(watches.error());
             tokio::select! {
                 () = &mut terminated => break ending_of(&cluster).await,
-                () = watches.changed() => agent.update_plan(&watches, cluster.namespace()),
+                () = watches.changed() => agent.set_plan(watches.next_plan(&agent.plan, cluster.namespace())).await,
                 Ok(()) = policies.changed() => {}
                 _ = ticks.tick() => agent.on_tick().await,
                 Some((request, client)) = requests.recv() => if agent.on_request(request, client) {
@@ -237,13 +237,16 @@ struct Running {
 }
 
 impl Running {
-    fn update_plan(&mut self, watches: &Watches, own_namespace: &str) {
-        let Some(plan) = watches.next_plan(&self.plan, own_namespace).filter(|plan| *plan != self.plan) else { return };
-        if let Err(error) = plan.store(&self.dirs.state_dir) {
+    async fn set_plan(&mut self, plan: Option<Plan>) {
+        let Some(plan) = plan.filter(|plan| *plan != self.plan) else { return };
+        self.plan.clone_from(&plan);
+        self.pods.find_sandboxes(&plan);
+        // A pod that terminates cannot wait for the disk.
+        self.pods.update_instances(&plan).await;
+        let dir = self.dirs.state_dir.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || plan.store(&dir)).await {
             tracing::warn!(%error, "cannot store the pods of this node: the next agent needs the API server");
         }
-        self.plan = plan;
-        self.pods.find_sandboxes(&self.plan);
     }
 
     async fn on_tick(&mut self) {

@@ -119,7 +119,8 @@ impl Pods {
         self.inherited.clear();
     }
 
-    async fn update_instances(&mut self, plan: &Plan) {
+    /// The first step of [`Pods::apply`]: offers and withdraws services.
+    pub(crate) async fn update_instances(&mut self, plan: &Plan) {
         let mut wanted = BTreeMap::new();
         self.refusals.clear();
         for (uid, pod) in &plan.workloads {

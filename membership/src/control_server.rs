@@ -90,6 +90,7 @@ impl ControlServer {
                 () = this.commands.stop.cancelled() => {}
             }
             peers.forget_connection(&connection);
+            peers.tunnels.on_closed(&connection);
             this.connections.lock().remove(&peer, connection.id());
         });
     }
@@ -188,6 +189,7 @@ impl ControlServer {
             }
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
         };
+        peers.tunnels.offer_if_translated(from);
         send.send_head(&v1::ControlResponse { kind }).await?;
         send.finish()?;
         Ok(())
@@ -214,6 +216,11 @@ impl ControlServer {
                     self.commands.send(Command::PeerStopping { node }).await?;
                 }
                 tracing::info!(peer = %from.peer().spiffe, "peer drains");
+            }
+            Some(control_push::Kind::Gossip(bytes)) => {
+                if let Some(packet) = peers.tunnels.on_packet(from, bytes) {
+                    self.commands.apply(packet).await?;
+                }
             }
             Some(control_push::Kind::DialBack(_)) => peers.on_dial_back(from.peer()),
             None => {}

@@ -198,6 +198,7 @@ impl Driver {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.check_certificates().await;
             self.shared.peers.sweep();
+            self.shared.peers.open_tunnels();
             self.shared.peers.retry_quic_connections();
             self.write_records();
             self.catalog.pull_outdated(&self.engine, now);
@@ -474,6 +475,9 @@ impl Driver {
     }
 
     fn send(&self, to: SocketAddr, bytes: &Bytes) {
+        if self.shared.peers.tunnels.send(to, bytes) {
+            return;
+        }
         match self.socket.try_send_to(bytes, to) {
             Ok(_) => {
                 increment(&self.shared.counters.datagrams_sent);

@@ -95,7 +95,7 @@ impl Membership {
         });
 
         let peers = Arc::downgrade(&shared.peers);
-        let request = move |at| peers.upgrade().is_some_and(|peers| peers.request_dial_back(at));
+        let request = move |at| peers.upgrade().is_some_and(|peers| peers.tunnels.request_dial_back(at));
         config.tls.reverse_dials().request_with(Box::new(request));
 
         let others: Vec<_> = stored.members.iter().filter(|member| member.id != this).cloned().collect();

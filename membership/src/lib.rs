@@ -34,6 +34,7 @@ mod handle;
 mod heartbeat;
 mod joins;
 mod member_index;
+mod nat;
 mod peers;
 mod previous_members;
 mod remote_read;

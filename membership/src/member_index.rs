@@ -16,6 +16,9 @@ pub(super) struct MemberIndex {
     by_name: BTreeMap<SpiffeId, NodeId>,
     /// Members by QUIC address. `None` if the member at this address is not up.
     pub(super) by_address: BTreeMap<SocketAddr, Option<SpiffeId>>,
+    gossip_addresses: BTreeMap<NodeId, SocketAddr>,
+    /// Members by gossip address. `None` if two that are up claim it.
+    by_gossip_address: BTreeMap<SocketAddr, Option<NodeId>>,
     /// Live members except this node, with their QUIC addresses, sorted by id.
     pub(super) alive: Vec<(NodeId, SocketAddr)>,
 }
@@ -39,6 +42,14 @@ impl MemberIndex {
                 member_index.alive.push((*id, info.address));
             }
             member_index.by_id.insert(*id, info);
+            member_index.gossip_addresses.insert(*id, member.address.gossip());
+            if up {
+                let owner = member_index.by_gossip_address.entry(member.address.gossip());
+                owner.and_modify(|owner| *owner = None).or_insert(Some(*id));
+            }
+        }
+        for (id, address) in &member_index.gossip_addresses {
+            member_index.by_gossip_address.entry(*address).or_insert(Some(*id));
         }
         member_index
     }
@@ -47,6 +58,14 @@ impl MemberIndex {
     pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, &MemberInfo)> {
         let id = peer.key.or_else(|| self.by_name.get(&peer.spiffe).copied())?;
         Some((id, self.by_id.get(&id)?))
+    }
+
+    pub(super) fn gossip_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.gossip_addresses.get(&node).copied()
+    }
+
+    pub(super) fn at_gossip_address(&self, address: SocketAddr) -> Option<NodeId> {
+        *self.by_gossip_address.get(&address)?
     }
 
     /// The name expected in the certificate at an address. `None` where a member is down, because another node may have

@@ -27,6 +27,7 @@ use crate::counters::{Counters, increment};
 use crate::document_exchange::{confirm_documents, on_refused_authority};
 use crate::documents::Documents;
 use crate::member_index::SharedMemberIndex;
+use crate::nat::Tunnels;
 use crate::remote_read::RemoteReadError;
 use crate::replication::OutboundMessage;
 use crate::unix_millis;
@@ -78,6 +79,7 @@ pub(crate) struct Peers {
     send_permits: Semaphore,
     documents: Documents,
     server: Arc<ControlServer>,
+    pub(crate) tunnels: Tunnels,
 }
 
 impl Peers {
@@ -95,6 +97,7 @@ impl Peers {
             own_address,
             slots: Mutex::default(),
             rejected: CertificateBackoff::default(),
+            tunnels: Tunnels::new(&member_index),
             member_index,
             stop: commands.stop.clone(),
             commands,
@@ -224,14 +227,11 @@ impl Peers {
     /// Closes idle connections and removes unused entries.
     pub(crate) fn sweep(&self) {
         let mut idle = Vec::new();
-        self.slots.lock().retain(|at, slot| {
+        self.slots.lock().retain(|_, slot| {
             if slot.ready.as_ref().is_some_and(|(connection, _)| connection.close_reason().is_some()) {
                 slot.ready = None;
             }
-            let unused = slot.ready.as_ref().is_some_and(|(_, used)| used.elapsed() > IDLE_TIMEOUT);
-            // Across a NAT only one side can dial, and the other needs the connection.
-            let is_needed = slot.sees_nat || slot.is_behind_nat(*at);
-            idle.extend(slot.ready.take_if(|_| unused && !is_needed));
+            idle.extend(slot.ready.take_if(|(one, used)| used.elapsed() > IDLE_TIMEOUT && !self.tunnels.uses(one)));
             let failing = slot.failed.is_some_and(|failed| failed.elapsed() < IDLE_TIMEOUT);
             slot.ready.is_some() || slot.dialing.is_some() || failing
         });
@@ -272,20 +272,17 @@ impl Peers {
         }
     }
 
-    /// Asks a peer behind NAT to open a connection for requests of this node. Returns false for other peers.
-    pub(crate) fn request_dial_back(self: &Arc<Self>, at: SocketAddr) -> bool {
-        let is_behind_nat = self.slots.lock().get(&at).is_some_and(|slot| slot.is_behind_nat(at));
-        if is_behind_nat {
-            let push = v1::ControlPush { kind: Some(v1::control_push::Kind::DialBack(v1::DialBack {})) };
-            self.spawn(|peers| async move { peers.push(at, &push).await });
-        }
-        is_behind_nat
-    }
-
     /// A member can only make this node dial that member.
     pub(crate) fn on_dial_back(&self, peer: &PeerIdentity) {
         if let Some(address) = self.member_address(peer) {
             self.dialer.tls().reverse_dials().on_request(PoolTarget { spiffe: peer.spiffe.clone(), address });
+        }
+    }
+
+    /// Connects to members that cannot dial this node. Call it every few seconds.
+    pub(crate) fn open_tunnels(self: &Arc<Self>) {
+        for (node, at) in self.tunnels.members_to_join() {
+            self.spawn(|peers| async move { peers.join(at, Some(node)).await.map(|()| peers.tunnels.on_joined(node)) });
         }
     }
 
@@ -359,12 +356,7 @@ impl Peers {
         ping: v1::Ping,
     ) -> Result<v1::Pong, RequestError> {
         match self.request(at, control_request::Kind::Ping(ping)).await? {
-            (peer, control_response::Kind::Pong(pong)) if self.member_id(&peer) == Some(node) => {
-                if let Some(slot) = self.slots.lock().get_mut(&at) {
-                    slot.sees_nat |= !pong.wrong_source.is_empty();
-                }
-                Ok(pong)
-            }
+            (peer, control_response::Kind::Pong(pong)) if self.member_id(&peer) == Some(node) => Ok(pong),
             _ => Err(RequestError::UnexpectedResponse),
         }
     }
@@ -664,16 +656,9 @@ struct Slot {
     failed: Option<Instant>,
     /// Schedule of QUIC dials while the connection uses TCP.
     quic_retry: Option<QuicRetry>,
-    /// The peer gets the packets of this node from another address than the advertised one.
-    sees_nat: bool,
 }
 
 impl Slot {
-    /// Returns true if the peer that advertises `at` has connected from another IP address.
-    fn is_behind_nat(&self, at: SocketAddr) -> bool {
-        self.ready.as_ref().is_some_and(|(connection, _)| connection.remote_address().ip().to_canonical() != at.ip())
-    }
-
     /// Returns true if QUIC should be tried now, because this connection uses TCP as a fallback.
     fn is_quic_retry_due(&mut self, is_udp_hinted: bool, now: Instant) -> bool {
         let stands_in = |connection: &Connection| connection.is_tcp_fallback() && connection.close_reason().is_none();

@@ -188,7 +188,13 @@ fn admit(
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
     let audited = stream.authorize(&state.telemetry)?;
-    if instance.readiness == Readiness::NotReady {
+    let takes_requests = match instance.readiness {
+        Readiness::Ready => true,
+        Readiness::NotReady => false,
+        // Its program may get SIGTERM before callers know.
+        Readiness::Terminating => state.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0),
+    };
+    if !takes_requests {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
     }
     Ok(AdmittedRequest { instance, permit, audited })

@@ -170,7 +170,7 @@ pub enum Readiness {
     Ready,
     /// Announced as unhealthy; its requests are refused.
     NotReady,
-    /// Announced as draining; serves requests until it ends.
+    /// Announced as draining; serves requests only while no other endpoint can.
     Terminating,
 }
 

@@ -1,0 +1,131 @@
+//! Members behind NAT, such as pods that hosts outside their cluster cannot dial. Their gossip packets would arrive from
+//! another address than the advertised one, and packets to them would not arrive at all. So both travel over the control
+//! connection that such a member has opened.
+//!
+//! The side that sees the translated address offers a tunnel with an empty packet, and the other side responds with one.
+//! Older versions ignore the offer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use starling_gossip::Input;
+use starling_proto::NodeId;
+use starling_proto::mesh::v1::{self, control_push};
+use starling_transport::Connection;
+
+use crate::member_index::SharedMemberIndex;
+
+/// A later packet is of no use to gossip.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of a packet in bytes, as for the gossip socket.
+const MAX_PACKET: usize = 2_048;
+/// Maximum number of members that a node behind NAT joins at a time.
+const MAX_JOINS: usize = 16;
+
+/// The tunnels of this node.
+pub(crate) struct Tunnels {
+    members: SharedMemberIndex,
+    runtime: tokio::runtime::Handle,
+    open: Mutex<BTreeMap<NodeId, Tunnel>>,
+    /// Members that have not offered a tunnel: they are on the same side of the NAT.
+    direct: Mutex<BTreeSet<NodeId>>,
+}
+
+struct Tunnel {
+    connection: Connection,
+    /// The peer is the side behind NAT.
+    is_translated: bool,
+}
+
+impl Tunnels {
+    /// Call it on the runtime of the membership.
+    pub(crate) fn new(members: &SharedMemberIndex) -> Self {
+        let (open, direct) = Default::default();
+        Self { members: Arc::clone(members), runtime: tokio::runtime::Handle::current(), open, direct }
+    }
+
+    /// The member at the other end, and whether it connects from another IP address than it advertises.
+    fn member(&self, connection: &Connection) -> Option<(NodeId, bool)> {
+        let members = self.members.load();
+        let (node, member) = members.of_peer(connection.peer())?;
+        Some((node, connection.remote_address().ip().to_canonical() != member.address.ip()))
+    }
+
+    /// A peer has sent a request.
+    pub(crate) fn offer_if_translated(&self, connection: &Connection) {
+        if self.member(connection).is_some_and(|(_, is_translated)| is_translated) && !self.uses(connection) {
+            self.push(connection, control_push::Kind::Gossip(Bytes::new()));
+        }
+    }
+
+    /// A packet has arrived. Returns it as if it came from the peer's gossip port, so that the engine checks it as usual.
+    pub(crate) fn on_packet(&self, connection: &Connection, bytes: Bytes) -> Option<Input> {
+        let (node, is_translated) = self.member(connection)?;
+        let is_new = !self.uses(connection);
+        if connection.close_reason().is_none() {
+            self.open.lock().insert(node, Tunnel { connection: connection.clone(), is_translated });
+            self.direct.lock().remove(&node);
+        }
+        if is_new && bytes.is_empty() {
+            self.push(connection, control_push::Kind::Gossip(Bytes::new()));
+        }
+        let from = self.members.load().gossip_address(node)?;
+        (1..=MAX_PACKET).contains(&bytes.len()).then_some(Input::Datagram { from, bytes })
+    }
+
+    /// Sends a gossip packet. Returns false if its destination has no tunnel.
+    pub(crate) fn send(&self, to: SocketAddr, bytes: &Bytes) -> bool {
+        let open = self.open.lock();
+        let tunnel = (!open.is_empty()).then(|| open.get(&self.members.load().at_gossip_address(to)?)).flatten();
+        tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::Gossip(bytes.clone()))).is_some()
+    }
+
+    /// Asks the member with this QUIC address to open a connection for requests. Returns false unless it is behind NAT.
+    pub(crate) fn request_dial_back(&self, at: SocketAddr) -> bool {
+        let (open, members) = (self.open.lock(), self.members.load());
+        let is_at = |tunnel: &&Tunnel| members.of_peer(tunnel.connection.peer()).is_some_and(|(_, one)| one.address == at);
+        let tunnel = open.values().filter(|tunnel| tunnel.is_translated).find(is_at);
+        tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
+    }
+
+    /// Whether a connection is a tunnel. It must stay open then: only one side can dial.
+    pub(crate) fn uses(&self, connection: &Connection) -> bool {
+        self.open.lock().values().any(|tunnel| tunnel.connection.id() == connection.id())
+    }
+
+    pub(crate) fn on_closed(&self, connection: &Connection) {
+        self.open.lock().retain(|_, tunnel| tunnel.connection.id() != connection.id());
+    }
+
+    /// If this node is behind NAT: the members that it has to join, because they cannot dial it.
+    pub(crate) fn members_to_join(&self) -> Vec<(NodeId, SocketAddr)> {
+        let (open, mut direct, members) = (self.open.lock(), self.direct.lock(), self.members.load());
+        if open.values().all(|tunnel| tunnel.is_translated) {
+            return Vec::new();
+        }
+        direct.retain(|node| members.alive.binary_search_by_key(node, |(alive, _)| *alive).is_ok());
+        let missing = members.alive.iter().filter(|(node, _)| !open.contains_key(node) && !direct.contains(node));
+        missing.take(MAX_JOINS).copied().collect()
+    }
+
+    /// One of them was joined. A tunnel that follows overrides this.
+    pub(crate) fn on_joined(&self, node: NodeId) {
+        if !self.open.lock().contains_key(&node) {
+            self.direct.lock().insert(node);
+        }
+    }
+
+    fn push(&self, connection: &Connection, kind: control_push::Kind) {
+        let connection = connection.clone();
+        let send = async move {
+            let mut stream = connection.open_uni().await.ok()?;
+            stream.send_head(&v1::ControlPush { kind: Some(kind) }).await.ok()?;
+            stream.finish().ok()
+        };
+        self.runtime.spawn(async move { tokio::time::timeout(SEND_TIMEOUT, send).await });
+    }
+}
