@@ -33,8 +33,9 @@ pub use mesh_view::{LIVE_SECONDS, Members, MeshView};
 pub use remote::{RemoteError, RemoteNonce, RemoteRequest, RemoteResponse};
 pub use report::{
     CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
-    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration, ReloadError,
-    ReloadReport, ReportedLoad, RouteStatReport, ServiceChange, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
+    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration,
+    ReloadError, ReloadReport, ReportedLoad, RouteStatReport, ServiceChange, ServiceReport, ServiceTotals,
+    SettingReport, StatusReport, WhyReport,
 };
 pub use routes::{RemoteReader, error_response, mesh_routes, require_local_host};
 pub use search::{

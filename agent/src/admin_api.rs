@@ -20,7 +20,8 @@ use starling_admin::{
     GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
     MembersReport, MeshView, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
     RemoteNonce, RemoteReader, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport,
-    SeenCertificateReport, Server, ServiceChange, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport, WhyReport,
+    SeenCertificateReport, Server, ServiceChange, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport,
+    WhyReport,
 };
 use starling_gossip::{State as MemberState, View};
 use starling_history::Span;

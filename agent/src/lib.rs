@@ -168,7 +168,20 @@ impl Node {
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);
-        Ok(Self { state, workloads, address, identity, reloader, admin_api, admin, redirects, drain, shards, stop_shards, stop })
+        Ok(Self {
+            state,
+            workloads,
+            address,
+            identity,
+            reloader,
+            admin_api,
+            admin,
+            redirects,
+            drain,
+            shards,
+            stop_shards,
+            stop,
+        })
     }
 
     /// Members, services and gossip counters.

@@ -30,7 +30,7 @@ keys! {
     /// `[[service]]`: a service that this node offers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Service {
-        /// Name of the service. A node offers one endpoint of a service.
+        /// Name of the service, unique in the configuration.
         name: ServiceName = schema::service().required("write the name that callers use, such as name = \"orders\"");
         /// Address where the program listens, such as `127.0.0.1:8080`.
         address: SocketAddr = Type::new("address", read_local_address)

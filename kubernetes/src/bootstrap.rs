@@ -45,7 +45,8 @@ pub async fn create_mesh(domain: &TrustDomain) -> anyhow::Result<bool> {
     let mut enrollers = BTreeMap::new();
     for name in ENROLLERS {
         let (out, services) = (work.path().join(name), vec!["*/*".parse()?]);
-        let request = EnrollerRequest { dir: dir.clone(), name: name.to_owned(), services, lifetime: None, out, force: true };
+        let request =
+            EnrollerRequest { dir: dir.clone(), name: name.to_owned(), services, lifetime: None, out, force: true };
         let (_, change) = ca::enroller(&request, Vec::new())?;
         if let Some(key) = change.recovery_key {
             crate::replace_file(&dir.join("recovery-key"), key.to_text().as_bytes(), 0o600)?;
@@ -117,12 +118,18 @@ impl ClusterTrust {
     /// The section, with a rule that lets the node agents in `namespace` run these services.
     pub fn to_toml(&self, namespace: &str, services: &[String]) -> String {
         let (issuer, url) = (Some(self.issuer.clone()), Some(self.url.clone()));
-        let keys =
-            [("issuer", &issuer), ("keys", &self.keys), ("url", &url), ("url_ca", &self.url_ca), ("url_token_file", &self.url_token_file)];
+        let keys = [
+            ("issuer", &issuer),
+            ("keys", &self.keys),
+            ("url", &url),
+            ("url_ca", &self.url_ca),
+            ("url_token_file", &self.url_token_file),
+        ];
         // A string of JSON is also one of TOML.
         let lines = keys.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", json!(value.as_ref()?))));
         let (account, gateway) = (format!("{namespace}/starling-node"), format!("{namespace}/starling-gateway"));
-        let services: Vec<_> = services.iter().chain(services.iter().all(|one| one != "*/*").then_some(&gateway)).collect();
+        let services: Vec<_> =
+            services.iter().chain(services.iter().all(|one| one != "*/*").then_some(&gateway)).collect();
         format!(
             "\n[identity.pods]\n{}\n[[identity.pods.account]]\nname = {}\nservices = {}\n",
             lines.collect::<String>(),

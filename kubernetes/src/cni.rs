@@ -60,7 +60,8 @@ pub fn run(dirs: &NodeDirs) -> Result<Option<Value>, Value> {
     }
     let config = serde_json::from_reader::<_, Value>(io::stdin().take(MAX_CONFIG));
     let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str()).unwrap_or("1.0.0").to_owned();
-    let error = |code: u32, text: String| json!({"cniVersion": version, "code": code, "msg": format!("starling: {text}")});
+    let error =
+        |code: u32, text: String| json!({"cniVersion": version, "code": code, "msg": format!("starling: {text}")});
     let netns = variable("CNI_NETNS");
     match &*command {
         "VERSION" => {
@@ -112,7 +113,9 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
             return Ok(());
         }
         if started.elapsed() > AGENT_TIMEOUT {
-            return Err(format!("the node agent does not respond ({cause}); see its pod of the DaemonSet starling-node"));
+            return Err(format!(
+                "the node agent does not respond ({cause}); see its pod of the DaemonSet starling-node"
+            ));
         }
         thread::sleep(RETRY_DELAY);
     }

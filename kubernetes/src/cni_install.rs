@@ -41,7 +41,8 @@ fn main_config(dirs: &NodeDirs) -> anyhow::Result<(PathBuf, String)> {
 }
 
 fn config_files(dirs: &NodeDirs) -> Vec<PathBuf> {
-    let is_config = |path: &PathBuf| path.extension().is_some_and(|end| end == "conflist" || end == "conf" || end == "json");
+    let is_config =
+        |path: &PathBuf| path.extension().is_some_and(|end| end == "conflist" || end == "conf" || end == "json");
     files(&dirs.cni_conf_dir).into_iter().filter(is_config).collect()
 }
 
@@ -190,7 +191,8 @@ mod tests {
 
     use super::*;
 
-    const CONFIG: &str = "{\r\n \"plugins\": [\r\n  {\"type\": \"bridge\", \"a\": [\"]\"]}\r\n ],\r\n \"name\": \"pods\"\r\n}";
+    const CONFIG: &str =
+        "{\r\n \"plugins\": [\r\n  {\"type\": \"bridge\", \"a\": [\"]\"]}\r\n ],\r\n \"name\": \"pods\"\r\n}";
 
     fn node() -> (tempfile::TempDir, NodeDirs) {
         let root = tempfile::tempdir().unwrap();
@@ -238,8 +240,10 @@ mod tests {
     #[test]
     fn sandbox_from_before_a_reboot_is_ignored() {
         let (root, dirs) = node();
-        for (file, netns, ip) in [("a", "old", "10.0.0.2/24"), ("b", "new", "127.0.0.1/8"), ("c", "new", "10.0.0.3/24")] {
-            let result = json!({"interfaces": [{}, {"sandbox": format!("/var/run/netns/{netns}")}], "ips": [{"address": ip}]});
+        for (file, netns, ip) in [("a", "old", "10.0.0.2/24"), ("b", "new", "127.0.0.1/8"), ("c", "new", "10.0.0.3/24")]
+        {
+            let result =
+                json!({"interfaces": [{}, {"sandbox": format!("/var/run/netns/{netns}")}], "ips": [{"address": ip}]});
             let cached = json!({"cniArgs": [["K8S_POD_UID", "uid"]], "result": result});
             fs::write(root.path().join("results").join(file), cached.to_string()).unwrap();
         }

@@ -74,7 +74,8 @@ pub async fn run(suffix: &str, terminated: impl Future<Output = ()>) -> anyhow::
     let mut services = api::mirror::<Service>(cluster.api(api::SERVICE, None), "", "");
     let own = cluster.api(ENDPOINT_SLICE, Some(cluster.namespace()));
     let mut replicas = api::mirror::<Slice>(own, "", &format!("{SERVICE_LABEL}={NAME}"));
-    let mut written = api::mirror::<Slice>(cluster.api(ENDPOINT_SLICE, None), "", &format!("{MANAGER_LABEL}={MANAGER}"));
+    let mut written =
+        api::mirror::<Slice>(cluster.api(ENDPOINT_SLICE, None), "", &format!("{MANAGER_LABEL}={MANAGER}"));
     let (connections, mut listeners, mut ready) = (TaskTracker::new(), BTreeMap::new(), None);
     let mut terminated = pin!(terminated);
     loop {
@@ -82,7 +83,8 @@ pub async fn run(suffix: &str, terminated: impl Future<Output = ()>) -> anyhow::
         let imports = services.borrow().objects.as_ref().map(|services| imports(services, suffix));
         if let Some(imports) = imports {
             listeners.retain(|port, (target, _)| imports.get(port).is_some_and(|import| import.target == *target));
-            for (port, import) in imports.iter().filter(|(port, _)| !listeners.contains_key(*port)).collect::<Vec<_>>() {
+            for (port, import) in imports.iter().filter(|(port, _)| !listeners.contains_key(*port)).collect::<Vec<_>>()
+            {
                 match listen(*port).await {
                     Ok(listener) => {
                         let task = tokio::spawn(accept(listener, Some(import.target.clone()), connections.clone()));
@@ -132,7 +134,8 @@ fn imports(services: &Objects<Service>, suffix: &str) -> BTreeMap<u16, Import> {
             let start = usize::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) % PORTS.len();
             let free = PORTS.cycle().skip(start).take(PORTS.len()).find(|port| !imports.contains_key(port));
             let target = (format!("{}.{}.{suffix}.", name.name(), name.namespace()), port.port);
-            imports.extend(free.map(|free| (free, Import { service: key.clone(), port_name: port.name.clone(), target })));
+            imports
+                .extend(free.map(|free| (free, Import { service: key.clone(), port_name: port.name.clone(), target })));
         }
     }
     imports
@@ -227,9 +230,14 @@ mod tests {
     use super::*;
 
     fn services(names: &[&str], selector: &Value) -> Objects<Service> {
-        let ports = json!([{"name": "http", "port": 80, "protocol": "TCP"}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
-        let service = json!({"metadata": {"annotations": {IMPORT: "web.mesh"}}, "spec": {"ports": ports, "selector": selector}});
-        names.iter().map(|name| (("old".to_owned(), (*name).to_owned()), Service::deserialize(&service).unwrap())).collect()
+        let ports =
+            json!([{"name": "http", "port": 80, "protocol": "TCP"}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
+        let service =
+            json!({"metadata": {"annotations": {IMPORT: "web.mesh"}}, "spec": {"ports": ports, "selector": selector}});
+        names
+            .iter()
+            .map(|name| (("old".to_owned(), (*name).to_owned()), Service::deserialize(&service).unwrap()))
+            .collect()
     }
 
     #[test]

@@ -164,13 +164,14 @@ pub async fn stand_by(dirs: &NodeDirs) {
 
 /// Helm removes the rights of the agent right after its `DaemonSet`, so a refusal also means that it is uninstalled.
 async fn ending_of(cluster: &Cluster) -> Ending {
-    let is_gone = async |kind, namespace, name| {
-        match tokio::time::timeout(API_TIMEOUT, cluster.api(kind, namespace).get(name)).await {
+    let is_gone =
+        async |kind, namespace, name| match tokio::time::timeout(API_TIMEOUT, cluster.api(kind, namespace).get(name))
+            .await
+        {
             Ok(Ok(object)) => object.metadata.deletion_timestamp.is_some(),
             Ok(Err(kube::Error::Api(status))) => matches!(status.code, 401 | 403 | 404),
             _ => false,
-        }
-    };
+        };
     let own = cluster.namespace();
     match tokio::join!(is_gone(DAEMON_SET, Some(own), DAEMON_SET_NAME), is_gone(api::NAMESPACE, None, own)) {
         (false, false) => Ending::Terminated,
@@ -296,7 +297,8 @@ impl Running {
                 return Some(CheckReport::failed("pods", found(problem), ""));
             }
             if pod.lacks_sidecar {
-                let hint = "replace the pod; if the new one has none, let the API server reach the chart's webhook.port";
+                let hint =
+                    "replace the pod; if the new one has none, let the API server reach the chart's webhook.port";
                 return Some(CheckReport::warning("pods", found("it is labelled for a sidecar, and has none"), hint));
             }
             let hint = "a program with NET_ADMIN in the pod changes nftables";
@@ -305,7 +307,11 @@ impl Running {
         let mut checks = vec![CheckReport::ok("pods", format!("{} captured", self.pods.sockets().len()))];
         checks.extend(problems.take(MAX_REPORTED_PODS));
         checks.extend(api_error.map(|error| {
-            CheckReport::warning("kubernetes", format!("changes of pods are not seen: {error}"), "known pods keep working")
+            CheckReport::warning(
+                "kubernetes",
+                format!("changes of pods are not seen: {error}"),
+                "known pods keep working",
+            )
         }));
         let hint = "until then, new pods are captured some seconds after their start";
         checks.extend(self.cni.problem.clone().map(|problem| CheckReport::failed("cni", problem, hint)));

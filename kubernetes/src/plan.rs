@@ -172,7 +172,12 @@ mod tests {
             "spec": {"selector": {"app": "db"}, "ports": [{"port": 5432}]},
         });
         let namespaces = &objects(&[namespace("shop"), namespace("kube-system")]);
-        plan.updated(Sources { pods: &objects(pods), services: &objects(&[exported]), namespaces, own_namespace: "own" })
+        plan.updated(Sources {
+            pods: &objects(pods),
+            services: &objects(&[exported]),
+            namespaces,
+            own_namespace: "own",
+        })
     }
 
     #[test]
@@ -192,7 +197,8 @@ mod tests {
 
     #[test]
     fn only_pods_of_the_mesh_wait_for_the_agent() {
-        let pods = [pod("shop", "out", &json!({INJECT: "disabled"})), pod("own", "gateway", &json!({INJECT: "enabled"}))];
+        let pods =
+            [pod("shop", "out", &json!({INJECT: "disabled"})), pod("own", "gateway", &json!({INJECT: "enabled"}))];
         let plan = updated(&Plan::default(), &pods);
         assert!(plan.must_wait("new", "shop"));
         for (uid, namespace) in [("out", "shop"), ("new", "old"), ("dns", "kube-system"), ("gateway", "own")] {

@@ -147,7 +147,8 @@ impl Pods {
             }
         }
         for (key, new) in wanted.iter().filter(|(key, new)| self.instances.get(key) != Some(new)) {
-            let mut instance = LocalInstance::new(key.0.clone(), Application::local(new.address), new.protocol, new.port);
+            let mut instance =
+                LocalInstance::new(key.0.clone(), Application::local(new.address), new.protocol, new.port);
             (instance.number, instance.readiness, instance.labels) = (key.1, new.readiness, new.labels.clone());
             let _ = self.workloads.offer(instance.with_default_limit()).await;
         }
@@ -202,7 +203,8 @@ impl Pods {
         for (uid, capture) in &mut self.captures {
             let (Some(pod), Some(sandbox)) = (plan.workloads.get(uid), self.sandboxes.get(uid)) else { continue };
             let mut rules = self.workloads.pod_rules();
-            for Offer { name, target, .. } in pod.offers.iter().filter(|offer| !pod.open_ports.contains(&offer.target)) {
+            for Offer { name, target, .. } in pod.offers.iter().filter(|offer| !pod.open_ports.contains(&offer.target))
+            {
                 if ServiceName::try_new(&pod.namespace, name).is_ok_and(&mut is_protected) {
                     rules.shut_ports.insert(*target);
                 }

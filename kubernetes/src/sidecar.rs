@@ -59,8 +59,10 @@ impl Sidecar {
         let services: Vec<Service> = services.collect::<Result<_, _>>()?;
         let mut injected = Injected::default();
         for object in objects {
-            let (header, is_pod) = (json!({"kind": object["kind"], "metadata": object["metadata"]}), object["kind"] == "Pod");
-            let paths = ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().skip(usize::from(!is_pod));
+            let (header, is_pod) =
+                (json!({"kind": object["kind"], "metadata": object["metadata"]}), object["kind"] == "Pod");
+            let paths =
+                ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().skip(usize::from(!is_pod));
             let path = paths.into_iter().find(|path| object.pointer(&format!("{path}/spec/containers")).is_some());
             let Some(pod) = path.and_then(|path| object.pointer_mut(path)) else { continue };
             let namespace = header["metadata"]["namespace"].as_str().unwrap_or_default();
@@ -131,7 +133,8 @@ impl Sidecar {
             ("DNS_SUFFIX", &self.suffix),
             ("NODE_SHARDS", "1"),
         ];
-        let mut env = vec![json!({"name": "POD_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})];
+        let mut env =
+            vec![json!({"name": "POD_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})];
         env.extend(variables.map(|(key, value)| json!({"name": format!("STARLING_{key}"), "value": value})));
         let config = offers.iter().fold(self.config.clone(), |config, offer| config + &service_config(pod, offer));
         json!({
@@ -200,7 +203,9 @@ fn offers<'s>(pod: &Pod, services: impl Iterator<Item = &'s Service>) -> Result<
     let is_annotated = pod.metadata.annotation(SERVICE).is_some();
     let warning = |Offer { name, .. }: &Offer| match is_annotated {
         true => format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]"),
-        false => format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}"),
+        false => {
+            format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}")
+        }
     };
     let warnings = offers.iter().filter(|offer| offer.name != account).map(warning).collect();
     offers.retain(|offer| is_annotated || offer.name == account);
@@ -232,7 +237,11 @@ fn describe(object: &Value, what: &impl std::fmt::Display) -> String {
 
 /// A field of an object, which is created if it is missing.
 fn field<'v>(object: &'v mut Value, key: &str) -> Result<&'v mut Value, String> {
-    if object.is_object() || object.is_null() { Ok(&mut object[key]) } else { Err(format!("'{key}' is not in an object")) }
+    if object.is_object() || object.is_null() {
+        Ok(&mut object[key])
+    } else {
+        Err(format!("'{key}' is not in an object"))
+    }
 }
 
 fn list<'v>(object: &'v mut Value, key: &str) -> Result<&'v mut Vec<Value>, String> {
@@ -261,9 +270,11 @@ mod tests {
 
     fn manifests(account: &str) -> Vec<Value> {
         let container = json!({"name": "app", "readinessProbe": {"httpGet": {"path": "/up?\"$(A)", "port": 8080}}});
-        let spec = json!({"serviceAccountName": account, "containers": [container], "initContainers": [{"name": "init"}]});
+        let spec =
+            json!({"serviceAccountName": account, "containers": [container], "initContainers": [{"name": "init"}]});
         let template = json!({"metadata": {"labels": {"app": "orders"}}, "spec": spec});
-        let service = json!({"selector": {"app": "orders"}, "ports": [{"name": "http", "port": 80, "targetPort": 8080}]});
+        let service =
+            json!({"selector": {"app": "orders"}, "ports": [{"name": "http", "port": 80, "targetPort": 8080}]});
         vec![
             json!({"kind": "Deployment", "metadata": {"name": "orders"}, "spec": {"template": template}}),
             json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "orders"}, "spec": service}),
@@ -300,7 +311,11 @@ mod tests {
 
     #[test]
     fn malformed_pod_is_an_error() {
-        for spec in [json!({"containers": 1}), json!({"containers": [{}], "securityContext": 1}), json!({"containers": [{}], "volumes": {}})] {
+        for spec in [
+            json!({"containers": 1}),
+            json!({"containers": [{}], "securityContext": 1}),
+            json!({"containers": [{}], "volumes": {}}),
+        ] {
             assert!(sidecar().inject_all(&mut [json!({"kind": "Pod", "spec": spec})]).is_err(), "{spec}");
         }
     }

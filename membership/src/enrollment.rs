@@ -31,8 +31,8 @@ use self::absence::{Absences, RECORD_INTERVAL};
 pub use self::client::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, renew_own_certificate,
 };
-pub use self::rules::{PodRules, PodRulesSource};
 use self::rules::{Admitted, Context, PodGrant, Refused};
+pub use self::rules::{PodRules, PodRulesSource};
 pub(crate) use self::token_exchange::TokenExchange;
 pub(crate) use self::token_uses::TokenUses;
 use crate::counters::increment;

@@ -87,7 +87,8 @@ impl Tunnels {
     /// Asks the member with this QUIC address to open a connection for requests. Returns false unless it is behind NAT.
     pub(crate) fn request_dial_back(&self, at: SocketAddr) -> bool {
         let (open, members) = (self.open.lock(), self.members.load());
-        let is_at = |tunnel: &&Tunnel| members.of_peer(tunnel.connection.peer()).is_some_and(|(_, one)| one.address == at);
+        let is_at =
+            |tunnel: &&Tunnel| members.of_peer(tunnel.connection.peer()).is_some_and(|(_, one)| one.address == at);
         let tunnel = open.values().filter(|tunnel| tunnel.is_translated).find(is_at);
         tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
     }

@@ -14,8 +14,8 @@ use starling_identity::PeerIdentity;
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{ErrorCode, NodeId};
 use starling_transport::{
-    Alpn, CertificateBackoff, CloseReason, ConnectError, Connection, Dialer, Expected, PoolTarget, Refusal, RefusedCertificate,
-    StreamError, TransportMode, TransportProtocol,
+    Alpn, CertificateBackoff, CloseReason, ConnectError, Connection, Dialer, Expected, PoolTarget, Refusal,
+    RefusedCertificate, StreamError, TransportMode, TransportProtocol,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};

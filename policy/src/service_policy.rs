@@ -88,7 +88,9 @@ impl ServicePolicy {
     /// Whether it can deny a request. Audited policies cannot.
     #[must_use]
     pub fn is_enforced(&self) -> bool {
-        self.default == DefaultAction::Deny || self.allowing[0].is_some() || self.rules.iter().any(|rule| rule.counts[0])
+        self.default == DefaultAction::Deny
+            || self.allowing[0].is_some()
+            || self.rules.iter().any(|rule| rule.counts[0])
     }
 
     /// Decides on a request.

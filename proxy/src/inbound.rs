@@ -180,10 +180,10 @@ fn admit(
     let state = &context.state;
     let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
-    let instance =
-        state.local_services.find(&destination, head.instance).ok_or_else(
-            || Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")),
-        )?;
+    let instance = state
+        .local_services
+        .find(&destination, head.instance)
+        .ok_or_else(|| Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")))?;
     let stream = authorization::Stream::new(peer, &permit, &instance, head);
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
@@ -192,7 +192,9 @@ fn admit(
         Readiness::Ready => true,
         Readiness::NotReady => false,
         // Its program may get SIGTERM before callers know.
-        Readiness::Terminating => state.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0),
+        Readiness::Terminating => {
+            state.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
+        }
     };
     if !takes_requests {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));

@@ -93,20 +93,20 @@ fn host_joins_with_a_token_and_each_other_use_is_refused_with_the_reason() {
 }
 
 /// The signing key of an API server.
-struct Cluster(EcdsaKeyPair);
+struct Cluster(EcdsaKeyPair, &'static str);
 
 impl Cluster {
     const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-    fn new() -> Self {
-        Self(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap())
+    fn new(key_id: &'static str) -> Self {
+        Self(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap(), key_id)
     }
 
     /// `/openid/v1/jwks`
     fn key_set(&self) -> String {
         let (x, y) = self.0.public_key().as_ref()[1..].split_at(32);
         let [x, y] = [x, y].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
-        json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": "1", "alg": "ES256", "crv": "P-256", "x": x, "y": y }] })
+        json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": self.1, "alg": "ES256", "crv": "P-256", "x": x, "y": y }] })
             .to_string()
     }
 
@@ -126,7 +126,7 @@ impl Cluster {
             "nbf": now,
             "sub": "system:serviceaccount:default:orders",
         });
-        let parts = [json!({ "alg": "ES256", "kid": "1" }), claims];
+        let parts = [json!({ "alg": "ES256", "kid": self.1 }), claims];
         let content = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let signature = self.0.sign(&SystemRandom::new(), content.as_bytes()).unwrap();
         format!("{content}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
@@ -159,7 +159,7 @@ fn pod_joins_with_its_service_account_token_and_serves() {
             node.set("identity.token_file", token).set("identity.fingerprint", NO_FINGERPRINT);
         }
     });
-    let (old, cluster) = (Cluster::new(), Cluster::new());
+    let (old, cluster) = (Cluster::new("1"), Cluster::new("1"));
     let jwks = mesh.host(0).directory().join("jwks.json");
     fs::write(&jwks, old.key_set()).unwrap();
     mesh.start_agent(0);
@@ -186,6 +186,61 @@ fn pod_joins_with_its_service_account_token_and_serves() {
     wait_until(WAIT_TIMEOUT, "its UID is used", || mesh.agent(2).log().contains("this pod has joined already"));
     start_pod(&mut mesh, 2, &fingerprint, &cluster.token("orders-1"));
     wait_until(WAIT_TIMEOUT, "another pod is a member", || is_up(&mesh, "orders-1.default.pod"));
+}
+
+/// Serves the files of a directory at `https://127.0.0.1:6443`.
+const API_SERVER: &str = "
+import http.server, os, ssl, sys
+os.chdir(sys.argv[1])
+server, tls = http.server.HTTPServer(('127.0.0.1', 6443), http.server.SimpleHTTPRequestHandler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain('api.pem')
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+";
+
+#[test]
+fn pod_that_has_lost_its_key_joins_again_with_a_token_of_the_next_signing_key() {
+    let (old, new) = (Cluster::new("old"), Cluster::new("new"));
+    let (certificate, key) = starling_transport::ca::self_signed("127.0.0.1", Duration::from_hours(1)).unwrap();
+    let mut mesh = MeshPlan::new("pod-again", 3).seeds(1).prepare(|number, node| {
+        if number == 0 {
+            node.set("identity.pods.issuer", Cluster::ISSUER).set("identity.pods.keys", old.key_set());
+            node.set("identity.pods.url", "https://127.0.0.1:6443/jwks").set("identity.pods.url_ca", &*certificate);
+        } else {
+            let token = node.identity().with_file_name("token").display().to_string();
+            node.set("identity.token_file", token).set("identity.fingerprint", NO_FINGERPRINT);
+        }
+    });
+    mesh.start_agent(0);
+    wait_until(WAIT_TIMEOUT, "the first node is up", || mesh.members(0).len() == 1);
+    make_enroller(&mesh, 0);
+    wait_until(WAIT_TIMEOUT, "the mesh has a fingerprint", || mesh.json(0, &["identity"])["mesh"].is_string());
+    let fingerprint = mesh.starling(0, &["identity", "--fingerprint"]).stdout.trim().to_owned();
+    let is =
+        |mesh: &MeshOfHosts, state: &str| mesh.members(0).contains(&("web.default.pod".to_owned(), state.to_owned()));
+    let first_token = old.token("web");
+    start_pod(&mut mesh, 1, &fingerprint, &first_token);
+    wait_until(WAIT_TIMEOUT, "it joins while the API server is away", || is(&mesh, "alive"));
+    mesh.kill9(1);
+    wait_until(WAIT_TIMEOUT, "it is down", || is(&mesh, "down"));
+    start_pod(&mut mesh, 2, &fingerprint, &first_token);
+    wait_until(WAIT_TIMEOUT, "the same token is refused", || mesh.agent(2).log().contains("has joined already"));
+
+    let files = mesh.host(0).directory();
+    fs::write(files.join("api.pem"), certificate + &key).unwrap();
+    fs::write(files.join("jwks"), new.key_set()).unwrap();
+    let _api_server = mesh.host(0).python(API_SERVER, &[&files.display().to_string()]);
+    wait_until(WAIT_TIMEOUT, "it joins with a later token", || {
+        if !mesh.is_running(2) {
+            start_pod(&mut mesh, 2, &fingerprint, &new.token("web"));
+        }
+        is(&mesh, "alive")
+    });
+
+    mesh.start_agent(1);
+    wait_until(WAIT_TIMEOUT, "the old key is out", || {
+        mesh.starling(1, &["identity", "--renew"]).stderr.contains("joined again with another key")
+    });
 }
 
 /// Holds a thousand connections, each with a request every few seconds, until SIGTERM.

@@ -84,3 +84,18 @@ fn dig_gets_the_expected_response_to_each_query() {
     }
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), TABLE.len(), wrong.join("\n"));
 }
+
+#[test]
+fn dns_server_on_the_network_answers_other_hosts_for_the_mesh_only() {
+    let mesh = MeshPlan::new("dns-network", 2).start(|number, node| {
+        if number == 0 {
+            node.set("dns.listen", "10.78.0.1:5391").service("orders", "127.0.0.1:8080");
+        }
+    });
+    let dig =
+        |name: &str, transport: &str| mesh.host(1).run("dig", ["@10.78.0.1", "-p", "5391", transport, name]).stdout;
+    for transport in ["+notcp", "+tcp"] {
+        wait_until(Duration::from_mins(1), "it answers", || dig("orders.mesh", transport).contains("127.77."));
+        assert!(dig("example.org", transport).contains("status: REFUSED"));
+    }
+}

@@ -51,9 +51,9 @@ async def serve() -> None:
     await terminated.wait()
     for listener in listeners:
         listener.close()
-    await server.stop(1)
-    # Requests on open connections.
+    # For requests on open connections. `stop` of gRPC cancels the calls that have arrived but not begun.
     await asyncio.sleep(1)
+    await server.stop(1)
 
 
 async def call(http_host: str, grpc_host: str, tcp_host: str, rate: float) -> None:

@@ -95,7 +95,8 @@ table {TABLE} {{
             return String::new();
         }
         let ports = self.shut_ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let node = self.node.iter().map(|ip| format!("{} saddr {ip} accept; ", if ip.is_ipv4() { "ip" } else { "ip6" }));
+        let node =
+            self.node.iter().map(|ip| format!("{} saddr {ip} accept; ", if ip.is_ipv4() { "ip" } else { "ip6" }));
         format!(
             "    iifname lo accept
     {node}

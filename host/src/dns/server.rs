@@ -268,7 +268,8 @@ impl QueryHandler {
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
             ZoneResponse::Address(address, service) => {
-                let known = self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&service));
+                let known =
+                    self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&service));
                 if known.is_some() {
                     self.counts.on(QueryResult::Answered);
                 }

@@ -68,17 +68,25 @@ impl TokenExchange {
         self.uses.merge(registered.into_iter().filter(|one| one.expires > now));
         let identity = identity.load_full();
         self.uses.expire(now, |key| identity.trust().is_key_revoked(key));
-        // A later token does not help a pod whose key was revoked.
-        let all = self.keys_of(token, 0);
-        let revoked = all.into_iter().find(|key| pod.is_ok() && identity.trust().is_key_revoked(key.id()));
-        revoked.map_or_else(|| self.keys_of(token, issued), |key| vec![key])
+        // A later token of a pod replaces no key that is revoked or in use.
+        let (view, all) = (self.shared.view.load(), self.keys_of(token, 0));
+        let revoked = all.iter().find(|key| identity.trust().is_key_revoked(key.id()));
+        let in_use = || all.iter().find(|key| view.members.get(&key.id()).is_some_and(|member| member.state.is_up()));
+        revoked
+            .or_else(in_use)
+            .copied()
+            .filter(|_| pod.is_ok())
+            .map_or_else(|| self.keys_of(token, issued), |key| vec![key])
     }
 
     /// The keys that have used a token. A pod loses a key in memory when its node boots, and gets a new token then: so
     /// uses with a token from before `issued` do not count.
     fn keys_of(&self, token: NodeId, issued: u64) -> Vec<PublicKey> {
         let uses = self.uses.of(token.as_bytes());
-        uses.iter().filter(|one| one.issued >= issued).filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey)).collect()
+        uses.iter()
+            .filter(|one| one.issued >= issued)
+            .filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey))
+            .collect()
     }
 
     /// Records the use of a token before anybody gets a certificate for it: on disk, and at the other enrollers that

@@ -142,8 +142,10 @@ fn failed(error: &EnrollError) -> Failure {
                 "expired" | "forged" | "revoked" => "`starling token create` makes another token",
                 "clock" => "set the clock of the enroller",
                 "pod-token" => "the token must be a projected one with the audience starling, of a pod that runs",
-                "pod-spent" => "keep identity.dir in a volume of the pod, or replace the pod",
-                "unsupported" => "add the output of `starling k8s trust` to the configuration of the enrollers, and reload it",
+                "pod-spent" => "another key joins once that node is down, with a later token; else replace the pod",
+                "unsupported" => {
+                    "add the output of `starling k8s trust` to the configuration of the enrollers, and reload it"
+                }
                 _ => "",
             },
         ),

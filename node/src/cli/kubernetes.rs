@@ -184,7 +184,8 @@ fn trust(context: Option<&str>) -> Result<ClusterTrust, Failure> {
         let mut command = Command::new("kubectl");
         command.args(context.map(|context| format!("--context={context}"))).args(arguments).stderr(Stdio::inherit());
         let hint = "run this where `kubectl get nodes` works, and copy its output to the enrollers";
-        let failed = |cause: String| Failure::new(Exit::Failed, format!("kubectl {}: {cause}", arguments.join(" ")), hint);
+        let failed =
+            |cause: String| Failure::new(Exit::Failed, format!("kubectl {}: {cause}", arguments.join(" ")), hint);
         let output = command.output().map_err(|error| failed(error.to_string()))?;
         if !output.status.success() {
             return Err(failed(output.status.to_string()));
@@ -212,7 +213,9 @@ fn run_node_agent(NodeArguments { configuration, node_name, dirs, .. }: NodeArgu
         Ending::Terminated => Ok(()),
         Ending::Uninstalled => Ok(std::fs::remove_dir_all(dirs.state_dir)?),
         // The kubelet would restart a container that ends. `exec` closes all ports and the lock.
-        Ending::Replaced => Err(Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--standby").exec().into()),
+        Ending::Replaced => {
+            Err(Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--standby").exec().into())
+        }
     }
 }
 
@@ -295,7 +298,10 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
         return Err(Failure::new(Exit::Failed, failed("no object has got a sidecar"), hint));
     }
     if global.output == Format::Json {
-        return print_document(Format::Json, &serde_json::json!({"apiVersion": "v1", "kind": "List", "items": manifests}));
+        return print_document(
+            Format::Json,
+            &serde_json::json!({"apiVersion": "v1", "kind": "List", "items": manifests}),
+        );
     }
     Ok(write_stdout(&serde_saphyr::to_string_multiple(&manifests).map_err(Failure::failed)?)?)
 }

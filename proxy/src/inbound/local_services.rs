@@ -32,7 +32,10 @@ impl LocalServices {
     /// Creates the initial table.
     #[must_use]
     pub fn new(instances: impl IntoIterator<Item = LocalInstance>) -> Self {
-        let offered = instances.into_iter().map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance))).collect();
+        let offered = instances
+            .into_iter()
+            .map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance)))
+            .collect();
         Self {
             current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
@@ -45,7 +48,8 @@ impl LocalServices {
     #[must_use]
     pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
         let instances = self.current.load();
-        let former = || instances.former.iter().rfind(|instance| instance.service == *service && instance.number == number);
+        let former =
+            || instances.former.iter().rfind(|instance| instance.service == *service && instance.number == number);
         instances.offered.get(&(service.clone(), number)).or_else(former).map(Arc::clone)
     }
 
