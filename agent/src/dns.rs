@@ -33,6 +33,7 @@ const DNS_PORT: u16 = 53;
 const CATALOG_SYNC_TIME: Duration = Duration::from_secs(1);
 
 /// DNS servers that are bound and not running yet.
+#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct DnsServers {
     servers: Vec<DnsServer>,
     on_demand: Arc<OnDemandListeners>,

@@ -217,7 +217,9 @@ impl Reloader {
                 (self.state.offered_services().iter().map(draining).collect(), Vec::new())
             }
         };
-        changes.iter().for_each(|change| tracing::info!("{change}"));
+        for change in &changes {
+            tracing::info!("{change}");
+        }
         self.wait_until_applied(&expected).await?;
         Ok(ReloadReport { changes, restart: Vec::new(), warnings: Vec::new() })
     }

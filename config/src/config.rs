@@ -262,7 +262,7 @@ drain_timeout = "1m"
         );
         assert_eq!(config.mesh.carriers, TransportMode::Tcp);
         let pods = config.identity.pods.unwrap();
-        assert_eq!((config.identity.token_file, pods.jwks), (Some(files.path("token")), files.path("jwks.json")));
+        assert_eq!((config.identity.token_file, pods.jwks), (Some(files.path("token")), Some(files.path("jwks.json"))));
         assert!(config.identity.fingerprint.unwrap().starts_with("00112233445566778899aabb"));
         assert_eq!(pods.accounts[0].services.len(), 2);
         assert_eq!(config.dns.listen, None);

@@ -410,7 +410,7 @@ mod tests {
             *claims.pointer_mut("/kubernetes.io/namespace").unwrap() = json!(namespace);
             let token = cluster.es256(&claims);
             let name = cluster.verify(&token).unwrap().node_name();
-            assert_eq!(read_node_name(&token).as_deref(), Some(&*name));
+            assert_eq!(read_node_name(&token, false).as_deref(), Some(&*name));
             let domain = "demo.example".parse().unwrap();
             assert!(name.ends_with(POD_SUFFIX) && starling_proto::SpiffeId::try_new(domain, &name).is_ok(), "{name}");
             name
@@ -420,7 +420,7 @@ mod tests {
         let long = "orders-of-all-countries-7d4b9c8f6d".repeat(3);
         assert_ne!(name(&format!("{long}-a"), "shop"), name(&format!("{long}-b"), "shop"));
         assert_ne!(name(&long, "shop"), name(&long, "bank"));
-        assert_eq!(read_node_name("no token"), None);
+        assert_eq!(read_node_name("no token", false), None);
     }
 
     #[test]

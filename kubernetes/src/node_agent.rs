@@ -386,3 +386,27 @@ impl CniEntry {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn entry_that_does_not_last_is_a_problem_that_names_the_setting_of_cilium() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_owned();
+        let dirs = NodeDirs {
+            state_dir: path.clone(),
+            cni_conf_dir: path.clone(),
+            cni_bin_dir: Vec::new(),
+            kubelet_dir: path,
+        };
+        let mut entry = CniEntry { has_plugin: true, ..CniEntry::default() };
+        for _ in 0..MAX_REWRITES {
+            assert_eq!(entry.problem, None);
+            fs::write(dir.path().join("05-cilium.conflist"), r#"{"plugins": [{"type": "cilium-cni"}]}"#).unwrap();
+            entry.keep(&dirs).await;
+        }
+        assert!(entry.problem.unwrap().contains("cni.exclusive=false"));
+    }
+}

@@ -225,17 +225,14 @@ impl Pod {
             None => text,
         };
         ServiceName::try_new("default", name).map_err(|error| format!("{SERVICE}: {error}"))?;
-        let (port, target) = match self.metadata.annotation(PORT) {
-            Some(text) => {
-                let (port, target) = text.split_once(':').unwrap_or((text, text));
-                let number = |part: &str| part.parse().ok().or_else(|| self.resolve(&Port::Name(part.to_owned())));
-                let ports = number(port).zip(number(target)).filter(|(port, target)| *port > 0 && *target > 0);
-                ports.ok_or_else(|| format!("{PORT}: '{text}' is not a port; write \"8080\" or \"80:8080\""))?
-            }
-            None => {
-                let first = self.ports().next().map(|port| (port.container_port, port.container_port));
-                first.ok_or_else(|| format!("no container declares a port; write the annotation {PORT}"))?
-            }
+        let (port, target) = if let Some(text) = self.metadata.annotation(PORT) {
+            let (port, target) = text.split_once(':').unwrap_or((text, text));
+            let number = |part: &str| part.parse().ok().or_else(|| self.resolve(&Port::Name(part.to_owned())));
+            let ports = number(port).zip(number(target)).filter(|(port, target)| *port > 0 && *target > 0);
+            ports.ok_or_else(|| format!("{PORT}: '{text}' is not a port; write \"8080\" or \"80:8080\""))?
+        } else {
+            let first = self.ports().next().map(|port| (port.container_port, port.container_port));
+            first.ok_or_else(|| format!("no container declares a port; write the annotation {PORT}"))?
         };
         let port_name = self.ports().find(|port| port.container_port == target).map_or("", |port| &port.name);
         let protocol = self.annotated_protocol()?.unwrap_or_else(|| protocol_of(port_name, target));

@@ -140,9 +140,10 @@ impl Pods {
         for (key, old) in &self.instances {
             if wanted.get(key).is_none_or(|new| new.uid != old.uid) {
                 let is_running = self.sandboxes.get(&old.uid).is_some_and(|one| one.ips.contains(&old.address.ip()));
-                let _ = match is_running {
-                    true => self.workloads.withdraw(&key.0, key.1).await,
-                    false => self.workloads.withdraw_now(&key.0, key.1).await,
+                let _ = if is_running {
+                    self.workloads.withdraw(&key.0, key.1).await
+                } else {
+                    self.workloads.withdraw_now(&key.0, key.1).await
                 };
             }
         }

@@ -49,9 +49,10 @@ impl Sidecar {
     pub fn inject_all(&self, manifests: &mut [Value]) -> Result<Injected, String> {
         let mut objects = Vec::new();
         for manifest in manifests {
-            match manifest["items"].is_array() {
-                true => objects.extend(manifest["items"].as_array_mut().into_iter().flatten()),
-                false => objects.push(manifest),
+            if manifest["items"].is_array() {
+                objects.extend(manifest["items"].as_array_mut().into_iter().flatten());
+            } else {
+                objects.push(manifest);
             }
         }
         let services = objects.iter().filter(|object| object["kind"] == "Service" && object["apiVersion"] == "v1");
@@ -201,9 +202,10 @@ fn offers<'s>(pod: &Pod, services: impl Iterator<Item = &'s Service>) -> Result<
         offers.extend(pod.annotated_offer());
     }
     let is_annotated = pod.metadata.annotation(SERVICE).is_some();
-    let warning = |Offer { name, .. }: &Offer| match is_annotated {
-        true => format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]"),
-        false => {
+    let warning = |Offer { name, .. }: &Offer| {
+        if is_annotated {
+            format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]")
+        } else {
             format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}")
         }
     };

@@ -90,7 +90,9 @@ fn respond(sidecar: &Sidecar, services: &Objects<Service>, request: &Value) -> V
     }
     match sidecar.inject(&mut pod, namespace, in_namespace(services, namespace)) {
         Ok(warnings) => {
-            warnings.iter().for_each(|warning| tracing::warn!(namespace, "{warning}"));
+            for warning in &warnings {
+                tracing::warn!(namespace, "{warning}");
+            }
             let patch =
                 ["metadata", "spec"].map(|key| json!({"op": "add", "path": format!("/{key}"), "value": pod[key]}));
             let patch = BASE64_STANDARD.encode(json!(patch).to_string());

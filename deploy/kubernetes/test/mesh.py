@@ -50,8 +50,8 @@ def guide(heading: str) -> list[str]:
 class Mesh:
     """Two nodes and two VMs. Commands run on vm1 by default, in the root of the repository."""
 
-    def __init__(self, binary: Path, images: list[str], nat: bool) -> None:
-        self.binary, self.images, self.nat = binary, images, nat
+    def __init__(self, binary: Path, images: list[str], nat: bool, rate: int) -> None:
+        self.binary, self.images, self.nat, self.rate = binary, images, nat, rate
         # Machines have /tmp in common.
         self.files = Path(tempfile.mkdtemp(prefix="starling-kubernetes-", dir="/tmp"))
         self.dir = Path(os.environ.get("CLUSTER_DIR", f"/var/tmp/{self.files.name}"))

@@ -86,7 +86,9 @@ impl DnsServer {
 
     fn new(tcp: Option<TcpListener>, udp: UdpSocket, zone: Zone, upstreams: Upstreams) -> io::Result<Self> {
         let own = udp.local_addr()?;
-        tcp.iter().for_each(|tcp| loopback::serve_this_host(tcp, own.ip()));
+        if let Some(tcp) = &tcp {
+            loopback::serve_this_host(tcp, own.ip());
+        }
         loopback::serve_this_host(&udp, own.ip());
         let handler = QueryHandler {
             guard: Arc::new(of_services(&zone)),
@@ -671,12 +673,12 @@ mod tests {
                 upstreams: Upstreams::Refuse,
                 openings: None,
                 guard: Arc::new(RebindingGuard::new(&[], Box::new(|_| false))),
-                is_loopback: true,
+                serves_others: false,
                 forwarding: TaskLimit::new(1),
                 connections: TaskLimit::new(1),
                 counts: Arc::default(),
             };
-            desk.is_local(address.parse().unwrap())
+            desk.admit(address.parse().unwrap()).is_some()
         };
         assert!(desk_is_local(&server.to_string()));
         assert!(desk_is_local("[::1]:53"));

@@ -451,6 +451,8 @@ mod tests {
             namespace: "shop".to_owned(),
             account: "web".to_owned(),
             expires: unix_time(SystemTime::now()).as_secs() + 600,
+            issued: 0,
+            host: Some("worker-1".to_owned()),
         };
         PodGrant { pod, services: services.iter().map(|service| service.parse().unwrap()).collect() }
     }
@@ -722,7 +724,7 @@ mod tests {
         let services = |namespace: &str, account: &str| {
             let id = NodeId::from_bytes([0; 16]);
             let (namespace, account) = (namespace.to_owned(), account.to_owned());
-            let pod = Pod { id, name: "pod".to_owned(), namespace, account, expires: 0 };
+            let pod = Pod { id, name: "pod".to_owned(), namespace, account, expires: 0, issued: 0, host: None };
             rules.services(&pod).iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(services("shop", "orders"), ["ns/shop/svc/orders"]);

@@ -174,7 +174,7 @@ impl Known {
         match self.uses.get_mut(&id(&one)) {
             Some(known) if known.expires >= one.expires && known.issued >= one.issued => return,
             Some(known) => {
-                (known.expires, known.issued) = (known.expires.max(one.expires), known.issued.max(one.issued))
+                (known.expires, known.issued) = (known.expires.max(one.expires), known.issued.max(one.issued));
             }
             None if self.withdrawn.get(&id(&one)).is_some_and(|order| one.order <= *order) => return,
             None => {

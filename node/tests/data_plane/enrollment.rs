@@ -280,7 +280,8 @@ async fn pod_does_not_use_a_removed_enroller() {
     let newer = TestMesh::restart(&setup);
     let (seeds, dir) = ([&seed, &newer].map(|node| Seed::Addr(node.quic())), mesh.path("web-1"));
     let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
-    let request = PodJoinRequest { token: "secret", fingerprint, seeds: &seeds, name: "web-1", dir: &dir };
+    let request =
+        PodJoinRequest { token: "secret", fingerprint, seeds: &seeds, name: "web-1", dir: &dir, is_node_agent: false };
     let joined = client.join_as_pod(&request).await;
     assert!(matches!(joined, Err(EnrollError::NoEnroller)), "{joined:?}");
 }

@@ -401,11 +401,11 @@ mod tests {
     fn replaced_instance_is_found_and_earlier_requests_continue() {
         let (services, orders) =
             (LocalServices::new([instance("orders", 1), instance("web", 1)]), "orders".parse().unwrap());
-        let (before, web) = (services.find(&orders).unwrap(), services.find(&"web".parse().unwrap()).unwrap());
+        let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
         let in_flight = before.begin_request();
         assert!(Arc::ptr_eq(&services.add(instance("orders", 2)).unwrap(), &before));
-        assert!(!Arc::ptr_eq(&services.find(&orders).unwrap(), &before) && services.all().len() == 2);
-        assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap()).unwrap(), &web), "others are not touched");
+        assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
+        assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap(), 0).unwrap(), &web), "others are not touched");
         assert_eq!(services.in_flight(), 1, "the request of the one before is still served");
         drop(in_flight);
         assert_eq!(services.in_flight(), 0);
@@ -414,29 +414,29 @@ mod tests {
     #[test]
     fn removed_instance_serves_until_it_is_forgotten() {
         let (services, orders) = (LocalServices::new([instance("orders", 1)]), "orders".parse().unwrap());
-        let removed = services.remove(&orders).unwrap();
-        assert!(services.all().is_empty() && services.find(&orders).is_some());
-        assert!(services.remove(&orders).is_none(), "it was removed already");
+        let removed = services.remove(&orders, 0).unwrap();
+        assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
+        assert!(services.remove(&orders, 0).is_none(), "it was removed already");
         assert!(services.add(instance("orders", 2)).is_none());
         services.forget(&removed);
-        assert!(!Arc::ptr_eq(&services.find(&orders).unwrap(), &removed), "what was offered again stays");
-        services.forget(&services.remove(&orders).unwrap());
-        assert!(services.find(&orders).is_none());
+        assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &removed), "what was offered again stays");
+        services.forget(&services.remove(&orders, 0).unwrap());
+        assert!(services.find(&orders, 0).is_none());
     }
 
     #[test]
     fn instance_is_found_by_service() {
         let services = LocalServices::new([instance("orders", 1), instance("stock", 2)]);
         let orders = "orders".parse().unwrap();
-        assert_eq!(services.find(&orders).unwrap().service, orders);
-        assert!(services.find(&"web".parse().unwrap()).is_none());
+        assert_eq!(services.find(&orders, 0).unwrap().service, orders);
+        assert!(services.find(&"web".parse().unwrap(), 0).is_none());
         assert_eq!(services.all().len(), 2);
     }
 
     #[test]
     fn request_is_in_flight_until_dropped() {
         let instances = LocalServices::new([instance("orders", 1)]);
-        let orders = instances.find(&"orders".parse().unwrap()).unwrap();
+        let orders = instances.find(&"orders".parse().unwrap(), 0).unwrap();
         let in_flight = orders.begin_request();
         assert_eq!((instances.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));
         in_flight.on_response(Duration::from_micros(800));

@@ -14,7 +14,7 @@ use super::output::{
     write_stdout, yes_no,
 };
 use super::services::is_named;
-use crate::admin::LIVE_SECONDS;
+use starling_admin::LIVE_SECONDS;
 
 /// Maximum number of nodes that a warning names for one reason.
 const MAX_NAMED_NODES: usize = 30;

@@ -24,7 +24,7 @@ use super::agent::{ShutdownSignals, block_on};
 use super::args::{Configuration, Global, MainFile, path};
 use super::failure::{Exit, Failure};
 use super::output::{joined, print_result, write_stdout};
-use crate::config::{self, Config, Host, Listen, Loaded, User, default};
+use starling_config::{self as config, Config, Host, Listen, Loaded, User, default};
 
 /// User that the packages run the agent as.
 const AGENT_USER: &str = "starling";
@@ -300,7 +300,7 @@ fn address(loaded: &Loaded, key: &str, listen: Option<Listen>) -> Result<SocketA
         None => "is off, but capture redirects to it".to_owned(),
     };
     let problem = loaded.key(key).problem(what, "write an IPv4 loopback address, such as \"127.0.0.1:PORT\"");
-    Err(crate::config::ConfigError::from(problem).into())
+    Err(starling_config::ConfigError::from(problem).into())
 }
 
 fn failed(error: &CaptureError) -> Failure {

@@ -15,7 +15,7 @@ use super::documents::{KnownArguments, OutArguments, Signing, present, store_of}
 use super::failure::{Exit, Failure};
 use super::output::{Listing, column, print_result, wide_column};
 use super::trial::TrialArguments;
-use crate::admin::TokenReport;
+use starling_admin::TokenReport;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {

@@ -22,7 +22,7 @@ use starling_transport::{Identity, IdentityFiles, JoinToken, TransportMode, ca};
 use super::args::{Global, path};
 use super::failure::{Exit, Failure};
 use super::output::{print_result, time_and_remaining};
-use crate::config::{Config, Host};
+use starling_config::{Config, Host};
 
 /// Maximum size of a file with a token, in bytes.
 const MAX_TOKEN_FILE: u64 = 1 << 20;

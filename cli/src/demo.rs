@@ -6,7 +6,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::agent::ShutdownSignals;
 use super::failure::Failure;
-use crate::config::{parse_duration, suggest};
+use starling_config::{parse_duration, suggest};
 
 /// No faults, a killed backend, a killed host, and its restart.
 const PHASES: u32 = 4;

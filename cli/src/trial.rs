@@ -21,7 +21,7 @@ use super::members::{is_up, query_members};
 use super::output::{joined, time_and_remaining};
 use super::policy::document_name;
 use super::revoke::SeenCertificates;
-use crate::admin::{ClientError, MemberReport, SharedSigner, TrialReport};
+use starling_admin::{ClientError, MemberReport, SharedSigner, TrialReport};
 
 /// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);

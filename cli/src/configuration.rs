@@ -9,8 +9,8 @@ use starling_transport::{Identity, IdentityFiles};
 use super::args::{Configuration, Global};
 use super::failure::{Exit, Failure};
 use super::output::{Format, Listing, column, counted, print_document, write_stdout};
-use crate::admin::ReloadReport;
-use crate::config::{self, ConfigError, Host, Loaded, Problem, SetValue};
+use starling_admin::ReloadReport;
+use starling_config::{self as config, ConfigError, Host, Loaded, Problem, SetValue};
 
 #[derive(Debug, Args)]
 pub(super) struct ValidateArguments {
@@ -199,7 +199,7 @@ fn reload_text(report: &ReloadReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::ChangeReport;
+    use starling_admin::ChangeReport;
 
     #[test]
     fn reload_output_lists_changes_and_keys_that_need_a_restart() {

@@ -1,5 +1,7 @@
 //! The commands of `starling`. Data goes to stdout, diagnostics to stderr. `docs/reference/cli.md` lists the exit
 //! codes.
+//!
+//! A crate of its own, so that it is optimized for size while the program is linked for speed.
 
 mod admin;
 mod agent;
@@ -12,6 +14,7 @@ mod demo;
 mod documents;
 mod failure;
 mod join;
+pub mod key_changes;
 mod keyring;
 mod kubernetes;
 mod manifest;
@@ -40,11 +43,11 @@ use starling_host::memory::forbid_core_files;
 use starling_kubernetes::cni::NodeDirs;
 use starling_proto::ServiceName;
 
-use crate::admin::ServiceChange;
 use agent::block_on;
 use args::Global;
 use failure::Failure;
 use output::{Format, Graph, print_document, write_stdout};
+use starling_admin::ServiceChange;
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]

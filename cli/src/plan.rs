@@ -16,7 +16,7 @@ use super::manifest::{Manifest, read, test_all, warn_of_unknown_names};
 use super::members::{is_up, query_members};
 use super::output::{Format, Listing, ago, column};
 use super::policy::DefaultName;
-use crate::admin::{CallReport, CallsReport, MemberReport};
+use starling_admin::{CallReport, CallsReport, MemberReport};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use starling_transport::ca::CaError;
 
 use super::output::counted;
-use crate::admin::ClientError;
-use crate::config::ConfigError;
+use starling_admin::ClientError;
+use starling_config::ConfigError;
 
 const BROKEN_PIPE: &str = "stdout is closed";
 
@@ -139,7 +139,7 @@ mod tests {
     use http::StatusCode;
 
     use super::*;
-    use crate::admin::ErrorResponse;
+    use starling_admin::ErrorResponse;
 
     #[test]
     fn each_client_error_has_its_exit_code() {

@@ -15,7 +15,7 @@ use super::documents::{
 };
 use super::failure::{Exit, Failure};
 use super::members::{is_up, query_members};
-use crate::admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
+use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 
 /// A revocation must outlast every certificate of its key. Those last up to ten years, and a partitioned enroller may
 /// have renewed one meanwhile.

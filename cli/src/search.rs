@@ -15,7 +15,7 @@ use super::args::{Global, service};
 use super::failure::{Exit, Failure};
 use super::output::{Format, Listing, column, counted, millis, print_document, sanitize, write_stdout};
 use super::traffic::{since, warn_of_missing};
-use crate::admin::{
+use starling_admin::{
     Client, ClientError, Cursors, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery,
 };
 

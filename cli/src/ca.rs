@@ -21,8 +21,8 @@ use super::documents::{KnownArguments, agent_documents, publish, show_recovery_k
 use super::failure::{Exit, Failure};
 use super::output::{joined, print_result, time_and_remaining};
 use super::revoke::SeenCertificates;
-use crate::admin::{SharedSigner, hex};
-use crate::config::{default, suggest};
+use starling_admin::{SharedSigner, hex};
+use starling_config::{default, suggest};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {

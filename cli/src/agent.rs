@@ -24,7 +24,7 @@ use tracing_subscriber::reload;
 use super::args::Configuration;
 use super::failure::{Exit, Failure};
 use super::{configuration, join};
-use crate::config::{self, Config, ConfigError, Host, Loaded, Sources};
+use starling_config::{self as config, Config, ConfigError, Host, Loaded, Sources};
 
 /// Module that logs why a request over HTTP/2 is malformed. At most one line a second is written.
 const H2_SERVER: &str = "h2::server";

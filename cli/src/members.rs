@@ -15,7 +15,7 @@ use super::output::{
     Format, Listing, ago, column, filter_by_names, print_document, print_result, time_and_remaining, wide_column,
     write_stdout, yes_no,
 };
-use crate::admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
+use starling_admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
 
 /// Timestamps of a state change that are closer than this count as equal.
 const SAME_TIME: jiff::SignedDuration = jiff::SignedDuration::from_secs(2);
@@ -187,7 +187,7 @@ mod tests {
             generation: starling_proto::Generation(1),
             since: jiff::Timestamp::UNIX_EPOCH,
             version: String::new(),
-            load: crate::admin::LoadReport::default(),
+            load: starling_admin::LoadReport::default(),
             flaky: false,
             this: false,
             certificate: None,
@@ -203,7 +203,7 @@ mod tests {
         let first = changes(&mut known, vec![member(1, "alive"), member(2, "alive")]);
         assert_eq!(lines(first), ["node-1 alive", "node-2 alive"]);
         assert!(changes(&mut known, vec![member(1, "alive"), member(2, "alive")]).is_empty());
-        let busy = crate::admin::LoadReport { in_flight: 7, ..Default::default() };
+        let busy = starling_admin::LoadReport { in_flight: 7, ..Default::default() };
         let since = jiff::Timestamp::UNIX_EPOCH + jiff::SignedDuration::from_millis(900);
         let busier = MemberReport { load: busy, since, ..member(1, "alive") };
         assert!(changes(&mut known, vec![busier, member(2, "alive")]).is_empty());

@@ -12,8 +12,8 @@ use super::args::{Global, duration};
 use super::documents::{OutArguments, SignerArguments, unix_now};
 use super::failure::{Exit, Failure};
 use super::output::{Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
-use crate::admin::TokenReport;
-use crate::config;
+use starling_admin::TokenReport;
+use starling_config as config;
 
 /// Number of members that a token names if no seed is given.
 const DEFAULT_SEEDS: usize = 3;

@@ -7,7 +7,7 @@ use starling_proto::ServiceName;
 use super::args::{Global, service};
 use super::configuration::print_changes;
 use super::failure::Failure;
-use crate::admin::{Registration, ServiceChange};
+use starling_admin::{Registration, ServiceChange};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

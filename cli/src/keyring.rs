@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::args::{Global, duration, path};
 use super::failure::{Exit, Failure};
 use super::output::{Format, Listing, column, print_document, print_result, wide_column, write_stdout};
-use crate::admin::{KeyReportLine, KeyringReport, hex};
-use crate::keyring::{SignedStatement, Step, StepError};
+use crate::key_changes::{SignedStatement, Step, StepError};
+use starling_admin::{KeyReportLine, KeyringReport, hex};
 
 /// Interval of polling which members have a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

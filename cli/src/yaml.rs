@@ -6,7 +6,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use serde_saphyr::Spanned;
 
-use crate::config::suggest;
+use starling_config::suggest;
 
 /// A value of a YAML file.
 #[derive(Debug, Clone)]

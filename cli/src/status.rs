@@ -13,7 +13,7 @@ use super::output::{
     Format, counted, joined, print_document, print_result, sanitize, short_duration, time_and_remaining, write_stdout,
     yes_no,
 };
-use crate::admin::{CheckReport, CheckState, ClientError, StatusReport};
+use starling_admin::{CheckReport, CheckState, ClientError, StatusReport};
 
 /// Interval of the checks with `--wait`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

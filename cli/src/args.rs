@@ -12,8 +12,8 @@ use starling_transport::SigningKey;
 
 use super::failure::{Exit, Failure};
 use super::output::{Format, Graph};
-use crate::admin::{Client, SharedSigner};
-use crate::config::{self, Sources, default, suggest};
+use starling_admin::{Client, SharedSigner};
+use starling_config::{self as config, Sources, default, suggest};
 
 /// Options of every command.
 #[derive(Debug, Args)]

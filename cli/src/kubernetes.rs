@@ -26,7 +26,7 @@ use super::args::{Configuration, Global, path};
 use super::failure::{Exit, Failure};
 use super::output::{Format, print_document, write_stdout};
 use super::{join, manifest};
-use crate::config::{self, Host, Sources, default};
+use starling_config::{self as config, Host, Sources, default};
 
 /// Agents with the network of a Kubernetes node have no listeners for its programs, which could call as any service.
 const NO_LISTENERS: [&str; 4] = ["dns.listen=off", "capture.listen=off", "proxy.http=off", "proxy.socks5=off"];

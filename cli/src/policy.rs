@@ -24,7 +24,7 @@ use super::output::{Format, Listing, ago, column, print_document, sanitize, wide
 use super::revoke;
 use super::trial::{TrialArguments, check_time, print_trials, shown_name};
 use super::yaml::Node;
-use crate::admin::{DocumentReport, DocumentsReport, TrialReport};
+use starling_admin::{DocumentReport, DocumentsReport, TrialReport};
 
 /// First line of the output of `starling convert`.
 const CONVERT_HEADER: &str =

@@ -15,8 +15,8 @@ use super::output::{
 };
 use super::traffic;
 use super::trial::print_trials;
-use crate::admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport, SettingReport, WhyReport};
-use crate::config::default;
+use starling_admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport, SettingReport, WhyReport};
+use starling_config::default;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -245,7 +245,7 @@ async fn look_up<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::ErrorResponse;
+    use starling_admin::ErrorResponse;
 
     #[tokio::test]
     async fn service_is_found_by_its_dns_name() {

@@ -31,7 +31,7 @@ use super::failure::{Exit, Failure};
 use super::output::{counted, write_stdout};
 use super::policy::changed_lines;
 use super::search::{find_trace, list_traces, mesh_search, trace_id};
-use crate::admin::{
+use starling_admin::{
     Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, hex,
     require_local_host, serve_routes,
 };

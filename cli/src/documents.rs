@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::args::{Global, path};
 use super::failure::{Exit, Failure};
 use super::output::print_result;
-use crate::admin::{ClientError, DocumentsReport, SharedSigner};
+use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 
 /// Interval of polling which members have a change.
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
