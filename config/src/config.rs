@@ -237,10 +237,33 @@ connect_timeout = "2s"
 drain_timeout = "1m"
 "#;
 
+    /// Keys that exclude some of [`EVERY_KEY`].
+    const ALTERNATIVE_KEYS: &str = r#"
+[identity.pods]
+issuer = "https://cluster.example"
+keys = '{"keys": []}'
+url = "https://cluster.example/openid/v1/jwks"
+url_ca = "PEM"
+url_token_file = "token"
+[dns]
+listen = "127.0.0.1:53"
+resolv_conf = "resolv.conf"
+"#;
+
+    #[test]
+    fn alternative_keys_are_read() {
+        let files = Files::new(ALTERNATIVE_KEYS);
+        let config = files.load().unwrap().config;
+        assert_eq!(config.dns.resolv_conf, Some(files.path("resolv.conf")));
+        let pods = config.identity.pods.unwrap();
+        assert_eq!((pods.keys.as_deref(), pods.url_ca.as_deref()), (Some(r#"{"keys": []}"#), Some("PEM")));
+        assert_eq!((pods.url.unwrap().path(), pods.url_token_file), ("/openid/v1/jwks", Some(files.path("token"))));
+    }
+
     #[test]
     fn every_key_of_the_schema_is_read() {
         let files = Files::new(EVERY_KEY);
-        let every_key = format!("{EVERY_KEY}{EVERY_ROUTE_KEY}");
+        let every_key = format!("{EVERY_KEY}{EVERY_ROUTE_KEY}{ALTERNATIVE_KEYS}");
         for section in sections("", &SCHEMA) {
             assert!(every_key.contains(&format!("[{}]", section.name)), "{}", section.name);
             for key in names(section.rows) {

@@ -228,16 +228,14 @@ async fn forward(mut client: TcpStream, target: (String, u16)) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::from_manifest;
 
     fn services(names: &[&str], selector: &Value) -> Objects<Service> {
         let ports =
             json!([{"name": "http", "port": 80, "protocol": "TCP"}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
         let service =
             json!({"metadata": {"annotations": {IMPORT: "web.mesh"}}, "spec": {"ports": ports, "selector": selector}});
-        names
-            .iter()
-            .map(|name| (("old".to_owned(), (*name).to_owned()), Service::deserialize(&service).unwrap()))
-            .collect()
+        names.iter().map(|name| (("old".to_owned(), (*name).to_owned()), from_manifest(&service).unwrap())).collect()
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use starling_proto::{Protocol, ServiceName};
 
 const PREFIX: &str = "starling.mesh/";
@@ -30,7 +32,6 @@ pub(crate) struct Metadata {
     pub(crate) name: String,
     pub(crate) namespace: String,
     pub(crate) uid: String,
-    #[serde(deserialize_with = "or_default")]
     pub(crate) labels: BTreeMap<String, String>,
     /// Only those of the mesh: others can be large.
     #[serde(deserialize_with = "own_annotations")]
@@ -48,13 +49,25 @@ impl Metadata {
     }
 }
 
-/// Manifests have `null` for a key without entries.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
-    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+/// Reads an object as users write it. Templates leave keys without a value, which the API server takes as absent.
+pub(crate) fn from_manifest<T: DeserializeOwned>(manifest: &Value) -> serde_json::Result<T> {
+    fn remove_nulls(value: &mut Value) {
+        match value {
+            Value::Object(fields) => {
+                fields.retain(|_, field| !field.is_null());
+                fields.values_mut().for_each(remove_nulls);
+            }
+            Value::Array(entries) => entries.iter_mut().for_each(remove_nulls),
+            _ => {}
+        }
+    }
+    let mut manifest = manifest.clone();
+    remove_nulls(&mut manifest);
+    serde_json::from_value(manifest)
 }
 
 fn own_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
-    let mut annotations: BTreeMap<String, String> = or_default(deserializer)?;
+    let mut annotations = BTreeMap::<String, String>::deserialize(deserializer)?;
     annotations.retain(|key, _| key.starts_with(PREFIX));
     Ok(annotations)
 }
@@ -68,7 +81,6 @@ pub(crate) struct Namespace {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Pod {
-    #[serde(deserialize_with = "or_default")]
     pub(crate) metadata: Metadata,
     pub(crate) spec: PodSpec,
     pub(crate) status: PodStatus,
@@ -80,9 +92,7 @@ pub(crate) struct PodSpec {
     pub(crate) host_network: bool,
     service_account_name: String,
     containers: Vec<Container>,
-    #[serde(deserialize_with = "or_default")]
     init_containers: Vec<Container>,
-    #[serde(deserialize_with = "or_default")]
     readiness_gates: Vec<ReadinessGate>,
 }
 
@@ -95,7 +105,6 @@ struct ReadinessGate {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Container {
-    #[serde(deserialize_with = "or_default")]
     ports: Vec<ContainerPort>,
     readiness_probe: Option<Probe>,
 }
@@ -255,9 +264,7 @@ pub(crate) struct Service {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ServiceSpec {
-    #[serde(deserialize_with = "or_default")]
     pub(crate) selector: BTreeMap<String, String>,
-    #[serde(deserialize_with = "or_default")]
     pub(crate) ports: Vec<ServicePort>,
     #[serde(rename = "clusterIP")]
     pub(crate) cluster_ip: String,
@@ -327,14 +334,14 @@ fn protocol_of(name: &str, port: u16) -> Protocol {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::json;
 
     use super::*;
 
     fn pod(annotations: &Value) -> Pod {
         let metadata = json!({"namespace": "shop", "labels": {"app": "orders"}, "annotations": annotations});
         let ports = json!([{"name": "web", "containerPort": 8080}, {"name": "grpc", "containerPort": 9000}]);
-        from_value(json!({"metadata": metadata, "spec": {"containers": [{"ports": ports}]}})).unwrap()
+        from_manifest(&json!({"metadata": metadata, "spec": {"containers": [{"ports": ports}]}})).unwrap()
     }
 
     fn summary(offers: Result<Vec<Offer>, String>) -> Vec<String> {
@@ -352,7 +359,7 @@ mod tests {
                 {"name": "logs", "port": 514, "protocol": "UDP"},
                 {"name": "other", "port": 81, "targetPort": "of-another-version"},
             ]);
-            from_value(json!({"metadata": {"name": name}, "spec": {"selector": selector, "ports": ports}})).unwrap()
+            from_manifest(&json!({"metadata": {"name": name}, "spec": {"selector": selector, "ports": ports}})).unwrap()
         };
         let services =
             [service("orders", json!({"app": "orders"})), service("a", json!({"app": "a"})), service("b", Value::Null)];
@@ -383,7 +390,7 @@ mod tests {
     fn pod_of_an_unreachable_node_stays_ready() {
         let with = |conditions: Value, gates: Value| {
             let pod = json!({"spec": {"readinessGates": gates}, "status": {"conditions": conditions}});
-            from_value::<Pod>(pod).unwrap().is_ready()
+            from_manifest::<Pod>(&pod).unwrap().is_ready()
         };
         let unreachable = json!([{"type": "Ready", "status": "False"}, {"type": "ContainersReady", "status": "True"}]);
         assert!(with(unreachable.clone(), Value::Null));

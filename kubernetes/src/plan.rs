@@ -154,10 +154,11 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::objects::from_manifest;
 
     fn objects<T: DeserializeOwned>(all: &[Value]) -> Objects<T> {
         let text = |object: &Value, key: &str| object["metadata"][key].as_str().unwrap_or_default().to_owned();
-        let entry = |one: &Value| ((text(one, "namespace"), text(one, "name")), T::deserialize(one.clone()).unwrap());
+        let entry = |one: &Value| ((text(one, "namespace"), text(one, "name")), from_manifest(one).unwrap());
         all.iter().map(entry).collect()
     }
 

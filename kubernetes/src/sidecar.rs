@@ -5,11 +5,10 @@
 
 use std::fmt::Write;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_proto::{Protocol, Seed};
 
-use crate::objects::{INJECT, Offer, Pod, SERVICE, SIDECAR, Service};
+use crate::objects::{INJECT, Offer, Pod, SERVICE, SIDECAR, Service, from_manifest};
 
 const CONTAINER: &str = "starling";
 /// Annotation of a pod: `nftables` adds an init container with `NET_ADMIN` that redirects virtual IPs.
@@ -56,7 +55,7 @@ impl Sidecar {
             }
         }
         let services = objects.iter().filter(|object| object["kind"] == "Service" && object["apiVersion"] == "v1");
-        let services = services.map(|object| Service::deserialize(&**object).map_err(|error| describe(object, &error)));
+        let services = services.map(|object| from_manifest(object).map_err(|error| describe(object, &error)));
         let services: Vec<Service> = services.collect::<Result<_, _>>()?;
         let mut injected = Injected::default();
         for object in objects {
@@ -82,7 +81,7 @@ impl Sidecar {
         namespace: &str,
         services: impl Iterator<Item = &'s Service>,
     ) -> Result<Vec<String>, String> {
-        let mut pod = Pod::deserialize(&*manifest).map_err(|error| error.to_string())?;
+        let mut pod: Pod = from_manifest(manifest).map_err(|error| error.to_string())?;
         namespace.clone_into(&mut pod.metadata.namespace);
         if pod.metadata.label(INJECT) == Some("disabled") {
             return Ok(Vec::new());
@@ -309,6 +308,17 @@ mod tests {
         let warnings = sidecar().inject_all(&mut manifests).unwrap().warnings;
         assert!(warnings[0].starts_with("Deployment orders: orders is not offered"), "{warnings:?}");
         assert!(!manifests[0].to_string().contains("[[service]]"));
+    }
+
+    #[test]
+    fn keys_without_a_value_count_as_absent() {
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "default", "namespace": null},
+            "spec": {"selector": {"app": "a"}, "ports": [{"port": 80, "name": null, "targetPort": null}]}});
+        let pod = json!({"kind": "Pod", "metadata": {"labels": {"app": "a"}, "annotations": null},
+            "spec": {"serviceAccountName": null, "volumes": null, "containers": [{"ports": null, "volumeMounts": null}]}});
+        let mut manifests = [service, pod];
+        sidecar().inject_all(&mut manifests).unwrap();
+        assert!(manifests[1].to_string().contains("127.0.0.1:80"), "{}", manifests[1]);
     }
 
     #[test]

@@ -34,7 +34,8 @@ fn host_behind_nat_serves(carrier: &str) {
             mesh.starling(caller, &["check"]).stdout.contains("ok       gossip")
         });
     }
-    mesh.restart_agent(1, WAIT_TIMEOUT);
+    mesh.kill9(1);
+    mesh.start_agent(1);
     wait_for_answer(&mesh, 1);
     mesh.kill9(2);
     wait_until(WAIT_TIMEOUT, "its failure is detected", || mesh.state(0, 2).as_deref() == Some("down"));

@@ -40,7 +40,8 @@ fn registered_service_serves_after_a_crash_until_it_is_deregistered() {
 
     mesh.starling(1, &["deregister", "orders"]).expect_success("deregister");
     wait_until(WAIT_TIMEOUT, "it is gone", || mesh.starling(0, &["endpoints", "orders"]).status.code() == Some(4));
-    mesh.restart_agent(1, WAIT_TIMEOUT);
+    mesh.kill9(1);
+    mesh.start_agent(1);
     wait_until(WAIT_TIMEOUT, "it stays gone", || {
         mesh.json(1, &["status"])["services"]["offered"] == serde_json::json!(["stock"])
     });

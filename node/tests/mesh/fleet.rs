@@ -5,6 +5,7 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nix::sys::socket::{Shutdown, SockaddrStorage, connect, getsockname, shutdown};
 use starling_gossip::{State, View};
 use starling_launcher::{GOSSIP_PORT, Mesh, QUIC_PORT, loopback_address};
 use starling_membership::{Backoff, Membership, MembershipConfig, MembershipError, Timings};
@@ -81,10 +82,17 @@ impl Fleet {
         config(self.identity(name), address, seeds, &self.path(&format!("{name}-data")))
     }
 
-    /// Starts a node that binds another address than it advertises: its datagrams are refused, and none reaches it.
+    /// Starts a node whose gossip socket can neither send nor receive. A firewall would need root.
     pub(crate) fn start_with_blocked_gossip(&self, name: &str, through: &Node) -> Node {
-        let config = self.config(name, address(), vec![seed(through.address)]);
-        Node::start(MembershipConfig { bind: address().ip, ..config }).unwrap()
+        let node = self.start(name, address(), vec![seed(through.address)]);
+        let at = |port| SockaddrStorage::from(SocketAddr::new(node.address.ip, port));
+        let open = std::fs::read_dir("/proc/self/fd").unwrap();
+        let mut open = open.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let socket = open.find(|fd| getsockname(*fd) == Ok(at(node.address.gossip_port))).unwrap();
+        // A connected socket receives only from its peer.
+        connect(socket, &at(1)).unwrap();
+        shutdown(socket, Shutdown::Write).unwrap();
+        node
     }
 
     pub(crate) fn start(&self, name: &str, address: NodeAddress, seeds: Vec<Seed>) -> Node {
