@@ -47,7 +47,9 @@ fn registered_service_serves_after_a_crash_until_it_is_deregistered() {
     });
 
     mesh.starling(1, &["drain"]).expect_success("drain");
-    wait_until(WAIT_TIMEOUT, "callers see the drain", || mesh.json(0, &["endpoints", "stock"])[0]["draining"] == true);
+    wait_until(WAIT_TIMEOUT, "callers see the drain", || {
+        mesh.json(0, &["endpoints", "stock"])[0]["state"] == "draining"
+    });
 }
 
 #[test]
