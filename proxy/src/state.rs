@@ -64,7 +64,7 @@ pub struct ProxyState {
     pub services: watch::Sender<Arc<Services>>,
     /// When the node started.
     pub started: Instant,
-    /// Services that no node offers any more, since when, and their protocol. The host of the last one may just restart.
+    /// Services that lost their last endpoint, when, and their protocol. The host of the last one may just restart.
     pub gone: Mutex<BTreeMap<ServiceName, (Instant, Protocol)>>,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
@@ -106,7 +106,8 @@ impl ProxyState {
     /// Remembers services that have just been withdrawn.
     pub fn on_services(&self, now: &Services, at: Instant) {
         let mut gone = self.gone.lock();
-        gone.retain(|service, (since, _)| !now.contains_key(service) && at.duration_since(*since) < GONE_TTL);
+        // One that returns keeps its entry: a request that has just missed its cluster must still wait for it.
+        gone.retain(|_, (since, _)| at.duration_since(*since) < GONE_TTL);
         for (service, endpoints) in self.services.borrow().iter().filter(|(service, _)| !now.contains_key(*service)) {
             gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
         }
