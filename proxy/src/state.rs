@@ -105,12 +105,7 @@ impl ProxyState {
 
     /// Remembers services that have just been withdrawn.
     pub fn on_services(&self, now: &Services, at: Instant) {
-        let mut gone = self.gone.lock();
-        // One that returns keeps its entry: a request that has just missed its cluster must still wait for it.
-        gone.retain(|_, (since, _)| at.duration_since(*since) < GONE_TTL);
-        for (service, endpoints) in self.services.borrow().iter().filter(|(service, _)| !now.contains_key(*service)) {
-            gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
-        }
+        update_gone(&mut self.gone.lock(), &self.services.borrow(), now, at);
     }
 
     /// Settings for a UDP flow that begins now.
@@ -123,6 +118,14 @@ impl ProxyState {
         let mut services = self.services.subscribe();
         let _ = tokio::time::timeout_at(until.into(), services.wait_for(|_| known().is_some())).await;
         known()
+    }
+}
+
+/// A service that returns keeps its entry: a request that has just missed its cluster must still wait for it.
+fn update_gone(gone: &mut BTreeMap<ServiceName, (Instant, Protocol)>, before: &Services, now: &Services, at: Instant) {
+    gone.retain(|_, (since, _)| at.duration_since(*since) < GONE_TTL);
+    for (service, endpoints) in before.iter().filter(|(service, _)| !now.contains_key(*service)) {
+        gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
     }
 }
 
@@ -231,5 +234,21 @@ impl PassthroughCounts {
             let count = count.load(Ordering::Relaxed);
             metrics::counter!("starling_passed_connections_total", "result" => result).absolute(count);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withdrawal_is_remembered_after_the_service_has_returned() {
+        let (service, at): (ServiceName, _) = ("stock".parse().unwrap(), Instant::now());
+        let mut gone = BTreeMap::from([(service.clone(), (at, Protocol::Tcp))]);
+        let returned = Services::from([(service.clone(), Arc::default())]);
+        update_gone(&mut gone, &Services::new(), &returned, at);
+        assert!(gone.contains_key(&service));
+        update_gone(&mut gone, &returned, &returned, at + GONE_TTL);
+        assert!(gone.is_empty());
     }
 }
