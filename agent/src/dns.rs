@@ -212,7 +212,7 @@ impl DnsServers {
 /// The programs whose calls a node carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Programs {
-    /// Those of its host, and of the network namespaces in its configuration.
+    /// Programs of its host, and of the network namespaces in its configuration.
     Host,
     /// Only pods that are added with [`Workloads::serve_pod`](crate::Workloads::serve_pod). Programs of the host cannot call
     /// with the node's certificate.

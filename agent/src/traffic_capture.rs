@@ -38,7 +38,7 @@ const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct CaptureStatus {
     range: VirtualIpRange,
     suffix: String,
-    /// Whether the resolver of the agent itself is expected to find services.
+    /// The agent's own resolver is expected to find services.
     has_dns: AtomicBool,
     state: Mutex<Observations>,
     /// The `starling capture install` command for this agent.

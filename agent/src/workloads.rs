@@ -63,12 +63,12 @@ impl Workloads {
         });
     }
 
-    /// Whether the certificate of this node names a service.
+    /// Returns true if the certificate of this node names the service.
     pub fn may_run(&self, service: &ServiceName) -> bool {
         self.state.proxy.identity.load().services().matches(service)
     }
 
-    /// Whether an authorization policy, or the default of the mesh, can deny calls of a service.
+    /// Returns true if an authorization policy, or the default of the mesh, can deny calls of the service.
     pub fn is_protected(&self, service: &ServiceName) -> bool {
         self.state.proxy.local_services.policies().for_service(service).is_some_and(|policy| policy.is_enforced())
     }

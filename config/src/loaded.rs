@@ -65,7 +65,7 @@ pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
 /// Reads a service that is added to a running node, by the rules of `[[service]]`. `keys`: its keys as a JSON object.
 ///
 /// # Errors
-/// One line for each key with an error.
+/// The message has one line for each invalid key.
 pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Service, String> {
     let describe = |problems: Vec<Problem>| {
         let line = |Problem { key, cause, hint, .. }| format!("{}: {cause}; {hint}", key.replace("service[0].", ""));
