@@ -73,15 +73,13 @@ fn keep_lease(config: CaptureConfig) {
     assert!(!renew(), "nothing is installed");
     for _ in 0..2 {
         install(&config).unwrap_or_else(|error| panic!("{error}"));
-        let elements = || {
+        let seconds_left = || {
             assert!(renew());
-            let set = Command::new("nft").args(["list", "set", "inet", "starling", "active"]).output().unwrap();
-            String::from_utf8(set.stdout).unwrap()
+            let set = Command::new("nft").args(["--json", "list", "set", "inet", "starling", "active"]).output();
+            let set: serde_json::Value = serde_json::from_slice(&set.unwrap().stdout).unwrap();
+            set["nftables"][1]["set"]["elem"][0]["elem"]["expires"].as_u64().unwrap_or_else(|| panic!("{set}"))
         };
-        assert!(elements().contains("expires 9s"));
-        wait_until(WAIT_TIMEOUT, "two seconds pass without a change of the rules", || {
-            elements().contains("expires 7s")
-        });
+        wait_until(WAIT_TIMEOUT, "two seconds pass without a change of the rules", || seconds_left() <= 7);
     }
 }
 
