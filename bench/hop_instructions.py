@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
-"""hop_instructions.py STARLING: instructions that a request costs two nodes, as lines for bench/instructions.
+"""hop_instructions.py STARLING [--routes]: instructions that a request costs two nodes, as lines for bench/instructions.
 
 Two agents run under callgrind on loopback, with all on that is on by default and an access log. One connection sends one request after the other. Counted is what the
 tasks that carry requests do, and QUIC's; not gossip and the like, which goes by time, and time passes slowly here.
+With --routes, the service has a route with ten rules, and the request goes through a split of two versions.
 """
+import json
 import re
 import subprocess
 import sys
@@ -44,13 +46,29 @@ def inclusive(profile, patterns):
     return total
 
 
+def apply_route(agents: Agents) -> None:
+    """Nine rules that the request does not match, by prefix or by header, and one that splits."""
+    def backend(version: str, weight: int) -> dict[str, object]:
+        return {"name": f"orders-{version}", "port": 80, "weight": weight}
+
+    matches = [{"path": {"value": f"/area-{n}"}} if n else {"headers": [{"name": "x-test", "value": "1"}]} for n in range(9)]
+    rules = [{"matches": [match], "backendRefs": [backend("v2", 1)]} for match in matches]
+    spec = {"parentRefs": [{"kind": "Service", "name": "orders"}], "rules": [*rules, {"backendRefs": [backend("v1", 999_999), backend("v2", 1)]}]}
+    file = agents.work / "route.json"
+    file.write_text(json.dumps({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": "orders"}, "spec": spec}))
+    agents.command("apply", "-f", str(file), "--dir", str(agents.work / "ca"), "--admin", str(agents.work / "caller/admin.sock"))
+
+
 def count(agents):
     """Has the load counted, and nothing before it."""
     entry = free_port()
-    for name, services, more in (("caller", ["web"], listener(entry, "orders")), ("server", ["orders"], offer("orders", serve()))):
+    service = offer("orders", serve()) + 'labels = { version = "v1" }\n'
+    for name, services, more in (("caller", ["web"], listener(entry, "orders")), ("server", ["orders"], service)):
         callgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={agents.work}/{name}.out"]
         agents.start(name, services, more, within=callgrind)
     agents.wait_for("an answer", lambda: answers(entry))
+    if "--routes" in sys.argv:
+        apply_route(agents)
     client = Client(entry)
     for _ in range(200):
         client.get()

@@ -13,7 +13,7 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
-use starling_history::{EventsReport, StatsReport};
+use starling_history::{EventsReport, FaultsReport, StatsReport};
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
@@ -246,6 +246,11 @@ impl Client {
     /// The calls of the whole mesh in the last `seconds`.
     pub async fn mesh_stats(&self, seconds: u64) -> Result<StatsReport, ClientError> {
         self.get(&format!("/v1/mesh/stat?since={seconds}")).await
+    }
+
+    /// The faults on all members.
+    pub async fn mesh_faults(&self) -> Result<FaultsReport, ClientError> {
+        self.get("/v1/mesh/faults").await
     }
 
     /// The events of the whole mesh in the last `seconds`.

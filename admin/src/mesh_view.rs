@@ -8,7 +8,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use starling_history::{Catalog, HOUR, Mesh, Missing, PageQuery, Query, Report, Response, Selection, SeriesQuery};
+use starling_history::{
+    Catalog, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, Report, Response, RuleView, Selection, SeriesQuery,
+    View, add_counts,
+};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -24,6 +27,8 @@ const RESULT_TTL: Duration = Duration::from_secs(2);
 const PAGE_TTL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// Series have whole buckets only, and do not change.
 const SERIES_TTL: Duration = Duration::from_secs(10);
+/// Only a running query is shared: commands poll until a fault has begun or ended.
+const ROUTE_COUNTS_TTL: Duration = Duration::ZERO;
 /// Maximum number of results of each kind that are kept.
 const MAX_RESULTS: usize = 32;
 /// Period of the figures of the dashboard, and the default of the commands, in seconds.
@@ -36,6 +41,10 @@ pub trait Members: Send + Sync {
     fn now(&self) -> u64;
     /// Members and services.
     fn catalog(&self) -> Catalog;
+    /// The rules of the routes of a service, without counters.
+    fn rules(&self, _service: &str) -> Vec<RuleView> {
+        Vec::new()
+    }
     /// Sends an encoded [`Query`] to a member, which may be this node. The error says why it has not responded.
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String>;
 }
@@ -48,6 +57,7 @@ pub struct MeshView {
     fan_out: FanOut,
     meshes: Cache<u64, Arc<Mesh>>,
     series: Cache<Vec<u8>, Arc<Responses>>,
+    route_counts: Cache<String, Arc<Responses>>,
     /// With the time of the mesh that each shows.
     pages: Cache<(PageQuery, u64), Bytes>,
     page_ttl: Mutex<Duration>,
@@ -62,6 +72,7 @@ impl MeshView {
             fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT),
             meshes: Cache::default(),
             series: Cache::default(),
+            route_counts: Cache::default(),
             pages: Cache::default(),
             page_ttl: Mutex::new(RESULT_TTL),
             other_periods: tokio::sync::Mutex::default(),
@@ -88,11 +99,34 @@ impl MeshView {
             let [total, rows] = selection
                 .series_queries()
                 .map(|(query, nodes)| self.series(query, nodes.into_iter().map(str::to_owned).collect()));
-            let (total, rows) = tokio::join!(total, rows);
-            let page = selection.page(total.0.iter().chain(&rows.0), [&total.1[..], &rows.1].concat());
+            let (total, rows, rules) = tokio::join!(total, rows, self.rules(&query));
+            let mut page = selection.page(total.0.iter().chain(&rows.0), [&total.1[..], &rows.1].concat());
+            page.rules = rules;
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
         self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
+    }
+
+    /// The faults on all members.
+    pub async fn faults(&self) -> FaultsReport {
+        let responses = self.route_counts("").await;
+        FaultsReport::new(&responses.0, responses.1.clone())
+    }
+
+    async fn rules(&self, query: &PageQuery) -> Vec<RuleView> {
+        let mut rules = if query.view == View::Service { self.members.rules(&query.q) } else { Vec::new() };
+        if !rules.is_empty() {
+            add_counts(&mut rules, &self.route_counts(&query.q).await.0);
+        }
+        rules
+    }
+
+    async fn route_counts(&self, service: &str) -> Arc<Responses> {
+        let ask = async {
+            let query = Query { routes_of: Some(service.to_owned()), ..Query::default() };
+            Arc::new(self.ask_members(&self.members.catalog(), query).await)
+        };
+        self.route_counts.get(service.to_owned(), ROUTE_COUNTS_TTL, ask).await
     }
 
     /// Frees old results. Call it every few seconds.
@@ -100,6 +134,7 @@ impl MeshView {
         let ttl = *self.page_ttl.lock();
         self.meshes.sweep(ttl);
         self.series.sweep(SERIES_TTL);
+        self.route_counts.sweep(ROUTE_COUNTS_TTL);
         self.pages.sweep(ttl);
     }
 
@@ -107,21 +142,27 @@ impl MeshView {
         let catalog = self.members.catalog();
         self.fan_out.retain(|node| catalog.members.contains_key(node));
         *self.page_ttl.lock() = RESULT_TTL.max(PAGE_TTL_PER_MEMBER * u32::try_from(catalog.members.len()).unwrap_or(0));
+        let (responses, missing) = self.ask_members(&catalog, Query { window, ..Query::default() }).await;
+        Arc::new(Mesh::new(catalog, self.members.now(), window, responses, missing))
+    }
+
+    async fn ask_members(&self, catalog: &Catalog, query: Query) -> Responses {
         let of_state = |states: &'static [&str]| {
             catalog.members.iter().filter(|(_, member)| states.contains(&&*member.state)).map(|(name, _)| name.clone())
         };
-        let (responses, mut missing) = self.ask(of_state(&["alive", "suspect"]).collect(), window, None).await;
+        let (responses, mut missing) = self.ask(of_state(&["alive", "suspect"]).collect(), query).await;
         missing.extend(of_state(&["down"]).map(|node| Missing { node, reason: "it is down".to_owned() }));
-        Arc::new(Mesh::new(catalog, self.members.now(), window, responses, missing))
+        (responses, missing)
     }
 
     async fn series(&self, query: SeriesQuery, nodes: Vec<String>) -> Arc<Responses> {
         let key = query.encode_to_vec();
-        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, 0, Some(query)).await) }).await
+        let query = Query { series: Some(query), ..Query::default() };
+        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, query).await) }).await
     }
 
-    async fn ask(&self, nodes: Vec<String>, window: u64, series: Option<SeriesQuery>) -> Responses {
-        let query = Bytes::from(Query { now: self.members.now(), window, series }.encode_to_vec());
+    async fn ask(&self, nodes: Vec<String>, query: Query) -> Responses {
+        let query = Bytes::from(Query { now: self.members.now(), ..query }.encode_to_vec());
         let ask = |node: &str| {
             let (members, node, query) = (Arc::clone(&self.members), node.to_owned(), query.clone());
             async move {

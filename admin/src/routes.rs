@@ -122,8 +122,9 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     let events = |State(view): View, Query(SinceQuery { since })| async move {
         Json(view().mesh(LIVE_SECONDS).await.events(since.unwrap_or(HOUR)))
     };
+    let faults = |State(view): View| async move { Json(view().faults().await) };
     let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
-    routes.route("/v1/mesh/events", get(events)).with_state(Arc::new(view))
+    routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
 }
 
 /// While gossip is blocked, the view of the mesh is outdated, and nothing can be changed.
@@ -276,7 +277,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::identity::IdentityManager;
 use crate::state::State;
 use crate::{certificates, node_metrics, reports};
+pub(crate) use rules::list;
 use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
 
 /// Enough to find a problem, and few enough for an overloaded mesh.
@@ -109,6 +110,7 @@ impl Checker {
         let (policies, lost) = (self.state.proxy.local_services.policies(), self.state.membership.documents().lost());
         let is_relevant = |name: &_| self.state.is_relevant(&store, name);
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies, &tokens));
+        reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
         reports.extend(self.state.recorder.check(&self.state.config.load()));
@@ -242,8 +244,9 @@ impl Checker {
             }
         }
         for service in self.state.proxy.expected.load().iter() {
-            let known =
-                clusters.cluster(service).is_some() || unavailable.iter().any(|known| known.service == *service);
+            let known = clusters.cluster(service).is_some()
+                || self.state.proxy.is_only_routed(service)
+                || unavailable.iter().any(|known| known.service == *service);
             if !known {
                 let reason = "no node offers it, though a listener or an ingress leads to it".to_owned();
                 unavailable.push(UnavailableService { service: service.clone(), reason });

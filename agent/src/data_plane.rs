@@ -18,7 +18,7 @@ use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
-use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState};
+use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState, Routes};
 use starling_routing::Clusters;
 use starling_telemetry::Telemetry;
 use starling_transport::edge::EdgeClient;
@@ -169,6 +169,7 @@ pub(crate) fn proxy_state(
         context_propagation: Arc::default(),
         expected: ArcSwap::from_pointee(expected_services(config)),
         clusters: ArcSwap::from_pointee(clusters.rebuild(&membership.view().load().services, Instant::now())),
+        routes: Routes::default(),
         services: watch::Sender::default(),
         started: Instant::now(),
         vips: Arc::clone(vips),

@@ -17,6 +17,7 @@ mod recorder;
 mod registrations;
 mod reload;
 mod reports;
+mod routes;
 mod search;
 mod state;
 mod traffic_capture;
@@ -130,7 +131,7 @@ impl Node {
         for instance in proxy.local_services.all() {
             membership.register(instance.record(&config.node.zone, false)).await?;
         }
-        tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone()));
+        tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));

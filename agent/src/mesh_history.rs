@@ -8,14 +8,16 @@ use bytes::Bytes;
 use prost::Message as _;
 use starling_admin::Members;
 use starling_config::Config;
-use starling_history::{Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, Service, UNKNOWN};
+use starling_history::{Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, RuleView, Service, UNKNOWN};
 use starling_membership::{HistoryReader, RemoteReadError};
+use starling_proto::VERSION_LABEL;
 use starling_routing::{CircuitBreakerState, Entry};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use crate::identity::IdentityManager;
 use crate::recorder::wall_ms;
+use crate::routes;
 use crate::state::State;
 
 /// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
@@ -55,7 +57,13 @@ impl MeshHistory {
 
     fn report(&self, query: &Query, is_own: bool) -> Report {
         let (config, proxy) = (self.state.config.load(), &self.state.proxy);
-        if !is_own && !config.telemetry.share {
+        let is_shared = is_own || config.telemetry.share;
+        if let Some(service) = &query.routes_of {
+            // Faults are always reported: whoever stops one must see that it has ended.
+            let counts = routes::counts(&proxy.routes.load(), if is_shared { service } else { "" });
+            return Report { route_counts: Some(counts), ..Report::default() };
+        }
+        if !is_shared {
             return Report::refusal("it has telemetry.share = false");
         }
         let mut report = proxy.telemetry.report(query, is_own);
@@ -146,7 +154,13 @@ impl Members for MeshHistory {
                 (endpoint.spiffe.node().to_owned(), state)
             });
             let (protocol, port) = endpoints.first().map(|first| (first.protocol.to_string(), first.port))?;
-            Some((name.to_string(), Service { protocol, port, endpoints: states.collect() }))
+            let versions = endpoints
+                .iter()
+                .filter_map(|one| Some((one.spiffe.node().to_owned(), one.labels.get(VERSION_LABEL)?.clone())));
+            Some((
+                name.to_string(),
+                Service { protocol, port, endpoints: states.collect(), versions: versions.collect() },
+            ))
         });
         Catalog {
             mesh: proxy.identity.load().trust_domain().to_string(),
@@ -155,6 +169,10 @@ impl Members for MeshHistory {
             members: members.collect(),
             services: services.collect(),
         }
+    }
+
+    fn rules(&self, service: &str) -> Vec<RuleView> {
+        routes::views(&self.state.proxy, service)
     }
 
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {

@@ -19,6 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::recorder::Recorder;
+use crate::routes;
 
 /// Maximum time after the start in which requests wait for the current policies.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,16 +62,21 @@ pub(crate) async fn open_start_gate(
     proxy.start_gate.open();
 }
 
-/// Updates clusters and DNS names from each new view. Runs until the membership ends.
-pub(crate) async fn follow_services(proxy: Arc<ProxyState>, membership: Membership) {
+/// Updates clusters and DNS names from each new view, and from the routes in `documents`. Runs until the membership ends.
+pub(crate) async fn follow_services(
+    proxy: Arc<ProxyState>,
+    membership: Membership,
+    mut documents: watch::Receiver<Arc<Store>>,
+) {
     let mut views = membership.subscribe();
     let mut previous = PreviousServices::new(Arc::clone(membership.previous_services()));
     drop(membership);
+    let mut has_new_routes = false;
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let services = previous.merge(&view, Instant::now());
         // Most views only change the load of members.
-        if !Arc::ptr_eq(&services, &proxy.services.borrow()) {
+        if std::mem::take(&mut has_new_routes) || !Arc::ptr_eq(&services, &proxy.services.borrow()) {
             apply_services(&proxy, services);
         }
         let recheck = async {
@@ -81,13 +87,14 @@ pub(crate) async fn follow_services(proxy: Arc<ProxyState>, membership: Membersh
         };
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
+            Ok(()) = documents.changed() => has_new_routes = true,
             () = recheck => {}
         }
     }
 }
 
 fn apply_services(proxy: &ProxyState, services: Arc<Services>) {
-    let observed = proxy.vips.observe(services.keys(), SystemTime::now());
+    let observed = proxy.vips.observe(services.keys().chain(proxy.routes.load().names()), SystemTime::now());
     if observed.refused > 0 {
         tracing::warn!(
             services = observed.refused,
@@ -188,12 +195,12 @@ pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership)
     }
 }
 
-/// Applies the authorization policies of the stored documents and trials, and keeps them current. Returns the documents
+/// Applies the policies, routes and faults of the stored documents and trials, and keeps them current. Returns the documents
 /// whose policies are in effect.
 pub(crate) async fn start_policies(proxy: &Arc<ProxyState>, membership: &Membership) -> watch::Receiver<Arc<Store>> {
     let mut documents = membership.documents().subscribe();
     let store = Arc::clone(&documents.borrow_and_update());
-    membership.documents().trials().update(&store).await;
+    membership.documents().trials().update(&store, &routes::fault_periods(&store)).await;
     let used = apply_policies(proxy, membership, &store);
     log_trial_changes(&[], &used);
     let (applied, in_effect) = watch::channel(store);
@@ -217,7 +224,7 @@ async fn follow_policies(
                     return;
                 }
                 let store = Arc::clone(&documents.borrow_and_update());
-                trials.update(&store).await;
+                trials.update(&store, &routes::fault_periods(&store)).await;
             }
             () = trials.next_end() => {
                 if !trials.expire() {
@@ -247,7 +254,9 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     let (trials, identity) = (membership.documents().trials(), proxy.identity.load());
     let is_used = |one: &TrialDocument| trials.is_running(one.id) && one.is_for(identity.spiffe().node());
     let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
-    let after = Policies::of_store(&store.with_trials(is_used));
+    let in_effect = store.with_trials(is_used);
+    routes::apply(proxy, trials, store, &in_effect, &used);
+    let after = Policies::of_store(&in_effect);
     let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
     let policy_trial = |one: &TrialDocument| {
         let requests = trials.requests(one.id);
@@ -263,7 +272,11 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
         let concerns = move |service: &ServiceName| versions.iter().any(|one| one.for_service(service).is_some());
         PolicyTrial { concerns: Some(Arc::new(concerns)), requests }
     };
-    let policy_trials = used.iter().map(policy_trial).collect();
+    let policy_trials = used
+        .iter()
+        .filter(|one| [MESH_KIND, starling_policy::KIND].contains(&&*one.tried.kind))
+        .map(policy_trial)
+        .collect();
     proxy.local_services.set_policies(after, policy_trials);
     used.into_iter().map(|one| one.tried).collect()
 }

@@ -139,7 +139,7 @@ impl Vips {
 
     async fn reconcile(&mut self) {
         let used = if self.without_dns {
-            self.proxy.services.borrow().keys().cloned().collect()
+            self.proxy.services.borrow().keys().chain(self.proxy.routes.load().names()).cloned().collect()
         } else {
             self.proxy.vips.in_use(SystemTime::now())
         };
@@ -195,12 +195,15 @@ impl Vips {
     }
 
     fn learn_ports(&mut self, used: &BTreeSet<ServiceName>) {
-        let services = self.proxy.services.borrow();
+        let (services, routes) = (self.proxy.services.borrow(), self.proxy.routes.load());
         self.ports.retain(|service, _| used.contains(service));
         for service in used {
             if let Some(endpoints) = services.get(service).filter(|endpoints| !endpoints.is_empty()) {
                 let ports = endpoints.iter().map(|endpoint| (Transport::of(endpoint.protocol), endpoint.port));
                 self.ports.insert(service.clone(), ports.collect());
+            } else if let Some(routes) = routes.service(service).filter(|routes| routes.has_own_routes()) {
+                let ports = routes.ports().into_iter().map(|port| (Transport::of(Protocol::Http), port));
+                self.ports.entry(service.clone()).or_default().extend(ports);
             }
         }
     }

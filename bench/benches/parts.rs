@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use starling::bench::{Edge, Metrics};
-use starling_bench::{Authorization, GET, Heads, Resilience};
+use starling_bench::{Authorization, GET, Heads, Resilience, Routes};
 
 /// A request as the first one of its connection carries it, and as one that comes later.
 fn request(mut heads: Heads) -> (Heads, Bytes) {
@@ -100,8 +100,17 @@ fn authorize(authorization: Authorization) -> Authorization {
     authorization
 }
 
+// The rule and the backend for a request.
+#[library_benchmark]
+#[bench::rules_10(Routes::new(1, 10))]
+#[bench::rules_1600(Routes::new(100, 16))]
+fn route(mut routes: Routes) -> Routes {
+    black_box(routes.choose());
+    routes
+}
+
 library_benchmark_group!(
     name = parts;
-    benchmarks = parse, forward, write_request, read_request, write_answer, read_answer, resilience_x100, metrics, authorize
+    benchmarks = parse, forward, write_request, read_request, write_answer, read_answer, resilience_x100, metrics, authorize, route
 );
 main!(library_benchmark_groups = parts);

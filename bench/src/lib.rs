@@ -2,6 +2,8 @@
 
 mod decisions;
 mod heads;
+mod routes;
 
 pub use decisions::{Authorization, Resilience};
 pub use heads::{GET, Heads};
+pub use routes::Routes;

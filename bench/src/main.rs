@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use starling_bench::{Authorization, Resilience};
+use starling_bench::{Authorization, Resilience, Routes};
 
 const REQUESTS: u32 = 2_000_000;
 
@@ -18,5 +18,20 @@ fn main() {
         let began = Instant::now();
         let allowed = (0..REQUESTS).filter(|_| authorization.decide()).count();
         println!("{rules} rules: {} ns a decision, {allowed} allowed", (began.elapsed() / REQUESTS).as_nanos());
+    }
+    for (count, rules) in [(1, 10), (1_000, 16)] {
+        let mut routes = Routes::new(count, rules);
+        let times = [Routes::read_all, Routes::rebuild].map(|build| {
+            let began = Instant::now();
+            let _table = build(&routes);
+            began.elapsed()
+        });
+        let began = Instant::now();
+        let chosen = (0..REQUESTS).filter(|_| routes.choose().is_some()).count();
+        let each = (began.elapsed() / REQUESTS).as_nanos();
+        println!(
+            "{count} routes of {rules} rules: read in {:.1?}, rebuilt in {:.1?}, {each} ns a request, {chosen} routed",
+            times[0], times[1]
+        );
     }
 }

@@ -29,6 +29,7 @@ mod pair;
 pub mod prequal;
 pub mod reach;
 pub mod roll;
+pub mod routes;
 pub mod serf;
 pub mod sim;
 pub mod storm;

@@ -17,6 +17,7 @@ use starling_chaos::offer::{OfferOptions, offer};
 use starling_chaos::prequal::{self, PrequalOptions};
 use starling_chaos::reach::{self, Part};
 use starling_chaos::roll::{self, RollOptions};
+use starling_chaos::routes::{self, RoutesOptions};
 use starling_chaos::serf::{self, Comparison};
 use starling_chaos::sim::{self, Scenario};
 use starling_chaos::storm::{self, StormOptions};
@@ -73,6 +74,8 @@ enum Verb {
     Storm(StormOptions),
     /// Restart every node and every backend under load. Exits with 1 if a request failed.
     Roll(RollOptions),
+    /// Change weights, fail a version and a mirror, and inject a delay, under load. Exits with 1 if a limit is exceeded.
+    Routes(RoutesOptions),
     /// Upgrade a mesh of an older version with policies, enrollers and a revoked host under load. Exits with 1 if a request
     /// failed.
     Upgrade(UpgradeOptions),
@@ -153,6 +156,7 @@ fn main() -> ExitCode {
         Verb::Goodput(options) => goodput::run(&options),
         Verb::Storm(options) => storm::run(&options),
         Verb::Roll(options) => roll::run(&options),
+        Verb::Routes(options) => routes::run(&options),
         Verb::Upgrade(options) => upgrade::run(&options),
         Verb::Changes(options) => changes::run(&options),
         Verb::Prequal(options) => prequal::run(&options),

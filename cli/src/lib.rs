@@ -8,6 +8,7 @@ mod agent;
 mod args;
 mod ca;
 mod capture;
+mod chaos;
 mod configuration;
 mod dashboard;
 mod demo;
@@ -24,13 +25,16 @@ mod plan;
 mod policy;
 mod register;
 mod revoke;
+mod routes;
 mod search;
 mod services;
+mod split;
 mod status;
 mod token;
 mod top;
 mod traffic;
 mod trial;
+mod why;
 mod yaml;
 
 use std::process::ExitCode;
@@ -101,6 +105,11 @@ enum Verb {
     Get(policy::GetArguments),
     /// Sign the documents of a file and publish them
     Apply(policy::ApplyArguments),
+    /// Send a share of the requests for a service to each of its versions
+    Split(split::Arguments),
+    /// Inject delays and failures into requests, for a limited time
+    #[command(subcommand)]
+    Chaos(chaos::Verb),
     /// Delete a document
     Delete(policy::DeleteArguments),
     /// Make a trial of `--for` permanent, on all hosts
@@ -118,7 +127,7 @@ enum Verb {
         /// Name, or NAMESPACE/NAME
         name: String,
     },
-    /// Show which calls of the last hour policies would deny or newly allow
+    /// Show which calls of the last hour new policies would deny or allow, and new routes would send elsewhere
     Plan(plan::Arguments),
     /// Test authorization policies, and set their default
     #[command(subcommand)]
@@ -153,8 +162,8 @@ enum Verb {
     Services(services::Arguments),
     /// List the endpoints of a service and their state
     Endpoints(services::EndpointsArguments),
-    /// Show the routing settings of a service, where each comes from, and its endpoints
-    Why(services::WhyArguments),
+    /// Show the settings, routes and endpoints of a service, or what happens to one request
+    Why(why::Arguments),
     /// Show request rate, success rate and latency of this node, or of the whole mesh
     Stat(services::StatArguments),
     /// Show the calls of the whole mesh live, worst first
@@ -222,6 +231,8 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Identity(arguments) => block_on(status::identity(&global, &arguments)),
         Verb::Get(arguments) => block_on(policy::get(&global, &arguments)),
         Verb::Apply(arguments) => block_on(policy::apply(&global, &arguments)),
+        Verb::Split(arguments) => block_on(split::run(&global, &arguments)),
+        Verb::Chaos(verb) => block_on(chaos::run(&global, verb)),
         Verb::Delete(arguments) => block_on(policy::delete(&global, &arguments)),
         Verb::Confirm(arguments) => block_on(trial::confirm_trials(&global, &arguments)),
         Verb::Undo(arguments) => block_on(trial::undo(&global, &arguments)),
@@ -243,7 +254,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Members(arguments) => block_on(members::run(&global, &arguments)),
         Verb::Services(arguments) => block_on(services::run(&global, &arguments)),
         Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
-        Verb::Why(arguments) => block_on(services::why(&global, &arguments)),
+        Verb::Why(arguments) => block_on(why::run(&global, &arguments)),
         Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
         Verb::Top(arguments) => block_on(top::run(&global, &arguments)),
         Verb::Edges(arguments) => block_on(traffic::edges(&global, &arguments)),

@@ -2,13 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Args;
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, REVOCATION_KIND};
+use starling_documents::{DocumentName, PublicKey, REVOCATION_KIND, Store};
 use starling_policy::{AuthorizationPolicy, Effect, KIND, Policies, key_hint, run_tests};
 use starling_proto::{ServiceName, ServicePattern, nearest, text_file};
+use starling_traffic::{
+    ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Problem, Route,
+    RouteBody,
+};
 
 use super::args::{Global, path};
 use super::documents::{agent_documents, store_of};
@@ -30,10 +36,18 @@ pub(super) struct Manifest {
     pub(super) kind: String,
     pub(super) metadata: Metadata,
     pub(super) spec: Value,
-    policy: Option<AuthorizationPolicy>,
-    /// Name of its file, for messages.
-    file: String,
-    node: Node,
+    content: Content,
+    /// Name and content of its file, for messages. `None`: a command has made it.
+    source: Option<(String, Node)>,
+}
+
+#[derive(Debug, Clone)]
+enum Content {
+    Policy(AuthorizationPolicy),
+    /// With the creation time of the file, if it has one.
+    Route(RouteBody, Option<Timestamp>),
+    Fault(Arc<Fault>),
+    Other,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -53,81 +67,179 @@ pub(super) struct FileArguments {
 impl Manifest {
     pub(super) fn document_name(&self) -> DocumentName {
         let Metadata { name, namespace } = self.metadata.clone();
-        let namespace = if namespace.is_empty() && self.kind == KIND { "default".to_owned() } else { namespace };
+        let namespace =
+            if namespace.is_empty() && has_namespace(&self.kind) { "default".to_owned() } else { namespace };
         DocumentName { kind: self.kind.clone(), namespace, name }
     }
 
     /// The policy in it; `None` if it is of another kind.
     pub(super) const fn policy(&self) -> Option<&AuthorizationPolicy> {
-        self.policy.as_ref()
+        if let Content::Policy(policy) = &self.content { Some(policy) } else { None }
+    }
+
+    /// The fault in it; `None` if it is of another kind.
+    pub(super) fn fault(&self) -> Option<&Fault> {
+        if let Content::Fault(fault) = &self.content { Some(fault) } else { None }
+    }
+
+    /// The route in it, as nodes will read it if `signer` signs it; `None` if it is of another kind.
+    pub(super) fn route(&self, present: &Store, signer: Option<PublicKey>) -> Option<Arc<Route>> {
+        let name = self.document_name();
+        let may_sign = |namespace: &str| {
+            let name = DocumentName { namespace: namespace.to_owned(), ..name.clone() };
+            signer.zip(present.mesh()).is_none_or(|(signer, mesh)| mesh.spec.may_sign(signer, &name))
+        };
+        Route::read(&name, &self.route_body(present)?, &may_sign, None).ok().map(Arc::new)
+    }
+
+    /// A route keeps the time of its first version, or of its trial.
+    fn route_body(&self, present: &Store) -> Option<RouteBody> {
+        let (Content::Route(body, created), name) = (&self.content, self.document_name()) else { return None };
+        let known = || {
+            let before = present.ordinary(&name).value().or_else(|| present.trial_of(&name)?.trial.content)?;
+            before["created"].as_str()?.parse().ok()
+        };
+        Some(RouteBody { created: created.or_else(known).unwrap_or(body.created), ..body.clone() })
+    }
+
+    /// The body of its signed document. The time of a fault begins now.
+    pub(super) fn body(&self, present: &Store) -> Value {
+        if let Some(fault) = self.fault() {
+            let until = fault.duration.and_then(|time| (Timestamp::now() + time).as_millisecond().try_into().ok());
+            return json!(FaultBody { api_version: API_VERSION.to_owned(), until, spec: self.spec.clone() });
+        }
+        self.route_body(present).map_or_else(|| self.spec.clone(), |body| json!(body))
+    }
+
+    /// Validates a document that a command has made.
+    pub(super) fn of_value(value: &Value) -> Result<Self, Failure> {
+        let mut errors = Vec::new();
+        let manifest = read_value(value, Timestamp::now(), &mut errors);
+        manifest.filter(|_| errors.is_empty()).ok_or_else(|| {
+            let Problem { key, cause, hint } = errors.swap_remove(0);
+            Failure::new(Exit::Usage, sanitize(&format!("{key}: {cause}")), hint)
+        })
+    }
+
+    fn describe(&self, key: &str, cause: &str, hint: &str) -> String {
+        let (file, line) = match &self.source {
+            Some((file, node)) => (file.clone(), node.line_of(key)),
+            None => (self.document_name().to_string(), 0),
+        };
+        let error = FileError { line, key: key.to_owned(), cause: cause.to_owned(), hint: hint.to_owned() };
+        sanitize_lines(&format_error(&file, &error))
+    }
+
+    /// The failure of a command that refuses it.
+    pub(super) fn refusal(&self, exit: Exit, Problem { key, cause, hint }: &Problem) -> Failure {
+        Failure::new(exit, self.describe(key, cause, ""), hint.clone())
     }
 
     /// Writes a warning about a key.
     pub(super) fn warn(&self, key: &str, cause: &str, hint: &str) {
-        let error = FileError {
-            line: self.node.line_of(key),
-            key: key.to_owned(),
-            cause: cause.to_owned(),
-            hint: hint.to_owned(),
-        };
-        eprintln!("warning: {}", sanitize_lines(&format_error(&self.file, &error)));
+        eprintln!("warning: {}", self.describe(key, cause, hint));
     }
+}
+
+/// Do documents of this kind have a namespace?
+pub(super) fn has_namespace(kind: &str) -> bool {
+    [KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].contains(&kind)
+}
+
+/// A signed document as administrators write it.
+pub(super) fn to_manifest(name: &DocumentName, body: &Value) -> Value {
+    let mut manifest =
+        json!({ "apiVersion": API_VERSION, "kind": name.kind, "metadata": { "name": name.name }, "spec": body });
+    if !name.namespace.is_empty() {
+        manifest["metadata"]["namespace"] = json!(name.namespace);
+    }
+    if [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].contains(&&*name.kind) {
+        (manifest["apiVersion"], manifest["spec"]) = (body["apiVersion"].clone(), body["spec"].clone());
+        for (key, value) in [("creationTimestamp", &body["created"]), ("annotations", &body["annotations"])] {
+            if !value.is_null() && *value != json!({}) {
+                manifest["metadata"][key] = value.clone();
+            }
+        }
+    }
+    manifest
 }
 
 /// Reads all documents of a file. Fails with all errors, and warns of valid but suspicious values.
 pub(super) fn read(file: &Path) -> Result<Vec<Manifest>, Failure> {
-    let (mut manifests, mut errors, mut names) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for node in read_yaml(file)? {
-        let manifest = read_manifest(file, node, &mut errors);
-        let Some(manifest) = manifest else { continue };
-        if !names.insert(manifest.document_name()) {
-            let key = "metadata.name".to_owned();
-            let cause = format!("{} is in this file twice", manifest.document_name());
-            let line = manifest.node.line_of(&key);
-            errors.push(FileError { line, key, cause, hint: "remove one, or rename it".to_owned() });
+    let (mut manifests, mut errors, mut names, now) = (Vec::new(), Vec::new(), BTreeSet::new(), Timestamp::now());
+    for node in read_yaml(file)?.into_iter().flat_map(Node::into_items) {
+        let (value, mut problems) = (node.to_value(), Vec::new());
+        let is_route = [HTTP_ROUTE, GRPC_ROUTE].iter().any(|kind| value["kind"] == *kind);
+        node.visit("", &mut |key, _, text, _| {
+            // Foreign annotations and labels are dropped.
+            let is_dropped = key.starts_with("status")
+                || (is_route && key.starts_with("metadata.") && !key.contains(ANNOTATION_PREFIX));
+            if let Some((cause, hint)) = look_alike(text).filter(|_| !is_dropped) {
+                problems.push(Problem::new(key, format!("'{text}' has {cause}"), hint));
+            }
+        });
+        let manifest = read_value(&value, now, &mut problems);
+        if let Some(name) = manifest.as_ref().map(Manifest::document_name).filter(|name| !names.insert(name.clone())) {
+            problems.push(Problem::new(
+                "metadata.name",
+                format!("{name} is in this file twice"),
+                "remove one, or rename it",
+            ));
         }
-        manifests.push(manifest);
+        let document =
+            manifest.as_ref().filter(|_| is_route).map(|one| format!("{}: ", one.document_name())).unwrap_or_default();
+        errors.extend(problems.into_iter().map(|Problem { key, cause, hint }| FileError {
+            line: node.line_of(&key),
+            key: format!("{document}{key}"),
+            cause,
+            hint,
+        }));
+        manifests.extend(manifest.map(|manifest| Manifest { source: Some((shown_name(file), node)), ..manifest }));
     }
     if !errors.is_empty() {
         errors.sort_by_key(|error| error.line);
         return Err(failure(file, &errors));
     }
+    if manifests.is_empty() {
+        return Err(Failure::new(Exit::Failed, format!("{}: there is no document in it", shown_name(file)), ""));
+    }
     for manifest in &manifests {
-        for problem in manifest.policy.iter().flat_map(AuthorizationPolicy::problems) {
+        for problem in manifest.policy().into_iter().flat_map(AuthorizationPolicy::problems) {
             manifest.warn(&problem.key, &problem.cause, &problem.hint);
+        }
+        if let Content::Route(body, _) = &manifest.content {
+            for problem in
+                Route::read(&manifest.document_name(), body, &|_| true, None).iter().flat_map(|one| &one.warnings)
+            {
+                manifest.warn(&problem.key, &problem.cause, &problem.hint);
+            }
         }
     }
     Ok(manifests)
 }
 
 /// Reads one document, and adds its errors to `errors`. Returns `None` if its header is invalid.
-fn read_manifest(file: &Path, node: Node, errors: &mut Vec<FileError>) -> Option<Manifest> {
-    let value = node.to_value();
-    let count = errors.len();
-    let mut add_error = |key: &str, cause: String, hint: String| {
-        errors.push(FileError { line: node.line_of(key), key: key.to_owned(), cause, hint });
-    };
+fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Option<Manifest> {
+    let mut add_error = |key: &str, cause: String, hint: String| errors.push(Problem::new(key, cause, hint));
     let Some(fields) = value.as_object() else {
         add_error("", "this is not a document".to_owned(), format!("it begins with apiVersion: {API_VERSION}"));
         return None;
     };
     let text = |key: &str| value[key].as_str().unwrap_or_default();
-    if text("apiVersion") != API_VERSION {
+    let (api_version, kind) = (text("apiVersion"), text("kind"));
+    let is_route = [HTTP_ROUTE, GRPC_ROUTE].contains(&kind);
+    if api_version != API_VERSION && !is_route && !api_version.starts_with(GATEWAY_API_GROUP) {
         let hint = if fields.contains_key("apiVersion") {
             "`starling convert` reads policies of Istio and Linkerd".to_owned()
         } else {
             format!("write apiVersion: {API_VERSION}")
         };
-        add_error("apiVersion", format!("'{}' is not {API_VERSION}", text("apiVersion")), hint);
+        add_error("apiVersion", format!("'{api_version}' is not {API_VERSION}"), hint);
         return None;
     }
-    let kind = text("kind");
-    if ![KIND, REVOCATION_KIND].contains(&kind) {
-        add_error(
-            "kind",
-            format!("documents of kind '{kind}' cannot be applied"),
-            format!("the kind of a policy is {KIND}"),
-        );
+    if !is_route && (api_version != API_VERSION || ![KIND, REVOCATION_KIND, FAULT_KIND].contains(&kind)) {
+        let hint = format!("the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}");
+        add_error("kind", format!("documents of kind '{kind}' cannot be applied"), hint);
         return None;
     }
     for key in fields.keys().filter(|key| !KEYS.contains(&key.as_str())) {
@@ -136,35 +248,96 @@ fn read_manifest(file: &Path, node: Node, errors: &mut Vec<FileError>) -> Option
     if !fields.contains_key("spec") {
         add_error("spec", "it is missing".to_owned(), String::new());
     }
-    node.visit("", &mut |key, _, text, _| {
-        if let Some((cause, hint)) = look_alike(text).filter(|_| !key.starts_with("status")) {
-            add_error(key, format!("'{text}' has {cause}"), hint);
+    let metadata = read_metadata(kind, &value["metadata"], &mut add_error)?;
+    let spec = if is_route || kind == FAULT_KIND { without_nulls(&value["spec"]) } else { value["spec"].clone() };
+    let mut manifest = Manifest { kind: kind.to_owned(), metadata, spec, content: Content::Other, source: None };
+    let name = manifest.document_name();
+    let (content, problems) = match kind {
+        KIND => {
+            let policy = AuthorizationPolicy::new(&name.namespace, &name.name, "", &manifest.spec);
+            let problems = policy.problems().iter().filter(|problem| problem.effect != Effect::Suspicious);
+            let problems = problems.map(|one| Problem::new(&one.key, &one.cause, &one.hint)).collect();
+            (Content::Policy(policy), problems)
         }
-    });
-    let metadata = read_metadata(kind, &value["metadata"], &mut add_error);
-    let (kind, spec) = (kind.to_owned(), value["spec"].clone());
-    let file = shown_name(file);
-    let mut manifest = Manifest { kind, metadata: metadata?, spec, policy: None, file, node };
-    if manifest.kind == KIND {
-        let name = manifest.document_name();
-        let policy = AuthorizationPolicy::new(&name.namespace, &name.name, "", &manifest.spec);
-        // Report each error once: a look-alike character also makes its value invalid.
-        let problems = policy.problems().iter().filter(|problem| problem.effect != Effect::Suspicious);
-        if errors.len() == count {
-            errors.extend(problems.map(|problem| FileError {
-                line: manifest.node.line_of(&problem.key),
-                key: problem.key.clone(),
-                cause: problem.cause.clone(),
-                hint: problem.hint.clone(),
-            }));
+        FAULT_KIND => {
+            let body = FaultBody { api_version: API_VERSION.to_owned(), until: None, spec: manifest.spec.clone() };
+            Fault::read(&name, &body)
+                .map_or_else(|problems| (Content::Other, problems), |one| (Content::Fault(Arc::new(one)), vec![]))
         }
-        manifest.policy = Some(policy);
+        _ if is_route => {
+            let (annotations, created) = read_route_metadata(&value["metadata"], errors);
+            let body = RouteBody {
+                api_version: api_version.to_owned(),
+                created: now,
+                annotations,
+                spec: manifest.spec.clone(),
+            };
+            let problems = Route::read(&name, &body, &|_| true, None).err().unwrap_or_default();
+            (Content::Route(body, created), problems)
+        }
+        _ => (Content::Other, Vec::new()),
+    };
+    // Report each error once: a look-alike character also makes its value invalid.
+    if errors.is_empty() {
+        errors.extend(problems);
     }
+    manifest.content = content;
     Some(manifest)
 }
 
+/// Kubernetes treats `null` as a missing key.
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(_, one)| !one.is_null())
+            .map(|(key, one)| (key.clone(), without_nulls(one)))
+            .collect(),
+        Value::Array(entries) => entries.iter().map(without_nulls).collect(),
+        _ => value.clone(),
+    }
+}
+
+/// The annotations of Starling, and the creation time.
+fn read_route_metadata(metadata: &Value, errors: &mut Vec<Problem>) -> (BTreeMap<String, String>, Option<Timestamp>) {
+    let mut annotations = BTreeMap::new();
+    for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
+        match value {
+            _ if !key.starts_with(ANNOTATION_PREFIX) => {}
+            Value::String(text) => drop(annotations.insert(key.clone(), text.clone())),
+            _ => {
+                errors.push(Problem::new(format!("metadata.annotations.{key}"), "this is no text", "put it in quotes"))
+            }
+        }
+    }
+    let written = Some(&metadata["creationTimestamp"]).filter(|time| !time.is_null());
+    let created = written.and_then(|time| time.as_str()?.parse().ok());
+    if written.is_some() && created.is_none() {
+        errors.push(Problem::new("metadata.creationTimestamp", "this is no time", "write it as 2026-01-31T12:00:00Z"));
+    }
+    (annotations, created)
+}
+
 fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, String, String)) -> Option<Metadata> {
-    const METADATA: [&str; 2] = ["name", "namespace"];
+    /// Routes may have all keys of Kubernetes' `ObjectMeta`.
+    const METADATA: [&str; 15] = [
+        "name",
+        "namespace",
+        "annotations",
+        "creationTimestamp",
+        "deletionGracePeriodSeconds",
+        "deletionTimestamp",
+        "finalizers",
+        "generateName",
+        "generation",
+        "labels",
+        "managedFields",
+        "ownerReferences",
+        "resourceVersion",
+        "selfLink",
+        "uid",
+    ];
+    let known = if [HTTP_ROUTE, GRPC_ROUTE].contains(&kind) { &METADATA[..] } else { &METADATA[..2] };
     let Some(fields) = value.as_object() else {
         add_error(
             "metadata",
@@ -173,8 +346,8 @@ fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, Str
         );
         return None;
     };
-    for key in fields.keys().filter(|key| !METADATA.contains(&key.as_str())) {
-        add_error(&format!("metadata.{key}"), "unknown key".to_owned(), key_hint(key, &METADATA));
+    for key in fields.keys().filter(|key| !known.contains(&key.as_str())) {
+        add_error(&format!("metadata.{key}"), "unknown key".to_owned(), key_hint(key, known));
     }
     // Names such as 404 are numbers in YAML.
     let mut text = |key: &str| match &value[key] {
@@ -193,7 +366,9 @@ fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, Str
     };
     let name = text("name")?;
     let namespace = if fields.contains_key("namespace") { text("namespace")? } else { String::new() };
-    if let Some(Err(error)) = (kind == KIND && !namespace.is_empty()).then(|| ServiceName::try_new(&namespace, "any")) {
+    if let Some(Err(error)) =
+        (has_namespace(kind) && !namespace.is_empty()).then(|| ServiceName::try_new(&namespace, "any"))
+    {
         add_error("metadata.namespace", error.to_string(), String::new());
     }
     Some(Metadata { name, namespace })

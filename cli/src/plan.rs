@@ -1,13 +1,15 @@
-//! `starling plan`: how new policies would decide the calls of the last hour.
+//! `starling plan`: how new policies and routes would decide the calls of the last hour.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_policy::{Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::{ServiceName, ServicePatterns};
+use starling_traffic::Rule;
 
 use super::args::{Global, path};
 use super::documents::store_with_trials;
@@ -16,12 +18,13 @@ use super::manifest::{Manifest, read, test_all, warn_of_unknown_names};
 use super::members::{is_up, query_members};
 use super::output::{Format, Listing, ago, column};
 use super::policy::DefaultName;
+use super::routes::{Rerouted, rerouted, review, table_of};
 use starling_admin::{CallReport, CallsReport, MemberReport};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct Arguments {
-    /// File with policies in YAML or JSON; `-` reads stdin
+    /// File with policies or routes in YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE", value_parser = path())]
     file: Option<PathBuf>,
     /// Another default for services that no document selects
@@ -32,9 +35,9 @@ pub(super) struct Arguments {
 /// A call whose decision would change.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Change {
-    /// `allowed` or `denied`; for audited policies `would-deny` or `would-allow`.
-    before: &'static str,
-    after: &'static str,
+    /// `allowed` or `denied`; for audited policies `would-deny` or `would-allow`; for routes the destination.
+    before: String,
+    after: String,
     #[serde(flatten)]
     call: CallReport,
     reason: String,
@@ -42,8 +45,8 @@ struct Change {
 
 const LISTING: Listing<Change> = Listing {
     columns: &[
-        column("NOW", |one| one.before.to_owned()),
-        column("THEN", |one| one.after.to_owned()),
+        column("NOW", |one| one.before.clone()),
+        column("THEN", |one| one.after.clone()),
         column("FROM", |one| source(&one.call)),
         column("TO", |one| one.call.dst.to_string()),
         column("REQUEST", |one| request(&one.call)),
@@ -65,22 +68,42 @@ fn request(call: &CallReport) -> String {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
     let client = global.client();
-    let before = Policies::of_store(&store_with_trials(&client.signed_documents().await?)?);
+    let store = store_with_trials(&client.signed_documents().await?)?;
+    let before = Policies::of_store(&store);
     let mut after =
         manifests.iter().filter_map(Manifest::policy).fold(before.clone(), |all, policy| all.with(policy.clone()));
     if let Some(default) = arguments.default {
         after = after.with_default(default.into());
     }
-    let ports = client.services().await?.into_iter().map(|service| (service.name, service.port)).collect();
+    let services: BTreeMap<_, _> = client.services().await?.into_iter().map(|one| (one.name.clone(), one)).collect();
+    let ports = services.iter().map(|(name, service)| (name.clone(), service.port)).collect();
+    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(&store, None)?))).collect();
+    review(global, &store, &manifests, &routes).await?;
     let (calls, missing) = calls(global).await?;
-    let changes = compare(&before, &after, &ports, &calls);
+    let mut changes = compare(&before, &after, &ports, &calls);
+    let denied = changes.iter().filter(|change| change.after == "denied").count();
+    let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len());
+    if !routes.is_empty() {
+        let table = table_of(&store);
+        let moved =
+            rerouted([&table, &table.with(routes.iter().map(|(_, route)| Arc::clone(route)))], &services, &calls);
+        summary = format!("{summary}, {} would go elsewhere", moved.len());
+        if routes.iter().flat_map(|(_, route)| &route.rules).any(Rule::needs_more_than_path) {
+            summary.push_str("\nrules that match headers or the query were not tried: nodes record neither");
+        }
+        changes.extend(moved.into_iter().map(|Rerouted { call, before, after, reason }| Change {
+            before,
+            after,
+            call,
+            reason,
+        }));
+    }
     let is_table = matches!(global.output, Format::Table | Format::Wide);
     // Without the calls of all nodes, "no call changes" could be wrong.
     if !(is_table && changes.is_empty() && !missing.is_empty()) {
         LISTING.print(global.output, &changes)?;
     }
-    let denied = changes.iter().filter(|change| change.after == "denied").count();
-    eprintln!("{} kinds of calls, {denied} would be denied", calls.len());
+    eprintln!("{summary}");
     warn_of_unknown_names(global, &manifests).await;
     test_all(&before, &manifests)?;
     if missing.is_empty() {
@@ -147,7 +170,12 @@ fn compare(
     let change = |call: &CallReport, [before, after]: &[Option<ServicePolicy>; 2]| {
         let port = ports.get(&call.dst).copied().unwrap_or_default();
         let ((before, _), (after, reason)) = (decide(before.as_ref(), call, port), decide(after.as_ref(), call, port));
-        (before != after).then(|| Change { before, after, call: call.clone(), reason })
+        (before != after).then(|| Change {
+            before: before.to_owned(),
+            after: after.to_owned(),
+            call: call.clone(),
+            reason,
+        })
     };
     let all = calls.iter().filter_map(|call| {
         let policies =
@@ -204,7 +232,7 @@ mod tests {
         ];
         let denied = |after: &Policies| {
             let changes = compare(&before, after, &BTreeMap::new(), &calls);
-            assert!(changes.iter().all(|change| (change.before, change.after) == ("allowed", "denied")));
+            assert!(changes.iter().all(|change| (&*change.before, &*change.after) == ("allowed", "denied")));
             changes.into_iter().map(|change| change.call).collect::<Vec<_>>()
         };
         assert_eq!(denied(&after), calls[1..4]);

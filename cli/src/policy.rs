@@ -10,20 +10,23 @@ use similar::TextDiff;
 use starling_documents::{DefaultAction, Document, DocumentName, Hash, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 use starling_policy::{KIND, Policies};
+use starling_traffic::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE};
 
 use super::admin::OwnerArguments;
 use super::args::Global;
 use super::documents::{
-    MAX_FILE, OutArguments, Published, SignerArguments, is_signed, publish, read_signed, read_text, store_of, unix_now,
+    MAX_FILE, OutArguments, Published, SignerArguments, Signing, is_signed, publish, read_signed, read_text, store_of,
+    unix_now,
 };
 use super::failure::{Exit, Failure};
 use super::manifest::{
-    API_VERSION, FileArguments, Manifest, Metadata, read, read_yaml, test, test_all, warn_of_unknown_names,
+    API_VERSION, FileArguments, Manifest, Metadata, has_namespace, read, read_yaml, test, test_all, to_manifest,
+    warn_of_unknown_names,
 };
 use super::output::{Format, Listing, ago, column, print_document, sanitize, wide_column, write_stdout};
-use super::revoke;
 use super::trial::{TrialArguments, check_time, print_trials, shown_name};
 use super::yaml::Node;
+use super::{revoke, routes};
 use starling_admin::{DocumentReport, DocumentsReport, TrialReport};
 
 /// First line of the output of `starling convert`.
@@ -33,16 +36,23 @@ const CONVERT_HEADER: &str =
 #[derive(Debug, Args)]
 pub(super) struct ApplyArguments {
     #[command(flatten)]
-    pub(super) file: FileArguments,
+    file: FileArguments,
     #[command(flatten)]
-    signer: SignerArguments,
+    change: ChangeArguments,
+}
+
+/// How documents are signed and published.
+#[derive(Debug, Args)]
+pub(super) struct ChangeArguments {
+    #[command(flatten)]
+    pub(super) signer: SignerArguments,
     #[command(flatten)]
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// Allow a change to the mode Audit that ends enforcement, end a trial, or apply an unconfirmed trial
+    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a split without instances
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -100,35 +110,75 @@ impl From<DefaultName> for DefaultAction {
     }
 }
 
-pub(super) async fn apply(global: &Global, arguments: &ApplyArguments) -> Result<(), Failure> {
-    let ApplyArguments { file, signer, out, trial, force } = arguments;
-    if !signer.is_given() {
+pub(super) async fn apply(global: &Global, ApplyArguments { file, change }: &ApplyArguments) -> Result<(), Failure> {
+    if !change.signer.is_given() {
         return apply_signed(global, &file.file).await;
     }
     let manifests = read(&file.file)?;
-    let signing = signer.open(global).await?;
+    let signing = change.signer.open(global).await?;
     warn_of_unknown_names(global, &manifests).await;
     test_all(&Policies::of_store(&signing.present), &manifests)?;
+    sign_and_publish(global, &signing, &manifests, change).await?.report(global, &signing, change).await
+}
+
+/// Checks documents against the mesh, signs those that have changed, and publishes them.
+pub(super) async fn sign_and_publish(
+    global: &Global,
+    signing: &Signing,
+    manifests: &[Manifest],
+    ChangeArguments { signer, out, trial, force }: &ChangeArguments,
+) -> Result<Changed, Failure> {
+    let (present, key) = (&signing.present, signing.signer.public_key());
+    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
+    routes::review(global, present, manifests, &routes).await?;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
-    trial.check(global, (&signing, &signer.known), &names).await?;
+    trial.check(global, (signing, &signer.known), &names).await?;
     let mut signed = Vec::new();
-    for manifest in &manifests {
+    for (manifest, name) in manifests.iter().zip(&names) {
         if !force {
-            check_mode(&signing.present, manifest)?;
+            check_mode(present, manifest)?;
         }
-        check_replaced(&signing.present, &manifests, manifest)?;
-        let name = manifest.document_name();
-        let change = trial.sign(&signing, &name, Some(manifest.spec.clone()), *force)?;
+        check_replaced(present, manifests, manifest)?;
+        if trial.is_trial() && manifest.fault().is_some() {
+            return Err(Failure::new(Exit::Usage, format!("{name} cannot be tried"), "write `for` in its spec"));
+        }
+        let change = trial.sign(signing, name, Some(manifest.body(present)), *force)?;
         if change.is_empty() {
             eprintln!("{name}: unchanged");
         }
         signed.extend(change);
     }
     let published = signing.publish(global, out, &signed).await?;
-    if trial.is_trial() {
-        return trial.report(global, &signing, (&published, &signed)).await;
+    if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
+        routes::warn_of_older_members(global).await;
     }
-    report_applied(global, &published, &signed)
+    Ok(Changed { published, signed, is_trial: trial.is_trial() })
+}
+
+/// The result of [`sign_and_publish`].
+pub(super) struct Changed {
+    published: Published,
+    signed: Vec<Document>,
+    is_trial: bool,
+}
+
+impl Changed {
+    /// Is the change in effect, and no trial?
+    pub(super) const fn is_permanent(&self) -> bool {
+        matches!(self.published, Published::InEffect) && !self.is_trial
+    }
+
+    pub(super) async fn report(
+        &self,
+        global: &Global,
+        signing: &Signing,
+        change: &ChangeArguments,
+    ) -> Result<(), Failure> {
+        if self.is_trial {
+            return change.trial.report(global, signing, (&self.published, &self.signed)).await;
+        }
+        report_applied(global, &self.published, &self.signed)
+    }
 }
 
 fn report_applied(global: &Global, published: &Published, signed: &[Document]) -> Result<(), Failure> {
@@ -260,11 +310,12 @@ pub(super) async fn history(global: &Global, kind: &str, name: &str) -> Result<(
 }
 
 pub(super) fn document_name(kind: &str, name: &str) -> DocumentName {
-    let known =
-        [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND].into_iter().find(|known| known.eq_ignore_ascii_case(kind));
+    let known = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND]
+        .into_iter()
+        .find(|known| known.eq_ignore_ascii_case(kind));
     let kind = known.unwrap_or(kind);
     let (namespace, name) =
-        name.split_once('/').unwrap_or((if [KIND, TRIAL_KIND].contains(&kind) { "default" } else { "" }, name));
+        name.split_once('/').unwrap_or((if has_namespace(kind) || kind == TRIAL_KIND { "default" } else { "" }, name));
     DocumentName { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
 }
 
@@ -291,24 +342,31 @@ const HISTORY: Listing<Version> = Listing {
 /// `starling diff`: the lines that a file would change.
 pub(super) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(), Failure> {
     let report = global.client().documents().await?;
+    let present = store_of(&report)?;
     let (current, mut names) = (report.documents, Vec::new());
     let mut text = String::new();
     for manifest in read(&arguments.file)? {
         let name = manifest.document_name();
         let is_it =
             |one: &&DocumentReport| (&one.kind, &one.namespace, &one.name) == (&name.kind, &name.namespace, &name.name);
-        let before = current.iter().find(is_it).map(|one| one.spec.clone());
+        let before = current.iter().find(is_it).map(|one| compared_part(&name, &one.spec));
+        let after = compared_part(&name, &manifest.body(&present));
         names.push(name.clone());
-        if before.as_ref() == Some(&manifest.spec) {
+        if before.as_ref() == Some(&after) {
             continue;
         }
         text.extend([name.to_string().as_str(), "\n"]);
         let yaml = |spec: &Value| serde_saphyr::to_string(spec).unwrap_or_default();
-        let (before, after) = (before.as_ref().map(yaml).unwrap_or_default(), yaml(&manifest.spec));
+        let (before, after) = (before.as_ref().map(yaml).unwrap_or_default(), yaml(&after));
         text.push_str(&changed_lines(&before, &after));
     }
     print_trials(&report.trials, |name| names.contains(name));
     Ok(write_stdout(&text)?)
+}
+
+/// The part of a body that `diff` shows: without the end of a fault, which each `apply` sets anew.
+fn compared_part(name: &DocumentName, body: &Value) -> Value {
+    if name.kind == FAULT_KIND { body["spec"].clone() } else { body.clone() }
 }
 
 /// The lines of both texts, with `-` for removed and `+` for added ones.
@@ -375,21 +433,17 @@ pub(super) async fn get(global: &Global, arguments: &GetArguments) -> Result<(),
     }
     match (global.output, &found[..]) {
         (Format::Json | Format::Yaml, [one]) if name.is_some() => {
-            print_document(global.output, &to_manifest(one, &trials))
+            print_document(global.output, &with_status(one, &trials))
         }
         (Format::Json | Format::Yaml, all) => {
-            print_document(global.output, &all.iter().map(|one| to_manifest(one, &trials)).collect::<Vec<_>>())
+            print_document(global.output, &all.iter().map(|one| with_status(one, &trials)).collect::<Vec<_>>())
         }
         _ => DOCUMENTS.print(global.output, &found),
     }
 }
 
 /// A document as a manifest. Its trial is in `status`, which `apply` ignores.
-fn to_manifest(one: &DocumentReport, trials: &[TrialReport]) -> Value {
-    let mut metadata = json!({ "name": one.name });
-    if !one.namespace.is_empty() {
-        metadata["namespace"] = one.namespace.clone().into();
-    }
+fn with_status(one: &DocumentReport, trials: &[TrialReport]) -> Value {
     let mut status = json!({
         "revision": one.revision, "signer": one.signer, "signedAt": one.signed_at, "conflicts": one.conflicts,
     });
@@ -401,9 +455,10 @@ fn to_manifest(one: &DocumentReport, trials: &[TrialReport]) -> Value {
             "until": trial.until, "hosts": trial.hosts, "signer": trial.signer, "spec": trial.spec,
         });
     }
-    json!({
-        "apiVersion": "starling/v1", "kind": one.kind, "metadata": metadata, "spec": one.spec, "status": status,
-    })
+    let name = DocumentName { kind: one.kind.clone(), namespace: one.namespace.clone(), name: one.name.clone() };
+    let mut manifest = to_manifest(&name, &one.spec);
+    manifest["status"] = status;
+    manifest
 }
 
 pub(super) fn convert_file(arguments: &FileArguments) -> Result<(), Failure> {

@@ -1,21 +1,14 @@
-//! Commands that show services and their traffic: `services`, `endpoints`, `why` and `stat`.
+//! Commands that show services and their traffic: `services`, `endpoints` and `stat`.
 
 use clap::Args;
-use serde_json::json;
-use starling_policy::{Caller, Policies, Request, comparable};
 use starling_proto::ServiceName;
 use starling_telemetry::UNKNOWN;
 
 use super::args::{Global, service};
-use super::documents::store_with_trials;
-use super::failure::{Exit, Failure};
-use super::output::{
-    Format, Listing, column, filter_by_names, millis, percent, print_document, print_pairs, print_result, wide_column,
-    write_stdout, yes_no,
-};
+use super::failure::Failure;
+use super::output::{Listing, column, filter_by_names, millis, percent, wide_column, yes_no};
 use super::traffic;
-use super::trial::print_trials;
-use starling_admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport, SettingReport, WhyReport};
+use starling_admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport};
 use starling_config::default;
 
 #[derive(Debug, Args)]
@@ -58,7 +51,7 @@ pub(super) struct EndpointsArguments {
     service: ServiceName,
 }
 
-const ENDPOINTS: Listing<EndpointReport> = Listing {
+pub(super) const ENDPOINTS: Listing<EndpointReport> = Listing {
     columns: &[
         column("NODE", |endpoint| endpoint.node.clone()),
         column("ZONE", |endpoint| endpoint.zone.clone()),
@@ -93,89 +86,6 @@ pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -
     let client = global.client();
     let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
     ENDPOINTS.print(global.output, &endpoints)
-}
-
-#[derive(Debug, Args)]
-pub(super) struct WhyArguments {
-    /// Service, such as orders, or orders.shop for the namespace shop
-    #[arg(value_parser = service)]
-    service: ServiceName,
-    /// Show whether this service may call it, and which policy decides
-    #[arg(long, value_name = "SERVICE", value_parser = service)]
-    from: Option<ServiceName>,
-    /// Method and path of the request, such as GET /items/1; without them, a TCP connection
-    #[arg(num_args = 0..=2, value_names = ["METHOD", "PATH"], requires = "from")]
-    request: Vec<String>,
-}
-
-const SETTINGS: Listing<SettingReport> = Listing {
-    columns: &[
-        column("SETTING", |setting| setting.setting.clone()),
-        column("VALUE", |setting| setting.value.clone()),
-        column("FROM", |setting| setting.from.clone()),
-    ],
-    name: |setting| setting.setting.clone(),
-    empty: "no settings",
-};
-
-pub(super) async fn why(global: &Global, arguments: &WhyArguments) -> Result<(), Failure> {
-    let client = global.client();
-    let report = look_up(&arguments.service, async |service| client.why(service).await).await?;
-    if let Some(from) = &arguments.from {
-        return authorization(global, &report.service, from, &arguments.request).await;
-    }
-    match global.output {
-        Format::Json | Format::Yaml => print_document(global.output, &report),
-        Format::Name => Ok(write_stdout(&format!("{}\n", report.service))?),
-        Format::Table | Format::Wide => print_settings(global.output, &report),
-    }
-}
-
-/// Prints the authorization decision for a request.
-async fn authorization(
-    global: &Global,
-    to: &ServiceName,
-    from: &ServiceName,
-    request: &[String],
-) -> Result<(), Failure> {
-    let report = global.client().signed_documents().await?;
-    let store = store_with_trials(&report)?;
-    print_trials(&report.trials, |name| name.namespace == to.namespace() || name.namespace.is_empty());
-    let http = match request {
-        [] => None,
-        [method, path] => Some((method.as_str(), comparable(path.as_bytes()))),
-        _ => return Err(Failure::new(Exit::Failed, "a request has a method and a path", "such as GET /items/1")),
-    };
-    let services = global.client().services().await?;
-    let port = services.iter().find(|service| service.name == *to).map_or(0, |service| service.port);
-    let request = Request { caller: Caller::Service(from), http, port };
-    let policy = Policies::of_store(&store).for_service(to);
-    let decision = policy.map(|policy| policy.decide(&request));
-    let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
-    let reason =
-        decision.as_ref().map_or_else(|| "no policy concerns the service".to_owned(), |one| one.reason.to_string());
-    let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
-    let verdict = if allowed { "allowed" } else { "denied" };
-    let value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
-    let mut rows = vec![("request", verdict.to_owned()), ("because", reason)];
-    rows.extend(
-        audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
-    );
-    print_result(global.output, verdict, &value, &rows)
-}
-
-fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {
-    let panics = if report.panics { "over half of the endpoints are excluded, so all are used" } else { "no" };
-    print_pairs(&[
-        ("service", report.service.to_string()),
-        ("requests of 10 s", report.requests.to_string()),
-        ("retries left", report.retries_left.to_string()),
-        ("panic", panics.to_owned()),
-    ])?;
-    write_stdout("\n")?;
-    SETTINGS.print(format, &report.settings)?;
-    write_stdout("\n")?;
-    ENDPOINTS.print(Format::Wide, &report.endpoints)
 }
 
 #[derive(Debug, Args)]
@@ -228,7 +138,7 @@ pub(super) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(
 
 /// Calls `request` for a service. `orders.mesh` means `orders` in the namespace `mesh` if that exists, else the DNS
 /// name of `orders`.
-async fn look_up<T>(
+pub(super) async fn look_up<T>(
     service: &ServiceName,
     request: impl AsyncFn(&ServiceName) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {

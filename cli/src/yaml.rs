@@ -78,6 +78,16 @@ impl Node {
         }
     }
 
+    /// The items of a document of the kind `List`, as `kubectl get` prints it; otherwise the document itself.
+    pub(super) fn into_items(self) -> Vec<Self> {
+        let Content::Object(fields) = &self.content else { return vec![self] };
+        let field = |name: &str| fields.iter().find(|(key, _)| key.value == name).map(|(_, value)| &value.content);
+        match (field("kind"), field("items")) {
+            (Some(Content::Scalar(kind)), Some(Content::List(items))) if kind == "List" => items.clone(),
+            _ => vec![self],
+        }
+    }
+
     /// The line of the key with this path, or of its nearest ancestor.
     pub(super) fn line_of(&self, path: &str) -> u32 {
         let mut nearest = (0, self.line);

@@ -25,4 +25,6 @@ pub use mesh::{
 };
 pub use revocation::{REVOCATION_KIND, Revocation, Revocations};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
-pub use trial::{Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, TRIAL_KIND, Trial, TrialDocument, TrialResult};
+pub use trial::{
+    Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,
+};

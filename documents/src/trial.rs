@@ -175,7 +175,18 @@ impl HostTime {
     }
 }
 
-/// The trials that a host has got, and which of them are over there for good.
+/// The time for which a trial, or another document that ends by itself, is in effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Period {
+    /// Identifies the document.
+    pub id: Hash,
+    /// Its end by the clock of the signer, in Unix milliseconds.
+    pub until: u64,
+    /// Maximum time on each host since it arrived there.
+    pub seconds: u64,
+}
+
+/// The trials and other [periods](Period) that a host has got, and which of them are over there for good.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Arrivals(BTreeMap<Hash, Arrival>);
 
@@ -197,18 +208,22 @@ impl Arrival {
 }
 
 impl Arrivals {
-    /// Notes which trials arrived, and ends those that others have ended. Returns the new ones.
-    pub fn update(&mut self, store: &Store, now: &HostTime) -> Vec<Hash> {
-        let trials: BTreeMap<Hash, TrialDocument> = store.trials().map(|one| (one.id, one)).collect();
+    /// Notes which trials of the store and which `others` arrived, and ends those that are gone or were ended. Returns the
+    /// new ones.
+    pub fn update(&mut self, store: &Store, others: &[Period], now: &HostTime) -> Vec<Hash> {
+        let period = |one: &TrialDocument| Period { id: one.id, until: one.trial.until, seconds: one.trial.seconds };
+        let all =
+            store.trials().map(|one| (period(&one), one.is_open(store))).chain(others.iter().map(|one| (*one, true)));
+        let trials: BTreeMap<Hash, (Period, bool)> = all.map(|one| (one.0.id, one)).collect();
         let mut new = Vec::new();
-        for (id, TrialDocument { trial: Trial { until, seconds, .. }, .. }) in &trials {
+        for (Period { id, until, seconds }, _) in trials.values() {
             self.0.entry(*id).or_insert_with(|| {
                 new.push(*id);
                 Arrival { at: now.clone(), until: *until, seconds: *seconds, is_over: false }
             });
         }
         for (id, arrival) in &mut self.0 {
-            arrival.is_over |= trials.get(id).is_none_or(|trial| !trial.is_open(store));
+            arrival.is_over |= trials.get(id).is_none_or(|(_, is_open)| !is_open);
         }
         let mut former: Vec<_> =
             self.0.iter().filter(|(id, _)| !trials.contains_key(id)).map(|(id, one)| (one.until, *id)).collect();

@@ -108,7 +108,7 @@ fn trial_holds_until_the_first_of_its_ends() {
         ("the host was started again, and its clock was set back", 10, 600, "second", false),
     ] {
         let mut arrivals = Arrivals::default();
-        assert_eq!(arrivals.update(&store, &at(START)).len(), 1);
+        assert_eq!(arrivals.update(&store, &[], &at(START)).len(), 1);
         let mut arrivals = Arrivals::parse(&arrivals.to_text());
         let started = if boot == "first" { START } else { 0 };
         let now = HostTime {
@@ -120,7 +120,7 @@ fn trial_holds_until_the_first_of_its_ends() {
         assert_eq!(held(&store, &arrivals, "a"), Some(if holds { json!("trial") } else { json!(2) }), "{case}");
         // The clock is right again, the host restarts, and the documents arrive once more.
         let mut later = Arrivals::parse(&arrivals.to_text());
-        assert!(later.update(&store, &at(START + 300)).is_empty());
+        assert!(later.update(&store, &[], &at(START + 300)).is_empty());
         assert!(holds || !later.is_running(store.trials().next().unwrap().id), "{case}: it began again");
     }
 }
@@ -130,13 +130,13 @@ fn host_that_gets_a_trial_late_ends_it_with_the_others_or_never_begins_it() {
     let mut store = mesh();
     try_change(&mut store, ALICE);
     let mut arrivals = Arrivals::default();
-    arrivals.update(&store, &at(START + 590));
+    arrivals.update(&store, &[], &at(START + 590));
     assert_eq!(arrivals.next_end(&at(START + 590)), Some(Duration::from_secs(10)));
     assert_eq!(held(&store, &arrivals, "a"), Some(json!("trial")));
     arrivals.expire(&at(START + 600));
     assert_eq!((held(&store, &arrivals, "a"), arrivals.next_end(&at(START + 600))), (Some(json!(2)), None));
     let mut off = Arrivals::default();
-    off.update(&store, &at(START + 600));
+    off.update(&store, &[], &at(START + 600));
     assert_eq!(held(&store, &off, "a"), Some(json!(2)));
 }
 
@@ -181,14 +181,14 @@ fn other_changes_leave_a_trial_alone_and_newer_versions_end_it() {
     for (case, change, during, after) in cases {
         let (mut store, mut arrivals) = (mesh(), Arrivals::default());
         try_change(&mut store, ALICE);
-        arrivals.update(&store, &at(START));
+        arrivals.update(&store, &[], &at(START));
         change(&mut store);
         match case {
             "the signer of the covered version is removed" => remove(&mut store, BOB),
             "the signer of the trial is removed" => remove(&mut store, ALICE),
             _ => {}
         }
-        arrivals.update(&store, &at(START + 1));
+        arrivals.update(&store, &[], &at(START + 1));
         assert_eq!(held(&store, &arrivals, "a").unwrap_or_default(), during, "{case}");
         arrivals.expire(&at(START + SECONDS));
         assert_eq!(held(&store, &arrivals, "a").unwrap_or_default(), after, "{case}");
@@ -199,12 +199,12 @@ fn other_changes_leave_a_trial_alone_and_newer_versions_end_it() {
 fn trial_that_gave_way_to_another_one_does_not_return() {
     let (mut store, mut arrivals) = (mesh(), Arrivals::default());
     try_change(&mut store, ALICE);
-    arrivals.update(&store, &at(START));
+    arrivals.update(&store, &[], &at(START));
     let other = trial(&store, &policy(), Some(json!({ "by": "other" })), &[]);
     sign_trial(&mut store, &policy(), &other, BOB);
-    arrivals.update(&store, &at(START + 1));
+    arrivals.update(&store, &[], &at(START + 1));
     change_mesh(&mut store, |spec| spec.administrators.retain(|one| one.key != key(BOB)));
-    arrivals.update(&store, &at(START + 2));
+    arrivals.update(&store, &[], &at(START + 2));
     assert_eq!(held(&store, &arrivals, "a"), Some(json!(1)), "the trial of Alice is over");
 }
 
@@ -212,13 +212,13 @@ fn trial_that_gave_way_to_another_one_does_not_return() {
 fn trial_that_the_owner_signs_again_for_a_removed_administrator_is_the_same_one() {
     let (mut store, mut arrivals) = (mesh(), Arrivals::default());
     try_change(&mut store, ALICE);
-    arrivals.update(&store, &at(START));
+    arrivals.update(&store, &[], &at(START));
     let mut after = store.mesh().unwrap().spec.clone();
     after.administrators.retain(|one| one.key != key(ALICE));
     let again = store.sign_again(&after, &Key::new(OWNER), |_| true).unwrap();
     store.merge(again, 0);
     change_mesh(&mut store, |spec| *spec = after);
-    assert!(arrivals.update(&store, &at(START + 599)).is_empty());
+    assert!(arrivals.update(&store, &[], &at(START + 599)).is_empty());
     assert_eq!(held(&store, &arrivals, "a"), Some(json!("trial")));
     assert_eq!(arrivals.next_end(&at(START + 599)), Some(Duration::from_secs(1)));
 }
@@ -229,10 +229,10 @@ fn only_the_named_hosts_use_a_trial_and_a_new_one_adds_hosts() {
     let hosts = |store: &Store, arrivals: &Arrivals| ["a", "b"].map(|host| held(store, arrivals, host).unwrap());
     let first = trial(&store, &policy(), Some(json!({ "by": "trial" })), &["a"]);
     sign_trial(&mut store, &policy(), &first, ALICE);
-    arrivals.update(&store, &at(START));
+    arrivals.update(&store, &[], &at(START));
     assert_eq!(hosts(&store, &arrivals), [json!("trial"), json!(2)]);
     sign_trial(&mut store, &policy(), &Trial { hosts: vec!["a".into(), "b".into()], ..first }, ALICE);
-    assert_eq!(arrivals.update(&store, &at(START + 1)).len(), 1);
+    assert_eq!(arrivals.update(&store, &[], &at(START + 1)).len(), 1);
     assert_eq!(hosts(&store, &arrivals), [json!("trial"), json!("trial")]);
 }
 
@@ -242,7 +242,7 @@ fn default_of_authorization_can_be_tried_and_nothing_else_of_the_mesh_document()
     let mut body = trial(&store, &name, Some(json!({ "default": "Deny" })), &[]);
     sign_trial(&mut store, &name, &body, OWNER);
     change_mesh(&mut store, |spec| spec.administrators.truncate(1));
-    arrivals.update(&store, &at(START));
+    arrivals.update(&store, &[], &at(START));
     let held = |store: &Store, arrivals: &Arrivals| {
         let held = store.with_trials(|trial| arrivals.is_running(trial.id));
         let spec = &held.mesh().unwrap().spec;
@@ -250,7 +250,7 @@ fn default_of_authorization_can_be_tried_and_nothing_else_of_the_mesh_document()
     };
     assert_eq!(held(&store, &arrivals), (DefaultAction::Deny, 1));
     change_mesh(&mut store, |spec| spec.authorization.default = DefaultAction::Audit);
-    arrivals.update(&store, &at(START + 1));
+    arrivals.update(&store, &[], &at(START + 1));
     assert_eq!(held(&store, &arrivals), (DefaultAction::Audit, 1));
     // Only the owner may try it, and nobody a revocation.
     body.until += 1;
@@ -265,7 +265,7 @@ fn default_of_authorization_can_be_tried_and_nothing_else_of_the_mesh_document()
         sign_trial(&mut store, &tried, &body, signer);
         assert_eq!(store.trial_of(&tried), None, "{tried}");
     }
-    arrivals.update(&store, &at(START + 2));
+    arrivals.update(&store, &[], &at(START + 2));
     assert_eq!(held(&store, &arrivals), (DefaultAction::Audit, 1));
 }
 
@@ -275,7 +275,7 @@ fn trial_with_a_condition_of_a_later_version_has_no_effect() {
     let mut body = serde_json::to_value(trial(&store, &policy(), None, &[])).unwrap();
     body["zones"] = json!(["eu-1a"]);
     apply(&mut store, &TrialDocument::name(&policy()), Some(body), ALICE);
-    assert!(arrivals.update(&store, &at(START)).is_empty());
+    assert!(arrivals.update(&store, &[], &at(START)).is_empty());
     assert_eq!(held(&store, &arrivals, "a"), Some(json!(2)));
 }
 
@@ -284,11 +284,11 @@ fn ends_that_nobody_can_reach_are_no_error_and_former_trials_are_limited() {
     let (mut store, mut arrivals) = (mesh(), Arrivals::default());
     let endless = Trial { until: u64::MAX, ..trial(&store, &policy(), None, &[]) };
     sign_trial(&mut store, &policy(), &endless, ALICE);
-    arrivals.update(&store, &at(START));
+    arrivals.update(&store, &[], &at(START));
     assert_eq!(arrivals.next_end(&at(START)), Some(Duration::from_secs(SECONDS)));
     let former =
         (0..1_100_u64).map(|number| format!("{} over {number} 1 0 0 first\n", Hash::of(&number.to_be_bytes())));
     let mut arrivals = Arrivals::parse(&(former.collect::<String>() + &arrivals.to_text()));
-    assert_eq!(arrivals.update(&store, &at(START)), []);
+    assert_eq!(arrivals.update(&store, &[], &at(START)), []);
     assert_eq!(arrivals.to_text().lines().count(), 1_001);
 }

@@ -10,6 +10,7 @@ mod notice;
 mod path;
 mod people;
 mod record;
+mod route;
 mod swim;
 mod token;
 
@@ -28,7 +29,7 @@ pub(crate) struct Target {
     pub(crate) start: fn() -> Run,
 }
 
-pub(crate) const ALL: [Target; 11] = [
+pub(crate) const ALL: [Target; 12] = [
     envelope::TARGET,
     swim::TARGET,
     notice::TARGET,
@@ -40,4 +41,5 @@ pub(crate) const ALL: [Target; 11] = [
     token::TARGET,
     enrollment::TARGET,
     path::TARGET,
+    route::TARGET,
 ];

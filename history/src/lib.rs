@@ -12,6 +12,7 @@ mod message;
 mod node_history;
 mod page;
 mod periods;
+mod routes;
 mod span;
 #[cfg(test)]
 mod testing;
@@ -29,5 +30,8 @@ pub use message::{
 };
 pub use node_history::{HOUR, History, Sample};
 pub use page::{Page, PageQuery, Selection, View};
+pub use routes::{
+    BackendCount, BackendView, FaultCount, FaultState, FaultsReport, MAX_RULES, RouteCounts, RuleView, add_counts,
+};
 pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

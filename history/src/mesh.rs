@@ -67,6 +67,8 @@ pub struct Service {
     pub port: u16,
     /// Endpoints by node name.
     pub endpoints: BTreeMap<String, Endpoint>,
+    /// The label `version` of the endpoints that have one, by node name.
+    pub versions: BTreeMap<String, String>,
 }
 
 /// An endpoint, as this node sees it.

@@ -9,6 +9,7 @@ use starling_proto::decode::has_more_fields;
 use starling_proto::labels;
 
 use crate::Counts;
+use crate::routes::RouteCounts;
 
 /// Name of a caller that is not known.
 pub const UNKNOWN: &str = "unknown";
@@ -41,6 +42,9 @@ pub struct Query {
     /// If set, the report has only these series.
     #[prost(message, optional, tag = "3")]
     pub series: Option<SeriesQuery>,
+    /// If set, the report has only the counters of faults, and of the routes of this service.
+    #[prost(string, optional, tag = "4")]
+    pub routes_of: Option<String>,
 }
 
 impl Query {
@@ -123,6 +127,9 @@ pub struct Report {
     /// Why the report is empty, such as `telemetry.share = false`.
     #[prost(string, tag = "8")]
     pub refusal: String,
+    /// The response to [`Query::routes_of`].
+    #[prost(message, optional, tag = "9")]
+    pub route_counts: Option<RouteCounts>,
 }
 
 impl Report {

@@ -11,7 +11,7 @@ use crate::mesh::{
 };
 use crate::message::{ALL, EventKind, Pair, RouteId, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
-use crate::{Counts, periods};
+use crate::{Counts, RuleView, periods};
 
 /// Maximum number of services on the map. With more, the page offers filters.
 const MAX_DRAWN: usize = 60;
@@ -225,6 +225,7 @@ impl<'m> Selection<'m> {
             namespaces: self.namespaces,
             zones: self.zones,
             choices: self.choices,
+            rules: Vec::new(),
         }
     }
 
@@ -368,6 +369,7 @@ impl<'m> Selection<'m> {
             let (address, in_flight, limit) = (instance.address, instance.in_flight, instance.limit);
             PageEndpoint {
                 node: node.clone(),
+                version: service.versions.get(node).cloned().unwrap_or_default(),
                 address,
                 state,
                 since: fault.map(|fault| fault.at),
@@ -435,6 +437,8 @@ pub struct Page {
     /// Number of matching members by zone.
     zones: BTreeMap<String, usize>,
     choices: Choices,
+    /// The rules of the routes of the service in [`View::Service`].
+    pub rules: Vec<RuleView>,
 }
 
 /// The names that the filters of the log search offer.
@@ -544,6 +548,8 @@ struct PageService {
 #[derive(Debug, Serialize)]
 struct PageEndpoint {
     node: String,
+    /// Empty if it has no such label.
+    version: String,
     address: String,
     /// `ready`, `degraded`, `limit` or `down`.
     state: &'static str,

@@ -161,7 +161,7 @@ pub const fn grpc_status(code: ErrorCode) -> u16 {
         ErrorCode::Refused | ErrorCode::Denied => PERMISSION_DENIED,
         ErrorCode::HeaderTooLarge => RESOURCE_EXHAUSTED,
         ErrorCode::NotAMeshName | ErrorCode::NoRoute => UNIMPLEMENTED,
-        ErrorCode::BadRequest | ErrorCode::Internal => INTERNAL,
+        ErrorCode::BadRequest | ErrorCode::NoBackend | ErrorCode::Internal => INTERNAL,
         _ => UNAVAILABLE,
     }
 }

@@ -24,6 +24,9 @@ pub const STARLING_RETRIES: HeaderName = HeaderName::from_static("starling-retri
 /// Load shedding priority of the request: `background`, `low`, `normal` or `high`.
 pub const STARLING_PRIORITY: HeaderName = HeaderName::from_static("starling-priority");
 
+/// Marks the copy of a request for a mirror.
+pub const STARLING_MIRRORED: HeaderName = HeaderName::from_static("starling-mirrored");
+
 /// Status of a gRPC call, a number.
 pub const GRPC_STATUS: &str = "grpc-status";
 
@@ -304,7 +307,7 @@ pub fn is_proxy_header(name: &str) -> bool {
 /// Whether only services of the mesh may send this header. `name` is in lower case.
 #[must_use]
 pub fn is_mesh_header(name: &str) -> bool {
-    [STARLING_TIMEOUT, STARLING_RETRIES, STARLING_PRIORITY, STARLING_SOURCE]
+    [STARLING_TIMEOUT, STARLING_RETRIES, STARLING_PRIORITY, STARLING_SOURCE, STARLING_MIRRORED]
         .iter()
         .any(|header| name == header.as_str())
 }

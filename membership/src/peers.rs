@@ -599,7 +599,7 @@ impl Peers {
             Ok((peer, control_response::Kind::History(report))) if self.member_id(&peer) == Some(node) => Ok(report),
             Ok(_) => Err(RemoteReadError::Unreachable(RequestError::UnexpectedResponse.to_string())),
             Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
-                Err(RemoteReadError::Refused("its version keeps no history".to_owned()))
+                Err(RemoteReadError::Refused(starling_proto::NO_HISTORY.to_owned()))
             }
             Err(RequestError::Response(error)) => Err(RemoteReadError::Refused(error.detail)),
             Err(error) => Err(RemoteReadError::Unreachable(error.to_string())),

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use starling_documents::{Arrivals, Hash, HostTime, Store};
+use starling_documents::{Arrivals, Hash, HostTime, Period, Store};
 
 use crate::data_dir::{TRIALS, read_limited, write_secret_atomically};
 use crate::unix_millis;
@@ -42,12 +42,12 @@ impl Trials {
     }
 
     /// Looks at new documents. A trial that has arrived is on disk when this returns; if it cannot be written, it does not
-    /// begin here.
-    pub async fn update(self: &Arc<Self>, store: &Store) {
+    /// begin here. The same holds for `faults`.
+    pub async fn update(self: &Arc<Self>, store: &Store, faults: &[Period]) {
         let (is_changed, new) = {
             let mut arrivals = self.arrivals.lock();
             let before = arrivals.clone();
-            let new = arrivals.update(store, &now());
+            let new = arrivals.update(store, faults, &now());
             (*arrivals != before, new)
         };
         if !is_changed {
@@ -145,16 +145,16 @@ mod tests {
         let (dir, store) = (tempfile::tempdir().unwrap(), store());
         let id = store.trials().next().unwrap().id;
         let trials = Arc::new(Trials::open(dir.path()));
-        trials.update(&store).await;
+        trials.update(&store, &[]).await;
         assert!(trials.is_running(id) && !trials.expire());
         trials.requests(id).fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let again = Arc::new(Trials::open(dir.path()));
         assert!(again.is_running(id), "its arrival is on disk");
-        again.update(&Store::new(store.domain().clone(), Vec::new(), None)).await;
+        again.update(&Store::new(store.domain().clone(), Vec::new(), None), &[]).await;
         assert!(!Trials::open(dir.path()).is_running(id), "its end is on disk");
 
         let unwritable = Arc::new(Trials::open(&dir.path().join("missing")));
-        unwritable.update(&store).await;
+        unwritable.update(&store, &[]).await;
         assert!(!unwritable.is_running(id));
     }
 }

@@ -75,6 +75,7 @@ impl Metrics {
             grpc_status: None,
             error: None,
             policy: None,
+            backend: None,
             bytes_in: 0,
             bytes_out: 128,
             attempts: 1,

@@ -90,7 +90,7 @@ codes! {
     Overloaded = 0x1b, "overloaded", 503, No;
     /// The application refused the request unprocessed (HTTP/2: `REFUSED_STREAM`, or a GOAWAY before it).
     UpstreamRefused = 0x1c, "upstream-refused", 503, No;
-    /// No route of the ingress matches.
+    /// No route of the ingress matches, or no rule of the service's routes.
     NoRoute = 0x1d, "no-route", 404, No;
     /// An authorization policy of the called service denies the request.
     Denied = 0x1e, "denied", 403, No;
@@ -112,6 +112,10 @@ codes! {
     Cancelled = 0x26, "cancelled", 499, Maybe;
     /// The nodes' protocols are incompatible.
     HopProtocol = 0x27, "hop-protocol", 502, Maybe;
+    /// The rule of a route has no backend with a weight above 0.
+    NoBackend = 0x28, "no-backend", 500, No;
+    /// A `Fault` document ended the request. The status is that of the document.
+    Fault = 0x29, "fault", 503, No;
     /// A bug in Starling.
     Internal = 0x2f, "internal", 500, Maybe;
 }

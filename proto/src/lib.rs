@@ -33,6 +33,7 @@ pub use node::{
 };
 pub use route::{
     Balance, Breaker, Priority, RetryOn, Route, RouteError, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,
+    VERSION_LABEL,
 };
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
 pub use spiffe::{POD_SUFFIX, SpiffeId, SpiffeIdError, TrustDomain};
@@ -40,3 +41,6 @@ pub use spiffe::{POD_SUFFIX, SpiffeId, SpiffeIdError, TrustDomain};
 /// Mark of a node's own TCP connections (`SO_MARK`), which traffic capture excludes. In the low byte, which Kubernetes,
 /// Calico, Cilium and Tailscale do not use.
 pub const SOCKET_MARK: u32 = 0x77;
+
+/// Reason given for a member that is too old for queries of the history. Such a version also ignores routes.
+pub const NO_HISTORY: &str = "its version keeps no history";

@@ -14,6 +14,9 @@ const HOUR: u32 = 3_600_000;
 /// [`SplitBy`]. A label, since released nodes refuse catalog records with unknown fields.
 pub const SPLIT_BY_LABEL: &str = "starling.mesh/split-by";
 
+/// Label with the version of an instance, by which routes select it.
+pub const VERSION_LABEL: &str = "version";
+
 /// Route settings; `None`: not set, so that settings with lower precedence or the default apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {

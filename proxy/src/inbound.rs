@@ -103,7 +103,8 @@ async fn serve_stream(
             if head.upgrade.eq_ignore_ascii_case(b"h2c") && instance.policy().is_some() {
                 head.upgrade.clear();
             }
-            let served = context.state.context_propagation.serve(&instance.service, &head, started);
+            let versions = context.state.routes.versions_of(&head);
+            let served = context.state.context_propagation.serve(&instance.service, &head, versions, started);
             let inbound = InboundRequest {
                 context: Arc::clone(context),
                 peer,

@@ -126,13 +126,16 @@ impl IngressConnection {
         Ok(Destination { service: service.clone(), port: 0 })
     }
 
+    /// Is the peer one of `ingress.trusted`?
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.peer.is_some_and(|peer| self.current().trusted_proxies.iter().any(|net| net.contains(&peer)))
+    }
+
     /// Removes headers that external clients must not send, and adds `X-Forwarded-*`.
     pub fn set_forwarded_headers(&self, headers: &mut HeaderMap, host: Option<HeaderValue>) {
         remove_bypassing_headers(headers);
         headers::remove(headers, |name| headers::is_mesh_header(name.as_str()));
-        let ingress = self.current();
-        let is_trusted = self.peer.is_some_and(|peer| ingress.trusted_proxies.iter().any(|net| net.contains(&peer)));
-        if !is_trusted {
+        if !self.is_trusted() {
             headers::remove(headers, |name| headers::is_proxy_header(name.as_str()));
         }
         if let Some(peer) = self.peer {

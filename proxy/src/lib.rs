@@ -16,7 +16,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 pub use downstream_retries::DownstreamRetries;
-pub use state::{NonHttpClients, ProxyState, StartGate};
+pub use state::{NonHttpClients, ProxyState, Routes, StartGate};
 
 /// Maximum size of the part of a request body that is kept for a retry, in bytes.
 pub(crate) const MAX_REPLAY_BYTES: usize = 64 * 1024;

@@ -6,14 +6,17 @@ mod call;
 mod caller;
 mod destination;
 mod detect;
+mod dispatch;
 mod http1;
 mod http2;
 pub(crate) mod listener;
 mod listener_config;
+mod mirror;
 mod passthrough;
 mod request_body;
 mod request_head;
 mod response;
+mod routed;
 mod select;
 mod session;
 mod socks5;
@@ -28,6 +31,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use starling_relay::{SendTimeout, SlowReaders};
 use starling_transport::{Admission, ConnectionPool};
+use tokio::sync::Semaphore;
 
 pub use crate::state::PassthroughCounts;
 use crate::state::ProxyState;
@@ -36,6 +40,9 @@ pub(crate) use caller::Caller;
 pub use destination::Destination;
 pub use listener::{bind_shared, next_connection};
 pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
+
+/// Maximum number of copies for mirrors at a time, in each shard.
+const MAX_MIRRORED: usize = 64;
 
 /// State of one shard that its outbound connections share.
 pub(crate) struct Context {
@@ -47,6 +54,8 @@ pub(crate) struct Context {
     /// Places for connections of clients outside the mesh, which cannot take those of local programs.
     pub(crate) external_clients: Admission<IpAddr>,
     slow_readers: SlowReaders,
+    /// One permit for each copy of a request that is on its way to a mirror.
+    mirrors: Arc<Semaphore>,
     rng: Mutex<SmallRng>,
 }
 
@@ -59,6 +68,7 @@ impl Context {
             local_clients: Admission::new(max_connections),
             external_clients: Admission::new((max_connections / 2).max(1)),
             slow_readers: SlowReaders::default(),
+            mirrors: Arc::new(Semaphore::new(MAX_MIRRORED)),
             rng: Mutex::new(SmallRng::from_rng(&mut rand::rng())),
         }
     }

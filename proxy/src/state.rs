@@ -5,16 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
 use starling_config as config;
 use starling_host::dns::VirtualIpTable;
 use starling_http::bulk_prediction::BulkPredictor;
+use starling_proto::mesh::v1;
 use starling_proto::{Protocol, ServiceName, Services};
 use starling_relay::Handovers;
 use starling_relay::datagrams::FlowSettings;
 use starling_routing::{Cluster, Clusters};
 use starling_telemetry::{ContextPropagation, Telemetry};
+use starling_traffic::{RouteTable, ServiceRoutes, baggage};
 use starling_transport::IdentityStore;
 use starling_transport::drain::DrainWatch;
 use tokio::sync::{Notify, watch};
@@ -60,6 +62,8 @@ pub struct ProxyState {
     pub expected: ArcSwap<Vec<ServiceName>>,
     /// Load balancing state of each service.
     pub clusters: ArcSwap<Clusters>,
+    /// Routes and faults.
+    pub routes: Routes,
     /// The services from which `clusters` and `vips` are built.
     pub services: watch::Sender<Arc<Services>>,
     /// When the node started.
@@ -98,9 +102,26 @@ impl ProxyState {
 
     /// Protocol that a service declares, or did before it was withdrawn. Waits for a service that may just restart.
     pub(crate) async fn protocol(&self, service: &ServiceName) -> Option<Protocol> {
+        if self.is_only_routed(service) {
+            return Some(Protocol::Http);
+        }
         let cluster = self.cluster(service).await;
         let declared = cluster.as_ref().and_then(|cluster| cluster.entries().first());
         declared.map(|entry| entry.endpoint().protocol).or_else(|| Some(self.gone.lock().get(service)?.1))
+    }
+
+    /// Does no node offer this service, and only a route defines it?
+    pub fn is_only_routed(&self, service: &ServiceName) -> bool {
+        self.routes.load().service(service).is_some_and(ServiceRoutes::has_own_routes)
+            && self.clusters.load().cluster(service).is_none()
+    }
+
+    /// Replaces routes and faults. Open requests end where they began.
+    pub fn set_routes(&self, table: RouteTable, trials: BTreeMap<ServiceName, Vec<Arc<AtomicU64>>>) {
+        let routed = Arc::new(table.services().map(|(service, _)| service).chain(trials.keys()).cloned().collect());
+        self.routes.has_affinities.store(table.has_affinities(), Ordering::Relaxed);
+        self.routes.current.store(Arc::new(RoutesInEffect { table, trials }));
+        self.clusters.rcu(|clusters| clusters.with_routed(Arc::clone(&routed)));
     }
 
     /// Remembers services that have just been withdrawn.
@@ -114,10 +135,16 @@ impl ProxyState {
         FlowSettings { telemetry: &self.telemetry, idle_timeout, is_draining: self.drain.is_started() }
     }
 
-    async fn wait_until_known<T>(&self, known: impl Fn() -> Option<T>, until: Instant) -> Option<T> {
+    /// Waits until `known` returns something after a change of the services.
+    pub(crate) async fn wait_until_known<T>(&self, known: impl Fn() -> Option<T>, until: Instant) -> Option<T> {
         let mut services = self.services.subscribe();
-        let _ = tokio::time::timeout_at(until.into(), services.wait_for(|_| known().is_some())).await;
-        known()
+        loop {
+            let found = known();
+            if found.is_some() || !matches!(tokio::time::timeout_at(until.into(), services.changed()).await, Ok(Ok(())))
+            {
+                return found;
+            }
+        }
     }
 }
 
@@ -126,6 +153,60 @@ fn update_gone(gone: &mut BTreeMap<ServiceName, (Instant, Protocol)>, before: &S
     gone.retain(|_, (since, _)| at.duration_since(*since) < GONE_TTL);
     for (service, endpoints) in before.iter().filter(|(service, _)| !now.contains_key(*service)) {
         gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
+    }
+}
+
+/// The routes and faults of this node.
+#[derive(Debug, Default)]
+pub struct Routes {
+    current: ArcSwap<RoutesInEffect>,
+    /// Spares inbound requests the search for `baggage`.
+    has_affinities: AtomicBool,
+}
+
+/// A [`RouteTable`], with the trials that it includes.
+#[derive(Debug, Default)]
+pub struct RoutesInEffect {
+    table: RouteTable,
+    /// Counters of the requests that meet a trial, by called service.
+    trials: BTreeMap<ServiceName, Vec<Arc<AtomicU64>>>,
+}
+
+impl Routes {
+    /// The current ones. Not to be held across an `.await`.
+    pub fn load(&self) -> Guard<Arc<RoutesInEffect>> {
+        self.current.load()
+    }
+
+    pub(crate) fn load_full(&self) -> Arc<RoutesInEffect> {
+        self.current.load_full()
+    }
+
+    /// The members of `baggage` that requests inherit from this request of another node.
+    pub(crate) fn versions_of(&self, head: &v1::StreamHeader) -> Option<Arc<[u8]>> {
+        if !self.has_affinities.load(Ordering::Relaxed) {
+            return None;
+        }
+        let fields = head.headers.iter().filter(|field| field.name == baggage::BAGGAGE.as_str().as_bytes());
+        let versions = self.load().versions_in(fields.map(|field| &field.value[..]));
+        (!versions.is_empty()).then(|| versions.into())
+    }
+}
+
+impl RoutesInEffect {
+    /// Counts a request for the trials of the service's routes.
+    pub(crate) fn count_for_trials(&self, service: &ServiceName) {
+        for requests in self.trials.get(service).into_iter().flatten() {
+            requests.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl std::ops::Deref for RoutesInEffect {
+    type Target = RouteTable;
+
+    fn deref(&self) -> &RouteTable {
+        &self.table
     }
 }
 

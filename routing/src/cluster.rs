@@ -1,11 +1,13 @@
 //! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy};
+use starling_proto::{
+    Endpoint, EndpointKey, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy, VERSION_LABEL,
+};
 
 use crate::endpoint_stats::stall_timeout;
 use crate::explain::explain;
@@ -14,7 +16,7 @@ use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
 use crate::service_stats::{ServiceBaseline, ServiceStats};
 use crate::sliding_window::Counts;
-use crate::sync::Ordering::Relaxed;
+use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::timeline::nanos;
 use crate::{
@@ -81,6 +83,23 @@ pub struct Cluster {
     policy: RoutePolicy,
     split_by: Option<SplitBy>,
     healthy: HealthyCount,
+    /// Routes or faults apply to requests for the service.
+    is_routed: AtomicBool,
+    /// Set if it has only the endpoints with this label `version`.
+    version: Option<Box<str>>,
+    /// One cluster for each version. Built when a route first needs them.
+    versions: OnceLock<BTreeMap<Box<str>, Arc<Self>>>,
+}
+
+/// Whether a cluster can take a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Availability {
+    /// No endpoint can.
+    None,
+    /// Only as the probe of a half-open circuit breaker.
+    HalfOpen,
+    /// An endpoint is ready, and its circuit breaker is closed.
+    Usable,
 }
 
 impl Cluster {
@@ -138,7 +157,90 @@ impl Cluster {
             policy,
             split_by,
             healthy,
+            is_routed: AtomicBool::default(),
+            version: None,
+            versions: OnceLock::new(),
         }
+    }
+
+    /// The endpoints with this label `version`. They share statistics, circuit breakers and retry budget with the service.
+    #[must_use]
+    pub fn of_version(&self, version: &str, now: Instant) -> Option<&Arc<Self>> {
+        // Circuit breakers compare an endpoint with those of all versions.
+        self.refresh_summary(now);
+        let versions = self.versions.get_or_init(|| {
+            let mut versions: BTreeMap<&str, Vec<Entry>> = BTreeMap::new();
+            for entry in &self.entries {
+                if let Some(version) = entry.endpoint().labels.get(VERSION_LABEL) {
+                    versions.entry(version).or_default().push(entry.clone());
+                }
+            }
+            let subset =
+                |(version, entries): (&str, Vec<_>)| (version.into(), Arc::new(self.subset(version, entries.into())));
+            versions.into_iter().map(subset).collect()
+        });
+        versions.get(version)
+    }
+
+    fn subset(&self, version: &str, mut entries: Box<[Entry]>) -> Self {
+        let priority_levels = PriorityLevels::sort(&mut entries, &self.zone);
+        Self {
+            service: self.service.clone(),
+            source: entries.iter().map(|entry| Endpoint::clone(entry.endpoint())).collect(),
+            ready: entries.partition_point(Entry::is_ready),
+            priority_levels,
+            timeline: self.timeline,
+            baseline: Arc::clone(&self.baseline),
+            summary: ClusterSummary::default(),
+            service_stats: Arc::clone(&self.service_stats),
+            zone: Arc::clone(&self.zone),
+            local_route: self.local_route.clone(),
+            owner_route: self.owner_route.clone(),
+            policy: self.policy,
+            split_by: self.split_by.clone(),
+            healthy: self.healthy,
+            is_routed: AtomicBool::default(),
+            version: Some(version.into()),
+            versions: OnceLock::new(),
+            entries,
+        }
+    }
+
+    /// The version, if this is the result of [`Self::of_version`].
+    #[must_use]
+    pub fn version(&self) -> Option<&str> {
+        self.version.as_deref()
+    }
+
+    /// Do routes or faults apply to requests for the service?
+    #[must_use]
+    pub fn is_routed(&self) -> bool {
+        self.is_routed.load(Acquire)
+    }
+
+    pub(crate) fn set_routed(&self, is_routed: bool) {
+        self.is_routed.store(is_routed, Release);
+    }
+
+    /// Does an endpoint have this port?
+    #[must_use]
+    pub fn has_port(&self, port: u16) -> bool {
+        self.entries.iter().any(|entry| entry.endpoint().port == port)
+    }
+
+    /// The best state of its ready endpoints, without those that `is_excluded` names.
+    pub fn availability(&self, is_excluded: impl Fn(&Endpoint) -> bool, now: Instant) -> Availability {
+        let mut best = Availability::None;
+        for entry in &self.entries[..self.ready] {
+            let breaker = entry.stats().breaker();
+            if breaker.is_closed() && !is_excluded(entry.endpoint()) {
+                return Availability::Usable;
+            }
+            if breaker.can_probe(self.timeline.nanos(now)) && !is_excluded(entry.endpoint()) {
+                best = Availability::HalfOpen;
+            }
+        }
+        best
     }
 
     /// Does it have the same endpoints?
@@ -482,6 +584,14 @@ impl ClusterSummary {
             .map(share)
             .fold((1.0, 0.0), |(least, most): (f64, f64), share| (least.min(share), most.max(share)));
         self.max_slow_start_factor.store(if least < most { most.to_bits() } else { 0 }, Relaxed);
+        if cluster.version.is_none() {
+            Self::refresh_baseline(cluster, now);
+        }
+        cluster.priority_levels.refresh(&cluster.entries, panics, now);
+    }
+
+    fn refresh_baseline(cluster: &Cluster, now: u64) {
+        let ready = &cluster.entries[..cluster.ready];
         let counts = |entry: &Entry| entry.stats().breaker().counts(now);
         let sum = |sum: Counts, counts: Counts| Counts {
             total: sum.total + counts.total,
@@ -499,7 +609,6 @@ impl ClusterSummary {
             let fastest = cluster.service_stats.latency_min.get_at_second(now / SECOND).map_or(0, nanos);
             cluster.baseline.set_stall_timeout(stall_timeout(reported, fastest));
         }
-        cluster.priority_levels.refresh(&cluster.entries, panics, now);
     }
 }
 

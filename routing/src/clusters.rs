@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,6 +16,8 @@ pub struct Clusters {
     /// Route settings of this node's configuration.
     local_routes: Arc<BTreeMap<ServiceName, Route>>,
     by_service: BTreeMap<ServiceName, Arc<Cluster>>,
+    /// Services with routes or faults.
+    routed: Arc<BTreeSet<ServiceName>>,
     /// A circuit breaker opened since [`Self::take_trips`].
     tripped: Arc<AtomicBool>,
 }
@@ -29,6 +31,7 @@ impl Clusters {
             zone: "".into(),
             local_routes: Arc::default(),
             by_service: BTreeMap::new(),
+            routed: Arc::default(),
             tripped: Arc::default(),
         }
     }
@@ -43,6 +46,15 @@ impl Clusters {
     #[must_use]
     pub fn with_routes(self, local_routes: BTreeMap<ServiceName, Route>) -> Self {
         Self { local_routes: Arc::new(local_routes), ..self }
+    }
+
+    /// Sets the services with routes or faults. Their present clusters are [marked](Cluster::is_routed) at once.
+    #[must_use]
+    pub fn with_routed(&self, routed: Arc<BTreeSet<ServiceName>>) -> Self {
+        for (service, cluster) in &self.by_service {
+            cluster.set_routed(routed.contains(service));
+        }
+        Self { routed, ..self.clone() }
     }
 
     /// Builds the clusters of these services. Statistics of endpoints that stay (by key) and retry budgets are kept,
@@ -92,6 +104,7 @@ impl Clusters {
                         &self.tripped,
                     );
                     cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(now));
+                    cluster.set_routed(self.routed.contains(service));
                     Arc::new(cluster)
                 }
             };
@@ -99,7 +112,7 @@ impl Clusters {
         };
         let by_service = services.iter().map(cluster).collect();
         let (zone, tripped) = (Arc::clone(&self.zone), Arc::clone(&self.tripped));
-        Self { timeline: self.timeline, zone, local_routes, by_service, tripped }
+        Self { timeline: self.timeline, zone, local_routes, by_service, routed: Arc::clone(&self.routed), tripped }
     }
 
     /// Circuit breakers that opened since the last call, to report to other nodes. Cheap if none did.
@@ -113,6 +126,12 @@ impl Clusters {
     #[must_use]
     pub fn cluster(&self, service: &ServiceName) -> Option<&Arc<Cluster>> {
         self.by_service.get(service)
+    }
+
+    /// Route settings of this node's configuration for a service.
+    #[must_use]
+    pub fn local_route(&self, service: &ServiceName) -> Option<&Route> {
+        self.local_routes.get(service)
     }
 
     /// All clusters, sorted by name.

@@ -58,7 +58,7 @@ pub use circuit_breaker::{
     MIN_REQUESTS_FOR_SUCCESS_RATE, OUTLIER_MARGIN_PERCENT, REMOTE_TRIP_TTL, RemoteTripOutcome, Trip,
 };
 pub use client_throttle::ClientThrottle;
-pub use cluster::{Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT};
+pub use cluster::{Availability, Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT};
 pub use clusters::Clusters;
 pub use deadline::{
     CONNECT_TIMEOUT, DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, MAX_TRY_TIMEOUT, TimeoutError,
@@ -81,5 +81,5 @@ pub use retry_policy::{
 };
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};
-pub use session_affinity::{Session, endpoint_tag};
+pub use session_affinity::{Session, endpoint_tag, rendezvous_distance, unit_hash};
 pub use timeline::Timeline;

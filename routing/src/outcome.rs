@@ -73,6 +73,8 @@ pub(crate) const fn is_same_at_every_endpoint(error: ErrorCode) -> bool {
             | ErrorCode::HeaderTooLarge
             | ErrorCode::NotAMeshName
             | ErrorCode::NoRoute
+            | ErrorCode::NoBackend
+            | ErrorCode::Fault
             | ErrorCode::NoSuchService
             | ErrorCode::NoEndpoint
             | ErrorCode::Refused
@@ -133,6 +135,8 @@ mod tests {
             E::Refused,
             E::Denied,
             E::Revoked,
+            E::NoBackend,
+            E::Fault,
             E::Overloaded,
             E::Internal,
         ];

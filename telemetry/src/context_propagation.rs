@@ -1,4 +1,4 @@
-//! Deadline, priority and call depth that requests inherit from the request for which an application sends them.
+//! Deadline, priority, call depth and release versions that requests inherit from the request for which an application sends them.
 //!
 //! Applications need no support for this. If they propagate the trace context, as tracing libraries do, it shows which
 //! of their requests belong together; otherwise nothing is inherited. A common trace does not make one request the
@@ -6,6 +6,7 @@
 //! service is processing.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,7 @@ struct ActiveRequests {
 }
 
 /// What a request inherits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedContext {
     /// When the client stops waiting; `None` if that is unknown or the response has begun.
     pub until: Option<Instant>,
@@ -45,6 +46,8 @@ pub struct InheritedContext {
     pub priority: Priority,
     /// Number of hops from the first client.
     pub depth: u32,
+    /// Members of `baggage` that keep the version of a release along the call chain.
+    pub versions: Option<Arc<[u8]>>,
 }
 
 /// Registers a request as being processed, until it is dropped.
@@ -60,6 +63,7 @@ impl ContextPropagation {
         self: &Arc<Self>,
         service: &ServiceName,
         head: &v1::StreamHeader,
+        versions: Option<Arc<[u8]>>,
         now: Instant,
     ) -> Option<ServedRequest> {
         let trace = TraceContext::from_bytes(&head.trace)?.trace_id();
@@ -71,22 +75,23 @@ impl ContextPropagation {
                 .then(|| now + Duration::from_millis(head.deadline_ms.into())),
             priority: if is_self_call { Priority::Normal } else { Priority::from_number(head.priority) },
             depth: head.depth.saturating_add(1),
+            versions,
         };
         let key = (trace, service.clone());
-        let mut partition = self.partition(trace);
-        let active = partition.entry(key.clone()).or_insert(ActiveRequests { requests: 0, inherited_context });
-        active.requests += 1;
-        if active.requests > 1 {
-            active.inherited_context = active.inherited_context.most_lenient(inherited_context);
+        match self.partition(trace).entry(key.clone()) {
+            Entry::Vacant(entry) => drop(entry.insert(ActiveRequests { requests: 1, inherited_context })),
+            Entry::Occupied(mut entry) => {
+                entry.get_mut().requests += 1;
+                entry.get_mut().inherited_context.join(inherited_context);
+            }
         }
-        drop(partition);
         Some(ServedRequest { context_propagation: Arc::clone(self), key })
     }
 
     /// Returns what a request of this trace inherits that `service` sends; `None` if the service is not processing a
     /// request of the trace.
     pub fn inherited(&self, trace: TraceId, service: &ServiceName) -> Option<InheritedContext> {
-        self.partition(trace).get(&(trace, service.clone())).map(|active| active.inherited_context)
+        self.partition(trace).get(&(trace, service.clone())).map(|active| active.inherited_context.clone())
     }
 
     fn partition(&self, trace: TraceId) -> MutexGuard<'_, Partition> {
@@ -98,13 +103,13 @@ impl ContextPropagation {
 }
 
 impl InheritedContext {
-    /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply.
-    fn most_lenient(self, other: Self) -> Self {
-        Self {
-            until: self.until.zip(other.until).map(|(one, other)| one.max(other)),
-            priority: self.priority.max(other.priority),
-            depth: self.depth.max(other.depth),
-        }
+    /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply, and
+    /// the versions of the first.
+    fn join(&mut self, other: Self) {
+        self.until = self.until.zip(other.until).map(|(one, other)| one.max(other));
+        self.priority = self.priority.max(other.priority);
+        self.depth = self.depth.max(other.depth);
+        self.versions = self.versions.take().or(other.versions);
     }
 }
 
@@ -159,7 +164,8 @@ mod tests {
     #[test]
     fn other_service_of_the_trace_inherits_nothing() {
         let context_propagation = Arc::<ContextPropagation>::default();
-        let _served = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), Instant::now()).unwrap();
+        let _served =
+            context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), None, Instant::now()).unwrap();
         assert_eq!(context_propagation.inherited(trace(1), &"web".parse().unwrap()), None);
     }
 
@@ -167,28 +173,32 @@ mod tests {
     fn self_call_passes_on_neither_deadline_nor_priority() {
         let context_propagation = Arc::<ContextPropagation>::default();
         let self_call = v1::StreamHeader { source: orders().path().to_owned(), ..head(1, 500, Priority::Low, 2) };
-        let _served = context_propagation.serve(&orders(), &self_call, Instant::now()).unwrap();
-        let inherited_context = InheritedContext { until: None, priority: Priority::Normal, depth: 3 };
-        assert_eq!(context_propagation.inherited(trace(1), &orders()), Some(inherited_context));
+        let _served = context_propagation.serve(&orders(), &self_call, None, Instant::now()).unwrap();
+        let inherited_context = InheritedContext { until: None, priority: Priority::Normal, depth: 3, versions: None };
+        assert_eq!(context_propagation.inherited(trace(1), &orders()), Some(inherited_context.clone()));
     }
 
     #[test]
     fn request_inherits_context_until_its_parent_ends() {
         let (context_propagation, now) = (Arc::<ContextPropagation>::default(), Instant::now());
-        let served = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), now).unwrap();
-        let inherited_context =
-            InheritedContext { until: Some(now + Duration::from_millis(500)), priority: Priority::Low, depth: 3 };
-        let without_deadline = InheritedContext { until: None, ..inherited_context };
+        let served = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), None, now).unwrap();
+        let inherited_context = InheritedContext {
+            until: Some(now + Duration::from_millis(500)),
+            priority: Priority::Low,
+            depth: 3,
+            versions: None,
+        };
+        let without_deadline = InheritedContext { until: None, ..inherited_context.clone() };
         let inherited = |n| context_propagation.inherited(trace(n), &orders());
-        assert_eq!((inherited(1), inherited(2)), (Some(inherited_context), None));
+        assert_eq!((inherited(1), inherited(2)), (Some(inherited_context.clone()), None));
         let upload = v1::StreamHeader { no_body: false, ..head(3, 500, Priority::Low, 2) };
-        let _upload = context_propagation.serve(&orders(), &upload, now).unwrap();
-        assert_eq!(inherited(3), Some(without_deadline));
+        let _upload = context_propagation.serve(&orders(), &upload, None, now).unwrap();
+        assert_eq!(inherited(3), Some(without_deadline.clone()));
         let declared = v1::StreamHeader { no_body: false, time_runs: true, ..head(4, 500, Priority::Low, 2) };
-        let _declared = context_propagation.serve(&orders(), &declared, now).unwrap();
-        assert_eq!(inherited(4), Some(inherited_context));
+        let _declared = context_propagation.serve(&orders(), &declared, None, now).unwrap();
+        assert_eq!(inherited(4), Some(inherited_context.clone()));
         served.on_response();
-        assert_eq!(inherited(1), Some(without_deadline));
+        assert_eq!(inherited(1), Some(without_deadline.clone()));
         drop(served);
         assert_eq!(inherited(1), None);
     }
@@ -196,13 +206,17 @@ mod tests {
     #[test]
     fn most_lenient_context_of_a_trace_applies() {
         let (context_propagation, now) = (Arc::<ContextPropagation>::default(), Instant::now());
-        let first = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 0), now).unwrap();
-        let second = context_propagation.serve(&orders(), &head(1, 900, Priority::High, 4), now).unwrap();
-        let inherited_context =
-            InheritedContext { until: Some(now + Duration::from_millis(900)), priority: Priority::High, depth: 5 };
+        let first = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 0), None, now).unwrap();
+        let second = context_propagation.serve(&orders(), &head(1, 900, Priority::High, 4), None, now).unwrap();
+        let inherited_context = InheritedContext {
+            until: Some(now + Duration::from_millis(900)),
+            priority: Priority::High,
+            depth: 5,
+            versions: None,
+        };
         let inherited = || context_propagation.inherited(trace(1), &orders());
-        assert_eq!(inherited(), Some(inherited_context));
-        let third = context_propagation.serve(&orders(), &head(1, 0, Priority::Low, 0), now).unwrap();
+        assert_eq!(inherited(), Some(inherited_context.clone()));
+        let third = context_propagation.serve(&orders(), &head(1, 0, Priority::Low, 0), None, now).unwrap();
         assert_eq!(inherited().unwrap().until, None, "one request has no deadline");
         drop((first, second));
         assert!(inherited().is_some());
@@ -213,6 +227,6 @@ mod tests {
     #[test]
     fn request_without_trace_is_not_registered() {
         let context_propagation = Arc::<ContextPropagation>::default();
-        assert!(context_propagation.serve(&orders(), &v1::StreamHeader::default(), Instant::now()).is_none());
+        assert!(context_propagation.serve(&orders(), &v1::StreamHeader::default(), None, Instant::now()).is_none());
     }
 }

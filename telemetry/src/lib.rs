@@ -35,6 +35,7 @@ use starling_history::{Frame, History, Query, Report};
 use starling_logs::Line;
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 use starling_routing::Outcome;
+use starling_traffic::RouteResult;
 use starling_transport::edge::EdgeError;
 
 use crate::rejected::Rejected;
@@ -210,6 +211,9 @@ impl Telemetry {
         if details.is_stream || details.is_retry {
             route.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
             route.received_retries.fetch_add(details.is_retry.into(), Relaxed);
+        }
+        if let Some(counts) = &record.backend {
+            counts.add(if is_failed { RouteResult::Failure } else { RouteResult::Success });
         }
         route.on_retries(record.attempts.saturating_sub(1).into());
         self.requests.write(route, record, is_failed, details);
@@ -517,7 +521,10 @@ mod tests {
 
     fn report(telemetry: &Telemetry, second: u64) -> starling_history::RouteReport {
         telemetry.tick(START + second);
-        telemetry.report(&Query { now: START + second, window: 1, series: None }, true).routes.remove(0)
+        telemetry
+            .report(&Query { now: START + second, window: 1, series: None, routes_of: None }, true)
+            .routes
+            .remove(0)
     }
 
     #[test]
@@ -574,7 +581,9 @@ mod tests {
         before.take_unsaved(true).into_iter().for_each(|frame| after.restore(frame));
         assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
         assert_eq!(
-            after.report(&Query { now: START + 5, window: 300, series: None }, true).routes[0].window.requests,
+            after.report(&Query { now: START + 5, window: 300, series: None, routes_of: None }, true).routes[0]
+                .window
+                .requests,
             1
         );
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
-use starling_proto::{Endpoint, ErrorCode, Protocol};
+use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
+use starling_traffic::BackendCounts;
 
 use crate::request_log::{Details, FailedAttempt};
 use crate::route::LiveBytes;
@@ -79,6 +80,23 @@ impl RequestObserver {
         let hop = Hop::below(TraceContext::from_bytes(trace), self.0.telemetry.sampler(), rng);
         self.0.record.trace = Some(hop);
         hop
+    }
+
+    /// A rule of a route sends the request to a backend, whose instances offer `service`. After a failover, the request counts
+    /// for the last one.
+    pub fn on_backend(&mut self, counts: &Arc<BackendCounts>, service: &ServiceName) {
+        let running = &mut *self.0;
+        running.record.backend = Some(Arc::clone(counts));
+        if running.record.dst != *service {
+            running.stop_waiting();
+            if let Some(route) = running.route.take() {
+                route.on_end(running.record.protocol);
+                if std::mem::take(&mut running.is_followed) {
+                    route.unfollow(running.key());
+                }
+            }
+            running.record.dst = service.clone();
+        }
     }
 
     /// An attempt is sent to this endpoint.

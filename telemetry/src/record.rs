@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::Method;
 use starling_proto::{ErrorCode, Protocol, ServiceName, SpiffeId};
+use starling_traffic::BackendCounts;
 
 use super::Direction;
 use super::trace::Hop;
@@ -40,6 +41,8 @@ pub struct RequestRecord {
     pub error: Option<ErrorCode>,
     /// The rule that denied it, or that would deny or allow it if it were enforced. Printable ASCII.
     pub policy: Option<Arc<str>>,
+    /// The route and the backend that it was sent to.
+    pub backend: Option<Arc<BackendCounts>>,
     /// Bytes of request bodies, or received over TCP.
     pub bytes_in: u64,
     /// Bytes of response bodies, or sent over TCP.
@@ -75,6 +78,7 @@ impl RequestRecord {
             grpc_status: None,
             error: None,
             policy: None,
+            backend: None,
             bytes_in: 0,
             bytes_out: 0,
             attempts: 0,

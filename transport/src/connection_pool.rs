@@ -151,6 +151,11 @@ impl ConnectionPool {
         self.0.shared.state.lock().is_unusable(spiffe)
     }
 
+    /// Is the peer silent, or has the last dial failed?
+    pub fn is_unreachable(&self, spiffe: &SpiffeId, now: std::time::Instant) -> bool {
+        self.0.shared.state.lock().is_unreachable(spiffe, now.into())
+    }
+
     /// Peers with a working connection, whenever that changes.
     pub fn connected_peers(&self) -> watch::Receiver<Arc<BTreeSet<SpiffeId>>> {
         self.0.shared.connected_peers.subscribe()

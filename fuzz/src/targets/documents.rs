@@ -155,7 +155,7 @@ fn on_signed(good: &Store, signed: SignedDocument, by: u8) -> String {
         assert!(store.revocations() == good.revocations(), "an editor revokes a key");
     }
     let mut trials = Arrivals::default();
-    trials.update(&store, &HostTime { unix: NOW * 1_000, uptime: 0, boot: String::new() });
+    trials.update(&store, &[], &HostTime { unix: NOW * 1_000, uptime: 0, boot: String::new() });
     let held = store.with_trials(|one| trials.is_running(one.id));
     if by != OWNER {
         assert!(held.mesh() == good.mesh(), "only the owner tries a change for the mesh");

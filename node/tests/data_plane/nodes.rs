@@ -63,6 +63,32 @@ pub(crate) struct NodeSetup {
     listeners: Vec<&'static str>,
 }
 
+/// The result of a command.
+#[derive(Debug)]
+pub(crate) struct CommandOutput {
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl CommandOutput {
+    #[track_caller]
+    pub(crate) fn succeeds(self) -> Self {
+        assert_eq!(self.code, Some(0), "{}", self.stderr);
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn fails(&self, code: i32, message: &str) {
+        assert!(self.code == Some(code) && self.stderr.contains(message), "{self:?}");
+    }
+
+    #[track_caller]
+    pub(crate) fn json(self) -> serde_json::Value {
+        serde_json::from_str(&self.succeeds().stdout).unwrap()
+    }
+}
+
 /// A mesh of two nodes: the first offers `orders` at this address, the second has a listener for it.
 pub(crate) async fn pair(orders: SocketAddr) -> (TestMesh, TestNode, TestNode) {
     pair_with(orders, "", "").await
@@ -123,6 +149,23 @@ impl TestMesh {
         let signed = Document::sign(draft, store.domain(), &administrator).unwrap();
         let text = starling_documents::to_text(store.mesh_documents().chain([&signed]));
         node.source.add_documents(&text, DocumentsPart::Spread).await.unwrap();
+    }
+
+    /// Runs a command that signs, with the key of the owner.
+    pub(crate) async fn signed(&self, node: &TestNode, command: &str) -> CommandOutput {
+        node.starling(&format!("{command} --dir {}", self.0.ca().display())).await
+    }
+
+    /// Runs `starling apply` for a file with this text.
+    pub(crate) async fn apply_text(&self, node: &TestNode, text: &str) -> CommandOutput {
+        self.signed(node, &format!("apply -f {}", self.file(text))).await
+    }
+
+    /// Writes a file, and returns its path.
+    pub(crate) fn file(&self, text: &str) -> String {
+        let file = self.path("documents.yaml");
+        std::fs::write(&file, text).unwrap();
+        file.display().to_string()
     }
 
     /// Issues a certificate for these services.
@@ -260,6 +303,14 @@ impl TestNode {
     /// The address of the listener for this service.
     pub(crate) fn listener(&self, service: &str) -> SocketAddr {
         self.setup.listener(service)
+    }
+
+    /// Runs a command at this node. Its arguments are separated by spaces.
+    pub(crate) async fn starling(&self, command: &str) -> CommandOutput {
+        let mut command = self.setup.node.command(&command.split(' ').collect::<Vec<_>>());
+        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        CommandOutput { code: output.status.code(), stdout, stderr }
     }
 
     /// Sends a request to the listener for `orders`.

@@ -17,12 +17,13 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use starling_http::bulk_prediction::BulkPrediction;
 use starling_http::{Failure, headers};
+use starling_proto::error_code::Processed;
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
-use starling_proto::{EndpointKey, ErrorCode, frame};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 use starling_routing::{
-    Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy, RetryState,
-    Session,
+    Availability, Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy,
+    RetryState, Session,
 };
 use starling_telemetry::RequestObserver;
 use starling_transport::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
@@ -42,6 +43,29 @@ const MAX_CAPACITY_WAIT: Duration = Duration::from_secs(1);
 
 type AttemptResult = Result<AttemptResponse, AttemptError>;
 
+/// Failures after which a request goes to another backend of its rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failover {
+    Never,
+    /// The program was not reached, or the connection to its node was lost.
+    IfUnreached,
+    /// Any failure: the request tests a backend that has failed before.
+    OnFailure,
+}
+
+/// The end of the attempts without a response.
+pub(super) enum NoResponse {
+    Failed(Failure),
+    /// The request may be sent to another backend.
+    FailOver,
+}
+
+impl From<Failure> for NoResponse {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
 pub(super) struct Attempts<'r, 'c> {
     request: &'r OutboundRequest<'c>,
     cluster: Arc<Cluster>,
@@ -58,6 +82,7 @@ pub(super) struct Attempts<'r, 'c> {
     /// From this time on, the running attempts take so long that another one starts. `None`: never.
     slow_at: Option<Instant>,
     reconnect_wait: ReconnectWait,
+    failover: Failover,
 }
 
 impl<'r, 'c> Attempts<'r, 'c> {
@@ -66,6 +91,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         cluster: Arc<Cluster>,
         retry_state: RetryState,
         session: Option<Session>,
+        failover: Failover,
         started: Instant,
     ) -> Self {
         let (policy, method) = (retry_state.policy(), request.head.method());
@@ -81,11 +107,12 @@ impl<'r, 'c> Attempts<'r, 'c> {
             latest: None,
             slow_at: None,
             reconnect_wait: ReconnectWait::default(),
+            failover,
         }
     }
 
     /// Sends the request until a response can be returned, or nothing more can be tried.
-    pub(super) async fn run(&mut self) -> Result<AttemptResponse, Failure> {
+    pub(super) async fn run(&mut self) -> Result<AttemptResponse, NoResponse> {
         let request = self.request;
         let mut running = Running(Vec::new());
         // A response that reports a failure, while another attempt may still bring a better one.
@@ -101,7 +128,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
                     () = select::sleep_until(next_check) => Event::IsSlow,
                 };
                 match event {
-                    Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy()) => {
+                    Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.failover) => {
                         return Ok(response);
                     }
                     Event::Ended(result) => {
@@ -152,7 +179,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             self.latest = Some(pick.entry().clone());
         }
         let number = self.retry_state.attempt_number();
-        let has_alternative = self.may_follow(number) && self.session.is_none();
+        let has_alternative = (self.may_follow(number) || self.failover != Failover::Never) && self.session.is_none();
         Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative }
     }
 
@@ -168,7 +195,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
         let request = self.request;
         let try_timeout = request.context.state.defaults.load().try_timeout;
-        self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, Instant::now());
+        if request.time_limits.attempt_timeout.is_none() {
+            self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, Instant::now());
+        }
         let is_hedged = self.cluster.policy().hedge && self.retry_state.attempt_number() == 0;
         let hedge_at = is_hedged.then(|| self.cluster.hedge_delay()).flatten().map(|delay| Instant::now() + delay);
         hedge_at.into_iter().chain(self.slow_at).min()
@@ -229,7 +258,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// Waits before the next attempt, after the last one has failed. Breaks with the result for the client if there is
     /// no next one.
-    async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<AttemptResponse, Failure>> {
+    async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<AttemptResponse, NoResponse>> {
+        let may_fail_over = self.may_fail_over(&result);
+        if may_fail_over && (self.failover == Failover::OnFailure || !self.has_untried_endpoint(&result)) {
+            if let Ok(response) = result {
+                response.discard();
+            }
+            return ControlFlow::Break(Err(NoResponse::FailOver));
+        }
         let failure = match result {
             Ok(response) => match self.on_failure(&response.pick.endpoint().key, FailureCause::Response) {
                 RetryDecision::Retry { after, .. } => {
@@ -248,13 +284,35 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 Box::pin(self.wait_for_capacity(after)).await;
             }
             RetryDecision::Retry { after, .. } => sleep(after).await,
+            RetryDecision::GiveUp(_) if may_fail_over => return ControlFlow::Break(Err(NoResponse::FailOver)),
             RetryDecision::GiveUp(_) => {
                 if let Err(failure) = Box::pin(self.wait_for_reconnect(&endpoint, failure)).await {
-                    return ControlFlow::Break(Err(failure));
+                    return ControlFlow::Break(Err(failure.into()));
                 }
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// A failover is not charged to the retry budget: the program had no work, or the request is one of few probes.
+    fn may_fail_over(&self, result: &AttemptResult) -> bool {
+        let (is_unprocessed, is_unreached) = match result.as_ref().map_err(|error| error.failure.code) {
+            Ok(_) => (false, false),
+            // The load of an overloaded backend must not move to a canary.
+            Err(code) if Outcome::from_error(code) != Outcome::Failure => return false,
+            Err(code) if code.processed() == Processed::No => (true, true),
+            Err(code) => (false, code == ErrorCode::ConnectionLost),
+        };
+        (self.failover == Failover::OnFailure || (self.failover == Failover::IfUnreached && is_unreached))
+            && (is_unprocessed || self.is_repeatable)
+            && self.retry_state.policy().allows_retries()
+            && self.request.body.as_ref().is_none_or(ReplayBody::is_replayable)
+    }
+
+    fn has_untried_endpoint(&self, last: &AttemptResult) -> bool {
+        let last = last.as_ref().map_or_else(|error| &error.endpoint, |response| &response.pick.endpoint().key);
+        let is_tried = |one: &Endpoint| one.key == *last || self.retry_state.excluded().contains(&one.key);
+        self.cluster.availability(is_tried, Instant::now()) == Availability::Usable
     }
 
     fn on_failure(&mut self, endpoint: &EndpointKey, cause: FailureCause) -> RetryDecision {
@@ -281,7 +339,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return Err(failure);
         }
         let deadline = self.request.time_limits.deadline().at();
-        self.cluster = self.reconnect_wait.wait(self.request.context, endpoint, failure, deadline).await?;
+        let (context, version) = (self.request.context, self.cluster.version());
+        self.cluster = self.reconnect_wait.wait(context, endpoint, version, failure, deadline).await?;
         self.retry_state = RetryState::new(*self.retry_state.policy());
         Ok(())
     }
@@ -374,13 +433,20 @@ pub(super) struct TimeLimits {
     deadline: Deadline,
     /// Deadline of the parent request, for which this one is made.
     inherited: Option<Deadline>,
+    /// Time for the response head of each attempt: `backendRequest` of a rule.
+    attempt_timeout: Option<Duration>,
     /// When the body was sent in full. An undeclared timeout starts then.
     sent_at: OnceLock<Instant>,
 }
 
 impl TimeLimits {
-    pub(super) const fn new(timeout: Duration, deadline: Deadline, inherited: Option<Deadline>) -> Self {
-        Self { timeout, deadline, inherited, sent_at: OnceLock::new() }
+    pub(super) const fn new(
+        timeout: Duration,
+        deadline: Deadline,
+        inherited: Option<Deadline>,
+        attempt_timeout: Option<Duration>,
+    ) -> Self {
+        Self { timeout, deadline, inherited, attempt_timeout, sent_at: OnceLock::new() }
     }
 
     pub(super) fn deadline(&self) -> Deadline {
@@ -547,8 +613,14 @@ impl OutboundRequest<'_> {
         });
         let mut silent = pin!(connection.silent());
         let mut watch_silence = true;
+        let mut attempt_end = None;
         loop {
             let deadline = self.time_limits.deadline();
+            let mut until = deadline.at();
+            if let Some(timeout) = self.time_limits.attempt_timeout.filter(|_| self.is_fully_sent()) {
+                let end = *attempt_end.get_or_insert_with(|| Instant::now() + timeout);
+                until = Some(until.map_or(end, |until| until.min(end)));
+            }
             // Without a declared deadline, an upload may take any time.
             let is_uploading = body_transfer.is_some() && !deadline.is_declared() && !self.is_fully_sent();
             tokio::select! {
@@ -566,8 +638,12 @@ impl OutboundRequest<'_> {
                     self.is_silent.store(true, Relaxed);
                     watch_silence = false;
                 }
-                () = select::sleep_until(deadline.at()), if !is_uploading => {
-                    return Err(Failure::new(ErrorCode::Deadline, "no response before the deadline"));
+                () = select::sleep_until(until), if !is_uploading => {
+                    return Err(if until == deadline.at() {
+                        Failure::new(ErrorCode::Deadline, "no response before the deadline")
+                    } else {
+                        Failure::new(ErrorCode::TryTimeout, "no response within backendRequest of the route")
+                    });
                 }
             }
         }
@@ -596,9 +672,11 @@ pub(super) struct AttemptResponse {
 
 impl AttemptResponse {
     /// Whether `policy` treats the response as a failure of the application.
-    fn is_failure(&self, policy: &RetryPolicy) -> bool {
+    fn is_failure(&self, policy: &RetryPolicy, failover: Failover) -> bool {
         let status = u16::try_from(self.head.status).unwrap_or_default();
-        policy.is_failure(status, headers::grpc_status(&self.head.headers))
+        let grpc_status = headers::grpc_status(&self.head.headers);
+        policy.is_failure(status, grpc_status)
+            || (failover == Failover::OnFailure && Outcome::from_response(status, grpc_status) == Outcome::Failure)
     }
 
     /// Cancels the response, since another endpoint is to replace it.
@@ -653,7 +731,9 @@ impl<'r> PendingAttempt<'r> {
 
     fn fail(mut self, failure: &Failure) {
         let pick = self.pick.take().expect("it is taken once");
-        pick.finish(Outcome::from_error(failure.code), Instant::now());
+        // The short timeout of one route must not open a circuit breaker for all callers.
+        let is_timeout = failure.code == ErrorCode::TryTimeout;
+        pick.finish(if is_timeout { Outcome::TimedOut } else { Outcome::from_error(failure.code) }, Instant::now());
     }
 }
 

@@ -1,113 +1,208 @@
-//! One HTTP request of a local program or an ingress client: its destination, its options, and its response.
+//! One HTTP request of a local program or an ingress client: its options, its way to a cluster, and its response.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
-use starling_proto::Protocol;
-use starling_proto::{ErrorCode, Priority, ServiceName};
-use starling_routing::{Cluster, Deadline, Outcome, RetryPolicy, RetryState, parse_grpc_timeout, parse_timeout};
-use starling_telemetry::InheritedContext;
-use starling_telemetry::rejected::Rejected;
+use starling_proto::{ErrorCode, Priority, Route, ServiceName};
+use starling_routing::{
+    Cluster, Deadline, Outcome, RetryPolicy, RetryState, RoutePolicy, parse_grpc_timeout, parse_timeout,
+};
+use starling_telemetry::{Hop, InheritedContext, RequestObserver};
+use starling_traffic::baggage;
 
-use crate::ingress::ExternalRequest;
-use crate::outbound::attempts::{AttemptResponse, Attempts, OutboundRequest, TimeLimits};
+use crate::outbound::attempts::{AttemptResponse, Attempts, Failover, NoResponse, OutboundRequest, TimeLimits};
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
 use crate::outbound::tcp::Tunnel;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, request_head, response, select, session, tcp};
+use crate::outbound::{Caller, Context, Destination, request_head, response, session};
 
-/// Sends a request to the destination that the route of its listener selects, and returns the response.
-pub(super) async fn dispatch(
-    context: &Arc<Context>,
-    caller: &Caller,
-    route: &ListenerRoute,
-    mut request: Request<RequestBody>,
-    interim_responses: &InterimResponses,
-) -> ProxyResponse {
-    let is_connect = request.method() == Method::CONNECT && request.extensions().get::<h2::ext::Protocol>().is_none();
-    match route {
-        ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) if is_connect => {
-            reject(context, &request, Rejected::Connect, None)
+/// The properties of a request that do not depend on where it is sent.
+pub(super) struct Call<'c> {
+    pub(super) context: &'c Arc<Context>,
+    pub(super) caller: &'c Caller,
+    /// The service that the client has called.
+    pub(super) to: &'c Destination,
+    pub(super) hop: Hop,
+    pub(super) error_format: ErrorFormat,
+    interim_responses: &'c InterimResponses,
+    started: Instant,
+    inherited: Option<InheritedContext>,
+}
+
+/// The endpoints that a request is sent to.
+pub(super) struct Target<'t> {
+    /// The service that they offer.
+    pub(super) to: &'t Destination,
+    pub(super) cluster: Arc<Cluster>,
+    /// Timeouts and retries of the rule that has chosen them.
+    pub(super) settings: Option<&'t Route>,
+    pub(super) failover: Failover,
+    /// The request adds to the retry budget.
+    pub(super) is_budgeted: bool,
+}
+
+impl<'t> Target<'t> {
+    /// All instances of a service.
+    pub(super) const fn service(to: &'t Destination, cluster: Arc<Cluster>) -> Self {
+        Self { to, cluster, settings: None, failover: Failover::Never, is_budgeted: true }
+    }
+}
+
+/// The result of [`Call::forward`].
+#[allow(clippy::large_enum_variant, reason = "nearly always the large variant")]
+pub(super) enum Forwarded {
+    Response(ProxyResponse),
+    /// The request may be sent to another backend of its rule.
+    FailOver(RequestObserver),
+}
+
+impl Forwarded {
+    /// The response of a target with [`Failover::Never`].
+    pub(super) fn into_response(self) -> ProxyResponse {
+        match self {
+            Self::Response(response) => response,
+            Self::FailOver(_) => unreachable!("the target has no failover"),
         }
-        ListenerRoute::Service { destination, .. } => {
-            send(context, caller, destination, request, interim_responses).await
+    }
+}
+
+/// The body for the attempts of a request; `None` if it is empty.
+pub(super) fn replayable(body: RequestBody, observer: &mut RequestObserver) -> Option<ReplayBody<RequestBody>> {
+    let body = (!body.is_end_stream()).then(|| ReplayBody::new(body))?;
+    observer.count_request_body(body.counter());
+    Some(body)
+}
+
+impl<'c> Call<'c> {
+    /// Begins to observe a request, and adds the versions that it inherits to its `baggage`.
+    pub(super) fn begin(
+        context: &'c Arc<Context>,
+        caller: &'c Caller,
+        to: &'c Destination,
+        parts: &mut Parts,
+        interim_responses: &'c InterimResponses,
+    ) -> (Self, RequestObserver) {
+        let started = Instant::now();
+        let error_format = ErrorFormat::from_headers(&parts.headers);
+        let mut observer = caller.observe_request(&context.state.telemetry, &to.service, parts, started);
+        let hop = observer.trace_from_headers(&parts.headers, &mut *context.rng());
+        let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
+        let inherited =
+            source.and_then(|source| context.state.context_propagation.inherited(hop.context.trace_id(), source));
+        if let Some(InheritedContext { versions: Some(versions), .. }) = &inherited {
+            baggage::add_missing(&mut parts.headers, versions);
         }
-        ListenerRoute::Ingress(connection) => match connection.route(&request) {
-            Ok(destination) => {
-                let host = request.uri().authority().map(|named| HeaderValue::try_from(named.as_str()).ok());
-                let host = host.unwrap_or_else(|| request.headers().get(HOST).cloned());
-                connection.set_forwarded_headers(request.headers_mut(), host);
-                request.extensions_mut().insert(ExternalRequest);
-                send(context, caller, &destination, request, interim_responses).await.without_details()
-            }
-            Err(why) => reject(context, &request, why, None),
-        },
-        ListenerRoute::Proxy => match Destination::from_target(request.uri(), &context.state.suffix) {
-            Ok(destination) if is_connect => Box::pin(connect(context, caller, &destination)).await,
-            Ok(destination) => {
-                let (mut parts, body) = request.into_parts();
-                if let Some(response) = prepare_proxy_request(&mut parts) {
-                    return ProxyResponse::Complete(response);
+        (Self { context, caller, to, hop, error_format, interim_responses, started, inherited }, observer)
+    }
+
+    /// An error response of the mesh.
+    pub(super) fn fail(&self, observer: RequestObserver, failure: &Failure) -> ProxyResponse {
+        ProxyResponse::Complete(response::recorded_error(observer, self.to, failure, self.error_format))
+    }
+
+    /// The deadline that the request has at this cluster, with these settings of a rule.
+    pub(super) fn deadline(&self, cluster: &Cluster, settings: Option<&Route>, parts: &Parts) -> Option<Instant> {
+        self.options(cluster, settings, parts).ok()?.deadline.at()
+    }
+
+    /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
+    fn options(&self, cluster: &Cluster, settings: Option<&Route>, parts: &Parts) -> Result<RequestOptions, String> {
+        let options = if let Some(settings) = settings {
+            let clusters = self.context.state.clusters.load();
+            let (backend, owner) = cluster.declared_routes();
+            let local = clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |one| one.or(backend));
+            let policy = RoutePolicy::from(&local.or(settings).or(owner));
+            let attempt_timeout = settings.try_timeout.filter(|_| local.try_timeout.is_none());
+            RequestOptions { attempt_timeout, ..RequestOptions::new(parts, &policy, self.context, self.started)? }
+        } else {
+            RequestOptions::new(parts, cluster.policy(), self.context, self.started)?
+        };
+        Ok(options.inherit(self.inherited.as_ref(), self.started))
+    }
+
+    /// Sends the request to endpoints of the target until it has a response.
+    pub(super) async fn forward(
+        &self,
+        Target { to, cluster, settings, failover, is_budgeted }: Target<'_>,
+        parts: &Parts,
+        body: Option<ReplayBody<RequestBody>>,
+        observer: RequestObserver,
+    ) -> Forwarded {
+        let Self { context, caller, interim_responses, started, .. } = *self;
+        let error = |observer, failure: &Failure| Forwarded::Response(self.fail(observer, failure));
+        let options = match self.options(&cluster, settings, parts) {
+            Ok(options) => options,
+            Err(detail) => return error(observer, &Failure::new(ErrorCode::BadRequest, detail)),
+        };
+        if options.authenticates_connection {
+            caller.authenticated.begin(&mut *context.rng());
+        }
+        let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry_state, priority, .. } =
+            options;
+        if !cluster.throttle(priority).admit(&mut *context.rng(), started) {
+            return error(observer, &throttled(&to.service));
+        }
+        // Throttled requests do not add to the retry budget.
+        if is_budgeted {
+            cluster.budget().on_request(started);
+        }
+        let head_options = HeadOptions {
+            no_body: body.is_none(),
+            takes_interim: interim_responses.is_enabled(),
+            priority,
+            depth: self.inherited.as_ref().map_or(0, |inherited| inherited.depth),
+            client_connection: caller.authenticated.number(),
+        };
+        let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
+        let head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options);
+        if head.size() > headers::MAX_HEADER_BYTES {
+            let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
+            return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
+        }
+        let size = context.state.bulk_predictor.predict(&to.service, parts, body.is_some(), head.is_upgrade());
+        let request = OutboundRequest {
+            context,
+            head,
+            body,
+            time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),
+            interim_responses,
+            observer: Mutex::new(observer),
+            size,
+            has_response: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
+        };
+        let mut attempts = Attempts::new(&request, cluster, retry_state, session, failover, started);
+        match attempts.run().await {
+            Ok(response) => {
+                let (cluster, endpoint) = (attempts.into_cluster(), Arc::clone(response.pick.endpoint()));
+                caller.authenticated.on_response(&endpoint);
+                let mut response = into_proxy_response(request, to, response, self.error_format);
+                if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
+                    session::set_endpoint_cookies(split_by, &endpoint, response.headers_mut());
                 }
-                send(context, caller, &destination, Request::from_parts(parts, body), interim_responses).await
+                Forwarded::Response(response)
             }
-            Err(error) => reject(context, &request, Rejected::NotAMeshName, Some(error.to_string())),
-        },
-    }
-}
-
-/// Returns an error response. The request has no service, so it is counted instead of written to the access log.
-fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, detail: Option<String>) -> ProxyResponse {
-    context.state.telemetry.on_rejected(why);
-    let failure = Failure::new(why.code(), detail.unwrap_or_else(|| why.detail().to_owned()));
-    ProxyResponse::Complete(response::error_response(&failure, "", ErrorFormat::from_headers(request.headers())))
-}
-
-/// Serves a CONNECT request: sends 200 once the application has accepted, and then relays bytes.
-async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
-    match tcp::open(context, caller, to, Protocol::Tcp).await {
-        Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
-        Err((observer, failure)) => {
-            ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
+            Err(NoResponse::FailOver) => Forwarded::FailOver(request.observer.into_inner()),
+            Err(NoResponse::Failed(failure)) => {
+                if failure.code == ErrorCode::Overloaded {
+                    attempts.cluster().throttle(priority).on_refused(Instant::now());
+                }
+                error(request.observer.into_inner(), &failure)
+            }
         }
     }
-}
-
-/// Changes the headers of a request that the proxy forwards (RFC 9110, section 7.6). Returns the response instead if the
-/// request is for the proxy itself.
-///
-/// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent.
-pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<ResponseBody>> {
-    let is_counted = [Method::OPTIONS, Method::TRACE].contains(&parts.method);
-    let forwards = parts.headers.get(MAX_FORWARDS).filter(|_| is_counted);
-    match forwards.and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) {
-        Some(0) => {
-            let mut response = Response::new(ResponseBody::Generated(None));
-            response.headers_mut().insert(ALLOW, HeaderValue::from_static("OPTIONS"));
-            // A reflected request could show credentials to a script.
-            if parts.method == Method::TRACE {
-                *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-            }
-            return Some(response);
-        }
-        Some(forwards) => drop(parts.headers.insert(MAX_FORWARDS, (forwards - 1).into())),
-        None => {}
-    }
-    // The credentials were for this proxy.
-    parts.headers.remove(PROXY_AUTHORIZATION);
-    None
 }
 
 fn throttled(service: &ServiceName) -> Failure {
@@ -115,98 +210,12 @@ fn throttled(service: &ServiceName) -> Failure {
     Failure::overloaded(why, Duration::ZERO)
 }
 
-/// Sends a request to the service `to` and returns the response.
-async fn send(
-    context: &Context,
-    caller: &Caller,
-    to: &Destination,
-    request: Request<RequestBody>,
-    interim_responses: &InterimResponses,
-) -> ProxyResponse {
-    let started = Instant::now();
-    let (parts, body) = request.into_parts();
-    let error_format = ErrorFormat::from_headers(&parts.headers);
-    let mut observer = caller.observe_request(&context.state.telemetry, &to.service, &parts, started);
-    let service = &to.service;
-    let error = |observer, failure: &Failure| {
-        ProxyResponse::Complete(response::recorded_error(observer, to, failure, error_format))
-    };
-    let Some(cluster) = context.state.cluster(service).await else {
-        return error(observer, &select::unknown_service(service));
-    };
-    let options = match RequestOptions::new(&parts, &cluster, context, started) {
-        Ok(options) => options,
-        Err(detail) => return error(observer, &Failure::new(ErrorCode::BadRequest, detail)),
-    };
-    let hop = observer.trace_from_headers(&parts.headers, &mut *context.rng());
-    let request_body = (!body.is_end_stream()).then(|| ReplayBody::new(body));
-    if let Some(request_body) = &request_body {
-        observer.count_request_body(request_body.counter());
-    }
-    let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
-    let inherited =
-        source.and_then(|source| context.state.context_propagation.inherited(hop.context.trace_id(), source));
-    if options.authenticates_connection {
-        caller.authenticated.begin(&mut *context.rng());
-    }
-    let RequestOptions { timeout, deadline, inherited_deadline, retry_state, priority, .. } =
-        options.inherit(inherited, started);
-    if !cluster.throttle(priority).admit(&mut *context.rng(), started) {
-        return error(observer, &throttled(service));
-    }
-    // Throttled requests do not add to the retry budget.
-    cluster.budget().on_request(started);
-    let depth = inherited.map_or(0, |inherited| inherited.depth);
-    let head_options = HeadOptions {
-        no_body: request_body.is_none(),
-        takes_interim: interim_responses.is_enabled(),
-        priority,
-        depth,
-        client_connection: caller.authenticated.number(),
-    };
-    let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
-    let head = RequestHeadBuilder::new(context, caller, to, &parts, hop, head_options);
-    if head.size() > headers::MAX_HEADER_BYTES {
-        let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
-        return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
-    }
-    let size = context.state.bulk_predictor.predict(service, &parts, request_body.is_some(), head.is_upgrade());
-    let request = OutboundRequest {
-        context,
-        head,
-        body: request_body,
-        time_limits: TimeLimits::new(timeout, deadline, inherited_deadline),
-        interim_responses,
-        observer: Mutex::new(observer),
-        size,
-        has_response: AtomicBool::new(false),
-        is_silent: AtomicBool::new(false),
-    };
-    let mut attempts = Attempts::new(&request, cluster, retry_state, session, started);
-    match attempts.run().await {
-        Ok(response) => {
-            let (cluster, endpoint) = (attempts.into_cluster(), Arc::clone(response.pick.endpoint()));
-            caller.authenticated.on_response(&endpoint);
-            let mut response = into_proxy_response(request, to, response, error_format);
-            if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
-                session::set_endpoint_cookies(split_by, &endpoint, response.headers_mut());
-            }
-            response
-        }
-        Err(failure) => {
-            if failure.code == ErrorCode::Overloaded {
-                attempts.cluster().throttle(priority).on_refused(Instant::now());
-            }
-            error(request.observer.into_inner(), &failure)
-        }
-    }
-}
-
 /// Options of one request. Headers set by the client take precedence over the service's route.
 struct RequestOptions {
     timeout: Duration,
     deadline: Deadline,
     inherited_deadline: Option<Deadline>,
+    attempt_timeout: Option<Duration>,
     retry_state: RetryState,
     /// `None`: the client declares none.
     declared_priority: Option<Priority>,
@@ -216,7 +225,7 @@ struct RequestOptions {
 }
 
 impl RequestOptions {
-    fn new(parts: &Parts, cluster: &Cluster, context: &Context, now: Instant) -> Result<Self, String> {
+    fn new(parts: &Parts, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
         // One pass over the headers finds all five. Most requests have none of them.
         static NAMES: [HeaderName; 5] = [
             headers::STARLING_TIMEOUT,
@@ -232,7 +241,6 @@ impl RequestOptions {
             }
         }
         let [timeout_header, grpc_timeout_header, retries, priority, credentials] = values;
-        let policy = cluster.policy();
         let timeout = policy.timeout.unwrap_or(context.state.defaults.load().timeout);
         let mut declared: Option<Deadline> = None;
         if let Some(value) = timeout_header {
@@ -266,6 +274,7 @@ impl RequestOptions {
             timeout,
             deadline,
             inherited_deadline: None,
+            attempt_timeout: None,
             retry_state: RetryState::new(retry),
             declared_priority,
             priority,
@@ -275,8 +284,8 @@ impl RequestOptions {
     }
 
     /// Applies the deadline and the priority of the parent request. A priority declared by the client takes precedence.
-    fn inherit(self, inherited: Option<InheritedContext>, now: Instant) -> Self {
-        let Some(InheritedContext { until, priority: inherited_priority, .. }) = inherited else { return self };
+    fn inherit(self, inherited: Option<&InheritedContext>, now: Instant) -> Self {
+        let Some(&InheritedContext { until, priority: inherited_priority, .. }) = inherited else { return self };
         let inherited_deadline = until.map(|until| Deadline::undeclared(until.saturating_duration_since(now), now));
         let deadline = inherited_deadline.map_or(self.deadline, |inherited| self.deadline.earliest(inherited));
         // A parent of normal priority does not change the priority of the service.

@@ -34,7 +34,7 @@ use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::tcp::Tunnel;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, call, http2, passthrough, response};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
 use crate::state::NonHttpBehavior;
 pub(crate) use reader::Http1Body;
 pub(super) use reader::Reader as Http1Reader;
@@ -282,6 +282,10 @@ impl Connection {
                     Err(_) => NextStep::Gone,
                 }
             }
+            ProxyResponse::Reset => {
+                self.stream.abort();
+                NextStep::Gone
+            }
         }
     }
 
@@ -309,7 +313,7 @@ impl Connection {
     ) -> Option<(ProxyResponse, bool)> {
         let mut got_continue = false;
         let mut pending_response = crate::pin_in_place(|| {
-            call::dispatch(&self.context, &self.caller, &self.route, request, interim_responses)
+            dispatch::dispatch(&self.context, &self.caller, &self.route, request, interim_responses)
         });
         // Drops late interim responses to the previous request.
         drop(interim_responses.take());
@@ -390,7 +394,7 @@ impl Connection {
                 NextStep::Gone
             };
         }
-        if let Some(response) = call::prepare_proxy_request(parts) {
+        if let Some(response) = dispatch::prepare_proxy_request(parts) {
             return self.send_last_response(response, options).await;
         }
         let is_upgrade = self.requested_protocol(parts, body.as_ref()).is_some();

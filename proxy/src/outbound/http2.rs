@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
-use crate::outbound::{Caller, Context, ListenerRoute, call, response};
+use crate::outbound::{Caller, Context, ListenerRoute, dispatch, response};
 
 /// `h2` refuses headers of more than this many times `limits.header_bytes` without an error response, because it stops
 /// decoding them.
@@ -303,6 +303,10 @@ async fn serve_request(
             }
             Ok(())
         }
+        (ProxyResponse::Reset, _) => {
+            respond.send_reset(Reason::INTERNAL_ERROR);
+            Ok(())
+        }
         // Only CONNECT requests get a tunnel.
         (ProxyResponse::Tunnel(..), None) => Ok(()),
     }
@@ -349,7 +353,7 @@ async fn wait_for_response(
     respond: &mut SendResponse<Bytes>,
 ) -> Result<ProxyResponse, StreamReset> {
     let mut pending_response =
-        crate::pin_in_place(|| call::dispatch(context, caller, route, request, interim_responses));
+        crate::pin_in_place(|| dispatch::dispatch(context, caller, route, request, interim_responses));
     loop {
         let response = tokio::select! {
             biased;

@@ -20,7 +20,7 @@ use starling_proto::mesh::v1;
 use starling_telemetry::BytesRead;
 use starling_telemetry::rejected::Rejected;
 use starling_transport::{SendHalf, StreamError};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::outbound::http1::{Http1Body, Http1Reader};
@@ -45,6 +45,10 @@ pub(crate) enum RequestBody {
     None,
     Http1(Http1Body),
     Http2(Http2Body),
+    /// The body of a client, of which mirrors get a copy.
+    Mirrored(Box<MirroredBody>),
+    /// Such a copy.
+    Copy(Box<std::vec::IntoIter<Piece>>),
 }
 
 impl RequestBody {
@@ -52,7 +56,54 @@ impl RequestBody {
     fn reader(&self) -> Option<Http1Reader> {
         match self {
             Self::Http1(body) => Some(body.reader().clone()),
-            Self::None | Self::Http2(_) => None,
+            Self::Mirrored(mirrored) => mirrored.body.reader(),
+            Self::None | Self::Http2(_) | Self::Copy(_) => None,
+        }
+    }
+
+    /// Returns a copy of the body as soon as it was read to its end, without delaying that. The result is `None` if the
+    /// body is larger than [`MAX_REPLAY_BYTES`], or was not read completely.
+    pub(super) fn copy(&mut self) -> impl Future<Output = Option<Self>> + use<> {
+        let (sender, copy) = oneshot::channel();
+        match self {
+            _ if self.is_end_stream() => drop(sender.send(Vec::new())),
+            _ if self.size_hint().lower() > MAX_REPLAY_BYTES as u64 => {}
+            Self::Mirrored(mirrored) => mirrored.mirrors.push(sender),
+            _ => {
+                let body = std::mem::replace(self, Self::None);
+                *self = Self::Mirrored(Box::new(MirroredBody { body, data: Vec::new(), mirrors: vec![sender] }));
+            }
+        }
+        copy.map(|pieces| Some(Self::Copy(Box::new(pieces.ok()?.into_iter()))))
+    }
+}
+
+/// A body that is copied while it is read.
+#[derive(Debug)]
+pub(crate) struct MirroredBody {
+    body: RequestBody,
+    data: Vec<u8>,
+    /// Empty after the end, and once the body is too large.
+    mirrors: Vec<oneshot::Sender<Vec<Piece>>>,
+}
+
+impl MirroredBody {
+    fn on_frame(&mut self, frame: Option<&Result<Frame<Bytes>, RequestBodyError>>) {
+        let Ok(frame) = frame.map(Result::as_ref).transpose() else { return self.mirrors.clear() };
+        let data = frame.and_then(Frame::data_ref).map_or(&[][..], |data| data);
+        if self.mirrors.is_empty() || self.data.len() + data.len() > MAX_REPLAY_BYTES {
+            self.data = Vec::new();
+            return self.mirrors.clear();
+        }
+        self.data.extend_from_slice(data);
+        if frame.is_none_or(Frame::is_trailers) || self.body.is_end_stream() {
+            let data = Some(Bytes::from(std::mem::take(&mut self.data))).filter(|data| !data.is_empty());
+            let trailers = frame.and_then(Frame::trailers_ref).cloned();
+            let pieces: Vec<_> = data.map(Piece::Data).into_iter().chain(trailers.map(Piece::Trailers)).collect();
+            for mirror in self.mirrors.drain(..) {
+                // An error means that the mirror has timed out.
+                let _ = mirror.send(pieces.clone());
+            }
         }
     }
 }
@@ -99,6 +150,15 @@ impl Body for RequestBody {
             Self::None => Poll::Ready(None),
             Self::Http1(body) => Pin::new(body).poll_frame(cx),
             Self::Http2(body) => Pin::new(body).poll_frame(cx),
+            Self::Mirrored(mirrored) => {
+                let frame = ready!(Pin::new(&mut mirrored.body).poll_frame(cx));
+                mirrored.on_frame(frame.as_ref());
+                Poll::Ready(frame)
+            }
+            Self::Copy(pieces) => Poll::Ready(pieces.next().map(|piece| match piece {
+                Piece::Data(data) => Ok(Frame::data(data)),
+                Piece::Trailers(trailers) => Ok(Frame::trailers(trailers)),
+            })),
         }
     }
 
@@ -107,6 +167,8 @@ impl Body for RequestBody {
             Self::None => true,
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
+            Self::Mirrored(mirrored) => mirrored.body.is_end_stream(),
+            Self::Copy(pieces) => pieces.as_slice().is_empty(),
         }
     }
 
@@ -115,6 +177,8 @@ impl Body for RequestBody {
             Self::None => SizeHint::with_exact(0),
             Self::Http1(body) => body.size_hint(),
             Self::Http2(body) => body.size_hint(),
+            Self::Mirrored(mirrored) => mirrored.body.size_hint(),
+            Self::Copy(_) => SizeHint::default(),
         }
     }
 }
@@ -193,7 +257,7 @@ impl Body for Http2Body {
 static LARGE_REPLAY_PERMITS: Semaphore = Semaphore::const_new(64);
 
 #[derive(Debug, Clone, PartialEq)]
-enum Piece {
+pub(crate) enum Piece {
     Data(Bytes),
     Trailers(HeaderMap),
 }

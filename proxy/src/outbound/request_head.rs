@@ -201,7 +201,7 @@ pub(super) fn target(parts: &Parts) -> Cow<'_, [u8]> {
 
 /// Host that the client requested. The authority of the target takes precedence over `Host` (RFC 9112, section 3.2.2).
 /// An HTTP/1.0 request may have neither: it gets the mesh name of the service.
-fn authority<'r>(context: &Context, to: &Destination, parts: &'r Parts) -> Cow<'r, [u8]> {
+pub(super) fn authority<'r>(context: &Context, to: &Destination, parts: &'r Parts) -> Cow<'r, [u8]> {
     if let Some(authority) = parts.uri.authority() {
         let host = authority.as_str().rsplit('@').next().unwrap_or_default();
         return host.as_bytes().into();

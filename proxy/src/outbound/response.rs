@@ -30,13 +30,23 @@ pub(super) enum ProxyResponse {
     Complete(Response<ResponseBody>),
     /// After this head, the connection or stream carries another protocol.
     Tunnel(Response<()>, Box<Tunnel>),
+    /// A fault resets the connection or the HTTP/2 stream.
+    Reset,
 }
 
 impl ProxyResponse {
+    pub(super) fn headers_mut(&mut self) -> Option<&mut HeaderMap> {
+        match self {
+            Self::Complete(response) => Some(response.headers_mut()),
+            Self::Tunnel(head, _) => Some(head.headers_mut()),
+            Self::Reset => None,
+        }
+    }
+
     /// The response for a client outside the mesh: an error response of the mesh has only its code.
     pub(super) fn without_details(mut self) -> Self {
         if let Self::Complete(response) = &mut self
-            && matches!(response.body(), ResponseBody::Generated(_))
+            && matches!(response.body(), ResponseBody::Generated(Some(_)))
         {
             let body = error_response::remove_details(response.headers_mut());
             *response.body_mut() = ResponseBody::Generated(Some(body));

@@ -166,7 +166,8 @@ pub(super) struct ReconnectWait {
 }
 
 impl ReconnectWait {
-    /// Waits until the service can be reached again. `endpoint` is that of the last attempt.
+    /// Waits until the service can be reached again. `endpoint` is that of the last attempt. `version`: a route has
+    /// limited the request to these instances.
     ///
     /// # Errors
     /// `failure`, if the request may have been processed, if the node of the endpoint has not announced its stop and this
@@ -175,6 +176,7 @@ impl ReconnectWait {
         &mut self,
         context: &Context,
         endpoint: &EndpointKey,
+        version: Option<&str>,
         failure: Failure,
         deadline: Option<Instant>,
     ) -> Result<Arc<Cluster>, Failure> {
@@ -191,7 +193,7 @@ impl ReconnectWait {
         tokio::time::sleep(MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count)).await;
         self.count += 1;
         while Instant::now() < until {
-            if let Some(cluster) = reachable(context, &endpoint.service) {
+            if let Some(cluster) = reachable(context, &endpoint.service, version) {
                 return Ok(cluster);
             }
             tokio::time::sleep(RECONNECT_CHECK_INTERVAL).await;
@@ -208,8 +210,10 @@ fn has_announced_stop(context: &Context, endpoint: &EndpointKey, error: ErrorCod
 }
 
 /// The service, if a node that offers it, and does not stop, is connected.
-fn reachable(context: &Context, service: &ServiceName) -> Option<Arc<Cluster>> {
-    let cluster = context.state.clusters.load().cluster(service).cloned()?;
+fn reachable(context: &Context, service: &ServiceName, version: Option<&str>) -> Option<Arc<Cluster>> {
+    let clusters = context.state.clusters.load();
+    let all = clusters.cluster(service)?;
+    let cluster = Arc::clone(version.map_or(Some(all), |version| all.of_version(version, Instant::now()))?);
     let mut running = cluster.entries().iter().map(Entry::endpoint).filter(|endpoint| !endpoint.draining);
     let is_reached = running.any(|endpoint| {
         let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };

@@ -1,6 +1,7 @@
 //! Requests that belong together reach the same endpoint: those of a user's session, and those of a client connection that
 //! an application has authenticated.
 
+use std::borrow::Cow;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -63,19 +64,30 @@ pub(super) fn of_request(
 }
 
 fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderMap) -> Option<Session> {
+    let endpoint = || {
+        let SplitKey::Cookie(name) = key else { return None };
+        let tag = cookie(headers, &format!("{ENDPOINT_COOKIE_PREFIX}{name}"))?;
+        u64::from_str_radix(std::str::from_utf8(tag).ok()?, 16).ok().map(Session::Endpoint)
+    };
+    endpoint().or_else(|| Some(Session::Key(value(context, caller, key, headers)?.into_owned())))
+}
+
+/// The value that a request has for a key.
+pub(super) fn value<'h>(
+    context: &Context,
+    caller: &Caller,
+    key: &SplitKey,
+    headers: &'h HeaderMap,
+) -> Option<Cow<'h, [u8]>> {
     match key {
-        SplitKey::Header(name) => Some(Session::Key(headers.get(name)?.as_bytes().to_vec())),
-        SplitKey::Cookie(name) => {
-            let endpoint = cookie(headers, &format!("{ENDPOINT_COOKIE_PREFIX}{name}"));
-            let tag = endpoint.and_then(|tag| u64::from_str_radix(std::str::from_utf8(tag).ok()?, 16).ok());
-            tag.map(Session::Endpoint).or_else(|| Some(Session::Key(cookie(headers, name)?.to_vec())))
-        }
+        SplitKey::Header(name) => Some(headers.get(name)?.as_bytes().into()),
+        SplitKey::Cookie(name) => Some(cookie(headers, name)?.into()),
         SplitKey::Caller => {
             // Behind a trusted proxy, the first address is that of the client.
             let forwarded = headers.get(FORWARDED_FOR).and_then(|value| value.to_str().ok()?.split(',').next());
             let peer = caller.peer.filter(|peer| !peer.ip().is_loopback()).map(|peer| peer.ip().to_string());
             let host = || format!("{} {}", context.state.identity.load().spiffe(), caller.source_path());
-            Some(Session::Key(forwarded.map(str::to_owned).or(peer).unwrap_or_else(host).into_bytes()))
+            Some(forwarded.map(str::to_owned).or(peer).unwrap_or_else(host).into_bytes().into())
         }
     }
 }

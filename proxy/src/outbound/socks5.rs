@@ -67,7 +67,7 @@ pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, listener
 
 async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destination, caller: Caller) {
     let offered = context.state.clusters.load().cluster(&to.service).is_some_and(|cluster| !cluster.is_empty());
-    if !offered {
+    if !offered && !context.state.is_only_routed(&to.service) {
         return reject(&mut stream, Reply::HostUnreachable).await;
     }
     let protocol = listener::protocol_of(&context, &to).await;

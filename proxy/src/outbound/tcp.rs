@@ -134,7 +134,7 @@ async fn open_with_retries(
                 }
             }
             RetryDecision::GiveUp(_) => {
-                cluster = Box::pin(reconnect_wait.wait(context, &endpoint.key, failure, deadline.at())).await?;
+                cluster = Box::pin(reconnect_wait.wait(context, &endpoint.key, None, failure, deadline.at())).await?;
                 retry_state = RetryState::new(retry);
             }
         }

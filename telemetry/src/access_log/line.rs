@@ -46,6 +46,13 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
         line.plain(",\"policy\":\"", policy);
         line.plain("\"", "");
     }
+    if let Some(counts) = &record.backend {
+        line.plain(",\"route\":\"", &counts.route);
+        if !counts.backend.is_empty() {
+            line.plain("\",\"backend\":\"", &counts.backend);
+        }
+        line.plain("\"", "");
+    }
     line.number(",\"bytes_in\":", record.bytes_in);
     line.number(",\"bytes_out\":", record.bytes_out);
     line.duration_ms(record.duration);

@@ -216,6 +216,16 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         self.peers.get(spiffe).is_some_and(|peer| peer.usable().is_none())
     }
 
+    /// Is the peer silent, or has the last dial failed? Unlike [`Self::is_unusable`], false during the first dial.
+    pub(crate) fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
+        self.peers.get(spiffe).filter(|peer| peer.usable().is_none()).is_some_and(|peer| match peer.dial {
+            _ if peer.is_silent() => true,
+            Dial::Idle => false,
+            Dial::Dialing { .. } => peer.failures > 0,
+            Dial::Waiting { until, .. } => now < until,
+        })
+    }
+
     /// Is the peer connected, but silent on all connections?
     pub(crate) fn is_silent(&self, spiffe: &SpiffeId) -> bool {
         self.peers.get(spiffe).is_some_and(Peer::is_silent)

@@ -1,0 +1,176 @@
+//! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use metrics::counter;
+use starling_admin::CheckReport;
+use starling_documents::{Period, Store, TrialDocument};
+use starling_history::{BackendCount, BackendView, FaultCount, MAX_RULES, RouteCounts, RuleView};
+use starling_membership::Trials;
+use starling_proto::{Route as Settings, ServiceName};
+use starling_proxy::ProxyState;
+use starling_traffic::{Backend, FAULT_KIND, Fault, Filter, Route, RouteResult, RouteTable, Rule};
+
+use crate::check::list;
+
+/// The times of all faults that end by themselves.
+pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
+    store.effective_of(FAULT_KIND).filter_map(|found| Fault::period(found.document)).collect()
+}
+
+/// Puts routes and faults into effect. `in_effect`: the documents of `store` with the trials that are `used` here.
+pub(crate) fn apply(proxy: &ProxyState, trials: &Trials, store: &Store, in_effect: &Store, used: &[TrialDocument]) {
+    let before = proxy.routes.load();
+    let table = before.updated(in_effect, |id| trials.is_running(id));
+    for (name, problem) in table.unreadable().filter(|(name, _)| before.unreadable().all(|(known, _)| known != *name)) {
+        tracing::warn!(document = %name, %problem, "this version cannot read a document, and ignores it");
+    }
+    for (fault, _) in table.faults().filter(|(_, is_running)| *is_running) {
+        if before.fault(&fault.name.namespace, &fault.name.name).is_none() {
+            tracing::warn!(document = %fault.name, effect = %fault, "a fault begins on this node");
+        }
+    }
+    for (fault, _) in before.faults().filter(|(_, was_running)| *was_running) {
+        if table.fault(&fault.name.namespace, &fault.name.name).is_none() {
+            tracing::info!(document = %fault.name, hits = fault.hits(), "a fault has ended on this node");
+        }
+    }
+    // A request meets a trial if either version of the route has its service as parent.
+    let without_trials = (!used.is_empty()).then(|| table.updated(store, |_| false));
+    let mut requests: BTreeMap<ServiceName, Vec<_>> = BTreeMap::new();
+    for trial in used {
+        let versions = without_trials.iter().chain([&table]).flat_map(RouteTable::routes);
+        let parents = versions.filter(|route| route.name == trial.tried).flat_map(|route| &route.parents);
+        for service in parents.map(|parent| &parent.service).collect::<std::collections::BTreeSet<_>>() {
+            requests.entry(service.clone()).or_default().push(trials.requests(trial.id));
+        }
+    }
+    proxy.set_routes(table, requests);
+}
+
+/// Publishes the counters by the macros of `metrics`.
+pub(crate) fn publish_metrics(table: &RouteTable) {
+    // An HTTPRoute and a GRPCRoute may have the same name.
+    let mut sums = BTreeMap::new();
+    for route in table.routes() {
+        for (backend, is_mirror, result, count) in route.totals().filter(|(.., count)| *count > 0) {
+            *sums.entry((is_mirror, &route.name.namespace, &route.name.name, backend, result)).or_default() += count;
+        }
+    }
+    for ((is_mirror, namespace, name, backend, result), count) in sums {
+        let labels = [
+            ("route", format!("{namespace}/{name}")),
+            ("backend", backend.to_owned()),
+            ("result", result.as_str().to_owned()),
+        ];
+        let metric = if is_mirror { "starling_mirrored_total" } else { "starling_route_requests_total" };
+        counter!(metric, &labels).absolute(count);
+    }
+    for (fault, _) in table.faults() {
+        counter!("starling_fault_hits_total", "fault" => fault_name(fault)).absolute(fault.hits());
+    }
+}
+
+fn fault_name(fault: &Fault) -> String {
+    format!("{}/{}", fault.name.namespace, fault.name.name)
+}
+
+/// Warns of unreadable documents, running faults, and settings of `[[route]]` that hide those of a rule.
+pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>) -> Vec<CheckReport> {
+    let unreadable: Vec<_> = table.unreadable().map(|(name, problem)| format!("{name} ({problem})")).collect();
+    let running = table.faults().filter(|(fault, is_running)| *is_running && !fault.services.is_empty());
+    let running: Vec<_> = running.map(|(fault, _)| format!("{} ({fault})", fault_name(fault))).collect();
+    let mut hidden = Vec::new();
+    for (parent, routes) in table.services() {
+        for (route, _, rule) in routes.rules() {
+            let services = [parent].into_iter().chain(rule.backends.iter().map(|backend| &backend.service));
+            for (service, own) in services.filter_map(|service| local.get_key_value(service)) {
+                let keys = [
+                    ("timeout", own.timeout.and(rule.settings.timeout).is_some()),
+                    ("try_timeout", own.try_timeout.and(rule.settings.try_timeout).is_some()),
+                    ("retries", own.retries.and(rule.settings.retries).is_some()),
+                    ("retry_on", own.retry_on.and(rule.settings.retry_on).is_some()),
+                ];
+                let keys = keys.into_iter().filter(|(_, is_hidden)| *is_hidden);
+                hidden.extend(keys.map(|(key, _)| format!("{} ({key} for {service})", route.name)));
+            }
+        }
+    }
+    hidden.sort();
+    hidden.dedup();
+    let findings = [
+        (
+            "routes",
+            "this version cannot read, and ignores,",
+            unreadable,
+            "upgrade this host, or apply a corrected document",
+        ),
+        (
+            "routes",
+            "[[route]] of this node hides settings of",
+            hidden,
+            "remove those keys from [[route]] to use the rule's",
+        ),
+        ("faults", "faults are injected into requests:", running, "`starling chaos stop NAME` ends one"),
+    ];
+    let findings = findings.into_iter().filter(|(_, _, names, _)| !names.is_empty());
+    findings
+        .map(|(check, what, names, hint)| CheckReport::warning(check, format!("{what} {}", list(&names)), hint))
+        .collect()
+}
+
+/// The backends and mirrors of a rule, each with its id, role and share.
+fn destinations<'r>(
+    route: &'r Route,
+    rule: &'r Rule,
+) -> impl Iterator<Item = (String, &'r Backend, &'static str, f64)> {
+    let backends =
+        rule.backends.iter().map(|one| (one, if one.is_standby { "standby" } else { "backend" }, rule.share(one)));
+    let mirrors = rule.all_filters().filter_map(|filter| match filter {
+        Filter::Mirror(mirror) => Some((&mirror.backend, "mirror", mirror.share())),
+        _ => None,
+    });
+    let index = route.rules.iter().position(|one| std::ptr::eq(one, rule)).unwrap_or_default();
+    backends
+        .chain(mirrors)
+        .map(move |(one, role, share)| (format!("{} {index} {}", route.name, one.key), one, role, share))
+}
+
+fn rules<'t>(table: &'t RouteTable, service: &str) -> impl Iterator<Item = (&'t Route, &'t Rule)> + use<'t> {
+    let routes = service.parse().ok().and_then(|service| table.service(&service));
+    routes.into_iter().flat_map(|routes| routes.rules()).take(MAX_RULES).map(|(route, _, rule)| (route, rule))
+}
+
+/// The counters of all faults, and of the routes of a service.
+pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
+    let backend = |(id, backend, ..): (String, &Backend, _, _)| {
+        let requests = RouteResult::ALL.iter().map(|result| backend.counts.get(*result)).sum::<u64>();
+        BackendCount { id, requests, failed: requests.saturating_sub(backend.counts.get(RouteResult::Success)) }
+    };
+    let backends = rules(table, service).flat_map(|(route, rule)| destinations(route, rule)).map(backend);
+    let faults = table.faults().map(|(fault, is_running)| FaultCount {
+        name: fault_name(fault),
+        is_running,
+        hits: fault.hits(),
+    });
+    RouteCounts { backends: backends.collect(), faults: faults.collect() }
+}
+
+/// The rules of a service for the dashboard, without counters.
+pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
+    let (table, clusters, now) = (proxy.routes.load(), proxy.clusters.load(), Instant::now());
+    let Ok(parent) = service.parse() else { return Vec::new() };
+    let backend = |(id, backend, role, share): (String, &Backend, _, _)| {
+        let cluster = backend.cluster(&parent, &clusters, now);
+        let (endpoints, usable) = cluster.map_or((0, 0), |cluster| (cluster.len(), cluster.usable_endpoints()));
+        BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() }
+    };
+    let view = |(route, rule): (&Route, &Rule)| RuleView {
+        route: route.name.to_string(),
+        conditions: rule.conditions(),
+        filters: rule.filters.iter().filter(|one| !matches!(one, Filter::Mirror(_))).map(ToString::to_string).collect(),
+        backends: destinations(route, rule).map(backend).collect(),
+    };
+    rules(&table, service).map(view).collect()
+}

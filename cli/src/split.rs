@@ -1,0 +1,203 @@
+//! `starling split`: sets the weights of the versions of a service, in a new route or in the one that it has.
+
+use std::sync::Arc;
+
+use clap::Args;
+use serde_json::{Value, json};
+use starling_documents::{DocumentName, Store};
+use starling_proto::ServiceName;
+use starling_traffic::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPLIT_BY};
+
+use super::args::{Global, service};
+use super::failure::{Exit, Failure};
+use super::manifest::{Manifest, to_manifest};
+use super::output::{Format, joined, print_document};
+use super::policy::{ChangeArguments, sign_and_publish};
+use super::routes::{Instances, table_of};
+
+/// Port of the backends if no instance tells it.
+const DEFAULT_PORT: u16 = 80;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Service, such as orders, or orders.shop for the namespace shop
+    #[arg(value_parser = service)]
+    service: ServiceName,
+    /// Weights, such as v1=95 v2=5. Backends that are not named keep theirs
+    #[arg(required = true, value_name = "VERSION=WEIGHT", value_parser = weight)]
+    weights: Vec<(String, u32)>,
+    /// Keep each user at one version, by keys such as header:x-user-id or cookie:session
+    #[arg(long, value_name = "KEY,…")]
+    by: Option<String>,
+    /// Keep the version along the call chain, with all routes that have this name
+    #[arg(long, value_name = "NAME")]
+    affinity: Option<String>,
+    /// The rule to change, if several split: its name or number, or ROUTE/NAME or ROUTE/NUMBER
+    #[arg(long)]
+    rule: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+}
+
+fn weight(text: &str) -> Result<(String, u32), String> {
+    let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
+    let weight = weight.strip_suffix('%').unwrap_or(weight).parse().map_err(|_| "a weight is a whole number")?;
+    Ok((version.to_owned(), weight))
+}
+
+pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
+    let Arguments { service, weights, change, .. } = arguments;
+    if let Some((_, (version, _))) =
+        weights.iter().enumerate().find(|(at, one)| weights[..*at].iter().any(|other| other.0 == one.0))
+    {
+        return Err(Failure::new(Exit::Usage, format!("{version} is named twice"), ""));
+    }
+    let signing = change.signer.open(global).await?;
+    let table = table_of(&signing.present);
+    let routes = table.service(service).map_or(&[][..], |routes| routes.routes());
+    let routes: Vec<&Route> =
+        routes.iter().map(|route| &**route).filter(|one| one.name.namespace == service.namespace()).collect();
+    let (mut document, index) = match find_rule(&routes, arguments.rule.as_deref())? {
+        Some((route, index)) => (document_of(&signing.present, &route.name), index),
+        None => (new_document(&signing.present, service)?, 0),
+    };
+    let instances = Instances::load(global, [].into_iter()).await;
+    set_weights(&mut document, index, arguments, instances.as_ref());
+    for (key, value) in [(SPLIT_BY, &arguments.by), (AFFINITY, &arguments.affinity)] {
+        if let Some(value) = value {
+            document["metadata"]["annotations"][key] = json!(value);
+        }
+    }
+    let manifests = [Manifest::of_value(&document)?];
+    let route = manifests[0].route(&signing.present, None).expect("it is a valid route");
+    if !change.force {
+        check_instances(global, service, &route, index).await?;
+    }
+    let changed = sign_and_publish(global, &signing, &manifests, change).await?;
+    if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
+        return print_document(global.output, &document);
+    }
+    if matches!(global.output, Format::Table | Format::Wide) {
+        print_document(Format::Yaml, &document)?;
+        // Only a change that is not yet final needs more words.
+        if changed.is_permanent() {
+            return Ok(());
+        }
+    }
+    changed.report(global, &signing, change).await
+}
+
+/// The route and the index of the rule to change; the number of its rules if one is to be added. `None` if the service has no
+/// route.
+fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&'r Route, usize)>, Failure> {
+    let all = || {
+        routes.iter().flat_map(|route| route.rules.iter().enumerate().map(move |(index, rule)| (*route, index, rule)))
+    };
+    let describe = |(route, index, rule): (&Route, usize, &Rule)| {
+        format!("{}/{} ({})", route.name.name, index + 1, rule.conditions())
+    };
+    let is_split = |rule: &Rule| rule.backends.iter().filter(|backend| !backend.is_standby).count() > 1;
+    let is_wanted = |(route, index, rule): &(&Route, usize, &Rule)| match wanted {
+        Some(wanted) => {
+            let wanted = wanted.strip_prefix(&format!("{}/", route.name.name)).unwrap_or(wanted);
+            wanted == (index + 1).to_string() || Some(wanted) == rule.name.as_deref()
+        }
+        None if all().any(|(_, _, rule)| is_split(rule)) => is_split(rule),
+        None => rule.matches_all(),
+    };
+    match &all().filter(is_wanted).collect::<Vec<_>>()[..] {
+        [(route, index, _)] => Ok(Some((route, *index))),
+        [] if wanted.is_some() => Err(Failure::new(
+            Exit::NotFound,
+            "there is no such rule",
+            format!("the rules are: {}", joined(all().map(describe))),
+        )),
+        [] => {
+            let route = routes.iter().find(|route| route.name.kind == HTTP_ROUTE).or(routes.first());
+            Ok(route.map(|route| (*route, route.rules.len())))
+        }
+        several => {
+            let message =
+                format!("several rules split the requests: {}", joined(several.iter().copied().map(describe)));
+            Err(Failure::new(Exit::Usage, message, "name one with --rule, or change the route with `starling apply`"))
+        }
+    }
+}
+
+fn document_of(store: &Store, name: &DocumentName) -> Value {
+    to_manifest(name, &store.ordinary(name).value().unwrap_or_default())
+}
+
+fn new_document(store: &Store, service: &ServiceName) -> Result<Value, Failure> {
+    let (namespace, name) = (service.namespace(), service.name());
+    let taken = DocumentName { kind: HTTP_ROUTE.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
+    if store.ordinary(&taken).body.is_some() {
+        let hint = "write a route with another name, and use `starling apply`";
+        return Err(Failure::new(Exit::Failed, format!("{taken} exists, but is no route of {service}"), hint));
+    }
+    Ok(json!({
+        "apiVersion": format!("{GATEWAY_API_GROUP}/v1"),
+        "kind": HTTP_ROUTE,
+        "metadata": { "name": name, "namespace": namespace },
+        "spec": { "parentRefs": [{ "group": "", "kind": "Service", "name": name }] },
+    }))
+}
+
+/// The list at this place, which is created if it is missing.
+fn list(value: &mut Value) -> &mut Vec<Value> {
+    if !value.is_array() {
+        *value = json!([]);
+    }
+    value.as_array_mut().expect("it is a list")
+}
+
+fn set_weights(document: &mut Value, index: usize, arguments: &Arguments, instances: Option<&Instances>) {
+    let parent = &arguments.service;
+    let rules = list(&mut document["spec"]["rules"]);
+    rules.resize(rules.len().max(index + 1), json!({}));
+    let backends = list(&mut rules[index]["backendRefs"]);
+    let offered = |name: &str| instances?.service(&ServiceName::try_new(parent.namespace(), name).ok()?);
+    for (version, weight) in &arguments.weights {
+        let of_version = format!("{}-{version}", parent.name());
+        let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
+        if let Some(at) = position(&of_version).or_else(|| position(version)) {
+            backends[at]["weight"] = json!(weight);
+            continue;
+        }
+        // `canary` means `orders-canary`, even if a service is called `canary`.
+        let is_whole_name =
+            version.strip_prefix(parent.name()).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'));
+        let name = if is_whole_name { version } else { &of_version };
+        let port = offered(name).or_else(|| offered(parent.name())).map(|service| json!(service.port));
+        let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
+        backends.push(json!({ "name": name, "port": port, "weight": weight }));
+    }
+}
+
+/// Refuses a rule whose requests would all fail, as after a typing error.
+async fn check_instances(
+    global: &Global,
+    service: &ServiceName,
+    route: &Arc<Route>,
+    index: usize,
+) -> Result<(), Failure> {
+    let rule = &route.rules[index];
+    let mut used = rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).peekable();
+    if used.peek().is_none() {
+        return Err(Failure::new(
+            Exit::Usage,
+            "all weights would be 0, and all requests would fail",
+            "--force applies it",
+        ));
+    }
+    let Some(instances) = Instances::load(global, [&**route].into_iter()).await else { return Ok(()) };
+    if used.clone().any(|backend| instances.backend(service, backend, 0.0).instances > 0) {
+        return Ok(());
+    }
+    let hint = match instances.service(service) {
+        Some(_) => format!("`starling endpoints {service} -o wide` shows the label version of each instance"),
+        None => instances.nearest(service),
+    };
+    let message = format!("all requests would fail: there is no instance of {}; --force applies it", joined(used));
+    Err(Failure::new(Exit::NotFound, message, hint))
+}

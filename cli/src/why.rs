@@ -1,0 +1,178 @@
+//! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
+
+use clap::Args;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use serde_json::json;
+use starling_admin::{ClientError, SettingReport, WhyReport};
+use starling_config::default;
+use starling_documents::Store;
+use starling_policy::{Caller, Policies, comparable};
+use starling_proto::{Protocol, ServiceName, ServicePatterns};
+use starling_traffic::{Request, RouteTable, ServiceRoutes};
+
+use super::args::{Global, service};
+use super::documents::{agent_documents, store_with_trials};
+use super::failure::{Exit, Failure};
+use super::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
+use super::routes::{self, BACKENDS, RULES, RouteReport};
+use super::services::{ENDPOINTS, look_up};
+use super::trial::print_trials;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Service, such as orders, or orders.shop for the namespace shop
+    #[arg(value_parser = service)]
+    service: ServiceName,
+    /// Show whether this service may call it, and which policy decides
+    #[arg(long, value_name = "SERVICE", value_parser = service)]
+    from: Option<ServiceName>,
+    /// Method and path of the request, such as GET /items/1; without them, a TCP connection
+    #[arg(num_args = 0..=2, value_names = ["METHOD", "PATH"])]
+    request: Vec<String>,
+    /// A header of the request, for the routes of the service
+    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = header, requires = "request")]
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
+    let parsed = text.split_once(':').and_then(|(name, value)| Some((name.parse().ok()?, value.trim().parse().ok()?)));
+    parsed.ok_or_else(|| "write 'NAME: VALUE'".to_owned())
+}
+
+const SETTINGS: Listing<SettingReport> = Listing {
+    columns: &[
+        column("SETTING", |setting| setting.setting.clone()),
+        column("VALUE", |setting| setting.value.clone()),
+        column("FROM", |setting| setting.from.clone()),
+    ],
+    name: |setting| setting.setting.clone(),
+    empty: "no settings",
+};
+
+pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
+    let (client, documents) = (global.client(), agent_documents(global).await);
+    let is_request = arguments.from.is_some() || !arguments.request.is_empty();
+    // The settings can be read with fewer rights than the documents.
+    let documents = if is_request { documents? } else { documents.unwrap_or_default() };
+    let store = documents.as_ref().map(store_with_trials).transpose()?;
+    let table = store.as_ref().map(routes::table_of).unwrap_or_default();
+    let find = async |service: &ServiceName| match client.why(service).await {
+        Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
+        report => report.map(|report| (service.clone(), Some(report))),
+    };
+    let (service, report) = look_up(&arguments.service, find).await?;
+    if is_request {
+        let trials = documents.as_ref().map_or(&[][..], |documents| &documents.trials);
+        print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
+        return explain_request(global, &service, arguments, store.as_ref(), &table).await;
+    }
+    let rules = routes::rules(table.service(&service));
+    match global.output {
+        Format::Json | Format::Yaml if rules.is_empty() => print_document(global.output, &report),
+        Format::Json | Format::Yaml => {
+            let mut value = report.map_or_else(|| json!({ "service": service }), |report| json!(report));
+            value["rules"] = json!(rules);
+            print_document(global.output, &value)
+        }
+        Format::Name => Ok(write_stdout(&format!("{service}\n"))?),
+        Format::Table | Format::Wide => {
+            match &report {
+                Some(report) => print_settings(global.output, report)?,
+                None => print_pairs(&[("service", format!("{service}, which only a route defines"))])?,
+            }
+            print_section(global.output, &RULES, &rules)
+        }
+    }
+}
+
+/// Prints a table after an empty line, unless it is empty.
+fn print_section<T: serde::Serialize>(format: Format, listing: &Listing<T>, rows: &[T]) -> Result<(), Failure> {
+    if rows.is_empty() || !matches!(format, Format::Table | Format::Wide) {
+        return Ok(());
+    }
+    write_stdout("\n")?;
+    listing.print(format, rows)
+}
+
+/// Prints the route of a request, and the decision of the policies at its backends.
+async fn explain_request(
+    global: &Global,
+    to: &ServiceName,
+    arguments: &Arguments,
+    store: Option<&Store>,
+    table: &RouteTable,
+) -> Result<(), Failure> {
+    let http = match &arguments.request[..] {
+        [] => None,
+        [method, path] => Some((method.as_str(), path.as_str())),
+        _ => return Err(Failure::new(Exit::Failed, "a request has a method and a path", "such as GET /items/1")),
+    };
+    let (services, caller) = (global.client().services().await?, arguments.from.as_ref());
+    let find = |name: &ServiceName| services.iter().find(|service| service.name == *name);
+    let routes = table.service(to);
+    let mut route = None;
+    if let Some(((method, path), routes)) = http.zip(routes) {
+        let (headers, name): (HeaderMap, _) =
+            (arguments.headers.iter().cloned().collect(), format!("{to}.{}", default::DNS_SUFFIX));
+        let is_grpc = headers.get(header::CONTENT_TYPE).map_or_else(
+            || method == "POST" && find(to).is_some_and(|service| service.protocol == Protocol::Grpc),
+            |kind| kind.as_bytes().starts_with(b"application/grpc"),
+        );
+        let authority = headers.get(header::HOST).map_or(name.as_bytes(), HeaderValue::as_bytes);
+        let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
+        route = RouteReport::new(global, to, routes, &request).await;
+    }
+    let (policies, anybody) =
+        (store.map(Policies::of_store).unwrap_or_default(), "*/*".parse().into_iter().collect::<ServicePatterns>());
+    let decide = |service: &ServiceName| {
+        let path = route.as_ref().map(|route| &*route.target).filter(|path| !path.is_empty());
+        let request = starling_policy::Request {
+            caller: caller.map_or(Caller::AnyOf(&anybody), Caller::Service),
+            http: http.map(|(method, own)| (method, comparable(path.unwrap_or(own).as_bytes()))),
+            port: find(service).map_or(0, |service| service.port),
+        };
+        let Some(policy) = policies.for_service(service) else {
+            return (true, "no policy concerns the service".to_owned(), None);
+        };
+        let decision = policy.decide(&request);
+        (decision.allowed, decision.reason.to_string(), decision.audited.map(|reason| reason.to_string()))
+    };
+    // A denial at any backend counts.
+    let backends = route.iter().flat_map(|route| &route.backends).filter(|backend| backend.share > 0.0);
+    let decided = backends.map(|backend| decide(&backend.service)).min_by_key(|(allowed, ..)| *allowed);
+    let (allowed, reason, audited) = decided.unwrap_or_else(|| decide(to));
+    let faults = routes
+        .filter(|_| http.is_some())
+        .map_or(&[][..], ServiceRoutes::faults)
+        .iter()
+        .filter(|fault| fault.is_for(caller));
+    let faults: Vec<String> = faults.map(|fault| format!("{}: {fault}", fault.name)).collect();
+    let verdict = if allowed { "allowed" } else { "denied" };
+    let mut value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
+    if routes.is_some() {
+        (value["route"], value["faults"]) = (json!(route), json!(faults));
+    }
+    let mut rows = vec![("request", verdict.to_owned()), ("because", reason)];
+    rows.extend(
+        audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
+    );
+    rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
+    print_result(global.output, verdict, &value, &rows)?;
+    let RouteReport { backends, settings, .. } = route.unwrap_or_default();
+    print_section(global.output, &BACKENDS, &backends)?;
+    print_section(global.output, &SETTINGS, &settings)
+}
+
+fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {
+    let panics = if report.panics { "over half of the endpoints are excluded, so all are used" } else { "no" };
+    print_pairs(&[
+        ("service", report.service.to_string()),
+        ("requests of 10 s", report.requests.to_string()),
+        ("retries left", report.retries_left.to_string()),
+        ("panic", panics.to_owned()),
+    ])?;
+    write_stdout("\n")?;
+    SETTINGS.print(format, &report.settings)?;
+    write_stdout("\n")?;
+    ENDPOINTS.print(Format::Wide, &report.endpoints)
+}

@@ -1,0 +1,171 @@
+//! Routes and faults over the whole mesh: the counters that each node reports, and their sums.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use starling_proto::NO_HISTORY;
+
+use crate::mesh::{Missing, Response};
+
+/// Maximum number of rules in a view of the dashboard.
+pub const MAX_RULES: usize = 64;
+/// Maximum number of faults that count in the report of a node.
+const MAX_FAULTS: usize = 2_000;
+
+/// The counters of one node.
+#[derive(Clone, PartialEq, Message)]
+pub struct RouteCounts {
+    /// Backends and mirrors of the service in the query.
+    #[prost(message, repeated, tag = "1")]
+    pub backends: Vec<BackendCount>,
+    /// All faults that the node knows.
+    #[prost(message, repeated, tag = "2")]
+    pub faults: Vec<FaultCount>,
+}
+
+/// Requests for one backend of one rule, since the last change of its route.
+#[derive(Clone, PartialEq, Message)]
+pub struct BackendCount {
+    /// See [`BackendView::id`].
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// All requests.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Those that failed there, or were dropped.
+    #[prost(uint64, tag = "3")]
+    pub failed: u64,
+}
+
+/// A fault on one node.
+#[derive(Clone, PartialEq, Message)]
+pub struct FaultCount {
+    /// Namespace and name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its time is not over.
+    #[prost(bool, tag = "2")]
+    pub is_running: bool,
+    /// Requests that it has hit.
+    #[prost(uint64, tag = "3")]
+    pub hits: u64,
+}
+
+/// A rule of a route, for the dashboard.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct RuleView {
+    /// Kind, namespace and name of the route.
+    pub route: String,
+    /// Its matches in words.
+    pub conditions: String,
+    /// Its filters in words, without mirrors.
+    pub filters: Vec<String>,
+    /// Its backends, then its mirrors.
+    pub backends: Vec<BackendView>,
+}
+
+/// A backend or a mirror of a rule.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct BackendView {
+    /// The route, and the key in it.
+    #[serde(skip)]
+    pub id: String,
+    /// Its name in the route.
+    pub name: String,
+    /// `backend`, `standby` or `mirror`.
+    pub role: &'static str,
+    /// Its share by the document, 0 to 1.
+    pub share: f64,
+    /// Number of instances.
+    pub endpoints: usize,
+    /// Those that can serve.
+    pub usable: usize,
+    /// See [`BackendCount`].
+    pub requests: u64,
+    /// See [`BackendCount`].
+    pub failed: u64,
+}
+
+/// Adds the counters of all nodes to these rules.
+pub fn add_counts(rules: &mut [RuleView], responses: &[Response]) {
+    let backends = rules.iter_mut().flat_map(|rule| &mut rule.backends);
+    let mut by_id: BTreeMap<String, &mut BackendView> = backends.map(|one| (one.id.clone(), one)).collect();
+    for count in responses.iter().flat_map(|one| &one.report.route_counts).flat_map(|counts| &counts.backends) {
+        if let Some(view) = by_id.get_mut(&count.id) {
+            view.requests = view.requests.saturating_add(count.requests);
+            view.failed = view.failed.saturating_add(count.failed);
+        }
+    }
+}
+
+/// The response of `GET /v1/mesh/faults`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultsReport {
+    /// By namespace and name.
+    pub faults: BTreeMap<String, FaultState>,
+    /// Members that apply routes and faults.
+    pub members: Vec<String>,
+    /// Members that run a version without them.
+    pub unsupported: Vec<String>,
+    /// Members that did not respond.
+    pub missing: Vec<Missing>,
+}
+
+/// A fault on all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultState {
+    /// Requests that it has hit.
+    pub hits: u64,
+    /// Members on which it is in effect.
+    pub running_on: Vec<String>,
+}
+
+impl FaultsReport {
+    /// Merges the responses of the members.
+    pub fn new(responses: &[Response], mut missing: Vec<Missing>) -> Self {
+        let mut merged = Self::default();
+        for Response { node, report, .. } in responses {
+            let Some(counts) = &report.route_counts else {
+                if report.refusal.is_empty() || report.refusal == NO_HISTORY {
+                    merged.unsupported.push(node.clone());
+                } else {
+                    missing.push(Missing { node: node.clone(), reason: report.refusal.clone() });
+                }
+                continue;
+            };
+            merged.members.push(node.clone());
+            for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
+                let state = merged.faults.entry(name.clone()).or_default();
+                state.hits = state.hits.saturating_add(*hits);
+                state.running_on.extend(is_running.then(|| node.clone()));
+            }
+        }
+        Self { missing, ..merged }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::Report;
+
+    #[test]
+    fn hits_are_summed_and_older_nodes_are_named() {
+        let counts = |is_running, hits| Report {
+            route_counts: Some(RouteCounts {
+                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
+                backends: Vec::new(),
+            }),
+            ..Report::default()
+        };
+        let reports = [counts(true, 2), counts(false, 3), Report::refusal(NO_HISTORY), Report::refusal("busy")];
+        let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
+        let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
+        let merged = FaultsReport::new(&responses, Vec::new());
+        assert_eq!(merged.faults["shop/slow"], FaultState { hits: 5, running_on: vec!["a".to_owned()] });
+        assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
+    }
+}

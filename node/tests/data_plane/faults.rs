@@ -1,0 +1,116 @@
+//! Faults in requests: `starling chaos`, `Fault` documents, and their end.
+
+use std::process::Stdio;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::json;
+
+use crate::backend::Backend;
+use crate::client::{get, try_call, with_headers};
+use crate::grpc::buy;
+use crate::http2::{connect, request};
+use crate::nodes::{TestMesh, TestNode, eventually, pair, wait_for};
+use crate::routes::route;
+
+fn hits(node: &TestNode) -> u64 {
+    node.metric("starling_fault_hits_total", &[])
+}
+
+#[tokio::test]
+async fn abort_hits_the_first_requests_and_is_not_retried() {
+    let backend = Backend::fixed("served").await;
+    let (mesh, orders, web) = pair(backend.address).await;
+    mesh.signed(&orders, "chaos abort orders --status 429 --first 2 --for 5m --detach").await.succeeds();
+    assert_eq!(web.call(get("/")).await.error(), (429, "fault"));
+    assert_eq!(buy(&mut connect(web.listener("orders")).await, &[]).await.headers()["grpc-status"], "14");
+    assert_eq!((web.call(get("/")).await.error(), backend.requests().len()), ((200, ""), 1));
+    let listed = orders.starling("chaos list -o json").await.json();
+    assert_eq!(
+        json!([listed[0]["name"], listed[0]["hits"], listed[0]["effect"]]),
+        json!(["default/abort-orders", 2, "abort 429, first 2"])
+    );
+    assert!(web.starling("check").await.stdout.contains("faults are injected into requests: default/abort-orders"));
+}
+
+#[tokio::test]
+async fn timeout_covers_a_delay_and_stop_releases_waiting_requests() {
+    let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
+    for fault in ["delay orders --by 1h", "hang orders"] {
+        mesh.signed(&orders, &format!("chaos {fault} --for 5m --detach")).await.succeeds();
+        let response = web.call(with_headers(get("/"), &[("starling-timeout", "50ms")])).await;
+        assert_eq!(response.error(), (504, "deadline-exceeded"));
+        let waiting = tokio::spawn(web.call(get("/")));
+        eventually("the request waits", || {
+            web.source.metrics(false).contains(&format!("{}-orders\"}} 2", &fault[..fault.find(' ').unwrap()]))
+        })
+        .await;
+        mesh.signed(&orders, "chaos stop --all").await.succeeds();
+        assert_eq!(waiting.await.unwrap().error(), (200, ""));
+    }
+}
+
+#[tokio::test]
+async fn one_of_two_faults_ends_and_the_other_goes_on() {
+    let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
+    for _ in 0..2 {
+        mesh.signed(&orders, "chaos reset orders --for 5m --detach").await.succeeds();
+    }
+    assert!(try_call(web.listener("orders"), get("/")).await.is_err());
+    mesh.signed(&orders, "chaos stop reset-orders").await.succeeds();
+    let (response, _) = connect(web.listener("orders")).await.send_request(request("GET", "/"), true).unwrap();
+    assert_eq!(response.await.unwrap_err().reason(), Some(h2::Reason::INTERNAL_ERROR));
+    mesh.signed(&orders, "chaos stop default/reset-orders-2").await.succeeds();
+    assert_eq!(web.call(get("/")).await.error(), (200, ""));
+}
+
+#[tokio::test]
+async fn fault_survives_a_restart_and_ends_without_any_other_node() {
+    let mesh = TestMesh::new();
+    let admin = mesh.node("admin-1").start();
+    let web =
+        mesh.node("web-1").offers("orders", Backend::fixed("served").await.address).with_listener("orders").start();
+    admin.wait_for_endpoints("orders", 1).await;
+    let started = mesh.signed(&admin, "chaos abort orders --for 8s --detach -o json").await.json();
+    let until: jiff::Timestamp = started["until"].as_str().unwrap().parse().unwrap();
+    let (setup, mut web) = (web.setup().clone(), Some(web));
+    admin.stop().await.unwrap();
+    for is_over in [false, true] {
+        web.take().unwrap().stop().await.unwrap();
+        let web = web.insert(TestMesh::restart(&setup));
+        let is_hit = web.call(get("/")).await.error().1 == "fault";
+        assert!(if is_over { !is_hit } else { is_hit || jiff::Timestamp::now() >= until });
+        wait_for("the end", async { while web.call(get("/")).await.error().1 == "fault" {} }).await;
+    }
+}
+
+#[tokio::test]
+async fn command_fails_without_hits_and_ends_its_fault_on_ctrl_c() {
+    let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
+    mesh.signed(&orders, "chaos delay order --by 1s --for 1s").await.fails(4, "did you mean orders?");
+    mesh.signed(&orders, "chaos delay orders --by 1s --for 6m").await.fails(2, "at most 5m");
+    mesh.signed(&orders, "chaos delay orders --by 1s --for 1s").await.fails(1, "the fault hit no request");
+    let ca = mesh.path("ca");
+    let mut command =
+        orders.setup().node.command(&["chaos", "abort", "orders", "--for", "5m", "--dir", ca.to_str().unwrap()]);
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_for("a hit", async { while web.call(get("/")).await.status == 200 {} }).await;
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+    let output = tokio::task::spawn_blocking(|| child.wait_with_output()).await.unwrap().unwrap();
+    assert_eq!((output.status.code(), web.call(get("/")).await.error()), (Some(130), (200, "")), "{output:?}");
+}
+
+#[tokio::test]
+async fn fault_without_services_acts_only_where_a_rule_refers_to_it() {
+    let (mesh, _orders, web) = pair(Backend::fixed("served").await.address).await;
+    let fault = "apiVersion: starling/v1\nkind: Fault\nmetadata: { name: teapot }\nspec: { abort: { status: 418 } }\n";
+    let backends = "backendRefs: [{ name: orders, port: 80 }]";
+    let filter = "{ type: ExtensionRef, extensionRef: { group: starling.mesh, kind: Fault, name: teapot } }";
+    let rules =
+        format!("{{ matches: [{{ path: {{ value: /tea }} }}], filters: [{filter}], {backends} }}, {{ {backends} }}");
+    mesh.apply_text(&web, &format!("{fault}---\n{}", route("orders", "", &rules))).await.succeeds();
+    assert_eq!(
+        (web.call(get("/tea")).await.error(), web.call(get("/")).await.error(), hits(&web)),
+        ((418, "fault"), (200, ""), 1)
+    );
+}

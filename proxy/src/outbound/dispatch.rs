@@ -1,0 +1,122 @@
+//! The destination of an HTTP request: by its listener, the routes of an ingress, or its target at the HTTP proxy.
+
+use std::sync::Arc;
+
+use http::header::{ALLOW, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION};
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use starling_http::Failure;
+use starling_http::error_response::ErrorFormat;
+use starling_proto::Protocol;
+use starling_telemetry::rejected::Rejected;
+use starling_traffic::baggage;
+
+use crate::ingress::ExternalRequest;
+use crate::outbound::call::{Call, Target, replayable};
+use crate::outbound::request_body::RequestBody;
+use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, tcp};
+
+/// Sends a request to the destination that the route of its listener selects, and returns the response.
+pub(super) async fn dispatch(
+    context: &Arc<Context>,
+    caller: &Caller,
+    route: &ListenerRoute,
+    mut request: Request<RequestBody>,
+    interim_responses: &InterimResponses,
+) -> ProxyResponse {
+    let is_connect = request.method() == Method::CONNECT && request.extensions().get::<h2::ext::Protocol>().is_none();
+    match route {
+        ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) if is_connect => {
+            reject(context, &request, Rejected::Connect, None)
+        }
+        ListenerRoute::Service { destination, .. } => {
+            send(context, caller, destination, request, interim_responses).await
+        }
+        ListenerRoute::Ingress(connection) => match connection.route(&request) {
+            Ok(destination) => {
+                let host = request.uri().authority().map(|named| HeaderValue::try_from(named.as_str()).ok());
+                let host = host.unwrap_or_else(|| request.headers().get(HOST).cloned());
+                connection.set_forwarded_headers(request.headers_mut(), host);
+                // Clients must not choose their version.
+                if request.headers().contains_key(baggage::BAGGAGE) && !connection.is_trusted() {
+                    baggage::remove(request.headers_mut(), |key| context.state.routes.load().is_affinity(key));
+                }
+                request.extensions_mut().insert(ExternalRequest);
+                send(context, caller, &destination, request, interim_responses).await.without_details()
+            }
+            Err(why) => reject(context, &request, why, None),
+        },
+        ListenerRoute::Proxy => match Destination::from_target(request.uri(), &context.state.suffix) {
+            Ok(destination) if is_connect => Box::pin(connect(context, caller, &destination)).await,
+            Ok(destination) => {
+                let (mut parts, body) = request.into_parts();
+                if let Some(response) = prepare_proxy_request(&mut parts) {
+                    return ProxyResponse::Complete(response);
+                }
+                send(context, caller, &destination, Request::from_parts(parts, body), interim_responses).await
+            }
+            Err(error) => reject(context, &request, Rejected::NotAMeshName, Some(error.to_string())),
+        },
+    }
+}
+
+/// Returns an error response. The request has no service, so it is counted instead of written to the access log.
+fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, detail: Option<String>) -> ProxyResponse {
+    context.state.telemetry.on_rejected(why);
+    let failure = Failure::new(why.code(), detail.unwrap_or_else(|| why.detail().to_owned()));
+    ProxyResponse::Complete(response::error_response(&failure, "", ErrorFormat::from_headers(request.headers())))
+}
+
+/// Serves a CONNECT request: sends 200 once the application has accepted, and then relays bytes.
+async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
+    match tcp::open(context, caller, to, Protocol::Tcp).await {
+        Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
+        Err((observer, failure)) => {
+            ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
+        }
+    }
+}
+
+/// Changes the headers of a request that the proxy forwards (RFC 9110, section 7.6). Returns the response instead if the
+/// request is for the proxy itself.
+///
+/// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent.
+pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<ResponseBody>> {
+    let is_counted = [Method::OPTIONS, Method::TRACE].contains(&parts.method);
+    let forwards = parts.headers.get(MAX_FORWARDS).filter(|_| is_counted);
+    match forwards.and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) {
+        Some(0) => {
+            let mut response = Response::new(ResponseBody::Generated(None));
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("OPTIONS"));
+            // A reflected request could show credentials to a script.
+            if parts.method == Method::TRACE {
+                *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+            }
+            return Some(response);
+        }
+        Some(forwards) => drop(parts.headers.insert(MAX_FORWARDS, (forwards - 1).into())),
+        None => {}
+    }
+    // The credentials were for this proxy.
+    parts.headers.remove(PROXY_AUTHORIZATION);
+    None
+}
+
+/// Sends a request to the service `to` and returns the response.
+async fn send(
+    context: &Arc<Context>,
+    caller: &Caller,
+    to: &Destination,
+    request: Request<RequestBody>,
+    interim_responses: &InterimResponses,
+) -> ProxyResponse {
+    let (mut parts, body) = request.into_parts();
+    let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
+    let cluster = context.state.clusters.load().cluster(&to.service).filter(|one| !one.is_routed()).cloned();
+    let Some(cluster) = cluster else {
+        return crate::pin_in_place(|| routed::send(&call, &mut parts, body, observer)).await;
+    };
+    let body = replayable(body, &mut observer);
+    call.forward(Target::service(to, cluster), &parts, body, observer).await.into_response()
+}

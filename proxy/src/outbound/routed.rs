@@ -1,0 +1,363 @@
+//! A request for a service with routes or faults: its rule, the filters, the faults, and the backend.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::header::{CONTENT_LENGTH, HOST, LOCATION};
+use http::request::Parts;
+use http::{HeaderValue, Response, Uri};
+use starling_http::Failure;
+use starling_http::error_response::ErrorFormat;
+use starling_http::http1::RawTarget;
+use starling_proto::{Endpoint, ErrorCode};
+use starling_routing::is_idempotent;
+use starling_telemetry::RequestObserver;
+use starling_traffic::{
+    Backend, Choice, ChoiceError, ChoiceOptions, Fault, FaultAction, Filter, Mirror, Redirect, Request, Rewrite, Route,
+    RouteResult, RouteTable, Rule, Selection, StickyKey, baggage, remove_connection_options,
+};
+
+use crate::outbound::attempts::Failover;
+use crate::outbound::call::{Call, Forwarded, Target, replayable};
+use crate::outbound::request_body::RequestBody;
+use crate::outbound::response::{ProxyResponse, ResponseBody};
+use crate::outbound::{Destination, mirror, request_head, select, session};
+
+/// Interval at which a delayed request checks whether its fault has ended.
+const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends a request for a service that has routes or faults, or that no node offers.
+pub(super) async fn send(
+    call: &Call<'_>,
+    parts: &mut Parts,
+    mut body: RequestBody,
+    mut observer: RequestObserver,
+) -> ProxyResponse {
+    let (state, service) = (&call.context.state, &call.to.service);
+    let table = state.routes.load_full();
+    table.count_for_trials(service);
+    let routes = table.service(service);
+    let selection = routes.map_or(Selection::Service, |routes| {
+        let clusters = state.clusters.load();
+        let has_port = |port| clusters.cluster(service).is_none_or(|cluster| cluster.has_port(port));
+        with_request(call, parts, |request| routes.select(request, has_port))
+    });
+    let faults = routes.map_or(&[][..], |routes| routes.faults());
+    let (route, rule) = match selection {
+        Selection::Rule(route, index) => (route, &route.rules[index]),
+        Selection::NoMatch => {
+            let detail = format!("no rule of the routes of {service} matches the request");
+            return call.fail(observer, &Failure::new(ErrorCode::NoRoute, detail));
+        }
+        Selection::Service => {
+            let Some(cluster) = state.cluster(service).await else {
+                return call.fail(observer, &select::unknown_service(service));
+            };
+            for fault in faults {
+                if let Break(end) = inject(call, fault, || call.deadline(&cluster, None, parts)).await {
+                    return end.respond(call, observer);
+                }
+            }
+            // Endpoints may have changed during a delay.
+            let cluster = state.clusters.load().cluster(service).cloned().unwrap_or(cluster);
+            let body = replayable(body, &mut observer);
+            let target = Target::service(call.to, cluster);
+            return crate::pin_in_place(|| call.forward(target, parts, body, observer)).await.into_response();
+        }
+    };
+    observer.on_backend(&rule.counts, service);
+    let request = RoutedRequest { call, table: &table, route, rule };
+    let mut flow = Continue(());
+    if !rule.filters.is_empty() {
+        flow = Box::pin(request.apply(&rule.filters, parts, Some(&mut body))).await;
+    }
+    for fault in faults {
+        if flow.is_continue() {
+            flow = Box::pin(inject(call, fault, || request.deadline(parts))).await;
+        }
+    }
+    let mut response = match flow {
+        Continue(()) => request.forward(parts, body, observer).await,
+        Break(end) => end.respond(call, observer),
+    };
+    modify_response(&rule.filters, &mut response);
+    response
+}
+
+fn with_request<T>(call: &Call<'_>, parts: &Parts, read: impl FnOnce(&Request<'_>) -> T) -> T {
+    read(&Request {
+        caller: call.caller.source.as_ref(),
+        method: parts.method.as_str(),
+        target: &request_head::target(parts),
+        authority: &request_head::authority(call.context, call.to, parts),
+        headers: &parts.headers,
+        is_grpc: call.error_format == ErrorFormat::Grpc,
+    })
+}
+
+/// A response that this node gives in place of a backend.
+enum OwnResponse {
+    Error(Failure),
+    /// An error with the status of a fault.
+    Abort(Failure, http::StatusCode),
+    Redirect(http::StatusCode, HeaderValue),
+    Reset(Failure),
+}
+
+impl OwnResponse {
+    fn respond(self, call: &Call<'_>, mut observer: RequestObserver) -> ProxyResponse {
+        match self {
+            Self::Error(failure) => call.fail(observer, &failure),
+            Self::Abort(failure, _) if call.error_format == ErrorFormat::Grpc => call.fail(observer, &failure),
+            Self::Abort(failure, status) => {
+                observer.on_status(status);
+                let mut response = call.fail(observer, &failure);
+                if let ProxyResponse::Complete(response) = &mut response {
+                    *response.status_mut() = status;
+                }
+                response
+            }
+            Self::Redirect(status, location) => {
+                observer.on_status(status);
+                observer.on_done();
+                let mut response = Response::new(ResponseBody::Generated(None));
+                *response.status_mut() = status;
+                response.headers_mut().extend([(LOCATION, location), (CONTENT_LENGTH, 0.into())]);
+                ProxyResponse::Complete(response)
+            }
+            Self::Reset(failure) => {
+                observer.fail(failure.code, &failure);
+                ProxyResponse::Reset
+            }
+        }
+    }
+}
+
+/// A request with its rule.
+struct RoutedRequest<'r> {
+    call: &'r Call<'r>,
+    table: &'r RouteTable,
+    route: &'r Route,
+    rule: &'r Rule,
+}
+
+impl RoutedRequest<'_> {
+    /// Applies the filters of the rule or of a backend to the request. `body`: `None` after a failover.
+    async fn apply(
+        &self,
+        filters: &[Filter<Backend>],
+        parts: &mut Parts,
+        mut body: Option<&mut RequestBody>,
+    ) -> ControlFlow<OwnResponse> {
+        for filter in filters {
+            match filter {
+                Filter::RequestHeaders(modifier) => modifier.apply(&mut parts.headers),
+                Filter::ResponseHeaders(_) => {}
+                Filter::Rewrite(rewrite) => self::rewrite(rewrite, parts),
+                Filter::Redirect(redirect) => return Break(self.redirect(redirect, parts)),
+                Filter::Mirror(mirror) => self.mirror(mirror, parts, body.as_deref_mut()),
+                Filter::Fault(name) => {
+                    // One that also names the service would hit twice.
+                    let fault = self.table.fault(&self.route.name.namespace, name);
+                    if let Some(fault) = fault.filter(|fault| !fault.services.contains(&self.call.to.service)) {
+                        inject(self.call, fault, || self.deadline(parts)).await?;
+                    }
+                }
+            }
+        }
+        Continue(())
+    }
+
+    fn redirect(&self, redirect: &Redirect, parts: &Parts) -> OwnResponse {
+        match HeaderValue::from_bytes(&with_request(self.call, parts, |request| redirect.location(request))) {
+            Ok(location) => OwnResponse::Redirect(redirect.status, location),
+            Err(_) => OwnResponse::Error(Failure::new(ErrorCode::BadRequest, "the target has a control character")),
+        }
+    }
+
+    fn mirror(&self, mirror: &Mirror<Backend>, parts: &Parts, body: Option<&mut RequestBody>) {
+        if mirror.backend.is_for(self.call.caller.source.as_ref()) && mirror.is_drawn(&mut *self.call.context.rng()) {
+            mirror::send(self.call, &mirror.backend, parts, body);
+        }
+    }
+
+    /// The deadline, by the first backend that has instances.
+    fn deadline(&self, parts: &Parts) -> Option<Instant> {
+        let (clusters, now) = (self.call.context.state.clusters.load(), Instant::now());
+        let cluster = self.rule.backends.iter().find_map(|one| one.cluster(&self.call.to.service, &clusters, now))?;
+        self.call.deadline(cluster, Some(&self.rule.settings), parts)
+    }
+
+    fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
+        let Call { context, caller, to, hop, .. } = *self.call;
+        let keys = self.route.split_by.as_ref().map_or(&[][..], |split_by| split_by.keys());
+        let user = keys
+            .iter()
+            .find_map(|key| session::value(context, caller, key, &parts.headers).filter(|one| !one.is_empty()));
+        let affinity = self.route.affinity.as_ref();
+        // Several calls that an entry service makes for one request get the same version.
+        let trace = affinity.and(hop.parent).map(|_| hop.context.trace_id().text());
+        let now = Instant::now();
+        let options = ChoiceOptions {
+            parent: &to.service,
+            caller: caller.source.as_ref(),
+            clusters: &context.state.clusters.load(),
+            is_unreachable: &|endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now),
+            key: user.as_deref().map(StickyKey::User).or(trace.as_ref().map(|trace| StickyKey::Trace(trace))),
+            version: affinity.and_then(|name| baggage::get(&parts.headers, name.as_bytes())),
+            is_idempotent: is_idempotent(parts.method.as_str()),
+            failed,
+            now,
+        };
+        self.rule.choose(&options, &mut *context.rng())
+    }
+
+    /// Waits for a backend whose last instance may just restart, or returns the error for the client.
+    async fn wait_for_backend(
+        &self,
+        error: ChoiceError,
+        parts: &Parts,
+        failed: Option<usize>,
+    ) -> Result<Choice, Failure> {
+        let (state, name) = (&self.call.context.state, &self.route.name);
+        let (backend, until) = match error {
+            ChoiceError::NoInstance(index, until) => (&self.rule.backends[index], until),
+            ChoiceError::NoBackend => {
+                let detail = format!("the rule of {name} has no backend with a weight above 0");
+                return Err(Failure::new(ErrorCode::NoBackend, detail));
+            }
+            ChoiceError::Forbidden => {
+                let detail = format!("the signer of {name} may not send callers of other namespaces to its backend");
+                return Err(Failure::new(ErrorCode::Denied, detail));
+            }
+        };
+        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
+            return Ok(choice);
+        }
+        let parent = &self.call.to.service;
+        let is_version = backend.version_label(parent).is_some() && state.clusters.load().cluster(parent).is_some();
+        let code = if is_version { ErrorCode::NoEndpoint } else { ErrorCode::NoSuchService };
+        Err(Failure::new(code, format!("{name} leads to {backend}, which has no instance on that port")))
+    }
+
+    /// Sends the request to a backend, and to a second one if the first cannot be reached.
+    async fn forward(&self, parts: &Parts, body: RequestBody, mut observer: RequestObserver) -> ProxyResponse {
+        let (call, rule) = (self.call, self.rule);
+        let (mut unread, mut body, mut failed) = (Some(body), None, None);
+        loop {
+            let choice = match self.choose(parts, failed) {
+                Ok(choice) => choice,
+                Err(error) => match Box::pin(self.wait_for_backend(error, parts, failed)).await {
+                    Ok(choice) => choice,
+                    Err(failure) => return call.fail(observer, &failure),
+                },
+            };
+            let Choice { index, cluster, is_probe, may_fail_over } = choice;
+            let backend = &rule.backends[index];
+            if let Some(failed) = failed.filter(|failed| *failed != index) {
+                rule.backends[failed].counts.add(RouteResult::Failover);
+            }
+            observer.on_backend(&backend.counts, cluster.service());
+            // The original stays as it is, for a failover.
+            let mut changed = self.with_version(backend, parts);
+            if !backend.filters.is_empty() {
+                let changed = changed.get_or_insert_with(|| Box::new(parts.clone()));
+                if let Break(end) = Box::pin(self.apply(&backend.filters, changed, unread.as_mut())).await {
+                    let mut response = end.respond(call, observer);
+                    modify_response(&backend.filters, &mut response);
+                    return response;
+                }
+            }
+            if let Some(unread) = unread.take() {
+                body = replayable(unread, &mut observer);
+            }
+            let to = Destination { service: cluster.service().clone(), port: backend.port.unwrap_or(call.to.port) };
+            let failover = match (may_fail_over, is_probe) {
+                (false, _) => Failover::Never,
+                (true, false) => Failover::IfUnreached,
+                (true, true) => Failover::OnFailure,
+            };
+            let has_settings = !rule.settings.is_empty() || to.service != call.to.service;
+            let settings = has_settings.then_some(&rule.settings);
+            let target = Target { to: &to, cluster, settings, failover, is_budgeted: true };
+            match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
+                Forwarded::Response(mut response) => {
+                    modify_response(&backend.filters, &mut response);
+                    return response;
+                }
+                Forwarded::FailOver(returned) => (observer, failed) = (returned, Some(index)),
+            }
+        }
+    }
+
+    /// The request with the version of this backend in its `baggage`, if this is the first split of its release.
+    fn with_version(&self, backend: &Backend, parts: &Parts) -> Option<Box<Parts>> {
+        let name =
+            self.route.affinity.as_ref().filter(|name| baggage::get(&parts.headers, name.as_bytes()).is_none())?;
+        let mut parts = Box::new(parts.clone());
+        remove_connection_options(&mut parts.headers);
+        baggage::add_missing(
+            &mut parts.headers,
+            format!("{name}={}", backend.version(&self.call.to.service)).as_bytes(),
+        );
+        Some(parts)
+    }
+}
+
+fn rewrite(rewrite: &Rewrite, parts: &mut Parts) {
+    if let Some(target) = rewrite.target(&request_head::target(parts)) {
+        parts.extensions.insert(RawTarget(target.into()));
+    }
+    if let Some(hostname) = &rewrite.hostname {
+        // The authority of the target would take precedence.
+        parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        parts.headers.insert(HOST, hostname.clone());
+    }
+}
+
+fn modify_response(filters: &[Filter<Backend>], response: &mut ProxyResponse) {
+    for filter in filters {
+        if let (Filter::ResponseHeaders(modifier), Some(headers)) = (filter, response.headers_mut()) {
+            modifier.apply(headers);
+        }
+    }
+}
+
+/// Applies a fault, if it hits the request. Its delay counts toward the deadline. When the fault ends, requests that wait
+/// continue.
+async fn inject(
+    call: &Call<'_>,
+    fault: &Arc<Fault>,
+    deadline: impl FnOnce() -> Option<Instant>,
+) -> ControlFlow<OwnResponse> {
+    let Some(delay) = fault.hit(call.caller.source.as_ref(), &mut *call.context.rng()) else { return Continue(()) };
+    let (name, deadline) = (&fault.name, deadline());
+    let until = (fault.action != FaultAction::Hang).then(|| Instant::now() + delay);
+    while until.is_none_or(|until| Instant::now() < until) {
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            let detail = format!("{name} held the request until its deadline");
+            return Break(OwnResponse::Error(Failure::new(ErrorCode::Deadline, detail)));
+        }
+        let next_check = Instant::now() + FAULT_CHECK_INTERVAL;
+        tokio::time::sleep_until(until.into_iter().chain(deadline).fold(next_check, Instant::min).into()).await;
+        if call
+            .context
+            .state
+            .routes
+            .load()
+            .fault(&name.namespace, &name.name)
+            .is_none_or(|now| !Arc::ptr_eq(now, fault))
+        {
+            return Continue(());
+        }
+    }
+    let failure = || Failure::new(ErrorCode::Fault, format!("injected by {name}"));
+    match fault.action {
+        FaultAction::Forward | FaultAction::Hang => Continue(()),
+        FaultAction::Abort(status, grpc) => {
+            Break(OwnResponse::Abort(Failure { grpc_status: Some(grpc), ..failure() }, status))
+        }
+        FaultAction::Reset => Break(OwnResponse::Reset(failure())),
+    }
+}

@@ -1,0 +1,304 @@
+//! The document `Fault`: delays and failures that calling nodes inject into requests.
+
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use http::StatusCode;
+use rand::{Rng, RngExt};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_documents::{Document, DocumentName, Hash, Period};
+use starling_proto::{ServiceName, ServicePattern};
+
+use crate::validation::{Problem, Validation, format_duration, read_spec};
+
+/// Kind of the document.
+pub const FAULT_KIND: &str = "Fault";
+/// Maximum value of `for`.
+const MAX_DURATION: Duration = Duration::from_hours(24);
+/// Maximum number of services, and of callers.
+const MAX_SERVICES: usize = 64;
+
+/// Body of a signed fault.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct FaultBody {
+    /// As in the file.
+    pub api_version: String,
+    /// Its end by the clock of the signer, in Unix milliseconds. Set if the spec has `for`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
+    /// As in the file.
+    pub spec: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct FaultSpec {
+    services: Option<Vec<String>>,
+    from: Option<Vec<CallerSpec>>,
+    delay: Option<DelaySpec>,
+    abort: Option<AbortSpec>,
+    hang: bool,
+    reset: bool,
+    percent: Option<f64>,
+    first: Option<u64>,
+    r#for: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CallerSpec {
+    service: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DelaySpec {
+    by: String,
+    jitter: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct AbortSpec {
+    status: Option<u16>,
+    grpc_status: Option<u16>,
+}
+
+/// The end of a request that a fault hits, after its delay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FaultAction {
+    /// It is forwarded.
+    Forward,
+    /// It gets this status; a gRPC call gets the second one.
+    Abort(StatusCode, u16),
+    /// It waits until its deadline, or until the fault ends.
+    Hang,
+    /// Its connection or HTTP/2 stream is reset.
+    Reset,
+}
+
+/// A valid fault, with the number of requests that it has hit on this node.
+#[derive(Debug)]
+pub struct Fault {
+    /// Kind, namespace and name.
+    pub name: DocumentName,
+    /// Services of its namespace. Empty: it acts only where a rule refers to it.
+    pub services: Vec<ServiceName>,
+    /// Empty: all callers.
+    pub from: Vec<ServicePattern>,
+    /// What follows the delay.
+    pub action: FaultAction,
+    /// Value of `for`.
+    pub duration: Option<Duration>,
+    /// See [`FaultBody::until`].
+    pub until: Option<u64>,
+    delay: Duration,
+    jitter: Duration,
+    percent: f64,
+    first: Option<u64>,
+    hits: AtomicU64,
+}
+
+impl Fault {
+    /// Validates a fault.
+    pub fn read(name: &DocumentName, body: &FaultBody) -> Result<Self, Vec<Problem>> {
+        let spec: FaultSpec = read_spec(&body.spec)?;
+        let mut validation = Validation::default();
+        let fault = validation.at("spec", |validation| spec.read(validation, name, body.until));
+        validation.finish().map(|_| fault)
+    }
+
+    /// The time in which the fault of a document acts; `None` if it has no end, or cannot be read.
+    #[must_use]
+    pub fn period(document: &Document) -> Option<Period> {
+        let fault = Self::read(document.name(), &serde_json::from_slice(document.body()?).ok()?).ok()?;
+        let seconds = fault.duration?.as_millis().div_ceil(1_000).try_into().ok()?;
+        // The same if another administrator signs it again.
+        let id = Hash::of(&[document.name().to_string().as_bytes(), document.body()?].concat());
+        // Without an end it is over.
+        Some(Period { id, until: fault.until.unwrap_or(0), seconds })
+    }
+
+    /// Decides whether it hits a request, and counts that. Returns the delay.
+    pub fn hit(&self, caller: Option<&ServiceName>, rng: &mut impl Rng) -> Option<Duration> {
+        if !self.is_for(caller) || !rng.random_bool(self.percent / 100.0) {
+            return None;
+        }
+        let next = |hits: u64| self.first.is_none_or(|first| hits < first).then_some(hits + 1);
+        self.hits.fetch_update(Relaxed, Relaxed, next).ok()?;
+        Some(rng.random_range(self.delay.saturating_sub(self.jitter)..=self.delay + self.jitter))
+    }
+
+    /// May it hit requests of this caller?
+    #[must_use]
+    pub fn is_for(&self, caller: Option<&ServiceName>) -> bool {
+        self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|one| one.matches(caller)))
+    }
+
+    /// Requests that it has hit since the start of the node.
+    #[must_use]
+    pub fn hits(&self) -> u64 {
+        self.hits.load(Relaxed)
+    }
+}
+
+impl FaultSpec {
+    fn read(self, validation: &mut Validation, name: &DocumentName, until: Option<u64>) -> Fault {
+        let namespace = &name.namespace;
+        // An unset variable of a script must not select everything.
+        for (key, length) in
+            [("services", self.services.as_ref().map(Vec::len)), ("from", self.from.as_ref().map(Vec::len))]
+        {
+            if length == Some(0) {
+                validation.error(key, "the list is empty", "name a service, or remove the key");
+            }
+        }
+        let services =
+            validation.list("services", self.services.unwrap_or_default(), MAX_SERVICES, |validation, one| {
+                let service =
+                    one.strip_suffix(namespace.as_str()).and_then(|one| one.strip_suffix('.')).unwrap_or(&one);
+                if service.contains(['.', '/']) {
+                    let cause = format!("a fault touches only services of its own namespace, {namespace}");
+                    return validation.check("", Err(cause));
+                }
+                validation.check("", ServiceName::try_new(namespace, service))
+            });
+        let from = validation.list("from", self.from.unwrap_or_default(), MAX_SERVICES, |validation, one| {
+            let pattern = match one.service.split_once('.') {
+                _ if one.service.contains('/') => one.service.clone(),
+                Some((name, namespace)) => format!("{namespace}/{name}"),
+                None => format!("{namespace}/{}", one.service),
+            };
+            validation.check("service", pattern.parse())
+        });
+        let duration = validation.duration("for", self.r#for.as_deref());
+        if duration.is_some_and(|duration| duration.is_zero() || duration > MAX_DURATION) {
+            validation.error("for", format!("it is above 0s, and at most {}", format_duration(MAX_DURATION)), "");
+        } else if self.r#for.is_none() && !services.is_empty() {
+            validation.error("", "a fault with services needs an end", "write for: 10m");
+        }
+        let percent = self.percent.unwrap_or(100.0);
+        if !(percent > 0.0 && percent <= 100.0) {
+            validation.error("percent", "it is above 0, and at most 100", "");
+        }
+        if self.first == Some(0) {
+            validation.error("first", "it is at least 1", "");
+        }
+        let action = match (self.abort, self.hang, self.reset) {
+            (None, false, false) if self.delay.is_some() => Some(FaultAction::Forward),
+            (Some(abort), false, false) => validation.at("abort", |validation| abort.read(validation)),
+            (None, true, false) => Some(FaultAction::Hang),
+            (None, false, true) => Some(FaultAction::Reset),
+            _ => validation.check("", Err("a fault has delay, one of abort, hang and reset, or both")),
+        };
+        let (by, jitter) = self.delay.map_or((None, None), |delay| (Some(delay.by), delay.jitter));
+        let [delay, jitter] = [("delay.by", by), ("delay.jitter", jitter)]
+            .map(|(key, text)| validation.duration(key, text.as_deref()).unwrap_or_default());
+        Fault {
+            name: name.clone(),
+            services,
+            from,
+            action: action.unwrap_or(FaultAction::Forward),
+            duration,
+            until,
+            delay,
+            jitter,
+            percent,
+            first: self.first,
+            hits: AtomicU64::new(0),
+        }
+    }
+}
+
+impl AbortSpec {
+    fn read(self, validation: &mut Validation) -> Option<FaultAction> {
+        let status = Some(self.status.unwrap_or(503)).filter(|status| (400..600).contains(status));
+        let status = status.and_then(|status| StatusCode::from_u16(status).ok());
+        let status = validation.check("status", status.ok_or("a status is 400 to 599"))?;
+        // As gRPC clients read a status (doc/http-grpc-status-mapping.md of gRPC).
+        let grpc_status = self.grpc_status.unwrap_or(match status.as_u16() {
+            400 => 13,
+            401 => 16,
+            403 => 7,
+            404 => 12,
+            429 | 502..=504 => 14,
+            _ => 2,
+        });
+        if !(1..=16).contains(&grpc_status) {
+            validation.error("grpcStatus", "a gRPC status is 1 to 16", "");
+        }
+        Some(FaultAction::Abort(status, grpc_status))
+    }
+}
+
+/// Its effect in words.
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let jitter =
+            if self.jitter.is_zero() { String::new() } else { format!(" ± {}", format_duration(self.jitter)) };
+        let delay = (!self.delay.is_zero()).then(|| format!("delay {}{jitter}", format_duration(self.delay)));
+        let action = match self.action {
+            FaultAction::Forward => None,
+            FaultAction::Abort(status, _) => Some(format!("abort {}", status.as_u16())),
+            FaultAction::Hang => Some("hang".to_owned()),
+            FaultAction::Reset => Some("reset".to_owned()),
+        };
+        let percent = (self.percent < 100.0).then(|| format!("{} %", self.percent));
+        let first = self.first.map(|first| format!("first {first}"));
+        f.write_str(&[delay, action, percent, first].into_iter().flatten().collect::<Vec<_>>().join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{document_name, rng, service};
+
+    fn read(spec: Value) -> Result<Fault, String> {
+        let body = FaultBody { api_version: "starling/v1".to_owned(), until: Some(1), spec };
+        Fault::read(&document_name(FAULT_KIND, "shop/slow"), &body).map_err(|problems| problems[0].to_string())
+    }
+
+    #[test]
+    fn share_of_hits_and_delay_are_as_stated() {
+        let fault = read(json!({"delay": {"by": "200ms", "jitter": "50ms"}, "percent": 20})).unwrap();
+        let mut rng = rng();
+        let delays: Vec<_> = (0..20_000).filter_map(|_| fault.hit(None, &mut rng)).map(|one| one.as_millis()).collect();
+        assert!((3_800..4_200).contains(&delays.len()), "{}", delays.len());
+        assert_eq!((delays.iter().min(), delays.iter().max()), (Some(&150), Some(&249)));
+        assert_eq!(fault.hits(), delays.len() as u64);
+    }
+
+    #[test]
+    fn only_the_first_requests_of_the_named_callers_are_hit() {
+        let fault =
+            read(json!({"abort": {}, "first": 2, "from": [{"service": "web"}, {"service": "cron.ops"}]})).unwrap();
+        let hits = |caller: Option<&str>| fault.hit(caller.map(service).as_ref(), &mut rng()).is_some();
+        let callers = [None, Some("web"), Some("web.shop"), Some("cron.ops"), Some("web.shop")];
+        assert_eq!(callers.map(hits), [false, false, true, true, false]);
+        assert_eq!(fault.to_string(), "abort 503, first 2");
+    }
+
+    #[test]
+    fn invalid_faults_are_refused_with_key_and_cause() {
+        for (spec, expected) in [
+            (json!({"services": ["orders"], "hang": true}), "spec: a fault with services needs an end"),
+            (json!({"services": [], "hang": true, "for": "1m"}), "spec.services: the list is empty"),
+            (json!({"services": ["pay.bank"], "hang": true, "for": "1m"}), "spec.services[0]: a fault touches only"),
+            (json!({"hang": true, "reset": true}), "spec: a fault has delay, one of"),
+            (json!({"abort": {"status": 200}}), "spec.abort.status: a status is 400 to 599"),
+            (json!({"hang": true, "percent": 0}), "spec.percent: it is above 0"),
+            (json!({"hang": true, "for": "25h"}), "spec.for: it is above 0s, and at most 24h"),
+            (json!({"dealy": {}}), "spec.dealy: unknown key 'dealy'"),
+        ] {
+            let error = read(spec).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

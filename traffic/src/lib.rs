@@ -1,0 +1,32 @@
+//! Traffic control: Gateway API routes and faults, which the calling node applies. No I/O, no clock, no randomness of its
+//! own.
+//!
+//! 1. [`RouteTable`] has the routes and faults of the signed documents, by called service
+//! 2. [`ServiceRoutes::select`] finds the [`Rule`] for a [`Request`]
+//! 3. the proxy applies its [`Filter`]s, and the [`Fault`]s that hit the request
+//! 4. [`Rule::choose`] selects a [`Backend`] by weight, sticky key or version, and returns its endpoints
+//!
+//! [`baggage`] carries the version along a call chain.
+
+pub mod baggage;
+mod counts;
+mod fault;
+mod filter;
+mod matching;
+mod route;
+mod rule;
+mod table;
+#[cfg(test)]
+mod testing;
+mod validation;
+
+pub use counts::{BackendCounts, RouteResult};
+pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody};
+pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
+pub use matching::Request;
+pub use route::{
+    AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,
+};
+pub use rule::{Backend, Choice, ChoiceError, ChoiceOptions, Rule, StickyKey};
+pub use table::{RouteTable, Selection, ServiceRoutes};
+pub use validation::{Problem, format_duration};

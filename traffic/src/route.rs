@@ -1,0 +1,270 @@
+//! The documents `HTTPRoute` and `GRPCRoute` of Gateway API, with a Service as parent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_documents::DocumentName;
+use starling_proto::{ServiceName, SplitBy, nearest};
+
+use crate::counts::RouteResult;
+use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
+use crate::rule::{Rule, RuleReader, RuleSpec, Totals};
+use crate::validation::{Problem, Validation, read_spec, shown};
+
+/// Kind of routes for HTTP requests.
+pub const HTTP_ROUTE: &str = "HTTPRoute";
+/// Kind of routes for gRPC calls.
+pub const GRPC_ROUTE: &str = "GRPCRoute";
+/// The part of `apiVersion` before the slash.
+pub const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
+/// Annotations without this prefix are dropped.
+pub const ANNOTATION_PREFIX: &str = "starling.mesh/";
+/// Annotation with the keys that keep a user at a backend.
+pub const SPLIT_BY: &str = "starling.mesh/split-by";
+/// Annotation with the name of the release whose version is kept along a call chain.
+pub const AFFINITY: &str = "starling.mesh/affinity";
+const FAILOVER: &str = "starling.mesh/failover";
+const STANDBY: &str = "starling.mesh/standby";
+
+const API_VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha2"];
+/// Limits of Gateway API.
+const MAX_PARENTS: usize = 32;
+const MAX_HOSTNAMES: usize = 16;
+const MAX_RULES: usize = 16;
+const MAX_MATCHES: usize = 128;
+
+/// Body of a signed route.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct RouteBody {
+    /// As in the file.
+    pub api_version: String,
+    /// Of two routes with equal matches, the older one applies.
+    pub created: Timestamp,
+    /// Those with [`ANNOTATION_PREFIX`].
+    #[serde(default)]
+    pub annotations: BTreeMap<String, String>,
+    /// As in the file.
+    pub spec: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct RouteSpec<M: Default> {
+    parent_refs: Vec<ParentSpec>,
+    hostnames: Vec<String>,
+    rules: Vec<RuleSpec<M>>,
+    use_default_gateways: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct ParentSpec {
+    group: Option<String>,
+    kind: Option<String>,
+    name: String,
+    namespace: Option<String>,
+    section_name: Option<String>,
+    port: Option<i64>,
+}
+
+/// A service whose requests a route decides.
+#[derive(Debug, Clone)]
+pub struct Parent {
+    /// The service.
+    pub service: ServiceName,
+    /// The route applies only if the service has this port.
+    pub port: Option<u16>,
+    /// Path of its key in the document.
+    pub key: String,
+}
+
+/// A valid route.
+#[derive(Debug)]
+pub struct Route {
+    /// Kind, namespace and name.
+    pub name: DocumentName,
+    /// See [`RouteBody::created`].
+    pub created: Timestamp,
+    /// Its parents of the kind Service.
+    pub parents: Vec<Parent>,
+    /// In the order of the document.
+    pub rules: Vec<Rule>,
+    /// See [`SPLIT_BY`].
+    pub split_by: Option<SplitBy>,
+    /// See [`AFFINITY`].
+    pub affinity: Option<String>,
+    /// Valid parts that have no effect, or another one than their author may expect.
+    pub warnings: Vec<Problem>,
+    totals: Totals,
+}
+
+impl Route {
+    /// Validates a route. `may_sign`: whether its signer may sign documents of a namespace. The counters of `previous`, its
+    /// earlier version, continue.
+    pub fn read(
+        name: &DocumentName,
+        body: &RouteBody,
+        may_sign: &dyn Fn(&str) -> bool,
+        previous: Option<&Self>,
+    ) -> Result<Self, Vec<Problem>> {
+        let mut validation = Validation::default();
+        let version = body.api_version.strip_prefix(GATEWAY_API_GROUP).and_then(|rest| rest.strip_prefix('/'));
+        if !version.is_some_and(|version| API_VERSIONS.contains(&version)) {
+            let hint = format!("write {GATEWAY_API_GROUP}/v1");
+            validation.error("apiVersion", format!("{} is not supported", shown(&body.api_version)), &hint);
+        }
+        let annotations = validation.at("metadata.annotations", |one| Annotations::read(one, name, &body.annotations));
+        let no_totals = Totals::new();
+        let mut reader = RuleReader {
+            label: Arc::from(format!("{}/{}", name.namespace, name.name)),
+            namespace: &name.namespace,
+            is_grpc: name.kind == GRPC_ROUTE,
+            has_failover: !annotations.is_failover_off,
+            standby: annotations.standby,
+            may_sign,
+            previous_totals: previous.map_or(&no_totals, |route| &route.totals),
+            totals: Totals::new(),
+        };
+        let (parents, rules) = validation.at("spec", |validation| {
+            Ok::<_, Vec<Problem>>(if reader.is_grpc {
+                read_spec::<RouteSpec<GrpcMatchSpec>>(&body.spec)?.read(validation, &mut reader)
+            } else {
+                read_spec::<RouteSpec<HttpMatchSpec>>(&body.spec)?.read(validation, &mut reader)
+            })
+        })?;
+        Ok(Self {
+            name: name.clone(),
+            created: body.created,
+            parents,
+            rules,
+            split_by: annotations.split_by,
+            affinity: annotations.affinity,
+            warnings: validation.finish()?,
+            totals: reader.totals,
+        })
+    }
+
+    /// Requests since the start of the node: backend, whether it is a mirror, result, and count.
+    pub fn totals(&self) -> impl Iterator<Item = (&str, bool, RouteResult, u64)> {
+        self.totals.iter().flat_map(|((backend, is_mirror), counters)| {
+            RouteResult::ALL.map(|result| (&**backend, *is_mirror, result, counters.get(result)))
+        })
+    }
+
+    /// Warnings of rules that may lose requests to another rule of this route, or to one of `other`, only by their order.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (index, rule) in self.rules.iter().enumerate() {
+            let is_before = |at: usize| (other.created, &other.name, at) < (self.created, &self.name, index);
+            let hides = |&(at, one): &(usize, &Rule)| {
+                let mut pairs = one.matches.iter().flat_map(|one| rule.matches.iter().map(move |own| (one, own)));
+                !std::ptr::eq(one, rule)
+                    && pairs.any(|(one, own)| one.hides_prefix(own) || (is_before(at) && one.may_hide(own)))
+            };
+            if let Some((at, one)) = other.rules.iter().enumerate().find(hides) {
+                let cause =
+                    format!("it overlaps with rule {} of {} ({}), which wins", at + 1, other.name, one.conditions());
+                let hint = "regular expressions precede prefixes; otherwise the older route and the first rule win";
+                problems.push(Problem::new(format!("spec.rules[{index}]"), cause, hint));
+            }
+        }
+        problems
+    }
+}
+
+impl<M: MatchSpec> RouteSpec<M> {
+    fn read(mut self, validation: &mut Validation, reader: &mut RuleReader<'_>) -> (Vec<Parent>, Vec<Rule>) {
+        if self.parent_refs.is_empty() {
+            validation.warn("", "it has no parentRefs, so it has no effect", PARENT_HINT);
+        }
+        let parents = validation.list("parentRefs", self.parent_refs, MAX_PARENTS, |validation, parent| {
+            parent.read(validation, reader.namespace)
+        });
+        if !self.hostnames.is_empty() {
+            validation.warn("hostnames", "they have no effect in a mesh", "match the header host instead");
+        }
+        validation.list("hostnames", self.hostnames, MAX_HOSTNAMES, |validation, name| {
+            validation.hostname("", &name, true);
+            Some(())
+        });
+        if self.rules.is_empty() {
+            self.rules.push(RuleSpec::default());
+        }
+        let rules =
+            validation.list("rules", self.rules, MAX_RULES, |validation, one| Some(reader.read(validation, one)));
+        validation.unique("rules", rules.iter().filter_map(|rule| rule.name.as_ref()));
+        if rules.iter().map(|rule| rule.matches.len()).sum::<usize>() > MAX_MATCHES {
+            validation.error("rules", format!("a route has at most {MAX_MATCHES} matches"), "split it into several");
+        }
+        (parents, rules)
+    }
+}
+
+const PARENT_HINT: &str = "write parentRefs: [{ group: \"\", kind: Service, name: NAME }]";
+
+impl ParentSpec {
+    fn read(self, validation: &mut Validation, namespace: &str) -> Option<Parent> {
+        let port = validation.port(self.port);
+        let kind = self.kind.as_deref().unwrap_or("Gateway");
+        if !validation.is_service(self.group.as_deref(), kind) {
+            validation.warn("", format!("a parent of the kind {} has no effect in a mesh", shown(kind)), PARENT_HINT);
+            return None;
+        }
+        if self.section_name.is_some() {
+            validation.warn("sectionName", "it has no effect: ports have no names in a mesh", "write port");
+        }
+        let service = validation.service(self.namespace.as_deref().unwrap_or(namespace), &self.name)?;
+        Some(Parent { service, port, key: validation.path("") })
+    }
+}
+
+#[derive(Debug, Default)]
+struct Annotations {
+    split_by: Option<SplitBy>,
+    affinity: Option<String>,
+    is_failover_off: bool,
+    standby: Option<ServiceName>,
+}
+
+impl Annotations {
+    fn read(validation: &mut Validation, route: &DocumentName, all: &BTreeMap<String, String>) -> Self {
+        let mut read = Self::default();
+        for (key, value) in all {
+            match (key.as_str(), value.as_str()) {
+                (SPLIT_BY, _) => match value.parse() {
+                    Ok(keys) => read.split_by = Some(keys),
+                    Err(error) => validation.error(key, format!("{error}"), "write header:NAME, cookie:NAME or caller"),
+                },
+                (AFFINITY, _) => {
+                    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+                    if !(1..=63).contains(&value.len()) || !value.bytes().all(is_valid) {
+                        validation.error(key, "a name has 1 to 63 letters, digits, '-', '.' or '_'", "");
+                    }
+                    read.affinity = Some(value.clone());
+                }
+                (FAILOVER, "on" | "off") => read.is_failover_off = value == "off",
+                (FAILOVER, _) => validation.error(key, format!("{} is neither on nor off", shown(value)), ""),
+                (STANDBY, _) if value.contains('.') => read.standby = validation.check(key, value.parse()),
+                (STANDBY, _) => read.standby = validation.check(key, ServiceName::try_new(&route.namespace, value)),
+                _ => {
+                    let known = [SPLIT_BY, AFFINITY, FAILOVER, STANDBY];
+                    let hint = nearest(key, known).map_or_else(
+                        || format!("known are {}", known.join(", ")),
+                        |one| format!("did you mean {one}?"),
+                    );
+                    validation.error(key, "unknown annotation", &hint);
+                }
+            }
+        }
+        read
+    }
+}
+
+#[cfg(test)]
+mod tests;

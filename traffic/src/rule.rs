@@ -1,0 +1,577 @@
+//! A rule of a route with its backends, and the choice of one: by weight, sticky key or version, with failover.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rand::{Rng, RngExt};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use starling_proto::{Endpoint, RetryOn, Route as Settings, ServiceName};
+use starling_routing::{Availability, Cluster, Clusters, rendezvous_distance, unit_hash};
+
+use crate::counts::{BackendCounts, Counters};
+use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
+use crate::matching::{Match, MatchSpec};
+use crate::validation::Validation;
+
+/// Limits of Gateway API.
+const MAX_MATCHES: usize = 64;
+const MAX_BACKENDS: usize = 16;
+const MAX_WEIGHT: u32 = 1_000_000;
+/// Minimum interval between requests that test a backend whose circuit breakers are all open.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The same for requests that cannot be repeated at another backend, and fail if the test does.
+const UNREPEATABLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which requests wait when no backend has an instance: the host of the last one may just restart.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Version of a backend that has the name of the parent.
+const DEFAULT_VERSION: &str = "default";
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct RuleSpec<M: Default> {
+    name: Option<String>,
+    matches: Vec<M>,
+    filters: Vec<FilterSpec<BackendSpec>>,
+    backend_refs: Vec<BackendSpec>,
+    timeouts: TimeoutsSpec,
+    retry: RetrySpec,
+    session_persistence: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BackendSpec {
+    group: Option<String>,
+    kind: Option<String>,
+    name: String,
+    namespace: Option<String>,
+    port: Option<i64>,
+    weight: Option<u32>,
+    #[serde(default)]
+    filters: Vec<FilterSpec<Self>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct TimeoutsSpec {
+    request: Option<String>,
+    backend_request: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct RetrySpec {
+    codes: Option<Vec<u32>>,
+    attempts: Option<u32>,
+    backoff: Option<String>,
+}
+
+/// Counters of a route by backend, and whether that is a mirror.
+pub(crate) type Totals = BTreeMap<(String, bool), Arc<Counters>>;
+
+/// Reads the rules of one route.
+pub(crate) struct RuleReader<'r> {
+    /// Namespace and name of the route.
+    pub(crate) label: Arc<str>,
+    pub(crate) namespace: &'r str,
+    pub(crate) is_grpc: bool,
+    pub(crate) has_failover: bool,
+    pub(crate) standby: Option<ServiceName>,
+    /// Whether the signer may sign documents of a namespace.
+    pub(crate) may_sign: &'r dyn Fn(&str) -> bool,
+    pub(crate) previous_totals: &'r Totals,
+    pub(crate) totals: Totals,
+}
+
+impl RuleReader<'_> {
+    pub(crate) fn read<M: MatchSpec>(&mut self, validation: &mut Validation, mut spec: RuleSpec<M>) -> Rule {
+        if spec.session_persistence.is_some() {
+            let hint = "the annotation starling.mesh/split-by keeps users at a backend, split_by at an instance";
+            validation.error("sessionPersistence", "it is not supported", hint);
+        }
+        if spec.matches.is_empty() {
+            spec.matches.push(M::default());
+        }
+        let matches = validation.list("matches", spec.matches, MAX_MATCHES, |validation, one| one.read(validation));
+        let prefix_segments = if let [only] = &matches[..] { only.prefix_segments() } else { None };
+        let scope = FilterScope { is_grpc: self.is_grpc, prefix_segments };
+        let filters = self.filters(validation, spec.filters, scope);
+        let mut backends = validation.list("backendRefs", spec.backend_refs, MAX_BACKENDS, |validation, mut one| {
+            let (filters, weight) = (std::mem::take(&mut one.filters), one.weight.take().unwrap_or(1));
+            if weight > MAX_WEIGHT {
+                validation.error("weight", format!("a weight is 0 to {MAX_WEIGHT}"), "");
+            }
+            let filters = self.filters(validation, filters, scope);
+            Some(Backend { weight, filters, ..self.backend(validation, &one, false)? })
+        });
+        let rewrites = |filters: &[Filter<Backend>]| {
+            filters.iter().any(|filter| matches!(filter, Filter::Rewrite(rewrite) if rewrite.changes_path()))
+        };
+        if rewrites(&filters) && backends.iter().any(|backend| rewrites(&backend.filters)) {
+            validation.error("filters", "both the rule and a backend rewrite the path", "keep one of them");
+        }
+        if let Some(standby) = self.standby.clone().filter(|_| !backends.is_empty()) {
+            if !backends.iter().any(|backend| backend.service == standby) {
+                let key = "metadata.annotations.starling.mesh/standby".to_owned();
+                backends.push(self.new_backend(standby.clone(), key, false));
+            }
+            backends.iter_mut().for_each(|backend| backend.is_standby = backend.service == standby);
+        }
+        let rule = Rule {
+            name: spec.name,
+            matches: matches.into_iter().map(Arc::new).collect(),
+            filters,
+            backends,
+            settings: read_settings(validation, &spec.timeouts, spec.retry),
+            counts: self.counts(String::new(), false),
+            has_failover: self.has_failover,
+        };
+        match (rule.redirect(), rule.total_weight()) {
+            (Some(_), _) if !rule.backends.is_empty() => {
+                validation.error("backendRefs", "a rule with a redirect has no backendRefs", "");
+            }
+            (None, 0) => validation.warn("", "no backend has a weight above 0: its requests get 500 no-backend", ""),
+            _ => {}
+        }
+        rule
+    }
+
+    fn filters(
+        &mut self,
+        validation: &mut Validation,
+        specs: Vec<FilterSpec<BackendSpec>>,
+        scope: FilterScope,
+    ) -> Vec<Filter<Backend>> {
+        read_filters(validation, specs, scope, |validation, mirror| {
+            if mirror.weight.is_some() || !mirror.filters.is_empty() {
+                validation.error("", "a mirror has neither weight nor filters", "percent sets its share");
+            }
+            self.backend(validation, &mirror, true)
+        })
+    }
+
+    fn backend(&mut self, validation: &mut Validation, spec: &BackendSpec, is_mirror: bool) -> Option<Backend> {
+        let is_service = validation.is_service(spec.group.as_deref(), spec.kind.as_deref().unwrap_or("Service"));
+        if !is_service {
+            validation.warn("kind", "only a Service can be a backend: this one never gets a request", "");
+        } else if spec.port.is_none() {
+            validation.error("", "a Service as backend needs a port", "`starling services` shows it");
+        }
+        let port = validation.port(spec.port);
+        let service = validation.service(spec.namespace.as_deref().unwrap_or(self.namespace), &spec.name)?;
+        let backend = self.new_backend(service, validation.path(""), is_mirror);
+        Some(Backend { port, is_service, ..backend })
+    }
+
+    fn new_backend(&mut self, service: ServiceName, key: String, is_mirror: bool) -> Backend {
+        let is_foreign = service.namespace() != self.namespace && !(self.may_sign)(service.namespace());
+        Backend {
+            counts: self.counts(service.to_string(), is_mirror),
+            only_for: is_foreign.then(|| self.namespace.to_owned()),
+            service,
+            key,
+            port: None,
+            weight: 1,
+            filters: Vec::new(),
+            is_standby: false,
+            is_service: true,
+            has_outage: AtomicBool::new(false),
+            outage: Mutex::new(None),
+        }
+    }
+
+    fn counts(&mut self, backend: String, is_mirror: bool) -> Arc<BackendCounts> {
+        let total = self.totals.entry((backend.clone(), is_mirror));
+        let total = total.or_insert_with_key(|key| self.previous_totals.get(key).cloned().unwrap_or_default());
+        Arc::new(BackendCounts::new(Arc::clone(&self.label), backend, Arc::clone(total)))
+    }
+}
+
+fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: RetrySpec) -> Settings {
+    let [timeout, try_timeout] =
+        [("timeouts.request", &timeouts.request), ("timeouts.backendRequest", &timeouts.backend_request)]
+            .map(|(key, text)| validation.duration(key, text.as_deref()));
+    if timeout.zip(try_timeout).is_some_and(|(whole, one)| !whole.is_zero() && one > whole) {
+        validation.error("timeouts.backendRequest", "it is longer than timeouts.request", "");
+    }
+    if retry.attempts.is_some_and(|attempts| attempts > Settings::MAX_RETRIES) {
+        let cause = format!("this counts as {}, the maximum number of retries", Settings::MAX_RETRIES);
+        validation.warn("retry.attempts", cause, "");
+    }
+    if validation.duration("retry.backoff", retry.backoff.as_deref()).is_some() {
+        validation.warn("retry.backoff", "it has no effect: a retry at the same instance waits 25 to 250 ms", "");
+    }
+    let retry_on = retry.codes.and_then(|codes| {
+        let cause = "POST, PATCH and gRPC calls that may have run are not retried, whatever their status";
+        validation.warn("retry.codes", cause, "repeatable = true in [service.route] allows it");
+        let grpc = starling_routing::retry_on().grpc().map(u32::from).collect::<Vec<_>>();
+        validation.check("retry.codes", RetryOn::try_new(codes, grpc).map_err(|_| "a code is 400 to 599"))
+    });
+    let limited = |time: Duration| if time.is_zero() { Settings::NO_TIMEOUT } else { time.min(Settings::NO_TIMEOUT) };
+    Settings {
+        timeout: timeout.map(limited),
+        try_timeout: try_timeout.map(limited),
+        retries: retry.attempts.map(|attempts| attempts.min(Settings::MAX_RETRIES)),
+        retry_on,
+        ..Settings::default()
+    }
+}
+
+/// A rule of a route.
+#[derive(Debug)]
+pub struct Rule {
+    /// Its name, if it has one.
+    pub name: Option<String>,
+    pub(crate) matches: Vec<Arc<Match>>,
+    /// In the order of the document.
+    pub filters: Vec<Filter<Backend>>,
+    /// In the order of the document.
+    pub backends: Vec<Backend>,
+    /// Its timeouts and retries. `try_timeout` ends an attempt.
+    pub settings: Settings,
+    /// Counts the responses that no backend gives.
+    pub counts: Arc<BackendCounts>,
+    /// Other backends take the share of one that cannot serve.
+    pub has_failover: bool,
+}
+
+/// The value that keeps requests at a backend.
+#[derive(Debug, Clone, Copy)]
+pub enum StickyKey<'k> {
+    /// A key of `split-by`.
+    User(&'k [u8]),
+    /// A trace ID. Routes with the same weights choose the same version for it.
+    Trace(&'k [u8]),
+}
+
+/// The facts of one request that the choice of its backend depends on.
+#[derive(Clone, Copy)]
+pub struct ChoiceOptions<'o> {
+    /// The called service.
+    pub parent: &'o ServiceName,
+    /// The calling service, if it is known.
+    pub caller: Option<&'o ServiceName>,
+    /// The services of the mesh.
+    pub clusters: &'o Clusters,
+    /// Whether the node of an endpoint is unreachable.
+    pub is_unreachable: &'o dyn Fn(&Endpoint) -> bool,
+    /// `None`: the choice is random.
+    pub key: Option<StickyKey<'o>>,
+    /// The version that an earlier split of the call chain chose.
+    pub version: Option<&'o [u8]>,
+    /// Its method is idempotent.
+    pub is_idempotent: bool,
+    /// Index of the backend at which it has failed. That one is the last resort.
+    pub failed: Option<usize>,
+    /// The current time.
+    pub now: Instant,
+}
+
+/// The backend for a request.
+#[derive(Debug)]
+pub struct Choice {
+    /// Its position in [`Rule::backends`].
+    pub index: usize,
+    /// Its endpoints.
+    pub cluster: Arc<Cluster>,
+    /// The request tests whether the backend works again.
+    pub is_probe: bool,
+    /// The rule has another backend that could take the request if this one fails.
+    pub may_fail_over: bool,
+}
+
+/// Why a rule has no backend for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChoiceError {
+    /// No backend has a weight above 0.
+    NoBackend,
+    /// All backends are in namespaces to which the signer may not send this caller.
+    Forbidden,
+    /// The backend with this index has no instance. One may be back until the given time.
+    NoInstance(usize, Instant),
+}
+
+impl Rule {
+    /// Its conditions in words.
+    #[must_use]
+    pub fn conditions(&self) -> String {
+        self.matches.iter().map(ToString::to_string).collect::<Vec<_>>().join("; or ")
+    }
+
+    /// Does it match all requests?
+    #[must_use]
+    pub fn matches_all(&self) -> bool {
+        self.matches.iter().any(|one| one.is_empty())
+    }
+
+    /// Does a match read headers or the query?
+    #[must_use]
+    pub fn needs_more_than_path(&self) -> bool {
+        self.matches.iter().any(|one| one.needs_more_than_path())
+    }
+
+    /// Its redirect, if it has one.
+    #[must_use]
+    pub fn redirect(&self) -> Option<&Redirect> {
+        self.filters.iter().find_map(|filter| if let Filter::Redirect(one) = filter { Some(one) } else { None })
+    }
+
+    /// Its own filters, and those of its backends.
+    pub fn all_filters(&self) -> impl Iterator<Item = &Filter<Backend>> {
+        self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
+    }
+
+    fn total_weight(&self) -> u32 {
+        self.backends.iter().filter(|one| !one.is_standby).fold(0, |sum, one| sum.saturating_add(one.weight))
+    }
+
+    /// Share of a backend while all can serve, 0 to 1.
+    #[must_use]
+    pub fn share(&self, backend: &Backend) -> f64 {
+        if backend.is_standby { 0.0 } else { f64::from(backend.weight) / f64::from(self.total_weight().max(1)) }
+    }
+
+    /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
+    /// whose endpoints all fail.
+    pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
+        let (mut left, mut standby) = (BackendSet::default(), None);
+        for (index, backend) in self.backends.iter().enumerate() {
+            match backend.weight > 0 && backend.is_for(options.caller) {
+                true if backend.is_standby => standby = Some(index),
+                true => left.insert(index),
+                false => {}
+            }
+        }
+        let Some(first) = self.draw(left, options, rng) else {
+            return Err(if self.total_weight() == 0 { ChoiceError::NoBackend } else { ChoiceError::Forbidden });
+        };
+        let may_fail_over = options.failed.is_none() && self.has_failover && (left.len() > 1 || standby.is_some());
+        let serving = |index: usize| {
+            let (cluster, is_probe) =
+                self.backends[index].serving(options).filter(|_| options.failed != Some(index))?;
+            Some(Choice { index, cluster, is_probe, may_fail_over })
+        };
+        let is_pinned =
+            |index: &usize| Some(self.backends[*index].version(options.parent).as_bytes()) == options.version;
+        if let Some(choice) = options.version.and_then(|_| left.iter().find(is_pinned)).and_then(serving) {
+            return Ok(choice);
+        }
+        let (all, mut next, mut recovering) = (left, Some(first), None);
+        while let Some(index) = next {
+            match serving(index) {
+                Some(_) if !self.has_failover && index != first => return self.last_resort([first], options),
+                Some(choice) if self.has_failover && self.is_held_back(&choice, options, rng) => {
+                    recovering.get_or_insert(choice);
+                }
+                Some(choice) => return Ok(choice),
+                None => {}
+            }
+            left.remove(index);
+            next = self.draw(left, options, rng);
+        }
+        let others = all.iter().chain(standby).filter(|_| self.has_failover);
+        recovering
+            .or_else(|| serving(standby?))
+            .map_or_else(|| self.last_resort([first].into_iter().chain(others), options), Ok)
+    }
+
+    fn last_resort(
+        &self,
+        indexes: impl IntoIterator<Item = usize>,
+        options: &ChoiceOptions<'_>,
+    ) -> Result<Choice, ChoiceError> {
+        let mut error = ChoiceError::NoBackend;
+        for index in indexes {
+            let backend = &self.backends[index];
+            if let Some(cluster) = backend.cluster(options.parent, options.clusters, options.now) {
+                return Ok(Choice { index, cluster: Arc::clone(cluster), is_probe: false, may_fail_over: false });
+            }
+            if error == ChoiceError::NoBackend {
+                let since = backend.outage.lock().map_or(options.now, |outage| outage.since);
+                error = ChoiceError::NoInstance(index, since + MISSING_TIMEOUT);
+            }
+        }
+        Err(error)
+    }
+
+    /// One of these backends by weight. With a key, by weighted rendezvous hashing: all nodes agree, and a change of one
+    /// weight moves only keys to or from that backend.
+    fn draw(&self, among: BackendSet, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Option<usize> {
+        if among.len() <= 1 {
+            return among.iter().next();
+        }
+        let Some(key) = options.key else {
+            let mut point = rng.random_range(0..among.iter().map(|index| self.backends[index].weight).sum::<u32>());
+            return among
+                .iter()
+                .find(|index| point.checked_sub(self.backends[*index].weight).map(|rest| point = rest).is_none());
+        };
+        let distance = |index: usize| {
+            let backend = &self.backends[index];
+            let (key, name) = match key {
+                StickyKey::User(key) => (key, backend.service.name()),
+                StickyKey::Trace(key) => (key, backend.version(options.parent)),
+            };
+            (index, rendezvous_distance(key, name.bytes()) / f64::from(backend.weight))
+        };
+        among.iter().map(distance).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+    }
+
+    /// After an outage, a backend gets its share back step by step. Not the one with most of the weight: the others would
+    /// carry its load meanwhile.
+    fn is_held_back(&self, choice: &Choice, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> bool {
+        let backend = &self.backends[choice.index];
+        if choice.is_probe || !backend.has_outage.load(Relaxed) {
+            return false;
+        }
+        let slow_start = if self.share(backend) > 0.5 { Duration::ZERO } else { choice.cluster.policy().slow_start };
+        let point = match options.key {
+            Some(StickyKey::User(key) | StickyKey::Trace(key)) => unit_hash(key, std::iter::empty()),
+            None => rng.random(),
+        };
+        point >= backend.recovered_fraction(slow_start, options.now)
+    }
+}
+
+/// Indexes of backends.
+#[derive(Debug, Default, Clone, Copy)]
+struct BackendSet(u32);
+
+impl BackendSet {
+    const fn insert(&mut self, index: usize) {
+        self.0 |= 1 << index;
+    }
+
+    const fn remove(&mut self, index: usize) {
+        self.0 &= !(1 << index);
+    }
+
+    const fn len(self) -> u32 {
+        self.0.count_ones()
+    }
+
+    fn iter(mut self) -> impl Iterator<Item = usize> {
+        std::iter::from_fn(move || {
+            let index = (self.0 != 0).then(|| self.0.trailing_zeros() as usize)?;
+            self.remove(index);
+            Some(index)
+        })
+    }
+}
+
+/// The instances of a service, or those of one version of the parent.
+#[derive(Debug)]
+pub struct Backend {
+    /// Its name, such as `orders-v2.shop`.
+    pub service: ServiceName,
+    /// Path of its key in the document.
+    pub key: String,
+    /// Instances count only if their service has this port.
+    pub port: Option<u16>,
+    /// 0: it is never used.
+    pub weight: u32,
+    /// Applied after those of the rule.
+    pub filters: Vec<Filter<Self>>,
+    /// It is used only while no other backend of the rule can serve.
+    pub is_standby: bool,
+    /// Only callers of this namespace are sent there: the signer has no rights in that of the backend, and must not act
+    /// there with the identity of others.
+    pub only_for: Option<String>,
+    /// Its requests.
+    pub counts: Arc<BackendCounts>,
+    /// References of other kinds have no instances.
+    pub is_service: bool,
+    /// Spares working backends the lock.
+    has_outage: AtomicBool,
+    outage: Mutex<Option<Outage>>,
+}
+
+/// A time in which requests found that a backend cannot serve.
+#[derive(Debug, Clone, Copy)]
+struct Outage {
+    since: Instant,
+    until: Instant,
+    probed: Instant,
+}
+
+impl Backend {
+    /// May requests of this caller be sent there?
+    #[must_use]
+    pub fn is_for(&self, caller: Option<&ServiceName>) -> bool {
+        self.only_for.as_ref().is_none_or(|namespace| caller.is_some_and(|caller| caller.namespace() == namespace))
+    }
+
+    /// The label `version` that its name stands for: `v2` for `orders-v2` with the parent `orders`.
+    #[must_use]
+    pub fn version_label(&self, parent: &ServiceName) -> Option<&str> {
+        self.service.path().strip_prefix(parent.path())?.strip_prefix('-')
+    }
+
+    /// Its version in `baggage`.
+    #[must_use]
+    pub fn version(&self, parent: &ServiceName) -> &str {
+        self.version_label(parent).unwrap_or(if self.service == *parent {
+            DEFAULT_VERSION
+        } else {
+            self.service.name()
+        })
+    }
+
+    /// Its endpoints: those of the service with its name, or else those of the parent with its version.
+    #[must_use]
+    pub fn cluster<'c>(&self, parent: &ServiceName, clusters: &'c Clusters, now: Instant) -> Option<&'c Arc<Cluster>> {
+        let of_version = || clusters.cluster(parent)?.of_version(self.version_label(parent)?, now);
+        let cluster = clusters.cluster(&self.service).or_else(of_version)?;
+        (self.is_service && self.port.is_none_or(|port| cluster.has_port(port))).then_some(cluster)
+    }
+
+    /// Its endpoints if it can take a request now, and whether that is a probe.
+    fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
+        let now = options.now;
+        let cluster = self.cluster(options.parent, options.clusters, now);
+        let availability = cluster.map_or(Availability::None, |one| one.availability(options.is_unreachable, now));
+        if availability == Availability::Usable {
+            return Some((Arc::clone(cluster?), false));
+        }
+        let mut outage = self.outage.lock();
+        self.has_outage.store(true, Relaxed);
+        let outage = outage.get_or_insert(Outage { since: now, until: now, probed: now });
+        outage.until = now;
+        let cluster = cluster.filter(|_| availability == Availability::HalfOpen)?;
+        let is_repeatable = options.is_idempotent || cluster.policy().retry.repeatable;
+        if now < outage.probed + if is_repeatable { PROBE_INTERVAL } else { UNREPEATABLE_PROBE_INTERVAL } {
+            return None;
+        }
+        outage.probed = now;
+        Some((Arc::clone(cluster), true))
+    }
+
+    /// Fraction of its share that it gets after an outage. The return takes no longer than the outage did.
+    fn recovered_fraction(&self, slow_start: Duration, now: Instant) -> f64 {
+        let mut outage = self.outage.lock();
+        if let Some(Outage { since, until, .. }) = *outage {
+            let (elapsed, length) = (now.saturating_duration_since(until), slow_start.min(until - since));
+            if elapsed < length {
+                return elapsed.div_duration_f64(length);
+            }
+        }
+        *outage = None;
+        self.has_outage.store(false, Relaxed);
+        1.0
+    }
+}
+
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.service.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests;

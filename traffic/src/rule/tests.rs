@@ -1,0 +1,186 @@
+use serde_json::{Value, json};
+use starling_proto::testing::endpoint;
+use starling_routing::Outcome;
+
+use super::*;
+use crate::Route;
+use crate::testing::{body, read, rng, service};
+
+/// `orders` with one instance of each version, at a time that the test sets.
+struct Mesh {
+    clusters: Clusters,
+    now: Instant,
+}
+
+impl Mesh {
+    #[allow(clippy::disallowed_methods, reason = "the origin of the test's time")]
+    fn new(versions: &[&str]) -> Self {
+        let now = Instant::now();
+        let mut mesh = Self { clusters: Clusters::new(now), now };
+        mesh.set(versions);
+        mesh
+    }
+
+    fn set(&mut self, versions: &[&str]) {
+        let instance = |version: &&str| Endpoint {
+            labels: Arc::new([("version".to_owned(), (*version).to_owned())].into()),
+            ..endpoint("orders", version.as_bytes()[1])
+        };
+        let services = [(service("orders"), versions.iter().map(instance).collect())].into();
+        self.clusters = self.clusters.rebuild(&services, self.now);
+    }
+
+    fn try_choose(&self, route: &Route, change: impl FnOnce(&mut ChoiceOptions<'_>)) -> Result<Choice, ChoiceError> {
+        let mut options = ChoiceOptions {
+            parent: &service("orders"),
+            caller: None,
+            clusters: &self.clusters,
+            is_unreachable: &|_| false,
+            key: None,
+            version: None,
+            is_idempotent: true,
+            failed: None,
+            now: self.now,
+        };
+        change(&mut options);
+        route.rules[0].choose(&options, &mut rng())
+    }
+
+    fn of_user(&self, route: &Route, user: &str) -> Choice {
+        let key = StickyKey::User(String::leak(user.to_owned()).as_bytes());
+        self.try_choose(route, |options| options.key = Some(key)).unwrap()
+    }
+
+    /// The backends of 2,000 users.
+    fn of_users(&self, route: &Route) -> Vec<usize> {
+        (0..2_000).map(|user| self.of_user(route, &format!("user{user}")).index).collect()
+    }
+}
+
+fn split(weights: &[u32], annotations: &[(&str, &str)]) -> Route {
+    let backend =
+        |(at, weight): (usize, &u32)| json!({ "name": format!("orders-v{}", at + 1), "port": 80, "weight": weight });
+    let backends: Vec<Value> = weights.iter().enumerate().map(backend).collect();
+    read(&body(&json!([{ "backendRefs": backends }]), annotations)).unwrap()
+}
+
+fn count(chosen: &[usize], index: usize) -> usize {
+    chosen.iter().filter(|one| **one == index).count()
+}
+
+/// Nodes of all versions must agree on these.
+#[test]
+fn sticky_choice_is_that_of_the_specified_hash() {
+    let mesh = Mesh::new(&["v1", "v2"]);
+    for (user, weights, index) in [("alice", [75, 25], 0), ("alice", [50, 50], 1), ("user41", [95, 5], 1)] {
+        assert_eq!(mesh.of_user(&split(&weights, &[]), user).index, index, "{user} {weights:?}");
+    }
+}
+
+#[test]
+fn no_user_leaves_a_version_whose_weight_grows() {
+    let mesh = Mesh::new(&["v1", "v2"]);
+    let [five, ten] = [[95, 5], [90, 10]].map(|weights| mesh.of_users(&split(&weights, &[])));
+    assert!((75..125).contains(&count(&five, 1)) && (165..235).contains(&count(&ten, 1)));
+    assert!(five.iter().zip(&ten).all(|(before, after)| before <= after));
+}
+
+#[test]
+fn users_of_a_dead_backend_get_their_second_choice_and_return_step_by_step() {
+    let (mut mesh, route) = (Mesh::new(&["v1", "v2", "v3"]), split(&[60, 20, 20], &[]));
+    let usual = mesh.of_users(&route);
+    mesh.set(&["v1", "v2"]);
+    let during = mesh.of_users(&route);
+    assert!(usual.iter().zip(&during).all(|(before, now)| *now != 2 && (before == now || *before == 2)));
+    mesh.now += Duration::from_mins(5);
+    assert_eq!(mesh.of_users(&route), during);
+    mesh.set(&["v1", "v2", "v3"]);
+    mesh.now += Duration::from_secs(15);
+    let half = count(&mesh.of_users(&route), 2) as f64 / count(&usual, 2) as f64;
+    assert!((0.4..0.6).contains(&half), "{half}");
+    mesh.now += Duration::from_secs(15);
+    assert_eq!(mesh.of_users(&route), usual);
+}
+
+#[test]
+fn main_backend_gets_its_share_back_at_once() {
+    let (mut mesh, route) = (Mesh::new(&["v2"]), split(&[95, 5], &[]));
+    for _ in 0..2 {
+        assert_eq!(count(&mesh.of_users(&route), 1), 2_000);
+        mesh.now += Duration::from_mins(1);
+    }
+    mesh.set(&["v1", "v2"]);
+    assert!(count(&mesh.of_users(&route), 1) < 125);
+}
+
+#[test]
+fn backend_with_open_circuit_breakers_gets_only_probes() {
+    let (mut mesh, route) = (Mesh::new(&["v1", "v2"]), split(&[50, 50], &[]));
+    let finish = |mesh: &Mesh, choice: &Choice, outcome| {
+        choice.cluster.pick(&[], |_| false, &mut rng(), mesh.now).unwrap().finish(outcome, mesh.now);
+    };
+    let failures = (0..100).take_while(|_| {
+        let choice = mesh.of_user(&route, "alice");
+        finish(&mesh, &choice, if choice.index == 1 { Outcome::Failure } else { Outcome::Success });
+        choice.index == 1
+    });
+    assert_eq!(failures.count(), 5);
+    mesh.now += Duration::from_secs(2);
+    let post = |options: &mut ChoiceOptions<'_>| {
+        (options.key, options.is_idempotent) = (Some(StickyKey::User(b"alice")), false)
+    };
+    assert_eq!(mesh.try_choose(&route, post).unwrap().index, 0, "a probe that fails could not be repeated");
+    let probe = mesh.of_user(&route, "alice");
+    assert_eq!((probe.index, probe.is_probe, mesh.of_user(&route, "alice").index), (1, true, 0));
+    mesh.now += UNREPEATABLE_PROBE_INTERVAL;
+    let probe = mesh.try_choose(&route, post).unwrap();
+    assert!(probe.is_probe, "a service that gets only POST recovers, too");
+    finish(&mesh, &probe, Outcome::Success);
+    mesh.now += Duration::from_secs(30);
+    assert_eq!(mesh.of_user(&route, "alice").index, 1);
+}
+
+#[test]
+fn weight_zero_is_never_used() {
+    let mesh = Mesh::new(&["v1"]);
+    let pinned = |options: &mut ChoiceOptions<'_>| options.version = Some(b"v1");
+    assert!(matches!(mesh.try_choose(&split(&[0, 1], &[]), pinned), Err(ChoiceError::NoInstance(1, _))));
+    assert_eq!(mesh.try_choose(&split(&[0], &[("standby", "orders-v1")]), |_| {}).unwrap_err(), ChoiceError::NoBackend);
+}
+
+#[test]
+fn without_failover_the_share_of_a_dead_backend_fails() {
+    let (mesh, route) = (Mesh::new(&["v1", "v3"]), split(&[50, 50], &[("failover", "off"), ("standby", "orders-v3")]));
+    let alice = mesh.try_choose(&route, |options| options.key = Some(StickyKey::User(b"alice")));
+    assert!(matches!(alice, Err(ChoiceError::NoInstance(1, _))), "{alice:?}");
+}
+
+#[test]
+fn standby_is_used_only_while_all_others_are_dead() {
+    let (mut mesh, route) = (Mesh::new(&["v2", "v3"]), split(&[50, 50], &[("standby", "orders-v3")]));
+    assert_eq!(count(&mesh.of_users(&route), 1), 2_000);
+    mesh.set(&["v3"]);
+    assert_eq!(count(&mesh.of_users(&route), 2), 2_000);
+}
+
+#[test]
+fn version_of_the_call_chain_is_used_if_it_can_serve() {
+    let (mut mesh, route) = (Mesh::new(&["v1", "v2"]), split(&[999_999, 1], &[]));
+    let pinned =
+        |mesh: &Mesh, version: &'static [u8]| mesh.try_choose(&route, |one| one.version = Some(version)).unwrap().index;
+    assert_eq!((pinned(&mesh, b"v2"), pinned(&mesh, b"v9")), (1, 0));
+    mesh.set(&["v1"]);
+    assert_eq!(pinned(&mesh, b"v2"), 0);
+}
+
+#[test]
+fn editor_sends_only_callers_of_the_own_namespace_to_another_one() {
+    let route =
+        read(&body(&json!([{ "backendRefs": [{ "name": "pay", "namespace": "bank", "port": 80 }] }]), &[])).unwrap();
+    let backend = &route.rules[0].backends[0];
+    assert_eq!(
+        [Some("web"), Some("web.bank"), None].map(|one| backend.is_for(one.map(service).as_ref())),
+        [true, false, false]
+    );
+    assert_eq!(Mesh::new(&[]).try_choose(&route, |_| {}).unwrap_err(), ChoiceError::Forbidden);
+}

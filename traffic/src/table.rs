@@ -1,0 +1,279 @@
+//! All routes and faults of a mesh, by called service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use starling_documents::{Document, DocumentName, Hash, Store};
+use starling_proto::ServiceName;
+
+use crate::baggage;
+use crate::fault::{FAULT_KIND, Fault};
+use crate::matching::{MatchIndex, Request};
+use crate::route::{GRPC_ROUTE, HTTP_ROUTE, Route};
+use crate::rule::Rule;
+use crate::validation::Problem;
+
+/// Maximum length of a version that is remembered for a call chain, in bytes: that of a service name.
+const MAX_VERSION: usize = 63;
+
+/// An immutable snapshot, replaced as a whole when the documents change.
+#[derive(Debug, Default)]
+pub struct RouteTable {
+    routes: BTreeMap<DocumentName, Arc<Route>>,
+    faults: BTreeMap<DocumentName, Arc<Fault>>,
+    /// Faults whose time is over. They keep their hits.
+    ended: BTreeSet<DocumentName>,
+    /// Documents that this version cannot read have no effect.
+    unreadable: BTreeMap<DocumentName, Problem>,
+    /// The documents that were read, and the `Mesh` document with the rights of their signers.
+    hashes: BTreeMap<DocumentName, Hash>,
+    mesh: Option<Hash>,
+    services: BTreeMap<ServiceName, ServiceRoutes>,
+    affinities: BTreeSet<Vec<u8>>,
+}
+
+impl RouteTable {
+    /// The table of the documents in effect. Unchanged documents are not read again. `is_running`: whether the time of a
+    /// [fault](Fault::period) is not over.
+    #[must_use]
+    pub fn updated(&self, store: &Store, is_running: impl Fn(Hash) -> bool) -> Self {
+        let mut table = Self { mesh: store.mesh().map(|mesh| mesh.document.hash()), ..Self::default() };
+        let documents = [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].into_iter().flat_map(|kind| store.effective_of(kind));
+        for document in documents.map(|found| found.document).filter(|one| one.body().is_some()) {
+            let name = document.name();
+            let is_same = self.hashes.get(name) == Some(&document.hash());
+            table.hashes.insert(name.clone(), document.hash());
+            let read = if name.kind == FAULT_KIND {
+                table.ended.extend(Fault::period(document).filter(|one| !is_running(one.id)).map(|_| name.clone()));
+                let known = self.faults.get(name).filter(|_| is_same).cloned();
+                let fault = known.map_or_else(|| Fault::read(name, &body(document)?).map(Arc::new), Ok);
+                fault.map(|fault| drop(table.faults.insert(name.clone(), fault)))
+            } else {
+                let previous = self.routes.get(name);
+                let known = previous.filter(|_| is_same && table.mesh == self.mesh).cloned();
+                let may_sign = |namespace: &str| {
+                    let name = DocumentName { namespace: namespace.to_owned(), ..name.clone() };
+                    store.mesh().is_some_and(|mesh| mesh.spec.may_sign(document.signer(), &name))
+                };
+                let read = || Route::read(name, &body(document)?, &may_sign, previous.map(|one| &**one)).map(Arc::new);
+                known.map_or_else(read, Ok).map(|route| drop(table.routes.insert(name.clone(), route)))
+            };
+            table.unreadable.extend(read.err().into_iter().flatten().take(1).map(|problem| (name.clone(), problem)));
+        }
+        table.indexed()
+    }
+
+    /// The same table with more routes, which replace those of the same name.
+    #[must_use]
+    pub fn with(&self, added: impl IntoIterator<Item = Arc<Route>>) -> Self {
+        let mut routes = self.routes.clone();
+        routes.extend(added.into_iter().map(|route| (route.name.clone(), route)));
+        Self { routes, faults: self.faults.clone(), ended: self.ended.clone(), ..Self::default() }.indexed()
+    }
+
+    fn indexed(mut self) -> Self {
+        let mut oldest_first: Vec<&Arc<Route>> = self.routes.values().collect();
+        oldest_first.sort_by_key(|route| route.created);
+        for route in oldest_first {
+            self.affinities.extend(route.affinity.clone().map(String::into_bytes));
+            for parent in &route.parents {
+                let service = self.services.entry(parent.service.clone()).or_default();
+                service.add(route, parent.service.namespace(), parent.port);
+            }
+        }
+        for fault in self.faults.values().filter(|fault| !self.ended.contains(&fault.name)) {
+            for service in &fault.services {
+                self.services.entry(service.clone()).or_default().faults.push(Arc::clone(fault));
+            }
+        }
+        self
+    }
+
+    /// The routes and faults of a called service.
+    #[must_use]
+    pub fn service(&self, service: &ServiceName) -> Option<&ServiceRoutes> {
+        self.services.get(service)
+    }
+
+    /// The services that have routes or faults.
+    pub fn services(&self) -> impl Iterator<Item = (&ServiceName, &ServiceRoutes)> {
+        self.services.iter()
+    }
+
+    /// The services that have routes in their own namespace. They can be called although no node offers them.
+    pub fn names(&self) -> impl Iterator<Item = &ServiceName> {
+        self.services.iter().filter(|(_, routes)| routes.has_own_routes()).map(|(name, _)| name)
+    }
+
+    /// All routes.
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.values()
+    }
+
+    /// All faults, each with whether its time is not over.
+    pub fn faults(&self) -> impl Iterator<Item = (&Arc<Fault>, bool)> {
+        self.faults.values().map(|fault| (fault, !self.ended.contains(&fault.name)))
+    }
+
+    /// The fault with this name, unless its time is over.
+    #[must_use]
+    pub fn fault(&self, namespace: &str, name: &str) -> Option<&Arc<Fault>> {
+        let name = DocumentName { kind: FAULT_KIND.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
+        self.faults.get(&name).filter(|_| !self.ended.contains(&name))
+    }
+
+    /// The documents that this version cannot read, each with its first error.
+    pub fn unreadable(&self) -> impl Iterator<Item = (&DocumentName, &Problem)> {
+        self.unreadable.iter()
+    }
+
+    /// Does any route have an affinity?
+    #[must_use]
+    pub fn has_affinities(&self) -> bool {
+        !self.affinities.is_empty()
+    }
+
+    /// Is this key of `baggage` the affinity of a route?
+    #[must_use]
+    pub fn is_affinity(&self, key: &[u8]) -> bool {
+        self.affinities.contains(key)
+    }
+
+    /// The members of these `baggage` fields that carry a version, each key once; empty if there are none.
+    pub fn versions_in<'f>(&self, fields: impl Iterator<Item = &'f [u8]>) -> Vec<u8> {
+        let mut versions = BTreeMap::new();
+        for (key, value) in fields.flat_map(baggage::members).map(baggage::key_and_value) {
+            if self.is_affinity(key) && value.len() <= MAX_VERSION {
+                versions.entry(key).or_insert_with(|| [key, b"=", value].concat());
+            }
+        }
+        versions.into_values().collect::<Vec<_>>().join(&b',')
+    }
+}
+
+fn body<T: DeserializeOwned>(document: &Document) -> Result<T, Vec<Problem>> {
+    let body = serde_json::from_slice(document.body().unwrap_or_default());
+    body.map_err(|error| vec![Problem::new("body", error.to_string(), "")])
+}
+
+/// The routes and faults of one called service.
+#[derive(Debug, Default)]
+pub struct ServiceRoutes {
+    /// Routes in the namespace of the service, for all callers.
+    own: RouteGroup,
+    /// Routes of other namespaces, each for the callers in it.
+    consumers: BTreeMap<String, RouteGroup>,
+    /// Oldest first.
+    routes: Vec<Arc<Route>>,
+    faults: Vec<Arc<Fault>>,
+}
+
+/// Routes of one namespace.
+#[derive(Debug, Default)]
+struct RouteGroup {
+    http: Rules,
+    grpc: Rules,
+}
+
+/// Rules of the routes of one kind.
+#[derive(Debug, Default)]
+struct Rules {
+    /// The ports of the parents; `None`: any.
+    ports: BTreeSet<Option<u16>>,
+    index: MatchIndex<IndexedRule>,
+}
+
+#[derive(Debug)]
+struct IndexedRule {
+    route: Arc<Route>,
+    rule: usize,
+    port: Option<u16>,
+}
+
+/// The decision of the routes of a service on a request.
+#[derive(Debug, Clone, Copy)]
+pub enum Selection<'t> {
+    /// No route applies: any instance of the service gets it.
+    Service,
+    /// The rule with this index applies.
+    Rule(&'t Route, usize),
+    /// Routes apply, but no rule matches.
+    NoMatch,
+}
+
+impl ServiceRoutes {
+    fn add(&mut self, route: &Arc<Route>, namespace: &str, port: Option<u16>) {
+        let group = if route.name.namespace == namespace {
+            &mut self.own
+        } else {
+            self.consumers.entry(route.name.namespace.clone()).or_default()
+        };
+        let rules = if route.name.kind == GRPC_ROUTE { &mut group.grpc } else { &mut group.http };
+        rules.ports.insert(port);
+        for (rule, one) in route.rules.iter().enumerate() {
+            for matched in &one.matches {
+                rules.index.add(matched, IndexedRule { route: Arc::clone(route), rule, port });
+            }
+        }
+        if self.routes.last().is_none_or(|last| !Arc::ptr_eq(last, route)) {
+            self.routes.push(Arc::clone(route));
+        }
+    }
+
+    /// Has it a route in its own namespace?
+    #[must_use]
+    pub fn has_own_routes(&self) -> bool {
+        !self.own.http.ports.is_empty() || !self.own.grpc.ports.is_empty()
+    }
+
+    /// The ports on which it is called if no node offers it: those of its parents, or else those of its backends.
+    #[must_use]
+    pub fn ports(&self) -> BTreeSet<u16> {
+        let named: BTreeSet<u16> = self.own.http.ports.iter().chain(&self.own.grpc.ports).flatten().copied().collect();
+        let backends = self.rules().flat_map(|(_, _, rule)| &rule.backends);
+        if named.is_empty() { backends.filter_map(|backend| backend.port).collect() } else { named }
+    }
+
+    /// Its routes of all namespaces, oldest first.
+    #[must_use]
+    pub fn routes(&self) -> &[Arc<Route>] {
+        &self.routes
+    }
+
+    /// Their rules, each with its index.
+    pub fn rules(&self) -> impl Iterator<Item = (&Route, usize, &Rule)> {
+        self.routes.iter().flat_map(|route| route.rules.iter().enumerate().map(|(index, rule)| (&**route, index, rule)))
+    }
+
+    /// The running faults that name it.
+    #[must_use]
+    pub fn faults(&self) -> &[Arc<Fault>] {
+        &self.faults
+    }
+
+    /// Finds the rule for a request. `has_port`: whether the service has a port.
+    pub fn select(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Selection<'_> {
+        let applies = |rules: &&Rules| rules.ports.iter().any(|port| port.is_none_or(&has_port));
+        let consumer = request.caller.and_then(|caller| self.consumers.get(caller.namespace()));
+        let group = consumer.filter(|group| applies(&&group.http) || applies(&&group.grpc)).unwrap_or(&self.own);
+        let grpc = Some(&group.grpc).filter(|rules| request.is_grpc && applies(rules));
+        let Some(rules) = grpc.or_else(|| Some(&group.http).filter(applies)) else { return Selection::Service };
+        let mut unmatched = Selection::NoMatch;
+        let found = rules.index.find(request, |IndexedRule { route, rule, port }| {
+            if !port.is_none_or(&has_port) {
+                return false;
+            }
+            // The client has done what the redirect asks for.
+            let is_loop = route.rules[*rule].redirect().is_some_and(|redirect| redirect.is_loop(request));
+            if is_loop {
+                unmatched = Selection::Service;
+            }
+            !is_loop
+        });
+        found.map_or(unmatched, |found| Selection::Rule(&found.route, found.rule))
+    }
+}
+
+#[cfg(test)]
+mod tests;
