@@ -14,8 +14,10 @@
  */
 /**
  * @typedef {{ node: string, address: string, state: 'ready' | 'degraded' | 'limit' | 'down', since: number | null, reason: string,
- *   in_flight: number, limit: number }} Endpoint
+ *   in_flight: number, limit: number, version: string }} Endpoint
  */
+/** @typedef {Record<'name' | 'role', string> & Record<'share' | 'endpoints' | 'usable' | 'requests' | 'failed', number>} Backend */
+/** @typedef {{ route: string, conditions: string, filters: string[], backends: Backend[] }} Rule */
 /** @typedef {Traffic & { name: string, protocol: string, port: number, endpoints: Endpoint[], all_endpoints: number, usable_endpoints: number }} Service */
 /**
  * @typedef {{ name: string, zone: string, state: string, since: number, address: string, version: string, load: number, certificate: number,
@@ -42,6 +44,7 @@
  * @property {{ name: string, services: number, failing: number }[]} namespaces
  * @property {Record<string, number>} zones
  * @property {Record<'service' | 'node', string[]>} choices
+ * @property {Rule[]} rules
  */
 /** @typedef {Record<'id' | 'time' | 'source' | 'service' | 'request' | 'result' | 'kind', string> & { latency: number }} TraceSummary */
 /**

@@ -8,7 +8,7 @@ import { logTable, searchLogs, searchTraces, traceTable } from './searches.js';
 import { link, serviceLink, state } from './state.js';
 import { callTable, glyph, linkRow, note, panel, searchResult, table, tone, trafficCells, trafficColumns, urgency } from './widgets.js';
 
-/** @import { Endpoint, Member, Page, Service } from './api.js' */
+/** @import { Backend, Endpoint, Member, Page, Rule, Service } from './api.js' */
 /** @import { Child } from './dom.js' */
 
 /** Maximum number of traces and of log lines in the view of a service. */
@@ -76,7 +76,7 @@ export function serviceView(page, name) {
   const callsPanel = panel('Calls', null, outgoing.length > 0 ? callTable(outgoing, 'Service') : note('It has called no service in this time range.'));
   if (!service) {
     const reason = note(`No member offers a service “${name}”. `, h('a.link', { href: link('services') }, 'All services'));
-    return h('div.columns', panel(name, null, reason), outgoing.length > 0 && callsPanel);
+    return h('div.columns', panel(name, null, reason), routesPanel(page.rules), outgoing.length > 0 && callsPanel);
   }
   const [grade, problem, refused] = [serviceGrade(service), problemOf(name), page.calls.filter((call) => call.refusals)];
   const failures = searchResult(searchTraces({ service: name }), 'traces', ({ items }) =>
@@ -91,12 +91,39 @@ export function serviceView(page, name) {
         h('a.link.end', { href: link('map', { q: page.mesh.namespace ? '' : name, sel: name }) }, 'Show on the map')),
       h('div.body.charts', trafficCharts(service), service.endpoints.map(endpointLane), h('div.row', h('div'), axisLabels(), h('div'))),
       service.all_endpoints > service.endpoints.length && note(`${service.endpoints.length} of ${service.all_endpoints} endpoints, faulty ones first.`)),
+    routesPanel(page.rules),
     h('div.columns.halves',
       panel('Called by', null, incoming.length > 0 ? callTable(incoming, 'Caller') : note('Nothing has called it in this time range.')),
       callsPanel,
       panel('Slow and failed requests', h('a.link.end', { href: link('traces', { service: name }) }, 'All traces'), failures),
       panel('Log', h('a.link.end', { href: link('logs', { service: name }) }, 'All lines'), lines),
       panel('Refused by policy', null, { class: 'full' }, refused.length > 0 ? refusalTable(refused) : note('Nothing in this time range.'))));
+}
+
+/** @param {Rule[]} rules */
+function routesPanel(rules) {
+  const columns = ['Backend', 'Endpoints.optional', 'Share.number', 'Measured.number', 'Requests.number.optional', 'Failed.number'];
+  const rows = rules.map(({ route, conditions, filters, backends }) => {
+    const total = backends.reduce((sum, { role, requests }) => sum + (role === 'mirror' ? 0 : requests), 0);
+    const title = [h('span.strong', [conditions, ...filters].join(' → ')), ` (${route})`];
+    return [h('tr.group', h('td', { colspan: columns.length }, title)), backends.map((backend) => backendRow(backend, total))];
+  });
+  return rules.length > 0 && panel('Routes', h('span.muted', 'Requests of all callers since the last change of each route'), table(columns, rows));
+}
+
+/**
+ * @param {Backend} backend
+ * @param {number} total Requests of its rule.
+ */
+function backendRow({ name, role, share, endpoints, usable, requests, failed }, total) {
+  const grade = usable > 0 ? (usable < endpoints ? 'degraded' : 'ready') : 'down';
+  return h('tr',
+    h('td', (share > 0 || usable > 0) && [glyph(grade, grade), ' '], h('span.strong', short(name)), role !== 'backend' && h('span.muted', ` ${role}`)),
+    h('td.optional.muted', `${usable} of ${endpoints}`),
+    h('td.number.unbroken', h('span.meter.optional', h('i', { style: `width: ${share * 100}%` })), percent(share)),
+    h('td.number', total > 0 ? percent(requests / total) : NONE),
+    h('td.number.optional', requests.toLocaleString('en')),
+    h('td.number', failed > 0 && tone('failing'), requests > 0 ? percent(failed / requests) : NONE));
 }
 
 /**
@@ -143,6 +170,7 @@ function endpointLane(endpoint) {
   return chartRow(
     [glyph(endpoint.state, endpoint.state), ' ',
       h('a.link', { href: link('members', { q: endpoint.node }), title: endpoint.address }, `host ${endpoint.node}`),
+      endpoint.version && [' ', h('span.chip', { title: 'version' }, endpoint.version)],
       h('span.narrow-only.muted', ` ${reason}`)],
     h('div.lane', timePointer, marks(),
       start > 0 && h('i.before', { style: `width: calc(${start}% - 1px)` }, isLate && reason),

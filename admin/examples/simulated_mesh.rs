@@ -18,8 +18,8 @@ use prost::Message as _;
 use starling_admin::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_routes, serve_routes};
 use starling_history::latency_histogram::{BUCKETS, upper_edge};
 use starling_history::{
-    Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query, RouteId, Sample,
-    UNKNOWN, View,
+    BackendView, Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query,
+    RouteId, RuleView, Sample, UNKNOWN, View,
 };
 use starling_proto::{ErrorCode, Protocol};
 use tokio::runtime::{Builder, Handle};
@@ -200,6 +200,22 @@ impl Members for SimulatedMesh {
 
     fn catalog(&self) -> Catalog {
         self.catalog.clone()
+    }
+
+    /// The failing service has a canary and a mirror.
+    fn rules(&self, service: &str) -> Vec<RuleView> {
+        let backend = |(version, role, share, usable, requests, failed): (&str, _, _, _, _, _)| {
+            let name = service.replacen('.', &format!("-{version}."), 1);
+            BackendView { id: name.clone(), name, role, share, endpoints: 1, usable, requests, failed }
+        };
+        let backends = [
+            ("v1", "backend", 0.95, 1, 9_800, 0),
+            ("v2", "backend", 0.05, 0, 200, 50),
+            ("next", "mirror", 0.1, 1, 1_000, 0),
+        ];
+        let (route, conditions) = ("HTTPRoute shop/orders".to_owned(), "header x-test = <b>".to_owned());
+        let rule = RuleView { route, conditions, filters: Vec::new(), backends: backends.map(backend).into() };
+        if service == service_name(FAILING) { vec![rule] } else { Vec::new() }
     }
 
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {

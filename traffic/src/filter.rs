@@ -423,11 +423,9 @@ impl Redirect {
         [format!("{scheme}://{host}{port}").into_bytes(), target].concat()
     }
 
-    /// Would the client come back with the same request?
+    /// Does it ask for a scheme that the client already uses, and change nothing else?
     pub(crate) fn is_loop(&self, request: &Request<'_>) -> bool {
-        // After these, clients change the method.
-        let changes_method = self.status.as_u16() < 307 && !matches!(request.method, "GET" | "HEAD");
-        (self.scheme.is_some() || !changes_method) && self.location(request) == Self::default().location(request)
+        self.scheme.is_some() && self.location(request) == Self::default().location(request)
     }
 }
 

@@ -50,6 +50,12 @@ test('headline names service, share, start and cause in the time zone of the bro
   await sees(page, 'footer', '4 of 5 members responded; missing: n2 (it is down)');
 });
 
+test('service shows the versions, shares and mirrors of its routes', async (t) => {
+  await visit(await (await profileFor(t)).open(medium), {
+    'service/orders.shop': /x-test = <b>.*orders-v1.*95\s%.*98\s%.*orders-v2.*0 of 1.*5(\.0)?\s%.*25\s%.*orders-next mirror/,
+  }, assertAccessible);
+});
+
 test('each view shows 3 services on 1 node, and names the command for searches', async (t) => {
   await visit(await (await profileFor(t)).open(small), {
     map: /outside.*orders.*100\s% fail/,

@@ -27,8 +27,8 @@ use crate::nodes::{TestMesh, TestNode, eventually};
 const VERSIONS: [&str; 3] = ["v1", "v2", "v3"];
 const CALLERS: [&str; 3] = ["web", "web.consumer", "web.other"];
 const SERVICES: [&str; 4] = ["echo", "echo-v1", "echo-v2", "echo-v3"];
-/// Requests for a share. It may be off by 5 points, which is five standard deviations at 50 %.
-const SAMPLE: usize = 2_500;
+/// Requests for a share. It may be off by 5 points, which is over four standard deviations at 30 %.
+const SAMPLE: usize = 1_600;
 /// Requests for a share that is reached by a way other than the first.
 const SMALL_SAMPLE: usize = 100;
 
@@ -181,6 +181,11 @@ impl Stage {
             (true, Way::Http1) => (SAMPLE, 5.0),
             (true, _) => (SMALL_SAMPLE, 25.0),
         };
+        // Retries need a budget, which successful requests fill.
+        *self.programs.lock() = Programs::default();
+        for _ in 0..if case["backend_sends"]["status"].is_null() { 0 } else { 10 } {
+            self.send(way, &case["request"], is_grpc).await;
+        }
         *self.programs.lock() = Programs { sends: case["backend_sends"].clone(), seen: Vec::new() };
         let mirrored = || self.caller.metric("starling_mirrored_total", &[]);
         let (before, mut last, mut wrong) = (mirrored(), (0, HeaderMap::new()), Vec::new());
