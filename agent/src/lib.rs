@@ -10,6 +10,7 @@ mod data_plane;
 mod dns;
 mod health;
 mod identity;
+mod link_faults;
 mod listeners;
 mod mesh_history;
 mod node_metrics;
@@ -133,6 +134,12 @@ impl Node {
         }
         tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
+        tokio::spawn(link_faults::follow(
+            Arc::clone(&proxy),
+            Arc::clone(tls.link_faults()),
+            membership.subscribe(),
+            policies.clone(),
+        ));
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));

@@ -68,19 +68,15 @@ pub(crate) fn publish_metrics(table: &RouteTable) {
         counter!(metric, &labels).absolute(count);
     }
     for (fault, _) in table.faults() {
-        counter!("starling_fault_hits_total", "fault" => fault_name(fault)).absolute(fault.hits());
+        counter!("starling_fault_hits_total", "fault" => Fault::label(&fault.name)).absolute(fault.hits());
     }
-}
-
-fn fault_name(fault: &Fault) -> String {
-    format!("{}/{}", fault.name.namespace, fault.name.name)
 }
 
 /// Warns of unreadable documents, running faults, and settings of `[[route]]` that hide those of a rule.
 pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>) -> Vec<CheckReport> {
     let unreadable: Vec<_> = table.unreadable().map(|(name, problem)| format!("{name} ({problem})")).collect();
-    let running = table.faults().filter(|(fault, is_running)| *is_running && !fault.services.is_empty());
-    let running: Vec<_> = running.map(|(fault, _)| format!("{} ({fault})", fault_name(fault))).collect();
+    let running = table.faults().filter(|(fault, is_running)| *is_running && fault.duration.is_some());
+    let running: Vec<_> = running.map(|(fault, _)| format!("{} ({fault})", Fault::label(&fault.name))).collect();
     let mut hidden = Vec::new();
     for (parent, routes) in table.services() {
         for (route, _, rule) in routes.rules() {
@@ -112,7 +108,7 @@ pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>)
             hidden,
             "remove those keys from [[route]] to use the rule's",
         ),
-        ("faults", "faults are injected into requests:", running, "`starling chaos stop NAME` ends one"),
+        ("faults", "faults are injected:", running, "`starling chaos stop NAME` ends one"),
     ];
     let findings = findings.into_iter().filter(|(_, _, names, _)| !names.is_empty());
     findings
@@ -150,7 +146,7 @@ pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
     };
     let backends = rules(table, service).flat_map(|(route, rule)| destinations(route, rule)).map(backend);
     let faults = table.faults().map(|(fault, is_running)| FaultCount {
-        name: fault_name(fault),
+        name: Fault::label(&fault.name),
         is_running,
         hits: fault.hits(),
     });

@@ -1,4 +1,4 @@
-//! `starling chaos`: injects faults into the requests of a running mesh, lists them, and stops them.
+//! `starling chaos`: injects faults into the requests and links of a running mesh, lists them, and stops them.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use super::agent::ShutdownSignals;
 use super::args::{Global, duration, service};
 use super::documents::{OutArguments, SignerArguments, Signing, store_of};
 use super::failure::{Exit, Failure};
-use super::manifest::{API_VERSION, Manifest};
+use super::manifest::{API_VERSION, Manifest, to_manifest};
 use super::output::{Listing, column, joined, print_result, time_and_remaining};
-use super::policy::document_name;
+use super::policy::known_name;
 use super::routes::{review, table_of, warn_of_older_members};
 use super::traffic::warn_of_missing;
 
@@ -26,6 +26,8 @@ use super::traffic::warn_of_missing;
 const MAX_UNFORCED_DURATION: Duration = Duration::from_mins(5);
 /// Maximum time until all members that have a document report its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for members that a partition had cut off.
+const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
 const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Interval at which the hits of a running fault are read.
 const HITS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +43,7 @@ pub(super) enum Verb {
         #[arg(long, value_name = "TIME", value_parser = duration)]
         jitter: Option<Duration>,
         #[command(flatten)]
-        fault: FaultArguments,
+        fault: RequestArguments,
     },
     /// Respond to requests with an error; the mesh never retries it, so it tests the callers' own handling
     Abort {
@@ -52,26 +54,42 @@ pub(super) enum Verb {
         #[arg(long, value_name = "STATUS")]
         grpc_status: Option<u16>,
         #[command(flatten)]
-        fault: FaultArguments,
+        fault: RequestArguments,
     },
     /// Hold requests until their deadline, or until the fault ends
-    Hang(FaultArguments),
+    Hang(RequestArguments),
     /// Reset the connection or HTTP/2 stream of requests
-    Reset(FaultArguments),
-    /// List the faults, with the requests that each has hit on all members
+    Reset(RequestArguments),
+    /// Cut the links between two groups of hosts, for gossip and requests; needs the owner's key
+    Partition(LinkArguments),
+    /// Drop a share of the packets between two groups of hosts
+    Loss {
+        /// Share of the packets
+        #[arg(long)]
+        percent: f64,
+        #[command(flatten)]
+        fault: LinkArguments,
+    },
+    /// Limit the bandwidth of each link between two groups of hosts
+    Bandwidth {
+        /// Rate in each direction, such as 500kbit or 10mbit
+        #[arg(long)]
+        rate: String,
+        #[command(flatten)]
+        fault: LinkArguments,
+    },
+    /// List the faults, with the requests or packets that each has hit on all members
     List,
     /// End faults on all members
     Stop(StopArguments),
 }
 
+/// The requests that a fault hits.
 #[derive(Debug, Args)]
-pub(super) struct FaultArguments {
+pub(super) struct RequestArguments {
     /// Called services, all of one namespace
     #[arg(required = true, value_name = "SERVICE", value_parser = service)]
     services: Vec<ServiceName>,
-    /// Time after which each node ends the fault by itself, such as 1m
-    #[arg(long = "for", value_name = "TIME", value_parser = duration)]
-    time: Duration,
     /// Hit only requests of these callers
     #[arg(long, value_name = "SERVICE,…", value_delimiter = ',', value_parser = service)]
     from: Vec<ServiceName>,
@@ -81,7 +99,37 @@ pub(super) struct FaultArguments {
     /// Hit only this many requests on each calling node
     #[arg(long, value_name = "N")]
     first: Option<u64>,
-    /// Return once the fault has begun, instead of waiting for its end
+    #[command(flatten)]
+    run: RunArguments,
+}
+
+/// The links that a fault hits.
+#[derive(Debug, Args)]
+pub(super) struct LinkArguments {
+    /// Two groups of hosts, each zone=NAME or nodes=NAME,NAME; or one, against all others
+    #[arg(required = true, num_args = 1..=2, value_name = "HOSTS", value_parser = side)]
+    between: Vec<Value>,
+    /// Hit only packets from the first group to the second
+    #[arg(long)]
+    one_way: bool,
+    #[command(flatten)]
+    run: RunArguments,
+}
+
+fn side(text: &str) -> Result<Value, &'static str> {
+    match text.split_once('=') {
+        Some(("zone", zone)) => Ok(json!({ "zone": zone })),
+        Some(("node" | "nodes", names)) => Ok(json!({ "nodes": names.split(',').collect::<Vec<_>>() })),
+        _ => Err("write zone=NAME or nodes=NAME,NAME"),
+    }
+}
+
+#[derive(Debug, Args)]
+struct RunArguments {
+    /// Time after which each node ends the fault by itself, such as 1m
+    #[arg(long = "for", value_name = "TIME", value_parser = duration)]
+    time: Duration,
+    /// Return once all members have the fault, instead of waiting for its end
     #[arg(long)]
     detach: bool,
     /// Allow more than 5 minutes
@@ -104,74 +152,93 @@ pub(super) struct StopArguments {
 }
 
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
-    let (kind, effect, arguments) = match verb {
+    let (draft, arguments) = match &verb {
         Verb::Delay { by, jitter, fault } => {
-            ("delay", json!({ "by": format_duration(by), "jitter": jitter.map(format_duration) }), fault)
+            fault.draft("delay", &json!({ "by": format_duration(*by), "jitter": jitter.map(format_duration) }))
         }
         Verb::Abort { status, grpc_status, fault } => {
-            ("abort", json!({ "status": status, "grpcStatus": grpc_status }), fault)
+            fault.draft("abort", &json!({ "status": status, "grpcStatus": grpc_status }))
         }
-        Verb::Hang(fault) => ("hang", json!(true), fault),
-        Verb::Reset(fault) => ("reset", json!(true), fault),
+        Verb::Hang(fault) => fault.draft("hang", &json!(true)),
+        Verb::Reset(fault) => fault.draft("reset", &json!(true)),
+        Verb::Partition(fault) => fault.draft("partition", &json!(true)),
+        Verb::Loss { percent, fault } => fault.draft("loss", &json!(percent)),
+        Verb::Bandwidth { rate, fault } => fault.draft("bandwidth", &json!(rate)),
         Verb::List => return list(global).await,
-        Verb::Stop(arguments) => return stop(global, &arguments).await,
+        Verb::Stop(arguments) => return stop(global, arguments).await,
     };
-    inject(global, (kind, effect), &arguments).await
-}
-
-fn label(name: &DocumentName) -> String {
-    format!("{}/{}", name.namespace, name.name)
+    inject(global, draft, arguments).await
 }
 
 fn end_of(fault: &Fault) -> Option<Timestamp> {
     Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()
 }
 
-impl FaultArguments {
-    /// The document, with a name that no running fault has.
-    fn manifest(&self, (kind, effect): (&str, Value), table: &RouteTable) -> Result<Manifest, Failure> {
-        let first = &self.services[0];
-        let names = (1..).map(|number| match number {
-            1 => format!("{kind}-{}", first.name()),
-            _ => format!("{kind}-{}-{number}", first.name()),
-        });
-        let name = names.take(usize::from(u16::MAX)).find(|name| table.fault(first.namespace(), name).is_none());
+/// A fault without its time.
+struct Draft {
+    /// Empty for a fault of links.
+    namespace: String,
+    /// Gets a number if a running fault has it.
+    name: String,
+    spec: Value,
+}
+
+impl RequestArguments {
+    fn draft(&self, kind: &str, effect: &Value) -> (Draft, &RunArguments) {
         let whole = |service: &ServiceName| format!("{}.{}", service.name(), service.namespace());
         let from: Vec<Value> = self.from.iter().map(|caller| json!({ "service": whole(caller) })).collect();
-        Manifest::of_value(&json!({
-            "apiVersion": API_VERSION,
-            "kind": FAULT_KIND,
-            "metadata": { "name": name, "namespace": first.namespace() },
-            "spec": {
-                "services": self.services.iter().map(whole).collect::<Vec<_>>(),
-                "from": (!from.is_empty()).then_some(from),
-                kind: effect,
-                "percent": self.percent,
-                "first": self.first,
-                "for": format_duration(self.time),
-            },
-        }))
+        let spec = json!({
+            "services": self.services.iter().map(whole).collect::<Vec<_>>(),
+            "from": (!from.is_empty()).then_some(from),
+            kind: effect,
+            "percent": self.percent,
+            "first": self.first,
+        });
+        let first = &self.services[0];
+        (Draft { namespace: first.namespace().to_owned(), name: format!("{kind}-{}", first.name()), spec }, &self.run)
     }
 }
 
-async fn inject(global: &Global, effect: (&str, Value), arguments: &FaultArguments) -> Result<(), Failure> {
+impl LinkArguments {
+    fn draft(&self, kind: &str, effect: &Value) -> (Draft, &RunArguments) {
+        let spec = json!({ "between": self.between, "oneWay": self.one_way, kind: effect });
+        (Draft { namespace: String::new(), name: kind.to_owned(), spec }, &self.run)
+    }
+}
+
+impl Draft {
+    fn into_manifest(mut self, time: Duration, table: &RouteTable) -> Result<Manifest, Failure> {
+        let (mut name, mut number) = (self.name.clone(), 1);
+        while table.fault(&self.namespace, &name).is_some() {
+            number += 1;
+            name = format!("{}-{number}", self.name);
+        }
+        self.spec["for"] = json!(format_duration(time));
+        let name = DocumentName { kind: FAULT_KIND.to_owned(), namespace: self.namespace, name };
+        Manifest::of_value(&to_manifest(&name, &json!({ "apiVersion": API_VERSION, "spec": self.spec })))
+    }
+}
+
+async fn inject(global: &Global, draft: Draft, arguments: &RunArguments) -> Result<(), Failure> {
     if arguments.time > MAX_UNFORCED_DURATION && !arguments.force {
         let message = format!("a fault takes at most {}", format_duration(MAX_UNFORCED_DURATION));
         return Err(Failure::new(Exit::Usage, message, "--force allows up to 24h"));
     }
     let mut signals = ShutdownSignals::listen()?;
     let signing = arguments.signer.open(global).await?;
-    let manifests = [arguments.manifest(effect, &table_of(&signing.present))?];
+    let manifests = [draft.into_manifest(arguments.time, &table_of(&signing.present))?];
     review(global, &signing.present, &manifests, &[]).await?;
     let (name, fault) = (manifests[0].document_name(), manifests[0].fault().expect("it is a fault"));
-    let end = Instant::now() + arguments.time;
+    let end = Instant::now() + fault.duration.unwrap_or(arguments.time);
     let signed = signing.sign(name.clone(), Some(manifests[0].body(&signing.present).to_string().into_bytes()))?;
     signing.publish(global, &OutArguments::default(), &[signed]).await?;
     // Releases the lock of the authority's directory, so that other commands can sign while this one waits.
     drop(signing);
-    let (id, until) = (label(&name), Timestamp::now() + end.saturating_duration_since(Instant::now()));
+    let (id, until) = (Fault::label(&name), Timestamp::now() + end.saturating_duration_since(Instant::now()));
     let running_on = |report: &FaultsReport| report.faults.get(&id).map_or(0, |state| state.running_on.len());
-    let mut report = poll(global, |report| running_on(report) == report.members.len() || Instant::now() >= end).await?;
+    let mut report =
+        poll(global, EFFECT_TIMEOUT, |report| running_on(report) == report.members.len() || Instant::now() >= end)
+            .await?;
     warn_of_older_members(global).await;
     warn_of_missing(&report.missing);
     let state = report.faults.get(&id).cloned().unwrap_or_default();
@@ -193,7 +260,7 @@ async fn inject(global: &Global, effect: (&str, Value), arguments: &FaultArgumen
         );
     }
     eprintln!("{id}: {fault}, until {}; Ctrl-C ends it", time_and_remaining(until));
-    let (mut hits, mut signal) = (state.hits, None);
+    let (members, mut hits, mut signal) = (report.members.clone(), state.hits, None);
     while signal.is_none() && running_on(&report) > 0 && Instant::now() < end + EFFECT_TIMEOUT {
         let next = end.clamp(Instant::now() + EFFECT_POLL_INTERVAL, Instant::now() + HITS_POLL_INTERVAL);
         signal = tokio::time::timeout_at(next, signals.next()).await.ok();
@@ -203,22 +270,31 @@ async fn inject(global: &Global, effect: (&str, Value), arguments: &FaultArgumen
     }
     if signal.is_some() {
         delete(global, &arguments.signer.open(global).await?, &[name]).await?;
+    } else if fault.links.is_some() {
+        let report =
+            poll(global, HEALING_TIMEOUT, |report| members.iter().all(|one| report.members.contains(one))).await?;
+        warn_of_missing(&report.missing);
+        hits = hits.max(report.faults.get(&id).map_or(0, |state| state.hits));
     }
     rows.push(("hits", hits.to_string()));
     print_result(global.output, &id, &json!({ "fault": id, "hits": hits }), &rows)?;
     match signal {
         Some(signal) => Err(Failure::ended_by(signal, "; the fault has ended")),
         None if hits == 0 => {
-            let hint = "send requests while it runs; `starling edges` shows who calls the service";
-            Err(Failure::new(Exit::Failed, "the fault hit no request, so nothing was tested", hint))
+            let hint = "send requests while it runs; `starling edges` shows who calls whom";
+            Err(Failure::new(Exit::Failed, "the fault hit nothing, so nothing was tested", hint))
         }
         None => Ok(()),
     }
 }
 
-/// Asks all members until the condition holds, or for [`EFFECT_TIMEOUT`].
-async fn poll(global: &Global, is_done: impl Fn(&FaultsReport) -> bool) -> Result<FaultsReport, Failure> {
-    let end = Instant::now() + EFFECT_TIMEOUT;
+/// Asks all members until the condition holds, or until the timeout.
+async fn poll(
+    global: &Global,
+    timeout: Duration,
+    is_done: impl Fn(&FaultsReport) -> bool,
+) -> Result<FaultsReport, Failure> {
+    let end = Instant::now() + timeout;
     loop {
         let report = global.local_client()?.mesh_faults().await?;
         if is_done(&report) || Instant::now() >= end {
@@ -235,12 +311,15 @@ async fn delete(global: &Global, signing: &Signing, names: &[DocumentName]) -> R
     let running = |report: &FaultsReport| -> Vec<String> {
         names
             .iter()
-            .filter_map(|name| report.faults.get(&label(name)))
+            .filter_map(|name| report.faults.get(&Fault::label(name)))
             .flat_map(|state| state.running_on.clone())
             .collect()
     };
-    let report = poll(global, |report| running(report).is_empty()).await?;
     let table = table_of(&signing.present);
+    let has_links =
+        names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).any(|one| one.links.is_some());
+    let has_ended = |report: &FaultsReport| running(report).is_empty() && (!has_links || report.missing.is_empty());
+    let report = poll(global, if has_links { HEALING_TIMEOUT } else { EFFECT_TIMEOUT }, has_ended).await?;
     let ends: Vec<_> =
         names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).map(|one| end_of(one)).collect();
     let mut silent = running(&report);
@@ -273,14 +352,14 @@ async fn stop(global: &Global, arguments: &StopArguments) -> Result<(), Failure>
     };
     let mut names: Vec<DocumentName> =
         present.iter().filter(|name| arguments.all && may_sign(name)).map(|name| (*name).clone()).collect();
-    for name in arguments.names.iter().map(|name| document_name(FAULT_KIND, name)) {
+    for name in arguments.names.iter().map(|name| known_name(&signing.present, FAULT_KIND, name)) {
         if !present.contains(&&name) {
             return Err(Failure::new(Exit::NotFound, format!("there is no {name}"), "`starling chaos list` names all"));
         }
         names.extend((!names.contains(&name)).then_some(name));
     }
     if arguments.all && names.len() < present.len() {
-        let others = present.iter().filter(|name| !names.contains(name)).map(|name| label(name));
+        let others = present.iter().filter(|name| !names.contains(name)).map(|name| Fault::label(name));
         eprintln!("warning: this key may not stop {}", joined(others));
     }
     if names.is_empty() {
@@ -288,7 +367,7 @@ async fn stop(global: &Global, arguments: &StopArguments) -> Result<(), Failure>
     } else {
         delete(global, &signing, &names).await?;
     }
-    let ids: Vec<String> = names.iter().map(label).collect();
+    let ids: Vec<String> = names.iter().map(Fault::label).collect();
     let rows: Vec<_> = ids.iter().map(|id| ("stopped", id.clone())).collect();
     print_result(global.output, &ids.join("\n"), &json!({ "stopped": ids }), &rows)
 }
@@ -297,7 +376,7 @@ async fn stop(global: &Global, arguments: &StopArguments) -> Result<(), Failure>
 struct FaultRow {
     name: String,
     effect: String,
-    /// Empty: it acts where a rule refers to it.
+    /// Empty: it concerns links, or acts where a rule refers to it.
     services: Vec<ServiceName>,
     until: Option<Timestamp>,
     #[serde(flatten)]
@@ -308,7 +387,7 @@ const FAULTS: Listing<FaultRow> = Listing {
     columns: &[
         column("NAME", |one| one.name.clone()),
         column("EFFECT", |one| one.effect.clone()),
-        column("SERVICES", |one| if one.services.is_empty() { "by routes".to_owned() } else { joined(&one.services) }),
+        column("SERVICES", |one| joined(&one.services)),
         column("NODES", |one| one.state.running_on.len().to_string()),
         column("HITS", |one| one.state.hits.to_string()),
         column("UNTIL", |one| match one.until {
@@ -325,11 +404,11 @@ async fn list(global: &Global) -> Result<(), Failure> {
     let (table, mut report) = (table_of(&store_of(&client.signed_documents().await?)?), client.mesh_faults().await?);
     warn_of_missing(&report.missing);
     let row = |fault: &Fault| FaultRow {
-        name: label(&fault.name),
+        name: Fault::label(&fault.name),
         effect: fault.to_string(),
         services: fault.services.clone(),
         until: end_of(fault),
-        state: report.faults.remove(&label(&fault.name)).unwrap_or_default(),
+        state: report.faults.remove(&Fault::label(&fault.name)).unwrap_or_default(),
     };
     FAULTS.print(global.output, &table.faults().map(|(fault, _)| &**fault).map(row).collect::<Vec<_>>())
 }

@@ -107,7 +107,7 @@ enum Verb {
     Apply(policy::ApplyArguments),
     /// Send a share of the requests for a service to each of its versions
     Split(split::Arguments),
-    /// Inject delays and failures into requests, for a limited time
+    /// Inject delays, failures and network partitions, for a limited time
     #[command(subcommand)]
     Chaos(chaos::Verb),
     /// Delete a document

@@ -67,8 +67,12 @@ pub(super) struct FileArguments {
 impl Manifest {
     pub(super) fn document_name(&self) -> DocumentName {
         let Metadata { name, namespace } = self.metadata.clone();
-        let namespace =
-            if namespace.is_empty() && has_namespace(&self.kind) { "default".to_owned() } else { namespace };
+        let is_of_links = self.kind == FAULT_KIND && self.spec.get("between").is_some();
+        let namespace = if namespace.is_empty() && has_namespace(&self.kind) && !is_of_links {
+            "default".to_owned()
+        } else {
+            namespace
+        };
         DocumentName { kind: self.kind.clone(), namespace, name }
     }
 

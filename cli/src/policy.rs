@@ -270,7 +270,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
 pub(super) async fn delete(global: &Global, arguments: &DeleteArguments) -> Result<(), Failure> {
     let DeleteArguments { kind, name, signer, out, trial, force } = arguments;
     let signing = signer.open(global).await?;
-    let name = document_name(kind, name);
+    let name = known_name(&signing.present, kind, name);
     if signing.present.effective(&name).is_none_or(|found| found.document.body().is_none()) {
         return Err(Failure::new(Exit::NotFound, format!("there is no {name}"), "`starling get KIND` lists all"));
     }
@@ -287,7 +287,7 @@ pub(super) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
 /// `starling history`: the known versions of a document.
 pub(super) async fn history(global: &Global, kind: &str, name: &str) -> Result<(), Failure> {
     let store = store_of(&global.client().signed_documents().await?)?;
-    let name = document_name(kind, name);
+    let name = known_name(&store, kind, name);
     let in_effect = store.effective(&name).map(|found| found.document.hash());
     let mut versions: Vec<Version> = store
         .versions(&name)
@@ -307,6 +307,12 @@ pub(super) async fn history(global: &Global, kind: &str, name: &str) -> Result<(
     }
     versions.sort_by_key(|version| std::cmp::Reverse(version.revision));
     HISTORY.print(global.output, &versions)
+}
+
+/// As [`document_name`], but also finds a fault of links, which has no namespace.
+pub(super) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName {
+    let (usual, of_links) = (document_name(kind, name), DocumentName::cluster_wide(FAULT_KIND, name));
+    if usual.kind == FAULT_KIND && store.ordinary(&of_links).body.is_some() { of_links } else { usual }
 }
 
 pub(super) fn document_name(kind: &str, name: &str) -> DocumentName {

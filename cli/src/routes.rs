@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use serde::Serialize;
-use starling_admin::{CallReport, EndpointReport, ServiceReport, SettingReport};
+use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, SettingReport};
 use starling_config::status_codes;
 use starling_documents::Store;
 use starling_proto::{Protocol, Route as Settings, ServiceName, VERSION_LABEL, nearest};
 use starling_traffic::{
-    Backend, Fault, Filter, Parent, Problem, Request, Route, RouteTable, Rule, Selection, ServiceRoutes,
+    Backend, Fault, Filter, Links, Parent, Problem, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
     format_duration,
 };
 
@@ -233,6 +233,9 @@ pub(super) async fn review(
     let table = table_of(present).with(routes.iter().map(|(_, route)| Arc::clone(route)));
     let instances = Instances::load(global, routes.iter().map(|(_, route)| &**route)).await;
     for (manifest, fault) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.fault()?))) {
+        if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
+            check_sides(links, &members).map_err(|(exit, problem)| manifest.refusal(exit, &problem))?;
+        }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
             check_protocol(manifest, "spec.services", instances.service(service))?;
             if instances.service(service).is_none() && !table.names().any(|name| name == service) {
@@ -267,6 +270,39 @@ pub(super) async fn review(
         let mut shown = BTreeSet::new();
         for Problem { key, cause, hint } in warnings.iter().filter(|problem| shown.insert(&problem.cause)) {
             manifest.warn(key, cause, hint);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses unknown hosts and zones, an empty side, and hosts that a fault cannot tell apart.
+fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Problem)> {
+    let refuse = |exit, cause: String, hint: String| Err((exit, Problem::new("spec.between", cause, hint)));
+    let members: Vec<_> = members.iter().filter(|member| member.state != "left").collect();
+    for side in &links.sides {
+        let (what, names, known): (_, _, Vec<&str>) = match side {
+            Side::Zone(zone) => {
+                ("is in the zone", std::slice::from_ref(zone), members.iter().map(|one| &*one.zone).collect())
+            }
+            Side::Nodes(names) => ("is called", &names[..], members.iter().map(|one| &*one.name).collect()),
+        };
+        if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
+            let hint = nearest(name, known)
+                .map_or_else(|| "`starling members` lists all".to_owned(), |one| format!("did you mean {one}?"));
+            return refuse(Exit::NotFound, format!("no host {what} '{name}'"), hint);
+        }
+    }
+    let side_of = |member: &MemberReport| links.side_of((&member.name, &member.zone));
+    if !members.iter().any(|member| side_of(member) == Some(1)) {
+        return refuse(Exit::Usage, "no host is on the other side".to_owned(), String::new());
+    }
+    let mut by_address = BTreeMap::new();
+    for member in members {
+        if let Some(other) =
+            by_address.insert(member.address.ip(), member).filter(|other| side_of(other) != side_of(member))
+        {
+            let cause = format!("{} and {} have the same IP address", other.name, member.name);
+            return refuse(Exit::Usage, cause, "put them on the same side".to_owned());
         }
     }
     Ok(())

@@ -475,7 +475,7 @@ impl Driver {
     }
 
     fn send(&self, to: SocketAddr, bytes: &Bytes) {
-        if self.shared.peers.tunnels.send(to, bytes) {
+        if self.shared.peers.tunnels.send(to, bytes) || self.tls.link_faults().drops(to.ip(), bytes.len()) {
             return;
         }
         match self.socket.try_send_to(bytes, to) {

@@ -29,7 +29,8 @@ pub use endpoint::{
 pub use error_code::ErrorCode;
 pub use nearest::nearest;
 pub use node::{
-    Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, Seed, TransportMode,
+    Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, Seed,
+    TransportMode,
 };
 pub use route::{
     Balance, Breaker, Priority, RetryOn, Route, RouteError, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,

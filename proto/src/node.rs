@@ -291,6 +291,19 @@ pub enum TransportMode {
     Tcp,
 }
 
+/// An injected fault of the link from one node to another.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum LinkEffect {
+    /// Nothing arrives.
+    Partition,
+    /// Only the other direction is cut. Datagrams arrive, but no TCP connection can be opened.
+    NoTcpHandshake,
+    /// This share of the packets is lost, above 0 and below 1.
+    Loss(f64),
+    /// At most this many bytes per second.
+    Bandwidth(std::num::NonZeroU64),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
-//! The document `Fault`: delays and failures that calling nodes inject into requests.
+//! The document `Fault`: delays and failures that calling nodes inject into requests, or faults of the links between hosts.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,10 +13,13 @@ use serde_json::Value;
 use starling_documents::{Document, DocumentName, Hash, Period};
 use starling_proto::{ServiceName, ServicePattern};
 
+use crate::link::{LinkSpec, Links, Side};
 use crate::validation::{Problem, Validation, format_duration, read_spec};
 
 /// Kind of the document.
 pub const FAULT_KIND: &str = "Fault";
+/// A fault of links begins this long after it was signed, so that its document reaches both sides first.
+pub const LINK_LEAD_TIME: Duration = Duration::from_secs(3);
 /// Maximum value of `for`.
 const MAX_DURATION: Duration = Duration::from_hours(24);
 /// Maximum number of services, and of callers.
@@ -35,7 +39,8 @@ pub struct FaultBody {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[allow(clippy::struct_excessive_bools, reason = "keys of the document")]
 struct FaultSpec {
     services: Option<Vec<String>>,
     from: Option<Vec<CallerSpec>>,
@@ -46,6 +51,11 @@ struct FaultSpec {
     percent: Option<f64>,
     first: Option<u64>,
     r#for: Option<String>,
+    between: Option<Vec<Side>>,
+    one_way: bool,
+    partition: bool,
+    loss: Option<f64>,
+    bandwidth: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -92,7 +102,9 @@ pub struct Fault {
     pub from: Vec<ServicePattern>,
     /// What follows the delay.
     pub action: FaultAction,
-    /// Value of `for`.
+    /// Set if it concerns links instead of requests.
+    pub links: Option<Links>,
+    /// Time from its signature to its end: the value of `for`, and for links [`LINK_LEAD_TIME`].
     pub duration: Option<Duration>,
     /// See [`FaultBody::until`].
     pub until: Option<u64>,
@@ -100,7 +112,8 @@ pub struct Fault {
     jitter: Duration,
     percent: f64,
     first: Option<u64>,
-    hits: AtomicU64,
+    /// Requests, or packets, that it has hit since the start of the node.
+    pub hits: Arc<AtomicU64>,
 }
 
 impl Fault {
@@ -133,13 +146,19 @@ impl Fault {
         Some(rng.random_range(self.delay.saturating_sub(self.jitter)..=self.delay + self.jitter))
     }
 
+    /// Namespace and name, as commands and metrics show it.
+    #[must_use]
+    pub fn label(name: &DocumentName) -> String {
+        if name.namespace.is_empty() { name.name.clone() } else { format!("{}/{}", name.namespace, name.name) }
+    }
+
     /// May it hit requests of this caller?
     #[must_use]
     pub fn is_for(&self, caller: Option<&ServiceName>) -> bool {
         self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|one| one.matches(caller)))
     }
 
-    /// Requests that it has hit since the start of the node.
+    /// Value of [`Self::hits`].
     #[must_use]
     pub fn hits(&self) -> u64 {
         self.hits.load(Relaxed)
@@ -147,8 +166,40 @@ impl Fault {
 }
 
 impl FaultSpec {
-    fn read(self, validation: &mut Validation, name: &DocumentName, until: Option<u64>) -> Fault {
-        let namespace = &name.namespace;
+    /// Only the owner can sign documents without a namespace.
+    fn read_links(&mut self, validation: &mut Validation, name: &DocumentName) -> Option<Links> {
+        let has_effect = self.one_way || self.partition || self.loss.is_some() || self.bandwidth.is_some();
+        let Some(between) = self.between.take() else {
+            if has_effect || name.namespace.is_empty() {
+                validation.error("", "a fault of links needs between", "write between: [{ zone: a }, { zone: b }]");
+            }
+            return None;
+        };
+        if !name.namespace.is_empty() {
+            validation.error("between", "a fault of links has no namespace, and only the owner signs it", "");
+        }
+        let of_requests = [
+            self.services.is_some(),
+            self.from.is_some(),
+            self.delay.is_some(),
+            self.abort.is_some(),
+            self.hang,
+            self.reset,
+            self.percent.is_some(),
+            self.first.is_some(),
+        ];
+        if of_requests.contains(&true) {
+            validation.error("between", "a fault concerns either links or requests", "write two documents");
+        }
+        let (is_one_way, is_partition) = (self.one_way, self.partition);
+        Links::read(
+            validation,
+            LinkSpec { between, is_one_way, is_partition, loss: self.loss, bandwidth: self.bandwidth.take() },
+        )
+    }
+
+    fn read(mut self, validation: &mut Validation, name: &DocumentName, until: Option<u64>) -> Fault {
+        let (namespace, links) = (&name.namespace, self.read_links(validation, name));
         // An unset variable of a script must not select everything.
         for (key, length) in
             [("services", self.services.as_ref().map(Vec::len)), ("from", self.from.as_ref().map(Vec::len))]
@@ -178,8 +229,8 @@ impl FaultSpec {
         let duration = validation.duration("for", self.r#for.as_deref());
         if duration.is_some_and(|duration| duration.is_zero() || duration > MAX_DURATION) {
             validation.error("for", format!("it is above 0s, and at most {}", format_duration(MAX_DURATION)), "");
-        } else if self.r#for.is_none() && !services.is_empty() {
-            validation.error("", "a fault with services needs an end", "write for: 10m");
+        } else if self.r#for.is_none() && (links.is_some() || !services.is_empty()) {
+            validation.error("", "a fault with services or between needs an end", "write for: 10m");
         }
         let percent = self.percent.unwrap_or(100.0);
         if !(percent > 0.0 && percent <= 100.0) {
@@ -189,7 +240,7 @@ impl FaultSpec {
             validation.error("first", "it is at least 1", "");
         }
         let action = match (self.abort, self.hang, self.reset) {
-            (None, false, false) if self.delay.is_some() => Some(FaultAction::Forward),
+            (None, false, false) if self.delay.is_some() || links.is_some() => Some(FaultAction::Forward),
             (Some(abort), false, false) => validation.at("abort", |validation| abort.read(validation)),
             (None, true, false) => Some(FaultAction::Hang),
             (None, false, true) => Some(FaultAction::Reset),
@@ -203,13 +254,14 @@ impl FaultSpec {
             services,
             from,
             action: action.unwrap_or(FaultAction::Forward),
-            duration,
+            duration: duration.map(|time| if links.is_some() { time + LINK_LEAD_TIME } else { time }),
+            links,
             until,
             delay,
             jitter,
             percent,
             first: self.first,
-            hits: AtomicU64::new(0),
+            hits: Arc::default(),
         }
     }
 }
@@ -238,6 +290,9 @@ impl AbortSpec {
 /// Its effect in words.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(links) = &self.links {
+            return links.fmt(f);
+        }
         let jitter =
             if self.jitter.is_zero() { String::new() } else { format!(" ± {}", format_duration(self.jitter)) };
         let delay = (!self.delay.is_zero()).then(|| format!("delay {}{jitter}", format_duration(self.delay)));
@@ -288,13 +343,18 @@ mod tests {
     #[test]
     fn invalid_faults_are_refused_with_key_and_cause() {
         for (spec, expected) in [
-            (json!({"services": ["orders"], "hang": true}), "spec: a fault with services needs an end"),
+            (json!({"services": ["orders"], "hang": true}), "spec: a fault with services or between needs an end"),
             (json!({"services": [], "hang": true, "for": "1m"}), "spec.services: the list is empty"),
             (json!({"services": ["pay.bank"], "hang": true, "for": "1m"}), "spec.services[0]: a fault touches only"),
             (json!({"hang": true, "reset": true}), "spec: a fault has delay, one of"),
             (json!({"abort": {"status": 200}}), "spec.abort.status: a status is 400 to 599"),
             (json!({"hang": true, "percent": 0}), "spec.percent: it is above 0"),
             (json!({"hang": true, "for": "25h"}), "spec.for: it is above 0s, and at most 24h"),
+            (
+                json!({"between": [{"zone": "a"}], "partition": true, "for": "1m"}),
+                "spec.between: a fault of links has no namespace",
+            ),
+            (json!({"partition": true}), "spec: a fault of links needs between"),
             (json!({"dealy": {}}), "spec.dealy: unknown key 'dealy'"),
         ] {
             let error = read(spec).unwrap_err();

@@ -12,6 +12,7 @@ pub mod baggage;
 mod counts;
 mod fault;
 mod filter;
+mod link;
 mod matching;
 mod route;
 mod rule;
@@ -21,8 +22,9 @@ mod testing;
 mod validation;
 
 pub use counts::{BackendCounts, RouteResult};
-pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody};
+pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
+pub use link::{Links, Side};
 pub use matching::Request;
 pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,

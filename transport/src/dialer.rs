@@ -50,7 +50,8 @@ impl Dialer {
     /// If the address does not belong to this host.
     pub fn bind(local: IpAddr, tls: &Tls, limits: &Limits) -> Result<Self, DialerError> {
         let address = SocketAddr::new(local, 0);
-        let start = || Endpoint::new(EndpointConfig::default(), None, bound(address, false)?, Arc::new(Runtime));
+        let runtime = Arc::new(Runtime(Arc::clone(tls.link_faults())));
+        let start = || Endpoint::new(EndpointConfig::default(), None, bound(address, false)?, runtime);
         let endpoint = start().map_err(|source| DialerError { address, source })?;
         let (tcp_connections, tls, limits) = (Registry::new(), tls.clone(), limits.clone());
         Ok(Self { endpoint, tcp_connections, local, tls, limits, silence_monitor: SilenceMonitor::start() })
@@ -199,6 +200,8 @@ impl Dialer {
         &self,
         Target { address, expected, alpn, .. }: Target<'_>,
     ) -> Result<Connection, ConnectError> {
+        let faults = Arc::clone(self.tls.link_faults());
+        faults.healed(address.ip()).await;
         let stream = tcp_stream(self.local, address, &self.limits)
             .await
             .map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
@@ -213,7 +216,7 @@ impl Dialer {
             (Ok(_), None) => return Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
             (Err(error), found) => return Err(tcp_handshake_error(&error, found.is_some())),
         };
-        let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections);
+        let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections, faults);
         connection.on_rtt(rtt);
         match connection.ready().await {
             Ok(()) => Ok(self.connection(RawConnection::Tcp(connection), peer, alpn)),

@@ -51,12 +51,12 @@ impl Listener {
         let config = tls.listening(limits);
         let endpoint_config = tls.listening_endpoint(socket.shard);
         let tcp = socket.tcp.map(TcpAcceptor::open).transpose()?;
-        let socket = Socket::new(socket.socket, Some(Arc::clone(tls.refusals())))?;
+        let socket = Socket::new(socket.socket, Some(Arc::clone(tls.refusals())), Arc::clone(tls.link_faults()))?;
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint_config,
             Some(config.clone()),
             Arc::new(socket),
-            Arc::new(Runtime),
+            Arc::new(Runtime(Arc::clone(tls.link_faults()))),
         )?;
         let (tls, limits) = (tls.clone(), limits.clone());
         Ok(Self {
@@ -346,7 +346,10 @@ async fn admit_tcp(
     let took = began.elapsed();
     let alpn = output.alpn.as_deref().and_then(Alpn::from_bytes).ok_or(Refusal::NoProtocol)?;
     let peer = tls.accepted_peer(peer, alpn).ok_or(Refusal::NoCertificate)?;
-    let connection = TcpConnection::start(output, remote, alpn, false, limits, registry);
+    // A peer dials across a partition only after the fault has ended there. This is how the deletion of the fault arrives.
+    let is_exempt = alpn == Alpn::Control && tls.link_faults().is_partitioned(remote.ip());
+    let faults = if is_exempt { Arc::default() } else { Arc::clone(tls.link_faults()) };
+    let connection = TcpConnection::start(output, remote, alpn, false, limits, registry, faults);
     connection.on_rtt(took);
     let connection = Connection::new(RawConnection::Tcp(connection), peer, alpn, tls.open_connections(), None);
     Ok(connection.with_key_exchange(verification.is_post_quantum()))

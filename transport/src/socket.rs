@@ -17,6 +17,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;
 
+use crate::LinkFaults;
+
 /// Polling interval without a descriptor.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The only supported QUIC version (RFC 9000).
@@ -36,13 +38,14 @@ pub(crate) struct Socket {
     is_full: AtomicBool,
     /// Counts unknown packets, on listening sockets.
     refusals: Option<Arc<Refusals>>,
+    faults: Arc<LinkFaults>,
 }
 
 impl Socket {
-    pub(crate) fn new(socket: UdpSocket, refusals: Option<Arc<Refusals>>) -> io::Result<Self> {
+    pub(crate) fn new(socket: UdpSocket, refusals: Option<Arc<Refusals>>, faults: Arc<LinkFaults>) -> io::Result<Self> {
         // Also makes the socket non-blocking.
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(Self { io: watch(socket, Interest::READABLE)?, state, is_full: AtomicBool::new(false), refusals })
+        Ok(Self { io: watch(socket, Interest::READABLE)?, state, is_full: AtomicBool::new(false), refusals, faults })
     }
 }
 
@@ -52,6 +55,9 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if self.faults.drops(transmit.destination.ip(), transmit.contents.len()) {
+            return Ok(());
+        }
         let sent = self.state.send(self.io.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Relaxed);
@@ -98,7 +104,7 @@ impl AsyncUdpSocket for Socket {
 
 /// quinn's tokio runtime, with [`Socket`] as UDP socket.
 #[derive(Debug)]
-pub(crate) struct Runtime;
+pub(crate) struct Runtime(pub(crate) Arc<LinkFaults>);
 
 impl quinn::Runtime for Runtime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
@@ -110,7 +116,7 @@ impl quinn::Runtime for Runtime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Socket::new(socket, None)?))
+        Ok(Arc::new(Socket::new(socket, None, Arc::clone(&self.0))?))
     }
 
     fn now(&self) -> Instant {
@@ -204,7 +210,7 @@ mod tests {
 
     fn pair() -> (Arc<Socket>, UdpSocket) {
         let far = UdpSocket::bind("127.0.0.1:0").unwrap();
-        (Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), None).unwrap()), far)
+        (Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), None, Arc::default()).unwrap()), far)
     }
 
     async fn receive(socket: &Socket) -> Vec<u8> {

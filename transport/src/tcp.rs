@@ -23,6 +23,7 @@ use tokio::time::Sleep;
 
 use self::handshake::HandshakeOutput;
 use self::tls_stream::TlsStream;
+use crate::link_faults::{LinkFaults, TcpLink};
 use crate::mux::{Direction, FlowControlLimits, Mux, RecordBuffer, StreamId};
 use crate::{Alpn, CloseReason, Limits, StreamError};
 
@@ -55,6 +56,7 @@ impl TcpConnection {
         is_dialer: bool,
         limits: &Limits,
         registry: &Registry,
+        faults: Arc<LinkFaults>,
     ) -> Self {
         let (both, one) = limits.remote_stream_counts(alpn, !is_dialer);
         let flow_limits = FlowControlLimits {
@@ -79,7 +81,12 @@ impl TcpConnection {
         });
         let timeouts = IdleTimeouts { idle: limits.idle_timeout, keep_alive: is_dialer.then_some(limits.keep_alive) };
         let entry = registry.enter(&shared);
-        tokio::spawn(Driver::new(TlsStream::new(handshake, alpn), Arc::clone(&shared), timeouts, entry));
+        tokio::spawn(Driver::new(
+            TlsStream::new(handshake, alpn, TcpLink::new(faults, remote.ip())),
+            Arc::clone(&shared),
+            timeouts,
+            entry,
+        ));
         Self(Arc::new(Handle(shared)))
     }
 

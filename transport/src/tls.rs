@@ -33,7 +33,7 @@ use crate::certificate_backoff::CertificateBackoff;
 use crate::connection::{ConnectionCounts, OpenConnections};
 use crate::limits::Limits;
 use crate::udp_reachability::UdpReachability;
-use crate::{Alpn, Identity, IdentityStore, ReverseDials, socket};
+use crate::{Alpn, Identity, IdentityStore, LinkFaults, ReverseDials, socket};
 
 /// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).
 const WINDOW_OF_OWN_STREAMS: VarInt = VarInt::from_u32(0x05);
@@ -58,6 +58,7 @@ impl Tls {
             keys: Keys::derive(identity.load().gossip_seed()),
             refusals: Arc::default(),
             udp_reachability: Arc::default(),
+            link_faults: Arc::default(),
             open: OpenConnections::default(),
             reverse_dials: ReverseDials::default(),
             certificate_backoff: CertificateBackoff::default(),
@@ -66,6 +67,11 @@ impl Tls {
         tls.try_server(&PeerVerification::default())?;
         tls.try_client(Alpn::Data, Expected::Member, &PeerVerification::default())?;
         Ok(tls)
+    }
+
+    /// Injected faults of the links to other nodes.
+    pub fn link_faults(&self) -> &Arc<LinkFaults> {
+        &self.0.link_faults
     }
 
     /// Refused handshakes and unknown packets since the start, by reason.
@@ -257,6 +263,7 @@ struct Shared {
     keys: Keys,
     refusals: Arc<Refusals>,
     udp_reachability: Arc<UdpReachability>,
+    link_faults: Arc<LinkFaults>,
     open: OpenConnections,
     reverse_dials: ReverseDials,
     certificate_backoff: CertificateBackoff,

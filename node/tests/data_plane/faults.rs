@@ -1,4 +1,4 @@
-//! Faults in requests: `starling chaos`, `Fault` documents, and their end.
+//! Faults in requests and links: `starling chaos`, `Fault` documents, and their end.
 
 use std::process::Stdio;
 
@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use serde_json::json;
 
 use crate::backend::Backend;
-use crate::client::{get, try_call, with_headers};
+use crate::client::{call, get, post, try_call, with_headers};
 use crate::grpc::buy;
 use crate::http2::{connect, request};
 use crate::nodes::{TestMesh, TestNode, eventually, pair, wait_for};
@@ -30,7 +30,7 @@ async fn abort_hits_the_first_requests_and_is_not_retried() {
         json!([listed[0]["name"], listed[0]["hits"], listed[0]["effect"]]),
         json!(["default/abort-orders", 2, "abort 429, first 2"])
     );
-    assert!(web.starling("check").await.stdout.contains("faults are injected into requests: default/abort-orders"));
+    assert!(web.starling("check").await.stdout.contains("faults are injected: default/abort-orders"));
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn command_fails_without_hits_and_ends_its_fault_on_ctrl_c() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     mesh.signed(&orders, "chaos delay order --by 1s --for 1s").await.fails(4, "did you mean orders?");
     mesh.signed(&orders, "chaos delay orders --by 1s --for 6m").await.fails(2, "at most 5m");
-    mesh.signed(&orders, "chaos delay orders --by 1s --for 1s").await.fails(1, "the fault hit no request");
+    mesh.signed(&orders, "chaos delay orders --by 1s --for 1s").await.fails(1, "the fault hit nothing");
     let ca = mesh.path("ca");
     let mut command =
         orders.setup().node.command(&["chaos", "abort", "orders", "--for", "5m", "--dir", ca.to_str().unwrap()]);
@@ -113,4 +113,64 @@ async fn fault_without_services_acts_only_where_a_rule_refers_to_it() {
         (web.call(get("/tea")).await.error(), web.call(get("/")).await.error(), hits(&web)),
         ((418, "fault"), (200, ""), 1)
     );
+}
+
+/// `orders` on a host of each zone, and a caller in zone `a`.
+async fn two_zones(carrier: &'static str) -> (TestMesh, [TestNode; 2]) {
+    let (mesh, [near, far]) = (TestMesh::new(), [Backend::fixed("near").await, Backend::echo_body().await]);
+    let b = mesh.node("b-1").in_zone("b").carrier(carrier).offers("far", far.address).start();
+    let a = mesh.node("a-1").in_zone("a").carrier(carrier).offers("orders", near.address).with_listener("far").start();
+    a.wait_for_endpoints("far", 1).await;
+    (mesh, [a, b])
+}
+
+fn state_at(node: &TestNode, member: &str) -> String {
+    node.source.members().into_iter().find(|one| one.name == member).unwrap().state
+}
+
+async fn reaches_far(node: &TestNode) -> bool {
+    call(node.listener("far"), with_headers(get("/"), &[("starling-timeout", "500ms")])).await.status == 200
+}
+
+#[tokio::test]
+async fn partition_cuts_gossip_and_requests_and_stop_crosses_it() {
+    let (mesh, [a, b]) = two_zones("auto").await;
+    assert!(reaches_far(&a).await);
+    mesh.signed(&a, "chaos partition zone=a zone=c --for 1m").await.fails(4, "no host is in the zone 'c'");
+    mesh.signed(&a, "chaos partition nodes=a-1,b-1 --for 1m").await.fails(2, "no host is on the other side");
+    mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --detach").await.succeeds();
+    eventually("each side declares the other down", || [state_at(&a, "b-1"), state_at(&b, "a-1")] == ["down", "down"])
+        .await;
+    assert!(!reaches_far(&a).await && hits(&a) > 0 && hits(&b) > 0);
+    mesh.signed(&a, "chaos stop partition").await.succeeds();
+    wait_for("requests", async { while !reaches_far(&a).await {} }).await;
+}
+
+#[tokio::test]
+async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
+    let (mesh, [a, b]) = two_zones("tcp").await;
+    assert!(reaches_far(&a).await);
+    mesh.signed(&b, "chaos abort far --first 1 --for 6s --detach").await.succeeds();
+    let partition = mesh.signed(&b, "chaos partition nodes=b-1 --one-way --for 4s -o json");
+    let cut = wait_for("the cut", async { while reaches_far(&a).await || hits(&b) == 0 {} });
+    let (ended, ()) = tokio::join!(partition, cut);
+    assert!(ended.json()["hits"].as_u64() > Some(0));
+    wait_for("requests", async { while !reaches_far(&a).await {} }).await;
+    assert!(!a.starling("check").await.stdout.contains("faults are injected"));
+}
+
+#[tokio::test]
+async fn requests_survive_loss_and_limited_bandwidth() {
+    let (mesh, [a, _b]) = two_zones("auto").await;
+    for fault in ["loss zone=a --percent 10", "bandwidth zone=a --rate 1mbit"] {
+        mesh.signed(&a, &format!("chaos {fault} --for 5m --detach")).await.succeeds();
+        let name = format!("fault=\"{}\"", &fault[..fault.find(' ').unwrap()]);
+        let sending = async {
+            while a.metric("starling_fault_hits_total", &[&name]) < 5 {
+                assert_eq!(call(a.listener("far"), post("/", vec![7; 50_000])).await.body.len(), 50_000);
+            }
+        };
+        wait_for(fault, sending).await;
+        mesh.signed(&a, "chaos stop --all").await.succeeds();
+    }
 }

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use super::handshake::HandshakeOutput;
 use super::record_layer::{MAX_RECORD, Opened, RecordLayer};
 use crate::Alpn;
+use crate::link_faults::TcpLink;
 
 /// Maximum number of records in one write, so that urgent frames are not delayed.
 const MAX_BATCH: usize = 4;
@@ -28,6 +29,7 @@ const MAX_SPENT_BLOCKS: usize = 8;
 /// TLS over a TCP connection, record by record.
 pub(super) struct TlsStream {
     stream: TcpStream,
+    link: TcpLink,
     records: RecordLayer,
     /// Read but not yet decrypted.
     input: ReadBuffer,
@@ -44,9 +46,14 @@ pub(super) struct TlsStream {
 }
 
 impl TlsStream {
-    pub(super) fn new(HandshakeOutput { stream, records, input, .. }: HandshakeOutput, alpn: Alpn) -> Self {
+    pub(super) fn new(
+        HandshakeOutput { stream, records, input, .. }: HandshakeOutput,
+        alpn: Alpn,
+        link: TcpLink,
+    ) -> Self {
         Self {
             stream,
+            link,
             records,
             input: ReadBuffer::new(input, alpn),
             sealed: VecDeque::new(),
@@ -99,6 +106,7 @@ impl TlsStream {
     /// Writes all sealed records.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(first) = self.sealed.front() {
+            ready!(self.link.poll_write(cx, || self.sealed.iter().map(Vec::len).sum::<usize>() - self.written));
             let mut slices = [IoSlice::new(&first[self.written..]); MAX_BATCH + 1];
             let count = self.sealed.len().min(slices.len());
             for (slice, record) in slices.iter_mut().zip(&self.sealed).skip(1) {
