@@ -234,7 +234,10 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         };
         return Err(Failure::new(Exit::NotFound, what, hint));
     }
-    let stays = |document: &Document| !*stolen || restricts_access(&present, &after, document);
+    let limited = super::routes::limited_by_signer(&present);
+    let stays = |document: &Document| {
+        if *stolen { restricts_access(&present, &after, document) } else { !limited.contains(document.name()) }
+    };
     let ending: Vec<&Document> = present
         .effective_all()
         .map(|found| found.document)

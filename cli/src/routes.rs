@@ -7,7 +7,7 @@ use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, SettingReport};
 use starling_config::status_codes;
-use starling_documents::Store;
+use starling_documents::{DocumentName, Store, TrialDocument};
 use starling_proto::{Protocol, Route as Settings, ServiceName, VERSION_LABEL, nearest};
 use starling_traffic::{
     Backend, Fault, Filter, Links, Parent, Problem, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
@@ -28,6 +28,17 @@ pub(super) fn table_of(store: &Store) -> RouteTable {
     let periods = store.effective_of(starling_traffic::FAULT_KIND).filter_map(|found| Fault::period(found.document));
     let running: BTreeSet<_> = periods.filter(|one| one.until > unix_now() * 1_000).map(|one| one.id).collect();
     RouteTable::default().updated(store, |id| running.contains(&id))
+}
+
+/// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
+pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
+    let limited = |store: &Store| -> Vec<DocumentName> {
+        let is_limited =
+            |route: &&Arc<Route>| route.rules.iter().flat_map(destinations).any(|one| one.only_for.is_some());
+        table_of(store).routes().filter(is_limited).map(|route| route.name.clone()).collect()
+    };
+    let trials = limited(&store.with_trials(|_| true));
+    limited(store).into_iter().chain(trials.iter().map(TrialDocument::name)).collect()
 }
 
 /// The services of the mesh, with the endpoints of those that some routes name.

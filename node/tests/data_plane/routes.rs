@@ -321,7 +321,11 @@ async fn editor_changes_only_traffic_of_the_own_namespace_and_only_until_removed
     text(&web.call(get("/")).await);
     let front = SocketAddr::new(web.setup().ip, 8080);
     assert_eq!(call(front, get("/")).await.error(), (403, "denied"), "alice must not call orders as web");
-    mesh.signed(&web, "admin remove alice --stolen").await.succeeds();
+    let removed = mesh.signed(&web, "admin remove alice -o json").await.json();
+    assert_eq!(
+        json!([removed["ended"], removed["signed_again"]]),
+        json!([["HTTPRoute shop/front"], ["HTTPRoute shop/orders"]])
+    );
     assert_eq!(call(front, get("/")).await.error(), (503, "no-such-service"));
 }
 
