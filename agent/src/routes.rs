@@ -10,7 +10,7 @@ use starling_history::{BackendCount, BackendView, FaultCount, MAX_RULES, RouteCo
 use starling_membership::Trials;
 use starling_proto::{Route as Settings, ServiceName};
 use starling_proxy::ProxyState;
-use starling_traffic::{Backend, FAULT_KIND, Fault, Filter, Route, RouteResult, RouteTable, Rule};
+use starling_traffic::{Backend, FAULT_KIND, Fault, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes};
 
 use crate::check::list;
 
@@ -135,7 +135,7 @@ fn destinations<'r>(
 
 fn rules<'t>(table: &'t RouteTable, service: &str) -> impl Iterator<Item = (&'t Route, &'t Rule)> + use<'t> {
     let routes = service.parse().ok().and_then(|service| table.service(&service));
-    routes.into_iter().flat_map(|routes| routes.rules()).take(MAX_RULES).map(|(route, _, rule)| (route, rule))
+    routes.into_iter().flat_map(ServiceRoutes::rules).take(MAX_RULES).map(|(route, _, rule)| (route, rule))
 }
 
 /// The counters of all faults, and of the routes of a service.

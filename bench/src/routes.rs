@@ -11,7 +11,7 @@ use starling_documents::DocumentName;
 use starling_proto::testing::endpoint;
 use starling_proto::{Endpoint, ServiceName};
 use starling_routing::Clusters;
-use starling_traffic::{ChoiceOptions, HTTP_ROUTE, Request, Route, RouteTable, Selection, StickyKey};
+use starling_traffic::{ChoiceOptions, HTTP_ROUTE, Request, Rights, Route, RouteTable, Selection, StickyKey};
 
 /// Routes for one service with two versions. Each rule has a prefix and a split.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Routes {
     pub fn read_all(&self) -> RouteTable {
         RouteTable::default().with(self.documents.iter().map(|(name, body)| {
             let body = serde_json::from_str(body).expect("a valid body");
-            Arc::new(Route::read(name, &body, &|_| true, None).expect("a valid route"))
+            Arc::new(Route::read(name, &body, Rights::Owner, None).expect("a valid route"))
         }))
     }
 
@@ -82,8 +82,7 @@ impl Routes {
     /// The backend for a sticky request that a rule in the middle matches.
     pub fn choose(&mut self) -> Option<usize> {
         let (target, headers) = (self.path.as_bytes(), &self.headers);
-        let request =
-            Request { caller: None, method: "GET", target, authority: b"orders.mesh", headers, is_grpc: false };
+        let request = Request { caller: None, method: "GET", target, authority: None, headers, is_grpc: false };
         let Selection::Rule(route, index) = self.table.service(&self.service)?.select(&request, |_| true) else {
             return None;
         };

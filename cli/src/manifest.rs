@@ -12,7 +12,7 @@ use starling_documents::{DocumentName, PublicKey, REVOCATION_KIND, Store};
 use starling_policy::{AuthorizationPolicy, Effect, KIND, Policies, key_hint, run_tests};
 use starling_proto::{ServiceName, ServicePattern, nearest, text_file};
 use starling_traffic::{
-    ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Problem, Route,
+    ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Problem, Rights, Route,
     RouteBody,
 };
 
@@ -89,11 +89,8 @@ impl Manifest {
     /// The route in it, as nodes will read it if `signer` signs it; `None` if it is of another kind.
     pub(super) fn route(&self, present: &Store, signer: Option<PublicKey>) -> Option<Arc<Route>> {
         let name = self.document_name();
-        let may_sign = |namespace: &str| {
-            let name = DocumentName { namespace: namespace.to_owned(), ..name.clone() };
-            signer.zip(present.mesh()).is_none_or(|(signer, mesh)| mesh.spec.may_sign(signer, &name))
-        };
-        Route::read(&name, &self.route_body(present)?, &may_sign, None).ok().map(Arc::new)
+        let rights = signer.map_or(Rights::Owner, |signer| Rights::of(present, signer));
+        Route::read(&name, &self.route_body(present)?, rights, None).ok().map(Arc::new)
     }
 
     /// A route keeps the time of its first version, or of its trial.
@@ -213,7 +210,7 @@ pub(super) fn read(file: &Path) -> Result<Vec<Manifest>, Failure> {
         }
         if let Content::Route(body, _) = &manifest.content {
             for problem in
-                Route::read(&manifest.document_name(), body, &|_| true, None).iter().flat_map(|one| &one.warnings)
+                Route::read(&manifest.document_name(), body, Rights::Owner, None).iter().flat_map(|one| &one.warnings)
             {
                 manifest.warn(&problem.key, &problem.cause, &problem.hint);
             }
@@ -276,7 +273,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
                 annotations,
                 spec: manifest.spec.clone(),
             };
-            let problems = Route::read(&name, &body, &|_| true, None).err().unwrap_or_default();
+            let problems = Route::read(&name, &body, Rights::Owner, None).err().unwrap_or_default();
             (Content::Route(body, created), problems)
         }
         _ => (Content::Other, Vec::new()),
@@ -310,7 +307,7 @@ fn read_route_metadata(metadata: &Value, errors: &mut Vec<Problem>) -> (BTreeMap
             _ if !key.starts_with(ANNOTATION_PREFIX) => {}
             Value::String(text) => drop(annotations.insert(key.clone(), text.clone())),
             _ => {
-                errors.push(Problem::new(format!("metadata.annotations.{key}"), "this is no text", "put it in quotes"))
+                errors.push(Problem::new(format!("metadata.annotations.{key}"), "this is no text", "put it in quotes"));
             }
         }
     }

@@ -50,7 +50,7 @@ pub(super) struct ChangeArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a split without instances
+    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a route that would fail requests
     #[arg(long)]
     pub(super) force: bool,
 }
@@ -130,6 +130,9 @@ pub(super) async fn sign_and_publish(
 ) -> Result<Changed, Failure> {
     let (present, key) = (&signing.present, signing.signer.public_key());
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
+    if !force {
+        routes::check_rights(present, &routes)?;
+    }
     routes::review(global, present, manifests, &routes).await?;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;

@@ -41,6 +41,30 @@ pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
     limited(store).into_iter().chain(trials.iter().map(TrialDocument::name)).collect()
 }
 
+/// Refuses a new version of a route whose signer, unlike the present one, has no rights for a backend.
+pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Result<(), Failure> {
+    let limited = routes.iter().flat_map(|(manifest, route)| {
+        route
+            .rules
+            .iter()
+            .flat_map(destinations)
+            .filter(|one| one.only_for.is_some())
+            .map(move |one| (manifest, route, one))
+    });
+    let table = std::cell::LazyCell::new(|| table_of(present));
+    for (manifest, route, backend) in limited {
+        let mut before =
+            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(destinations);
+        if before.any(|one| one.service == backend.service && one.only_for.is_none()) {
+            let cause = format!("callers of other namespaces would no longer reach {backend}");
+            let hint =
+                format!("sign with a key that has rights in {}, too; --force applies it", backend.service.namespace());
+            return Err(manifest.refusal(Exit::Denied, &Problem::new(&backend.key, cause, hint)));
+        }
+    }
+    Ok(())
+}
+
 /// The services of the mesh, with the endpoints of those that some routes name.
 pub(super) struct Instances {
     services: BTreeMap<ServiceName, ServiceReport>,
@@ -494,7 +518,7 @@ pub(super) fn rules(routes: Option<&ServiceRoutes>) -> Vec<RuleReport> {
 }
 
 /// The backends and filters of a rule in words.
-fn destination(rule: &Rule) -> String {
+pub(super) fn destination(rule: &Rule) -> String {
     let backends = rule.backends.iter().filter(|one| rule.share(one) > 0.0);
     let backends = backends.map(|one| format!("{one} {}", share(rule.share(one))));
     let parts: Vec<_> = backends.chain(rule.filters.iter().map(ToString::to_string)).collect();
@@ -527,7 +551,7 @@ pub(super) fn rerouted(
         let Some(method) = &call.method else { continue };
         let is_grpc = services.get(&call.dst).is_some_and(|service| service.protocol == Protocol::Grpc);
         let (caller, target) = (call.src.as_ref(), call.path.as_bytes());
-        let request = Request { caller, method, target, authority: b"", headers: &headers, is_grpc };
+        let request = Request { caller, method, target, authority: None, headers: &headers, is_grpc };
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
             let has_port = |port| services.get(service).is_none_or(|known| known.port == port);
             let [old, new] = [before, after]

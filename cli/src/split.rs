@@ -11,9 +11,9 @@ use starling_traffic::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPL
 use super::args::{Global, service};
 use super::failure::{Exit, Failure};
 use super::manifest::{Manifest, to_manifest};
-use super::output::{Format, joined, print_document};
+use super::output::{Format, joined, print_document, sanitize};
 use super::policy::{ChangeArguments, sign_and_publish};
-use super::routes::{Instances, table_of};
+use super::routes::{Instances, destination, table_of};
 
 /// Port of the backends if no instance tells it.
 const DEFAULT_PORT: u16 = 80;
@@ -41,7 +41,7 @@ pub(super) struct Arguments {
 
 fn weight(text: &str) -> Result<(String, u32), String> {
     let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
-    let weight = weight.strip_suffix('%').unwrap_or(weight).parse().map_err(|_| "a weight is a whole number")?;
+    let weight = weight.parse().map_err(|_| "a weight is a whole number, relative to the others: v1=95 v2=5")?;
     Ok((version.to_owned(), weight))
 }
 
@@ -70,10 +70,12 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
     let manifests = [Manifest::of_value(&document)?];
     let route = manifests[0].route(&signing.present, None).expect("it is a valid route");
+    warn_of_unnamed(arguments, &route, index)?;
     if !change.force {
         check_instances(global, service, &route, index).await?;
     }
     let changed = sign_and_publish(global, &signing, &manifests, change).await?;
+    eprintln!("{}: rule {}: {}", route.name, index + 1, sanitize(&destination(&route.rules[index])));
     if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
         return print_document(global.output, &document);
     }
@@ -172,6 +174,31 @@ fn set_weights(document: &mut Value, index: usize, arguments: &Arguments, instan
         let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
         backends.push(json!({ "name": name, "port": port, "weight": weight }));
     }
+}
+
+/// Warns of requests that the weights do not decide, and refuses a weight for the standby.
+fn warn_of_unnamed(arguments: &Arguments, route: &Route, index: usize) -> Result<(), Failure> {
+    let rule = &route.rules[index];
+    for backend in &rule.backends {
+        let names = [Some(backend.service.name()), backend.version_label(&arguments.service)];
+        match arguments.weights.iter().find(|(version, _)| names.contains(&Some(version))) {
+            Some((_, weight)) if backend.is_standby && *weight > 0 => {
+                let hint = "remove the annotation starling.mesh/standby with `starling apply`";
+                return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
+            }
+            None if rule.share(backend) > 0.0 => {
+                eprintln!("warning: {backend} is not named, and keeps its weight of {}", backend.weight);
+            }
+            _ => {}
+        }
+    }
+    for (at, other) in route.rules.iter().enumerate().filter(|(at, other)| *at != index && !other.backends.is_empty()) {
+        eprintln!(
+            "{}",
+            sanitize(&format!("warning: rule {} ({}) stays: {}", at + 1, other.conditions(), destination(other)))
+        );
+    }
+    Ok(())
 }
 
 /// Refuses a rule whose requests would all fail, as after a typing error.

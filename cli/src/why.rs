@@ -118,7 +118,7 @@ async fn explain_request(
             || method == "POST" && find(to).is_some_and(|service| service.protocol == Protocol::Grpc),
             |kind| kind.as_bytes().starts_with(b"application/grpc"),
         );
-        let authority = headers.get(header::HOST).map_or(name.as_bytes(), HeaderValue::as_bytes);
+        let authority = (!headers.contains_key(header::HOST)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
         route = RouteReport::new(global, to, routes, &request).await;
     }

@@ -25,13 +25,11 @@ pub use mesh::{
     TrafficStats,
 };
 pub use message::{
-    Event, EventKind, FailedAttempts, Frame, Instance, OTHER, Pair, Query, RecentPath, Report, RouteId, RouteReport,
-    Run, Series, SeriesQuery, UNKNOWN,
+    BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, RecentPath,
+    Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, UNKNOWN,
 };
 pub use node_history::{HOUR, History, Sample};
 pub use page::{Page, PageQuery, Selection, View};
-pub use routes::{
-    BackendCount, BackendView, FaultCount, FaultState, FaultsReport, MAX_RULES, RouteCounts, RuleView, add_counts,
-};
+pub use routes::{BackendView, FaultState, FaultsReport, MAX_RULES, RuleView, add_counts};
 pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

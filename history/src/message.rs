@@ -9,7 +9,6 @@ use starling_proto::decode::has_more_fields;
 use starling_proto::labels;
 
 use crate::Counts;
-use crate::routes::RouteCounts;
 
 /// Name of a caller that is not known.
 pub const UNKNOWN: &str = "unknown";
@@ -143,6 +142,45 @@ impl Report {
         let is_bounded = bytes.len() <= MAX_REPORT_BYTES && !has_more_fields(&bytes, MAX_REPORT_FIELDS);
         is_bounded.then(|| Self::decode(bytes).ok())?
     }
+}
+
+/// The counters of the routes and faults of one node.
+#[derive(Clone, PartialEq, Message)]
+pub struct RouteCounts {
+    /// Backends and mirrors of the service in the query.
+    #[prost(message, repeated, tag = "1")]
+    pub backends: Vec<BackendCount>,
+    /// All faults that the node knows.
+    #[prost(message, repeated, tag = "2")]
+    pub faults: Vec<FaultCount>,
+}
+
+/// Requests for one backend of one rule, since the last change of its route.
+#[derive(Clone, PartialEq, Message)]
+pub struct BackendCount {
+    /// The route, and the key in it.
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// All requests.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Those that failed there, or were dropped.
+    #[prost(uint64, tag = "3")]
+    pub failed: u64,
+}
+
+/// A fault on one node.
+#[derive(Clone, PartialEq, Message)]
+pub struct FaultCount {
+    /// Namespace and name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its time is not over.
+    #[prost(bool, tag = "2")]
+    pub is_running: bool,
+    /// Requests that it has hit.
+    #[prost(uint64, tag = "3")]
+    pub hits: u64,
 }
 
 /// The state of one route.

@@ -1,56 +1,17 @@
-//! Routes and faults over the whole mesh: the counters that each node reports, and their sums.
+//! Routes and faults over the whole mesh: the sums of the counters that each node reports.
 
 use std::collections::BTreeMap;
 
-use prost::Message;
 use serde::{Deserialize, Serialize};
 use starling_proto::NO_HISTORY;
 
 use crate::mesh::{Missing, Response};
+use crate::message::FaultCount;
 
 /// Maximum number of rules in a view of the dashboard.
 pub const MAX_RULES: usize = 64;
 /// Maximum number of faults that count in the report of a node.
 const MAX_FAULTS: usize = 2_000;
-
-/// The counters of one node.
-#[derive(Clone, PartialEq, Message)]
-pub struct RouteCounts {
-    /// Backends and mirrors of the service in the query.
-    #[prost(message, repeated, tag = "1")]
-    pub backends: Vec<BackendCount>,
-    /// All faults that the node knows.
-    #[prost(message, repeated, tag = "2")]
-    pub faults: Vec<FaultCount>,
-}
-
-/// Requests for one backend of one rule, since the last change of its route.
-#[derive(Clone, PartialEq, Message)]
-pub struct BackendCount {
-    /// See [`BackendView::id`].
-    #[prost(string, tag = "1")]
-    pub id: String,
-    /// All requests.
-    #[prost(uint64, tag = "2")]
-    pub requests: u64,
-    /// Those that failed there, or were dropped.
-    #[prost(uint64, tag = "3")]
-    pub failed: u64,
-}
-
-/// A fault on one node.
-#[derive(Clone, PartialEq, Message)]
-pub struct FaultCount {
-    /// Namespace and name.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// Its time is not over.
-    #[prost(bool, tag = "2")]
-    pub is_running: bool,
-    /// Requests that it has hit.
-    #[prost(uint64, tag = "3")]
-    pub hits: u64,
-}
 
 /// A rule of a route, for the dashboard.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -81,9 +42,9 @@ pub struct BackendView {
     pub endpoints: usize,
     /// Those that can serve.
     pub usable: usize,
-    /// See [`BackendCount`].
+    /// See [`BackendCount`](crate::BackendCount).
     pub requests: u64,
-    /// See [`BackendCount`].
+    /// See [`BackendCount`](crate::BackendCount).
     pub failed: u64,
 }
 
@@ -150,7 +111,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::Report;
+    use crate::{Report, RouteCounts};
 
     #[test]
     fn hits_are_summed_and_older_nodes_are_named() {

@@ -15,6 +15,15 @@ pub type ComparablePath<'p> = Option<Cow<'p, str>>;
 /// they use it, so a rule for `/@admin` must also match `/%40admin`.
 #[must_use]
 pub fn comparable(target: &[u8]) -> ComparablePath<'_> {
+    // Most paths are plain, and have neither a dot nor a slash after a slash.
+    let mut previous = 0;
+    let is_usual = |byte: &&u8| {
+        is_plain(**byte) && !(std::mem::replace(&mut previous, **byte) == b'/' && matches!(byte, b'/' | b'.'))
+    };
+    let usual = target.iter().take_while(is_usual).count();
+    if target.starts_with(b"/") && target.get(usual).is_none_or(|byte| *byte == b'?') {
+        return std::str::from_utf8(&target[..usual]).ok().map(Cow::Borrowed);
+    }
     let end = target.iter().position(|byte| matches!(byte, b'?' | b'#')).unwrap_or(target.len());
     let path = std::str::from_utf8(&target[..end]).ok()?;
     let path = if path.is_empty() { "/" } else { path };
@@ -23,9 +32,19 @@ pub fn comparable(target: &[u8]) -> ComparablePath<'_> {
     if is_ambiguous { None } else { Some(path) }
 }
 
-/// Does it stand for itself in a comparable path? `;` begins parameters, and `*` is special in patterns.
-fn is_plain(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"/-._~!$&'()+,=:@".contains(&byte)
+/// The bytes that stand for themselves in a comparable path. `;` begins parameters, and `*` is special in patterns.
+const PLAIN: [bool; 256] = {
+    let (mut table, mut byte) = ([false; 256], 0_u8);
+    while byte.is_ascii() {
+        table[byte as usize] = byte.is_ascii_alphanumeric()
+            || matches!(byte, b'!' | b'$' | b'&'..=b')' | b'+'..=b'/' | b':' | b'=' | b'@' | b'_' | b'~');
+        byte += 1;
+    }
+    table
+};
+
+const fn is_plain(byte: u8) -> bool {
+    PLAIN[byte as usize]
 }
 
 /// Decodes plain characters and encodes all others, with upper-case digits.

@@ -103,7 +103,7 @@ async fn serve_stream(
             if head.upgrade.eq_ignore_ascii_case(b"h2c") && instance.policy().is_some() {
                 head.upgrade.clear();
             }
-            let versions = context.state.routes.versions_of(&head);
+            let versions = context.state.routes.versions_of(&head, &instance.service);
             let served = context.state.context_propagation.serve(&instance.service, &head, versions, started);
             let inbound = InboundRequest {
                 context: Arc::clone(context),

@@ -183,12 +183,12 @@ impl Routes {
     }
 
     /// The members of `baggage` that requests inherit from this request of another node.
-    pub(crate) fn versions_of(&self, head: &v1::StreamHeader) -> Option<Arc<[u8]>> {
+    pub(crate) fn versions_of(&self, head: &v1::StreamHeader, service: &ServiceName) -> Option<Arc<[u8]>> {
         if !self.has_affinities.load(Ordering::Relaxed) {
             return None;
         }
         let fields = head.headers.iter().filter(|field| field.name == baggage::BAGGAGE.as_str().as_bytes());
-        let versions = self.load().versions_in(fields.map(|field| &field.value[..]));
+        let versions = self.load().versions_in(fields.map(|field| &field.value[..]), service);
         (!versions.is_empty()).then(|| versions.into())
     }
 }

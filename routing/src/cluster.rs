@@ -228,10 +228,11 @@ impl Cluster {
         self.entries.iter().any(|entry| entry.endpoint().port == port)
     }
 
-    /// The best state of its ready endpoints, without those that `is_excluded` names.
+    /// The best state of its healthy endpoints, without those that `is_excluded` names.
     pub fn availability(&self, is_excluded: impl Fn(&Endpoint) -> bool, now: Instant) -> Availability {
         let mut best = Availability::None;
-        for entry in &self.entries[..self.ready] {
+        // Failed health checks count even while the service ignores them: another backend may be healthy.
+        for entry in self.entries[..self.ready].iter().filter(|entry| entry.endpoint().healthy) {
             let breaker = entry.stats().breaker();
             if breaker.is_closed() && !is_excluded(entry.endpoint()) {
                 return Availability::Usable;

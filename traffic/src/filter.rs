@@ -410,11 +410,9 @@ impl Redirect {
     pub fn location(&self, request: &Request<'_>) -> Vec<u8> {
         let forwarded = request.headers.get("x-forwarded-proto").and_then(|value| value.as_bytes().get(..5));
         let is_https = forwarded.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"https"));
-        let (scheme, usual_port) = match self.scheme.map_or(is_https, |scheme| scheme == Scheme::Https) {
-            true => ("https", 443),
-            false => ("http", 80),
-        };
-        let authority = http::uri::Authority::try_from(request.authority).ok();
+        let is_https = self.scheme.map_or(is_https, |scheme| scheme == Scheme::Https);
+        let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };
+        let authority = http::uri::Authority::try_from(request.host()).ok();
         let host = self.hostname.as_deref().or(authority.as_ref().map(http::uri::Authority::host)).unwrap_or_default();
         let port = self.port.or_else(|| authority.as_ref()?.port_u16().filter(|_| self.scheme.is_none()));
         let port = port.filter(|port| *port != usual_port).map(|port| format!(":{port}")).unwrap_or_default();

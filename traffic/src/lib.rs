@@ -14,6 +14,7 @@ mod fault;
 mod filter;
 mod link;
 mod matching;
+mod rights;
 mod route;
 mod rule;
 mod table;
@@ -26,6 +27,7 @@ pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
 pub use link::{Links, Side};
 pub use matching::Request;
+pub use rights::Rights;
 pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,
 };

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -35,8 +34,8 @@ pub struct Request<'r> {
     pub method: &'r str,
     /// Path and query, as received.
     pub target: &'r [u8],
-    /// Host and port that the client requested.
-    pub authority: &'r [u8],
+    /// Host and port in the target or in `:authority`, which take precedence over the header `Host`.
+    pub authority: Option<&'r [u8]>,
     /// The headers.
     pub headers: &'r HeaderMap,
     /// Its content type is that of gRPC.
@@ -44,10 +43,15 @@ pub struct Request<'r> {
 }
 
 impl Request<'_> {
+    /// Host and port that the client requested.
+    pub(crate) fn host(&self) -> &[u8] {
+        self.authority.or_else(|| Some(self.headers.get(HOST)?.as_bytes())).unwrap_or_default()
+    }
+
     /// All fields of a name as one value (RFC 9110, section 5.3).
     fn header(&self, name: &HeaderName) -> Option<Cow<'_, [u8]>> {
         if *name == HOST {
-            return Some(self.authority.into());
+            return Some(self.host().into());
         }
         let mut fields = self.headers.get_all(name).into_iter();
         let mut value = Cow::Borrowed(fields.next()?.as_bytes());
@@ -392,13 +396,15 @@ impl fmt::Display for Match {
 }
 
 type Candidates<T> = Vec<(Arc<Match>, T)>;
+#[allow(clippy::disallowed_types, reason = "it is never iterated")]
+type ByPath<T> = std::collections::HashMap<Box<[u8]>, Candidates<T>, foldhash::fast::RandomState>;
 
 /// Matches by path, each with a value. Of matches with the same precedence, the one that was added first applies.
 #[derive(Debug)]
 pub(crate) struct MatchIndex<T> {
-    exact: BTreeMap<Box<[u8]>, Candidates<T>>,
+    exact: ByPath<T>,
     regexes: Candidates<T>,
-    prefixes: BTreeMap<Box<[u8]>, Candidates<T>>,
+    prefixes: ByPath<T>,
     longest_prefix: usize,
     /// Matches of all paths.
     rest: Candidates<T>,
@@ -406,7 +412,7 @@ pub(crate) struct MatchIndex<T> {
 
 impl<T> Default for MatchIndex<T> {
     fn default() -> Self {
-        Self { exact: BTreeMap::new(), regexes: vec![], prefixes: BTreeMap::new(), longest_prefix: 0, rest: vec![] }
+        Self { exact: ByPath::default(), regexes: vec![], prefixes: ByPath::default(), longest_prefix: 0, rest: vec![] }
     }
 }
 

@@ -12,6 +12,7 @@ use starling_proto::{ServiceName, SplitBy, nearest};
 
 use crate::counts::RouteResult;
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
+use crate::rights::Rights;
 use crate::rule::{Rule, RuleReader, RuleSpec, Totals};
 use crate::validation::{Problem, Validation, read_spec, shown};
 
@@ -101,15 +102,15 @@ pub struct Route {
     /// Valid parts that have no effect, or another one than their author may expect.
     pub warnings: Vec<Problem>,
     totals: Totals,
+    pub(crate) rights: Rights,
 }
 
 impl Route {
-    /// Validates a route. `may_sign`: whether its signer may sign documents of a namespace. The counters of `previous`, its
-    /// earlier version, continue.
+    /// Validates a route, whose signer has these rights. The counters of `previous`, its earlier version, continue.
     pub fn read(
         name: &DocumentName,
         body: &RouteBody,
-        may_sign: &dyn Fn(&str) -> bool,
+        rights: Rights,
         previous: Option<&Self>,
     ) -> Result<Self, Vec<Problem>> {
         let mut validation = Validation::default();
@@ -126,7 +127,7 @@ impl Route {
             is_grpc: name.kind == GRPC_ROUTE,
             has_failover: !annotations.is_failover_off,
             standby: annotations.standby,
-            may_sign,
+            rights: &rights,
             previous_totals: previous.map_or(&no_totals, |route| &route.totals),
             totals: Totals::new(),
         };
@@ -146,6 +147,7 @@ impl Route {
             affinity: annotations.affinity,
             warnings: validation.finish()?,
             totals: reader.totals,
+            rights,
         })
     }
 

@@ -17,6 +17,7 @@ use starling_routing::{Availability, Cluster, Clusters, rendezvous_distance, uni
 use crate::counts::{BackendCounts, Counters};
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
+use crate::rights::Rights;
 use crate::validation::Validation;
 
 /// Limits of Gateway API.
@@ -83,8 +84,7 @@ pub(crate) struct RuleReader<'r> {
     pub(crate) is_grpc: bool,
     pub(crate) has_failover: bool,
     pub(crate) standby: Option<ServiceName>,
-    /// Whether the signer may sign documents of a namespace.
-    pub(crate) may_sign: &'r dyn Fn(&str) -> bool,
+    pub(crate) rights: &'r Rights,
     pub(crate) previous_totals: &'r Totals,
     pub(crate) totals: Totals,
 }
@@ -121,7 +121,9 @@ impl RuleReader<'_> {
                 let key = "metadata.annotations.starling.mesh/standby".to_owned();
                 backends.push(self.new_backend(standby.clone(), key, false));
             }
-            backends.iter_mut().for_each(|backend| backend.is_standby = backend.service == standby);
+            for backend in &mut backends {
+                backend.is_standby = backend.service == standby;
+            }
         }
         let rule = Rule {
             name: spec.name,
@@ -170,7 +172,7 @@ impl RuleReader<'_> {
     }
 
     fn new_backend(&mut self, service: ServiceName, key: String, is_mirror: bool) -> Backend {
-        let is_foreign = service.namespace() != self.namespace && !(self.may_sign)(service.namespace());
+        let is_foreign = service.namespace() != self.namespace && !self.rights.covers(service.namespace());
         Backend {
             counts: self.counts(service.to_string(), is_mirror),
             only_for: is_foreign.then(|| self.namespace.to_owned()),

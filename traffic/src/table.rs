@@ -10,6 +10,7 @@ use starling_proto::ServiceName;
 use crate::baggage;
 use crate::fault::{FAULT_KIND, Fault};
 use crate::matching::{MatchIndex, Request};
+use crate::rights::Rights;
 use crate::route::{GRPC_ROUTE, HTTP_ROUTE, Route};
 use crate::rule::Rule;
 use crate::validation::Problem;
@@ -30,7 +31,8 @@ pub struct RouteTable {
     hashes: BTreeMap<DocumentName, Hash>,
     mesh: Option<Hash>,
     services: BTreeMap<ServiceName, ServiceRoutes>,
-    affinities: BTreeSet<Vec<u8>>,
+    /// With the rights of the signers of their routes.
+    affinities: BTreeMap<Vec<u8>, Vec<Rights>>,
 }
 
 impl RouteTable {
@@ -52,11 +54,8 @@ impl RouteTable {
             } else {
                 let previous = self.routes.get(name);
                 let known = previous.filter(|_| is_same && table.mesh == self.mesh).cloned();
-                let may_sign = |namespace: &str| {
-                    let name = DocumentName { namespace: namespace.to_owned(), ..name.clone() };
-                    store.mesh().is_some_and(|mesh| mesh.spec.may_sign(document.signer(), &name))
-                };
-                let read = || Route::read(name, &body(document)?, &may_sign, previous.map(|one| &**one)).map(Arc::new);
+                let rights = || Rights::of(store, document.signer());
+                let read = || Route::read(name, &body(document)?, rights(), previous.map(|one| &**one)).map(Arc::new);
                 known.map_or_else(read, Ok).map(|route| drop(table.routes.insert(name.clone(), route)))
             };
             table.unreadable.extend(read.err().into_iter().flatten().take(1).map(|problem| (name.clone(), problem)));
@@ -76,7 +75,12 @@ impl RouteTable {
         let mut oldest_first: Vec<&Arc<Route>> = self.routes.values().collect();
         oldest_first.sort_by_key(|route| route.created);
         for route in oldest_first {
-            self.affinities.extend(route.affinity.clone().map(String::into_bytes));
+            if let Some(signers) =
+                route.affinity.clone().map(|name| self.affinities.entry(name.into_bytes()).or_default())
+                && !signers.contains(&route.rights)
+            {
+                signers.push(route.rights.clone());
+            }
             for parent in &route.parents {
                 let service = self.services.entry(parent.service.clone()).or_default();
                 service.add(route, parent.service.namespace(), parent.port);
@@ -134,17 +138,17 @@ impl RouteTable {
         !self.affinities.is_empty()
     }
 
-    /// Is this key of `baggage` the affinity of a route?
+    /// Is town key of `baggage` an affinity for requests to a service? Routes of an editor count only in own namespaces.
     #[must_use]
-    pub fn is_affinity(&self, key: &[u8]) -> bool {
-        self.affinities.contains(key)
+    pub fn is_affinity(&self, key: &[u8], service: &ServiceName) -> bool {
+        self.affinities.get(key).is_some_and(|signers| signers.iter().any(|rights| rights.covers(service.namespace())))
     }
 
     /// The members of these `baggage` fields that carry a version, each key once; empty if there are none.
-    pub fn versions_in<'f>(&self, fields: impl Iterator<Item = &'f [u8]>) -> Vec<u8> {
+    pub fn versions_in<'f>(&self, fields: impl Iterator<Item = &'f [u8]>, service: &ServiceName) -> Vec<u8> {
         let mut versions = BTreeMap::new();
         for (key, value) in fields.flat_map(baggage::members).map(baggage::key_and_value) {
-            if self.is_affinity(key) && value.len() <= MAX_VERSION {
+            if self.is_affinity(key, service) && value.len() <= MAX_VERSION {
                 versions.entry(key).or_insert_with(|| [key, b"=", value].concat());
             }
         }
@@ -256,9 +260,10 @@ impl ServiceRoutes {
     pub fn select(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Selection<'_> {
         let applies = |rules: &&Rules| rules.ports.iter().any(|port| port.is_none_or(&has_port));
         let consumer = request.caller.and_then(|caller| self.consumers.get(caller.namespace()));
-        let group = consumer.filter(|group| applies(&&group.http) || applies(&&group.grpc)).unwrap_or(&self.own);
-        let grpc = Some(&group.grpc).filter(|rules| request.is_grpc && applies(rules));
-        let Some(rules) = grpc.or_else(|| Some(&group.http).filter(applies)) else { return Selection::Service };
+        let groups = consumer.into_iter().chain([&self.own]);
+        let mut kinds =
+            groups.flat_map(|group| request.is_grpc.then_some(&group.grpc).into_iter().chain([&group.http]));
+        let Some(rules) = kinds.find(applies) else { return Selection::Service };
         let mut unmatched = Selection::NoMatch;
         let found = rules.index.find(request, |IndexedRule { route, rule, port }| {
             if !port.is_none_or(&has_port) {

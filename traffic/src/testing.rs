@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use starling_documents::DocumentName;
 use starling_proto::ServiceName;
 
-use crate::{HTTP_ROUTE, Problem, Request, Route, RouteBody};
+use crate::{HTTP_ROUTE, Problem, Request, Rights, Route, RouteBody};
 
 pub(crate) fn rng() -> SmallRng {
     SmallRng::seed_from_u64(31)
@@ -27,7 +27,7 @@ pub(crate) fn get<'r>(target: &'r str, headers: &'r HeaderMap) -> Request<'r> {
         caller: None,
         method: "GET",
         target: target.as_bytes(),
-        authority: b"orders.mesh",
+        authority: Some(b"orders.mesh"),
         headers,
         is_grpc: false,
     }
@@ -54,5 +54,5 @@ pub(crate) fn body(rules: &Value, annotations: &[(&str, &str)]) -> RouteBody {
 
 /// Reads `default/orders`, signed by an editor of that namespace.
 pub(crate) fn read(body: &RouteBody) -> Result<Route, Vec<Problem>> {
-    Route::read(&document_name(HTTP_ROUTE, "default/orders"), body, &|_| false, None)
+    Route::read(&document_name(HTTP_ROUTE, "default/orders"), body, Rights::Editor(["default".to_owned()].into()), None)
 }

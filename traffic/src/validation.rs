@@ -134,8 +134,9 @@ impl Validation {
 
     /// Records an error for the first name that occurs twice.
     pub(crate) fn unique<T: PartialEq + fmt::Display>(&mut self, key: &str, names: impl Iterator<Item = T> + Clone) {
-        let is_repeated = |(index, name): &(usize, T)| names.clone().take(*index).any(|other| other == *name);
-        if let Some((_, name)) = names.clone().enumerate().find(is_repeated) {
+        let earlier = names.clone();
+        let is_repeated = |(index, name): &(usize, T)| earlier.clone().take(*index).any(|other| other == *name);
+        if let Some((_, name)) = names.enumerate().find(is_repeated) {
             self.error(key, format!("{} occurs twice", shown(&name.to_string())), "remove one");
         }
     }

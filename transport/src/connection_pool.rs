@@ -152,8 +152,8 @@ impl ConnectionPool {
     }
 
     /// Is the peer silent, or has the last dial failed?
-    pub fn is_unreachable(&self, spiffe: &SpiffeId, now: std::time::Instant) -> bool {
-        self.0.shared.state.lock().is_unreachable(spiffe, now.into())
+    pub fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
+        self.0.shared.state.lock().is_unreachable(spiffe, now)
     }
 
     /// Peers with a working connection, whenever that changes.

@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 use starling_documents::DocumentName;
 use starling_traffic::{
-    FAULT_KIND, Fault, FaultBody, Filter, GRPC_ROUTE, HTTP_ROUTE, Request, Route, RouteBody, RouteTable, Selection,
-    baggage,
+    FAULT_KIND, Fault, FaultBody, Filter, GRPC_ROUTE, HTTP_ROUTE, Request, Rights, Route, RouteBody, RouteTable,
+    Selection, baggage,
 };
 
 use super::{Run, Target};
@@ -65,7 +65,7 @@ fn start() -> Run {
                 caller: None,
                 method: "GET",
                 target,
-                authority: field,
+                authority: Some(field),
                 headers: &headers,
                 is_grpc: kind == GRPC_ROUTE,
             };
@@ -78,7 +78,7 @@ fn start() -> Run {
 fn decide(kind: &str, spec: &Value, request: &Request<'_>) -> String {
     let body = json!({ "apiVersion": "gateway.networking.k8s.io/v1", "created": "2026-01-01T00:00:00Z", "spec": spec });
     let body: RouteBody = serde_json::from_value(body).expect("a valid body");
-    let route = match Route::read(&name(kind), &body, &|_| false, None) {
+    let route = match Route::read(&name(kind), &body, Rights::Editor([].into()), None) {
         Ok(route) => Arc::new(route),
         Err(problems) => return problems[0].cause.chars().filter(char::is_ascii_lowercase).take(6).collect(),
     };
@@ -92,7 +92,7 @@ fn decide(kind: &str, spec: &Value, request: &Request<'_>) -> String {
     for filter in route.rules[index].all_filters() {
         match filter {
             Filter::RequestHeaders(modifier) | Filter::ResponseHeaders(modifier) => {
-                modifier.apply(&mut request.headers.clone())
+                modifier.apply(&mut request.headers.clone());
             }
             Filter::Rewrite(rewrite) => {
                 let target = rewrite.target(request.target).unwrap_or_else(|| b"/".to_vec());

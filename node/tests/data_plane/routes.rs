@@ -194,7 +194,9 @@ async fn call_chain_keeps_its_version_through_programs_that_forward_only_tracepa
         }
         let ingress = "[[ingress]]\naddress = \"<ip>:8080\"\n[[ingress.route]]\nservice = \"front\"\n";
         let node = node.with(ingress).start();
-        links.into_iter().for_each(|(slot, next)| *slot.lock() = Some(node.listener(next)));
+        for (slot, next) in links {
+            *slot.lock() = Some(node.listener(next));
+        }
         nodes.push(node);
     }
     for node in &nodes {
@@ -321,6 +323,8 @@ async fn editor_changes_only_traffic_of_the_own_namespace_and_only_until_removed
     text(&web.call(get("/")).await);
     let front = SocketAddr::new(web.setup().ip, 8080);
     assert_eq!(call(front, get("/")).await.error(), (403, "denied"), "alice must not call orders as web");
+    mesh.apply_text(&web, &in_shop(route("cart", "", to_orders))).await.succeeds();
+    web.starling(&format!("split cart.shop orders=2 --key {key}")).await.fails(5, "would no longer reach orders");
     let removed = mesh.signed(&web, "admin remove alice -o json").await.json();
     assert_eq!(
         json!([removed["ended"], removed["signed_again"]]),
@@ -366,7 +370,10 @@ async fn split_changes_only_the_named_weights_and_an_edit_keeps_the_date() {
     };
     let mut expected = document().await;
     assert_eq!(expected["metadata"]["annotations"], json!({ "starling.mesh/split-by": "caller" }));
-    mesh.signed(&web, "split orders v2=5").await.succeeds();
+    let warnings = mesh.signed(&web, "split orders v2=5").await.succeeds().stderr;
+    for text in ["orders-v1 is not named", "rule 1 (header x-test = 1) stays", "orders-v1 56.25%, orders-v2 31.25%"] {
+        assert!(warnings.contains(text), "{warnings}");
+    }
     expected["spec"]["rules"][1]["backendRefs"][1]["weight"] = json!(5);
     assert_eq!(document().await, expected);
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": [expected] });
@@ -437,4 +444,30 @@ async fn dashboard_has_versions_shares_and_mirrors_of_all_callers() {
     let backend = |name, role| json!({ "name": name, "role": role, "share": 1.0, "endpoints": 1, "usable": 1, "requests": 1, "failed": 0 });
     assert_eq!(page["rules"][0]["backends"], json!([backend("orders-v1", "backend"), backend("orders-v2", "mirror")]));
     assert_eq!(page["services"][0]["endpoints"][1]["version"], "v2");
+}
+
+#[tokio::test]
+async fn routes_apply_inside_a_connect_tunnel() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    mesh.signed(&web, "split orders v1=0 v2=1").await.succeeds();
+    for _ in 0..5 {
+        let mut tunnel = send_bytes(web.proxy(), "CONNECT orders.mesh:80 HTTP/1.1\r\nhost: orders.mesh\r\n\r\n").await;
+        expect_head(&mut tunnel, 200).await;
+        let (mut sender, connection) = h2::client::handshake(tunnel).await.unwrap();
+        tokio::spawn(connection);
+        assert_eq!(read(fetch(&mut sender, request("GET", "/")).await.into_body()).await.unwrap().0, b"v2");
+    }
+}
+
+#[tokio::test]
+async fn redirect_of_an_upload_leaves_the_connection_usable() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    let redirect =
+        "{ filters: [{ type: RequestRedirect, requestRedirect: { hostname: b.example, statusCode: 307 } }] }";
+    mesh.apply_text(&web, &route("orders", "", redirect)).await.succeeds();
+    let upload = "POST /a HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nbody";
+    let mut client = send_bytes(web.listener("orders"), upload.repeat(2)).await;
+    for _ in 0..2 {
+        assert!(expect_head(&mut client, 307).await.contains("http://b.example/a"));
+    }
 }

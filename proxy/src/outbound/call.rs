@@ -1,7 +1,8 @@
 //! One HTTP request of a local program or an ingress client: its options, its way to a cluster, and its response.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -39,6 +40,8 @@ pub(super) struct Call<'c> {
     interim_responses: &'c InterimResponses,
     started: Instant,
     inherited: Option<InheritedContext>,
+    /// Time for which faults have delayed it, in milliseconds.
+    pub(super) delayed: AtomicU32,
 }
 
 /// The endpoints that a request is sent to.
@@ -104,7 +107,20 @@ impl<'c> Call<'c> {
         if let Some(InheritedContext { versions: Some(versions), .. }) = &inherited {
             baggage::add_missing(&mut parts.headers, versions);
         }
-        (Self { context, caller, to, hop, error_format, interim_responses, started, inherited }, observer)
+        (
+            Self {
+                context,
+                caller,
+                to,
+                hop,
+                error_format,
+                interim_responses,
+                started,
+                inherited,
+                delayed: AtomicU32::new(0),
+            },
+            observer,
+        )
     }
 
     /// An error response of the mesh.
@@ -119,7 +135,7 @@ impl<'c> Call<'c> {
 
     /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
     fn options(&self, cluster: &Cluster, settings: Option<&Route>, parts: &Parts) -> Result<RequestOptions, String> {
-        let options = if let Some(settings) = settings {
+        let mut options = if let Some(settings) = settings {
             let clusters = self.context.state.clusters.load();
             let (backend, owner) = cluster.declared_routes();
             let local = clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |one| one.or(backend));
@@ -129,6 +145,12 @@ impl<'c> Call<'c> {
         } else {
             RequestOptions::new(parts, cluster.policy(), self.context, self.started)?
         };
+        // The timeout begins anew at the end of a request body.
+        if let delayed @ 1.. = self.delayed.load(Relaxed)
+            && options.timeout < Route::NO_TIMEOUT
+        {
+            options.timeout = options.timeout.saturating_sub(Duration::from_millis(delayed.into()));
+        }
         Ok(options.inherit(self.inherited.as_ref(), self.started))
     }
 

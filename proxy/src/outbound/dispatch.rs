@@ -40,7 +40,9 @@ pub(super) async fn dispatch(
                 connection.set_forwarded_headers(request.headers_mut(), host);
                 // Clients must not choose their version.
                 if request.headers().contains_key(baggage::BAGGAGE) && !connection.is_trusted() {
-                    baggage::remove(request.headers_mut(), |key| context.state.routes.load().is_affinity(key));
+                    baggage::remove(request.headers_mut(), |key| {
+                        context.state.routes.load().is_affinity(key, &destination.service)
+                    });
                 }
                 request.extensions_mut().insert(ExternalRequest);
                 send(context, caller, &destination, request, interim_responses).await.without_details()
@@ -115,7 +117,7 @@ async fn send(
     let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
     let cluster = context.state.clusters.load().cluster(&to.service).filter(|one| !one.is_routed()).cloned();
     let Some(cluster) = cluster else {
-        return crate::pin_in_place(|| routed::send(&call, &mut parts, body, observer)).await;
+        return routed::send(&call, &mut parts, body, observer).await;
     };
     let body = replayable(body, &mut observer);
     call.forward(Target::service(to, cluster), &parts, body, observer).await.into_response()

@@ -57,6 +57,9 @@ const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for this when the node stops.
 const LINGER_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Response to CONNECT.
+const ESTABLISHED: &[u8] = b"HTTP/1.1 200 Connection established\r\n\r\n";
+
 struct Connection {
     context: Arc<Context>,
     caller: Caller,
@@ -75,6 +78,8 @@ enum NextStep {
     Gone,
     /// Relay another protocol.
     Tunnel(Box<Tunnel>),
+    /// Serve the requests in a CONNECT tunnel to this service.
+    Service(Box<ListenerRoute>),
     /// Relay bytes to a host outside the mesh.
     External(OutgoingConnection),
     /// Serve HTTP/2: the connection begins with its preface.
@@ -94,9 +99,7 @@ pub(super) async fn serve(
     // nothing.
     let mut first_request_hold = Some(context.state.drain.hold());
     let mut is_first = true;
-    let stream = Arc::new(stream);
-    let reader = Reader::new(Arc::clone(&stream), buffered, caller.netns.clone());
-    let connection = Connection { context, caller, route, stream, reader };
+    let mut connection = Connection::new(context, stream, buffered, route, caller);
     let interim_responses = InterimResponses::new();
     let period = connection.context.state.limits.load().header_timeout;
     let accepted_at = Instant::now();
@@ -134,6 +137,11 @@ pub(super) async fn serve(
                 }
                 return;
             }
+            NextStep::Service(route) => {
+                let (context, caller) = (Arc::clone(&connection.context), connection.caller.clone());
+                let Some((stream, buffered)) = connection.into_stream() else { return };
+                connection = Connection::new(context, stream, buffered, *route, caller);
+            }
             NextStep::External(dialed) => {
                 drop(drain_hold);
                 let context = Arc::clone(&connection.context);
@@ -151,6 +159,12 @@ pub(super) async fn serve(
 }
 
 impl Connection {
+    fn new(context: Arc<Context>, stream: Stream, buffered: Bytes, route: ListenerRoute, caller: Caller) -> Self {
+        let stream = Arc::new(stream);
+        let reader = Reader::new(Arc::clone(&stream), buffered, caller.netns.clone());
+        Self { context, caller, route, stream, reader }
+    }
+
     /// Reads the next request head; `None` if there is none. A timer for each head would cost more than all other work
     /// on it. Timeouts are checked at an interval instead, so that they take effect after one to two times their value.
     async fn read_head(
@@ -235,6 +249,11 @@ impl Connection {
         };
         let mut body = self.reader.body(state.limits.load().body_timeout, &state.telemetry);
         match route {
+            ExternalRoute::Mesh if parts.method == Method::CONNECT => {
+                if let Some(next) = Box::pin(self.connect_to_routes(&parts)).await {
+                    return next;
+                }
+            }
             ExternalRoute::Mesh => {}
             ExternalRoute::External(dialed) => {
                 return Box::pin(self.forward_external(&mut parts, body, dialed, response_options)).await;
@@ -287,6 +306,24 @@ impl Connection {
                 NextStep::Gone
             }
         }
+    }
+
+    /// Ends a CONNECT tunnel at this node if its service has routes or faults, so that they apply to the requests in it. gRPC
+    /// clients use an HTTP proxy in this way.
+    async fn connect_to_routes(&self, parts: &Parts) -> Option<NextStep> {
+        let state = &self.context.state;
+        let destination = Destination::from_target(&parts.uri, &state.suffix).ok()?;
+        if !matches!(self.route, ListenerRoute::Proxy) || state.routes.load().service(&destination.service).is_none() {
+            return None;
+        }
+        let protocol = state.protocol(&destination.service).await.filter(|protocol| protocol.is_http())?;
+        let route = Box::new(ListenerRoute::Service { destination, protocol: Some(protocol) });
+        Some(
+            self.writer()
+                .send_raw(Bytes::from_static(ESTABLISHED))
+                .await
+                .map_or(NextStep::Gone, |()| NextStep::Service(route)),
+        )
     }
 
     /// The protocol that a request upgrades to. Its body, if it has one, must be short: all of it precedes the other
@@ -387,8 +424,7 @@ impl Connection {
         options: ResponseOptions,
     ) -> NextStep {
         if parts.method == Method::CONNECT {
-            let established = Bytes::from_static(b"HTTP/1.1 200 Connection established\r\n\r\n");
-            return if self.writer().send_raw(established).await.is_ok() {
+            return if self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await.is_ok() {
                 NextStep::External(dialed)
             } else {
                 NextStep::Gone

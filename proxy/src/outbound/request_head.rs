@@ -199,12 +199,16 @@ pub(super) fn target(parts: &Parts) -> Cow<'_, [u8]> {
     if target.starts_with('?') { format!("/{target}").into_bytes().into() } else { target.as_bytes().into() }
 }
 
+/// Host and port in the target, without user information.
+pub(super) fn target_authority(parts: &Parts) -> Option<&[u8]> {
+    Some(parts.uri.authority()?.as_str().rsplit('@').next()?.as_bytes())
+}
+
 /// Host that the client requested. The authority of the target takes precedence over `Host` (RFC 9112, section 3.2.2).
 /// An HTTP/1.0 request may have neither: it gets the mesh name of the service.
 pub(super) fn authority<'r>(context: &Context, to: &Destination, parts: &'r Parts) -> Cow<'r, [u8]> {
-    if let Some(authority) = parts.uri.authority() {
-        let host = authority.as_str().rsplit('@').next().unwrap_or_default();
-        return host.as_bytes().into();
+    if let Some(authority) = target_authority(parts) {
+        return authority.into();
     }
     match parts.headers.get(HOST) {
         Some(host) if !host.is_empty() => host.as_bytes().into(),

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use http::header::{CONTENT_LENGTH, HOST, LOCATION};
@@ -15,7 +16,7 @@ use starling_routing::is_idempotent;
 use starling_telemetry::RequestObserver;
 use starling_traffic::{
     Backend, Choice, ChoiceError, ChoiceOptions, Fault, FaultAction, Filter, Mirror, Redirect, Request, Rewrite, Route,
-    RouteResult, RouteTable, Rule, Selection, StickyKey, baggage, remove_connection_options,
+    RouteResult, RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
 };
 
 use crate::outbound::attempts::Failover;
@@ -38,11 +39,9 @@ pub(super) async fn send(
     let table = state.routes.load_full();
     table.count_for_trials(service);
     let routes = table.service(service);
-    let selection = routes.map_or(Selection::Service, |routes| {
-        let clusters = state.clusters.load();
-        let has_port = |port| clusters.cluster(service).is_none_or(|cluster| cluster.has_port(port));
-        with_request(call, parts, |request| routes.select(request, has_port))
-    });
+    let has_port = |port| state.clusters.load().cluster(service).is_none_or(|cluster| cluster.has_port(port));
+    let select = |routes| with_request(call, parts, |request| ServiceRoutes::select(routes, request, has_port));
+    let selection = routes.map_or(Selection::Service, select);
     let faults = routes.map_or(&[][..], |routes| routes.faults());
     let (route, rule) = match selection {
         Selection::Rule(route, index) => (route, &route.rules[index]),
@@ -50,23 +49,8 @@ pub(super) async fn send(
             let detail = format!("no rule of the routes of {service} matches the request");
             return call.fail(observer, &Failure::new(ErrorCode::NoRoute, detail));
         }
-        Selection::Service => {
-            let Some(cluster) = state.cluster(service).await else {
-                return call.fail(observer, &select::unknown_service(service));
-            };
-            for fault in faults {
-                if let Break(end) = inject(call, fault, || call.deadline(&cluster, None, parts)).await {
-                    return end.respond(call, observer);
-                }
-            }
-            // Endpoints may have changed during a delay.
-            let cluster = state.clusters.load().cluster(service).cloned().unwrap_or(cluster);
-            let body = replayable(body, &mut observer);
-            let target = Target::service(call.to, cluster);
-            return crate::pin_in_place(|| call.forward(target, parts, body, observer)).await.into_response();
-        }
+        Selection::Service => return Box::pin(send_without_rule(call, faults, parts, body, observer)).await,
     };
-    observer.on_backend(&rule.counts, service);
     let request = RoutedRequest { call, table: &table, route, rule };
     let mut flow = Continue(());
     if !rule.filters.is_empty() {
@@ -79,10 +63,35 @@ pub(super) async fn send(
     }
     let mut response = match flow {
         Continue(()) => request.forward(parts, body, observer).await,
-        Break(end) => end.respond(call, observer),
+        Break(end) => {
+            observer.on_backend(&rule.counts, service);
+            end.respond(call, observer)
+        }
     };
     modify_response(&rule.filters, &mut response);
     response
+}
+
+async fn send_without_rule(
+    call: &Call<'_>,
+    faults: &[Arc<Fault>],
+    parts: &Parts,
+    body: RequestBody,
+    mut observer: RequestObserver,
+) -> ProxyResponse {
+    let (state, service) = (&call.context.state, &call.to.service);
+    let Some(cluster) = state.cluster(service).await else {
+        return call.fail(observer, &select::unknown_service(service));
+    };
+    for fault in faults {
+        if let Break(end) = inject(call, fault, || call.deadline(&cluster, None, parts)).await {
+            return end.respond(call, observer);
+        }
+    }
+    // Endpoints may have changed during a delay.
+    let cluster = state.clusters.load().cluster(service).cloned().unwrap_or(cluster);
+    let body = replayable(body, &mut observer);
+    call.forward(Target::service(call.to, cluster), parts, body, observer).await.into_response()
 }
 
 fn with_request<T>(call: &Call<'_>, parts: &Parts, read: impl FnOnce(&Request<'_>) -> T) -> T {
@@ -90,7 +99,7 @@ fn with_request<T>(call: &Call<'_>, parts: &Parts, read: impl FnOnce(&Request<'_
         caller: call.caller.source.as_ref(),
         method: parts.method.as_str(),
         target: &request_head::target(parts),
-        authority: &request_head::authority(call.context, call.to, parts),
+        authority: request_head::target_authority(parts),
         headers: &parts.headers,
         is_grpc: call.error_format == ErrorFormat::Grpc,
     })
@@ -170,7 +179,11 @@ impl RoutedRequest<'_> {
     }
 
     fn redirect(&self, redirect: &Redirect, parts: &Parts) -> OwnResponse {
-        match HeaderValue::from_bytes(&with_request(self.call, parts, |request| redirect.location(request))) {
+        let host = request_head::authority(self.call.context, self.call.to, parts);
+        let location = with_request(self.call, parts, |request| {
+            redirect.location(&Request { authority: Some(&host), ..*request })
+        });
+        match HeaderValue::from_bytes(&location) {
             Ok(location) => OwnResponse::Redirect(redirect.status, location),
             Err(_) => OwnResponse::Error(Failure::new(ErrorCode::BadRequest, "the target has a control character")),
         }
@@ -250,7 +263,11 @@ impl RoutedRequest<'_> {
                 Ok(choice) => choice,
                 Err(error) => match Box::pin(self.wait_for_backend(error, parts, failed)).await {
                     Ok(choice) => choice,
-                    Err(failure) => return call.fail(observer, &failure),
+                    Err(failure) => {
+                        observer
+                            .on_backend(failed.map_or(&rule.counts, |at| &rule.backends[at].counts), &call.to.service);
+                        return call.fail(observer, &failure);
+                    }
                 },
             };
             let Choice { index, cluster, is_probe, may_fail_over } = choice;
@@ -352,6 +369,7 @@ async fn inject(
             return Continue(());
         }
     }
+    call.delayed.fetch_add(u32::try_from(delay.as_millis()).unwrap_or(0), Relaxed);
     let failure = || Failure::new(ErrorCode::Fault, format!("injected by {name}"));
     match fault.action {
         FaultAction::Forward | FaultAction::Hang => Continue(()),

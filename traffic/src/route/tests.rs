@@ -121,7 +121,7 @@ fn overlapping_rules_are_named() {
 fn totals_continue_after_a_change() {
     let body = body(&json!([{ "backendRefs": [{ "name": "orders-v1", "port": 80 }] }]), &[]);
     let first = read(&body).unwrap();
-    let second = Route::read(&document_name(HTTP_ROUTE, "default/orders"), &body, &|_| true, Some(&first)).unwrap();
+    let second = Route::read(&document_name(HTTP_ROUTE, "default/orders"), &body, Rights::Owner, Some(&first)).unwrap();
     for route in [&first, &second] {
         route.rules[0].backends[0].counts.add(RouteResult::Success);
     }

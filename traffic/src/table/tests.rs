@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::Filter;
-use crate::testing::{body, get, headers, read, service};
+use crate::testing::{body, document_name, get, headers, read, service};
 
 fn table(rules: &Value) -> RouteTable {
     RouteTable::default().with([Arc::new(read(&body(rules, &[("affinity", "release")])).unwrap())])
@@ -95,5 +95,19 @@ fn client_cannot_remove_a_header_of_a_filter_by_connection() {
 fn only_short_members_of_known_affinities_are_remembered() {
     let long = format!("release={}", "v".repeat(64));
     let fields = [long.as_bytes(), b"user=alice, release = v2;p", b"release=v3"];
-    assert_eq!(table(&json!([])).versions_in(fields.into_iter()), b"release=v2");
+    let remembered = |called| table(&json!([])).versions_in(fields.into_iter(), &service(called));
+    assert_eq!(remembered("cart"), b"release=v2");
+    assert_eq!(remembered("pay.bank"), b"", "the signer has no rights there");
+}
+
+#[test]
+fn grpc_route_of_a_consumer_leaves_other_requests_to_the_routes_of_the_service() {
+    let mut consumer = body(&json!([{}]), &[]);
+    consumer.spec["parentRefs"][0]["namespace"] = json!("default");
+    let consumer = Route::read(&document_name(GRPC_ROUTE, "shop/orders"), &consumer, Rights::Owner, None).unwrap();
+    let (table, caller, headers) = (table(&json!([{}])).with([Arc::new(consumer)]), service("web.shop"), headers(&[]));
+    for (is_grpc, kind) in [(true, GRPC_ROUTE), (false, HTTP_ROUTE)] {
+        let request = Request { caller: Some(&caller), is_grpc, ..get("/a/b", &headers) };
+        assert!(matches!(select(&table, &request), Selection::Rule(route, _) if route.name.kind == kind));
+    }
 }
