@@ -30,6 +30,17 @@ const ORDERS: &str = r#"{"services":["orders"],"rules":[{"from":[{"service":"web
 const PRIVATE: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/private/*"]}]}]}"#;
 /// Denies everything below `/reports`. It is applied and deleted during the upgrade.
 const REPORTS: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/reports/*"]}]}]}"#;
+/// Adds a header to the responses of `orders`.
+const ROUTE: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: { name: orders }
+spec:
+  parentRefs: [{ kind: Service, name: orders }]
+  rules:
+    - backendRefs: [{ name: orders, port: 80 }]
+      filters: [{ type: ResponseHeaderModifier, responseHeaderModifier: { set: [{ name: x-routed, value: 'yes' }] } }]
+";
 
 /// Options of `starling-chaos upgrade`.
 #[derive(Debug, Clone, clap::Args)]
@@ -79,12 +90,16 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
             0 => {
                 upgrade.check_history();
                 upgrade.change_policies();
+                upgrade.apply_route();
             }
             1 => upgrade.change_members(),
             _ => {}
         }
         upgrade.check(&format!("after the upgrade of node-{number}"));
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
+    }
+    for caller in CALLERS {
+        wait_until(CONVERGENCE_TIMEOUT, "upgraded callers apply the route", || upgrade.is_routed(caller));
     }
     loads.iter_mut().for_each(RunningLoad::end);
     let offered: Vec<OfferReport> = loads.into_iter().map(RunningLoad::read).collect();
@@ -203,6 +218,23 @@ impl<'o> Upgrade<'o> {
         self.starling(Version::Old, SERVERS[0], &delete);
         self.has_reports = false;
         self.starling(Version::Old, SERVERS[0], &["admin", "remove", "carol", "--dir", &ca]);
+    }
+
+    /// Members of the older version keep a route without applying it, and `apply` names them.
+    #[track_caller]
+    fn apply_route(&self) {
+        let file = self.mesh.host(SERVERS[0]).directory().join("route.yaml");
+        std::fs::write(&file, ROUTE).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let apply = ["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")];
+        let Output { stderr, .. } = self.starling(Version::New, SERVERS[0], &apply);
+        assert!(stderr.contains("node-0") && stderr.contains("ignores routes"), "{stderr}");
+        assert!(!self.is_routed(CALLERS[0]));
+    }
+
+    /// Does the host apply [`ROUTE`]?
+    fn is_routed(&self, number: usize) -> bool {
+        let url = format!("http://{PROXY_ADDRESS}/1");
+        self.mesh.host(number).run("curl", ["-si", "--max-time", "5", &url]).stdout.contains("x-routed: yes")
     }
 
     /// An operator readmits the revoked host with the new command line and an old agent. The owner revokes it again with the old

@@ -51,6 +51,21 @@ async fn timeout_covers_a_delay_and_stop_releases_waiting_requests() {
 }
 
 #[tokio::test]
+async fn delay_leaves_the_program_only_the_rest_of_the_timeout() {
+    let (mesh, orders, web) = pair(Backend::hangs_after("").await.address).await;
+    let rule = "{ timeouts: { request: 4s }, backendRefs: [{ name: orders, port: 80 }] }";
+    mesh.apply_text(&orders, &route("orders", "", rule)).await.succeeds();
+    mesh.signed(&orders, "chaos delay orders --by 3500ms --first 1 --for 5m --detach").await.succeeds();
+    let delayed = tokio::spawn(web.call(post("/", "body")));
+    eventually("the request waits", || hits(&web) == 1).await;
+    let later = web.call(with_headers(get("/"), &[("starling-timeout", "6500ms")]));
+    tokio::select! {
+        response = delayed => assert_eq!(response.unwrap().error(), (504, "deadline-exceeded")),
+        _ = later => panic!("the timeout began anew after the delay"),
+    }
+}
+
+#[tokio::test]
 async fn one_of_two_faults_ends_and_the_other_goes_on() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     for _ in 0..2 {
