@@ -391,6 +391,8 @@ mod tests {
                 | E::HeaderTooLarge
                 | E::NotAMeshName
                 | E::NoRoute
+                | E::NoBackend
+                | E::Fault
                 | E::NoSuchService
                 | E::NoEndpoint
                 | E::Refused
