@@ -41,7 +41,7 @@ pub(super) struct ApplyArguments {
     change: ChangeArguments,
 }
 
-/// How documents are signed and published.
+/// Options for signing and publishing documents.
 #[derive(Debug, Args)]
 pub(super) struct ChangeArguments {
     #[command(flatten)]

@@ -34,7 +34,7 @@ pub struct Trial {
     /// Names of the hosts that use it; all hosts if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// Its end by the clock of the signer, in Unix milliseconds. The same in all trials of one command.
+    /// End time by the clock of the signer, in Unix milliseconds. The same in all trials of one command.
     pub until: u64,
     /// Maximum time on each host since it arrived there.
     pub seconds: u64,
@@ -180,7 +180,7 @@ impl HostTime {
 pub struct Period {
     /// Identifies the document.
     pub id: Hash,
-    /// Its end by the clock of the signer, in Unix milliseconds.
+    /// End time by the clock of the signer, in Unix milliseconds.
     pub until: u64,
     /// Maximum time on each host since it arrived there.
     pub seconds: u64,

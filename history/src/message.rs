@@ -164,7 +164,7 @@ pub struct BackendCount {
     /// All requests.
     #[prost(uint64, tag = "2")]
     pub requests: u64,
-    /// Those that failed there, or were dropped.
+    /// Requests that failed at the backend, or were dropped.
     #[prost(uint64, tag = "3")]
     pub failed: u64,
 }
@@ -175,7 +175,7 @@ pub struct FaultCount {
     /// Namespace and name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its time is not over.
+    /// The fault has not expired.
     #[prost(bool, tag = "2")]
     pub is_running: bool,
     /// Requests that it has hit.

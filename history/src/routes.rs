@@ -18,11 +18,11 @@ const MAX_FAULTS: usize = 2_000;
 pub struct RuleView {
     /// Kind, namespace and name of the route.
     pub route: String,
-    /// Its matches in words.
+    /// Match conditions as text.
     pub conditions: String,
-    /// Its filters in words, without mirrors.
+    /// Filters as text, without mirrors.
     pub filters: Vec<String>,
-    /// Its backends, then its mirrors.
+    /// Backends, then mirrors.
     pub backends: Vec<BackendView>,
 }
 
@@ -32,15 +32,15 @@ pub struct BackendView {
     /// The route, and the key in it.
     #[serde(skip)]
     pub id: String,
-    /// Its name in the route.
+    /// Backend name in the route.
     pub name: String,
     /// `backend`, `standby` or `mirror`.
     pub role: &'static str,
-    /// Its share by the document, 0 to 1.
+    /// Configured share, 0 to 1.
     pub share: f64,
     /// Number of instances.
     pub endpoints: usize,
-    /// Those that can serve.
+    /// Endpoints that can serve.
     pub usable: usize,
     /// See [`BackendCount`](crate::BackendCount).
     pub requests: u64,

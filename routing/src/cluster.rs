@@ -91,7 +91,7 @@ pub struct Cluster {
     versions: OnceLock<BTreeMap<Box<str>, Arc<Self>>>,
 }
 
-/// Whether a cluster can take a request.
+/// Ability of a cluster to take a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
     /// No endpoint can.

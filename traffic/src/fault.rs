@@ -31,7 +31,7 @@ const MAX_SERVICES: usize = 64;
 pub struct FaultBody {
     /// As in the file.
     pub api_version: String,
-    /// Its end by the clock of the signer, in Unix milliseconds. Set if the spec has `for`.
+    /// End time by the clock of the signer, in Unix milliseconds. Set if the spec has `for`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
     /// As in the file.
@@ -81,13 +81,13 @@ struct AbortSpec {
 /// The end of a request that a fault hits, after its delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultAction {
-    /// It is forwarded.
+    /// The request is forwarded.
     Forward,
-    /// It gets this status; a gRPC call gets the second one.
+    /// The request gets this status; a gRPC call gets the second one.
     Abort(StatusCode, u16),
-    /// It waits until its deadline, or until the fault ends.
+    /// The request waits until its deadline, or until the fault ends.
     Hang,
-    /// Its connection or HTTP/2 stream is reset.
+    /// The connection or HTTP/2 stream is reset.
     Reset,
 }
 
@@ -100,7 +100,7 @@ pub struct Fault {
     pub services: Vec<ServiceName>,
     /// Empty: all callers.
     pub from: Vec<ServicePattern>,
-    /// What follows the delay.
+    /// Action after the delay.
     pub action: FaultAction,
     /// Set if it concerns links instead of requests.
     pub links: Option<Links>,
@@ -287,7 +287,7 @@ impl AbortSpec {
     }
 }
 
-/// Its effect in words.
+/// The effect as text.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(links) = &self.links {

@@ -430,7 +430,7 @@ impl Redirect {
 /// Sends a copy of some requests to a backend, and discards the response.
 #[derive(Debug)]
 pub struct Mirror<B> {
-    /// Its destination.
+    /// Backend that gets the copies.
     pub backend: B,
     numerator: u32,
     denominator: u32,

@@ -15,9 +15,9 @@ const UNITS: [(&str, u64); 3] = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// Those of a zone.
+    /// Hosts of a zone.
     Zone(String),
-    /// Those with these names.
+    /// Hosts with these names.
     Nodes(Vec<String>),
 }
 

@@ -38,7 +38,7 @@ pub struct Request<'r> {
     pub authority: Option<&'r [u8]>,
     /// The headers.
     pub headers: &'r HeaderMap,
-    /// Its content type is that of gRPC.
+    /// The content type is that of gRPC.
     pub is_grpc: bool,
 }
 

@@ -46,7 +46,7 @@ pub struct RouteBody {
     pub api_version: String,
     /// Of two routes with equal matches, the older one applies.
     pub created: Timestamp,
-    /// Those with [`ANNOTATION_PREFIX`].
+    /// Annotations with [`ANNOTATION_PREFIX`].
     #[serde(default)]
     pub annotations: BTreeMap<String, String>,
     /// As in the file.
@@ -91,7 +91,7 @@ pub struct Route {
     pub name: DocumentName,
     /// See [`RouteBody::created`].
     pub created: Timestamp,
-    /// Its parents of the kind Service.
+    /// Parents of the kind Service.
     pub parents: Vec<Parent>,
     /// In the order of the document.
     pub rules: Vec<Rule>,

@@ -228,14 +228,14 @@ fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: Re
 /// A rule of a route.
 #[derive(Debug)]
 pub struct Rule {
-    /// Its name, if it has one.
+    /// Optional name of the rule.
     pub name: Option<String>,
     pub(crate) matches: Vec<Arc<Match>>,
     /// In the order of the document.
     pub filters: Vec<Filter<Backend>>,
     /// In the order of the document.
     pub backends: Vec<Backend>,
-    /// Its timeouts and retries. `try_timeout` ends an attempt.
+    /// Timeouts and retries. `try_timeout` ends an attempt.
     pub settings: Settings,
     /// Counts the responses that no backend gives.
     pub counts: Arc<BackendCounts>,
@@ -261,13 +261,13 @@ pub struct ChoiceOptions<'o> {
     pub caller: Option<&'o ServiceName>,
     /// The services of the mesh.
     pub clusters: &'o Clusters,
-    /// Whether the node of an endpoint is unreachable.
+    /// Returns true if the node of an endpoint is unreachable.
     pub is_unreachable: &'o dyn Fn(&Endpoint) -> bool,
     /// `None`: the choice is random.
     pub key: Option<StickyKey<'o>>,
     /// The version that an earlier split of the call chain chose.
     pub version: Option<&'o [u8]>,
-    /// Its method is idempotent.
+    /// The method is idempotent.
     pub is_idempotent: bool,
     /// Index of the backend at which it has failed. That one is the last resort.
     pub failed: Option<usize>,
@@ -278,9 +278,9 @@ pub struct ChoiceOptions<'o> {
 /// The backend for a request.
 #[derive(Debug)]
 pub struct Choice {
-    /// Its position in [`Rule::backends`].
+    /// Position of the backend in [`Rule::backends`].
     pub index: usize,
-    /// Its endpoints.
+    /// Endpoints of the backend.
     pub cluster: Arc<Cluster>,
     /// The request tests whether the backend works again.
     pub is_probe: bool,
@@ -300,7 +300,7 @@ pub enum ChoiceError {
 }
 
 impl Rule {
-    /// Its conditions in words.
+    /// Match conditions as text.
     #[must_use]
     pub fn conditions(&self) -> String {
         self.matches.iter().map(ToString::to_string).collect::<Vec<_>>().join("; or ")
@@ -318,13 +318,13 @@ impl Rule {
         self.matches.iter().any(|one| one.needs_more_than_path())
     }
 
-    /// Its redirect, if it has one.
+    /// The redirect filter, if the rule has one.
     #[must_use]
     pub fn redirect(&self) -> Option<&Redirect> {
         self.filters.iter().find_map(|filter| if let Filter::Redirect(one) = filter { Some(one) } else { None })
     }
 
-    /// Its own filters, and those of its backends.
+    /// Filters of the rule and of its backends.
     pub fn all_filters(&self) -> impl Iterator<Item = &Filter<Backend>> {
         self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
     }
@@ -470,7 +470,7 @@ impl BackendSet {
 /// The instances of a service, or those of one version of the parent.
 #[derive(Debug)]
 pub struct Backend {
-    /// Its name, such as `orders-v2.shop`.
+    /// Backend name, such as `orders-v2.shop`.
     pub service: ServiceName,
     /// Path of its key in the document.
     pub key: String,
@@ -480,12 +480,12 @@ pub struct Backend {
     pub weight: u32,
     /// Applied after those of the rule.
     pub filters: Vec<Filter<Self>>,
-    /// It is used only while no other backend of the rule can serve.
+    /// A standby is used only while no other backend of the rule can serve.
     pub is_standby: bool,
     /// Only callers of this namespace are sent there: the signer has no rights in that of the backend, and must not act
     /// there with the identity of others.
     pub only_for: Option<String>,
-    /// Its requests.
+    /// Request counters.
     pub counts: Arc<BackendCounts>,
     /// References of other kinds have no instances.
     pub is_service: bool,
@@ -515,7 +515,7 @@ impl Backend {
         self.service.path().strip_prefix(parent.path())?.strip_prefix('-')
     }
 
-    /// Its version in `baggage`.
+    /// Version of the backend in `baggage`.
     #[must_use]
     pub fn version(&self, parent: &ServiceName) -> &str {
         self.version_label(parent).unwrap_or(if self.service == *parent {
@@ -525,7 +525,7 @@ impl Backend {
         })
     }
 
-    /// Its endpoints: those of the service with its name, or else those of the parent with its version.
+    /// Endpoints of the backend: those of the service with its name, or else those of the parent with its version.
     #[must_use]
     pub fn cluster<'c>(&self, parent: &ServiceName, clusters: &'c Clusters, now: Instant) -> Option<&'c Arc<Cluster>> {
         let of_version = || clusters.cluster(parent)?.of_version(self.version_label(parent)?, now);
@@ -533,7 +533,7 @@ impl Backend {
         (self.is_service && self.port.is_none_or(|port| cluster.has_port(port))).then_some(cluster)
     }
 
-    /// Its endpoints if it can take a request now, and whether that is a probe.
+    /// Endpoints of the backend if it can take a request now, and whether that is a probe.
     fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
         let now = options.now;
         let cluster = self.cluster(options.parent, options.clusters, now);

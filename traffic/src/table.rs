@@ -239,7 +239,7 @@ impl ServiceRoutes {
         if named.is_empty() { backends.filter_map(|backend| backend.port).collect() } else { named }
     }
 
-    /// Its routes of all namespaces, oldest first.
+    /// The service's routes from all namespaces, oldest first.
     #[must_use]
     pub fn routes(&self) -> &[Arc<Route>] {
         &self.routes
