@@ -53,10 +53,9 @@ fn passed(host: &Host, result: &str) -> u64 {
     metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
 }
 
+/// The rules without the elements of sets, which the agent adds at any time.
 fn rules(host: &Host) -> String {
-    // Without the elements that expire.
-    let all = host.run("nft", ["-s", "list", "ruleset"]).stdout;
-    all.lines().filter(|line| !line.contains("elements = { ipv")).collect::<Vec<_>>().join("\n")
+    host.run("nft", ["--stateless", "--terse", "list", "ruleset"]).stdout
 }
 
 const WEB_UID: u32 = 4001;
