@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "mesh/v1/control.proto",
         "mesh/v1/policy.proto",
         "mesh/v1/enroll.proto",
+        "mesh/v1/quota.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

@@ -18,6 +18,11 @@
  */
 /** @typedef {Record<'name' | 'role', string> & Record<'share' | 'endpoints' | 'usable' | 'requests' | 'failed', number>} Backend */
 /** @typedef {{ route: string, conditions: string, filters: string[], backends: Backend[] }} Rule */
+/** @typedef {{ name: string, rate: number, refused: number, used: number | null }} LimitKey */
+/**
+ * @typedef {{ quota: string, name: string, requests: number, audited: boolean, resets_in: number | null, keys: LimitKey[], all_keys: number,
+ *   nodes: { name: string, part: number | null }[] }} Limit
+ */
 /** @typedef {Traffic & { name: string, protocol: string, port: number, endpoints: Endpoint[], all_endpoints: number, usable_endpoints: number }} Service */
 /**
  * @typedef {{ name: string, zone: string, state: string, since: number, address: string, version: string, load: number, certificate: number,
@@ -45,6 +50,7 @@
  * @property {Record<string, number>} zones
  * @property {Record<'service' | 'node', string[]>} choices
  * @property {Rule[]} rules
+ * @property {Limit[]} limits
  */
 /** @typedef {Record<'id' | 'time' | 'source' | 'service' | 'request' | 'result' | 'kind', string> & { latency: number }} TraceSummary */
 /**

@@ -8,13 +8,15 @@ import { logTable, searchLogs, searchTraces, traceTable } from './searches.js';
 import { link, serviceLink, state } from './state.js';
 import { callTable, glyph, linkRow, note, panel, searchResult, table, tone, trafficCells, trafficColumns, urgency } from './widgets.js';
 
-/** @import { Backend, Endpoint, Member, Page, Rule, Service } from './api.js' */
+/** @import { Backend, Endpoint, Limit, LimitKey, Member, Page, Rule, Service } from './api.js' */
 /** @import { Child } from './dom.js' */
 
 /** Maximum number of traces and of log lines in the view of a service. */
 const MAX_RECENT = 6;
 /** Maximum number of host names in a row. */
 const MAX_HOST_NAMES = 4;
+/** Maximum number of callers or values of one limit. */
+const MAX_LIMIT_KEYS = 10;
 /** A reason stands before its bar if the bar begins later than this, in percent of the axis. */
 const MAX_LABELLED_START = 75;
 
@@ -76,7 +78,7 @@ export function serviceView(page, name) {
   const callsPanel = panel('Calls', null, outgoing.length > 0 ? callTable(outgoing, 'Service') : note('It has called no service in this time range.'));
   if (!service) {
     const reason = note(`No member offers a service “${name}”. `, h('a.link', { href: link('services') }, 'All services'));
-    return h('div.columns', panel(name, null, reason), routesPanel(page.rules), outgoing.length > 0 && callsPanel);
+    return h('div.columns', panel(name, null, reason), routesPanel(page.rules), quotasPanel(page.limits), outgoing.length > 0 && callsPanel);
   }
   const [grade, problem, refused] = [serviceGrade(service), problemOf(name), page.calls.filter((call) => call.refusals)];
   const failures = searchResult(searchTraces({ service: name }), 'traces', ({ items }) =>
@@ -92,6 +94,7 @@ export function serviceView(page, name) {
       h('div.body.charts', trafficCharts(service), service.endpoints.map(endpointLane), h('div.row', h('div'), axisLabels(), h('div'))),
       service.all_endpoints > service.endpoints.length && note(`${service.endpoints.length} of ${service.all_endpoints} endpoints, faulty ones first.`)),
     routesPanel(page.rules),
+    quotasPanel(page.limits),
     h('div.columns.halves',
       panel('Called by', null, incoming.length > 0 ? callTable(incoming, 'Caller') : note('Nothing has called it in this time range.')),
       callsPanel,
@@ -124,6 +127,39 @@ function backendRow({ name, role, share, endpoints, usable, requests, failed }, 
     h('td.number', total > 0 ? percent(requests / total) : NONE),
     h('td.number.optional', requests.toLocaleString('en')),
     h('td.number', failed > 0 && tone('failing'), requests > 0 ? percent(failed / requests) : NONE));
+}
+
+/** @param {Limit[]} limits */
+function quotasPanel(limits) {
+  const columns = ['Caller or value', 'Of the limit.number', 'Used.number.optional', 'Now.number.optional', 'Refused.number'];
+  const rows = limits.map((limit) => {
+    const [keys, reduced] = [limit.keys.slice(0, MAX_LIMIT_KEYS), limit.nodes.filter(({ part }) => part !== null && part < 1)];
+    const details = [
+      limit.quota,
+      limit.audited && 'audit: refuses nothing',
+      limit.resets_in !== null && `resets in ${duration(limit.resets_in)}`,
+      limit.all_keys > keys.length && `the ${keys.length} busiest of ${limit.all_keys.toLocaleString('en')}`,
+      keys.length === 0 && 'no requests',
+      reduced.length > 0 && `${count(reduced.length, 'host')} cut off, with a part of the limit`,
+    ];
+    const title = [h('span.strong', limit.name), ` (${details.filter(Boolean).join('; ')})`];
+    return [h('tr.group', h('td', { colspan: columns.length }, title)), keys.map((key) => limitRow(key, limit))];
+  });
+  return limits.length > 0 && panel('Quotas', h('span.muted', 'All hosts together'), table(columns, rows));
+}
+
+/**
+ * @param {LimitKey} key
+ * @param {Limit} limit
+ */
+function limitRow({ name, rate, refused, used }, { requests }) {
+  const share = requests > 0 ? Math.min(1, (used ?? rate) / requests) : 1;
+  return h('tr',
+    h('td', h('span.strong', short(name))),
+    h('td.number.unbroken', h('span.meter.optional', h('i', { style: `width: ${share * 100}%` })), percent(share)),
+    h('td.number.optional', used === null ? NONE : used.toLocaleString('en')),
+    h('td.number.optional', `${number(rate)}/s`),
+    h('td.number', refused > 0 && tone('refused'), refused > 0 ? `${number(refused)}/s` : NONE));
 }
 
 /**

@@ -19,8 +19,9 @@ use starling_admin::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_rout
 use starling_history::latency_histogram::{BUCKETS, upper_edge};
 use starling_history::{
     BackendView, Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query,
-    RouteId, RuleView, Sample, UNKNOWN, View,
+    Report, RouteId, RuleView, Sample, UNKNOWN, View,
 };
+use starling_proto::mesh::v1::{CounterUsage, LimitUsage, QuotaUsage};
 use starling_proto::{ErrorCode, Protocol};
 use tokio::runtime::{Builder, Handle};
 
@@ -218,7 +219,15 @@ impl Members for SimulatedMesh {
         if service == service_name(FAILING) { vec![rule] } else { Vec::new() }
     }
 
+    /// It also has a quota.
+    fn quota_nodes(&self, service: &str) -> Vec<String> {
+        (service == service_name(FAILING)).then(|| self.catalog.node.clone()).into_iter().collect()
+    }
+
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
+        if Query::parse(query.clone()).is_some_and(|query| query.quotas.is_some()) {
+            return Ok(Report { quota_usage: Some(quota_usage()), ..Report::default() }.encode_to_vec().into());
+        }
         let Some(member) = self.nodes.get(node).cloned() else { return std::future::pending().await };
         let (is_own, latency) = (node == self.catalog.node, self.latency);
         if latency.is_zero() {
@@ -234,6 +243,29 @@ impl Members for SimulatedMesh {
         });
         response.await.map_err(|error| error.to_string())?
     }
+}
+
+fn quota_usage() -> QuotaUsage {
+    let counter = |(key, name, admitted, refused, used): (_, &str, _, _, _)| CounterUsage {
+        key,
+        name: name.to_owned(),
+        admitted,
+        refused,
+        used,
+    };
+    let counters = [(3, "jobs.batch", 20.0, 31.0, 81_204), (4, "web.shop", 2.5, 0.0, 1_000)].map(counter).into();
+    let (quota, name, per) = ("shop/orders".to_owned(), "<b>daily".to_owned(), "day".to_owned());
+    let limit = LimitUsage {
+        quota,
+        name,
+        per,
+        requests: 100_000,
+        resets_in: 7 * 3_600,
+        counters,
+        part: 1.0,
+        ..LimitUsage::default()
+    };
+    QuotaUsage { limits: vec![limit] }
 }
 
 fn unix_seconds() -> u64 {

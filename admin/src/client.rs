@@ -13,7 +13,7 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
-use starling_history::{EventsReport, FaultsReport, StatsReport};
+use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, UsageReport};
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
@@ -241,6 +241,17 @@ impl Client {
     /// See [`Source::calls`](super::Source::calls).
     pub async fn calls(&self) -> Result<CallsReport, ClientError> {
         self.get(CALLS_PATH).await
+    }
+
+    /// The use of the quotas of a service on all nodes: of the keys with these names, or else of the busiest.
+    pub async fn usage(&self, service: &ServiceName, keys: &[String]) -> Result<UsageReport, ClientError> {
+        let query = serde_urlencoded::to_string(keys.iter().map(|key| ("key", key)).collect::<Vec<_>>());
+        self.get(&format!("/v1/usage/{service}?{}", query.unwrap_or_default())).await
+    }
+
+    /// The calls to a service in the last hour, by caller.
+    pub async fn callers(&self, service: &ServiceName) -> Result<CallersReport, ClientError> {
+        self.get(&format!("/v1/mesh/callers/{service}")).await
     }
 
     /// The calls of the whole mesh in the last `seconds`.

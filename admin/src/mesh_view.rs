@@ -9,8 +9,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling_history::{
-    Catalog, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, Report, Response, RuleView, Selection, SeriesQuery,
-    View, add_counts,
+    CallersReport, Catalog, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, QuotaQuery, Report, Response,
+    RuleView, Selection, SeriesQuery, UsageReport, View, add_counts,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -45,6 +45,10 @@ pub trait Members: Send + Sync {
     fn rules(&self, _service: &str) -> Vec<RuleView> {
         Vec::new()
     }
+    /// This node, and then the members that are up and may enforce the quotas of a service; none if it has no quota.
+    fn quota_nodes(&self, _service: &str) -> Vec<String> {
+        Vec::new()
+    }
     /// Sends an encoded [`Query`] to a member, which may be this node. The error says why it has not responded.
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String>;
 }
@@ -58,6 +62,7 @@ pub struct MeshView {
     meshes: Cache<u64, Arc<Mesh>>,
     series: Cache<Vec<u8>, Arc<Responses>>,
     route_counts: Cache<String, Arc<Responses>>,
+    usages: Cache<QuotaQuery, UsageReport>,
     /// With the time of the mesh that each shows.
     pages: Cache<(PageQuery, u64), Bytes>,
     page_ttl: Mutex<Duration>,
@@ -73,6 +78,7 @@ impl MeshView {
             meshes: Cache::default(),
             series: Cache::default(),
             route_counts: Cache::default(),
+            usages: Cache::default(),
             pages: Cache::default(),
             page_ttl: Mutex::new(RESULT_TTL),
             other_periods: tokio::sync::Mutex::default(),
@@ -99,9 +105,11 @@ impl MeshView {
             let [total, rows] = selection
                 .series_queries()
                 .map(|(query, nodes)| self.series(query, nodes.into_iter().map(str::to_owned).collect()));
-            let (total, rows, rules) = tokio::join!(total, rows, self.rules(&query));
+            let service = if query.view == View::Service { query.q.clone() } else { String::new() };
+            let usage = self.usage(QuotaQuery { service, keys: Vec::new() });
+            let (total, rows, rules, usage) = tokio::join!(total, rows, self.rules(&query), usage);
             let mut page = selection.page(total.0.iter().chain(&rows.0), [&total.1[..], &rows.1].concat());
-            page.rules = rules;
+            (page.rules, page.limits) = (rules, usage.limits);
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
         self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
@@ -111,6 +119,32 @@ impl MeshView {
     pub async fn faults(&self) -> FaultsReport {
         let responses = self.route_counts("").await;
         FaultsReport::new(&responses.0, responses.1.clone())
+    }
+
+    /// The use of the quotas of a service, on all nodes.
+    pub async fn usage(&self, query: QuotaQuery) -> UsageReport {
+        let nodes = self.members.quota_nodes(&query.service);
+        let Some(this) = nodes.first().cloned() else { return UsageReport::default() };
+        let ask = async {
+            let (responses, missing) = self.ask(nodes, Query { quotas: Some(query.clone()), ..Query::default() }).await;
+            UsageReport::new(&this, &responses, missing)
+        };
+        self.usages.get(query.clone(), Duration::ZERO, ask).await
+    }
+
+    /// The calls to a service in the last hour, by caller.
+    pub async fn callers(&self, service: &str) -> CallersReport {
+        let calls = self.mesh(HOUR).await.stats().calls;
+        let _turn = self.other_periods.lock().await;
+        let callers = calls.iter().filter(|call| call.destination == service).map(|call| &*call.source);
+        let (mut report, catalog) = (CallersReport::new(callers, self.members.now()), self.members.catalog());
+        for query in report.queries(service) {
+            let start = query.start;
+            let (responses, missing) =
+                self.ask_members(&catalog, Query { series: Some(query), ..Query::default() }).await;
+            report.add(start, &responses, &missing);
+        }
+        report
     }
 
     async fn rules(&self, query: &PageQuery) -> Vec<RuleView> {
@@ -135,6 +169,7 @@ impl MeshView {
         self.meshes.sweep(ttl);
         self.series.sweep(SERIES_TTL);
         self.route_counts.sweep(ROUTE_COUNTS_TTL);
+        self.usages.sweep(Duration::ZERO);
         self.pages.sweep(ttl);
     }
 

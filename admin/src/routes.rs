@@ -15,7 +15,7 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
-use starling_history::{HOUR, PageQuery};
+use starling_history::{HOUR, PageQuery, QuotaQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
@@ -57,6 +57,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/identity", get(|State(node): State<Node>| async move { Json(node.identity()) }))
         .route("/v1/endpoints/{service}", get(endpoints))
         .route("/v1/why/{service}", get(why))
+        .route("/v1/usage/{service}", get(usage))
         .route("/v1/check", get(check));
     let view = {
         let source = Arc::clone(&source);
@@ -124,6 +125,8 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     };
     let faults = |State(view): View| async move { Json(view().faults().await) };
     let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
+    let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
+    let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
     routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
 }
 
@@ -203,6 +206,16 @@ fn service_response<T: Serialize>(service: &str, report: impl FnOnce(&ServiceNam
     }
 }
 
+/// Each parameter `key` names a key to show.
+async fn usage(
+    State(node): State<Node>,
+    Path(service): Path<String>,
+    Query(query): Query<Vec<(String, String)>>,
+) -> Response {
+    let keys = query.into_iter().filter(|(name, _)| name == "key").map(|(_, key)| key).collect();
+    Json(node.mesh_view().usage(QuotaQuery { service, keys }).await).into_response()
+}
+
 async fn check(State(node): State<Node>) -> impl IntoResponse {
     Json(node.check().await)
 }
@@ -277,7 +290,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

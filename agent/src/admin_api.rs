@@ -38,7 +38,7 @@ use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, node_metrics, reports, routes, search};
+use crate::{certificates, node_metrics, quotas, reports, routes, search};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -311,6 +311,7 @@ impl Source for AdminApi {
             node_metrics::publish_connections(&self.state.tls);
             node_metrics::publish_services(&self.state.proxy);
             routes::publish_metrics(&self.state.proxy.routes.load());
+            quotas::publish_metrics(self.state.proxy.local_services.quotas());
             certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
             node_metrics::publish_documents(&self.state);
             self.state.recorder.publish_metrics();

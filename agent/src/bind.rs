@@ -18,6 +18,7 @@ use starling_transport::{BindError, Port, ShardSocket};
 use tokio_util::sync::CancellationToken;
 
 use crate::listeners::{self, BOUND, ListenerSpec, Traffic, bind_tcp, bind_udp, problem};
+use crate::rate_limit_service::RateLimitService;
 
 /// The sockets of one shard.
 pub(crate) struct ShardSockets {
@@ -31,6 +32,7 @@ pub(crate) struct BoundSockets {
     shards: Vec<ShardSockets>,
     pub(crate) vip_range: VirtualIpRange,
     pub(crate) admin: starling_admin::Server,
+    pub(crate) rate_limit_service: Option<RateLimitService>,
     pub(crate) reports: Vec<ListenerReport>,
     /// The capture port is also bound for IPv6.
     pub(crate) captures_ipv6: bool,
@@ -76,6 +78,7 @@ impl BoundSockets {
             shards,
             vip_range,
             admin,
+            rate_limit_service: None,
             reports: Vec::new(),
             captures_ipv6: false,
             captures_reserved: false,
@@ -84,6 +87,17 @@ impl BoundSockets {
             inherited_fds: FdStore::take_over(),
         };
         bound.bind_listeners(loaded)?;
+        if let Some(Listen { address, .. }) = config.quota.listen {
+            let service = RateLimitService::bind(address).map_err(|error| {
+                problem(
+                    &loaded.key("quota.listen"),
+                    format!("cannot listen on {address}: {error}"),
+                    listen_hint(address, &error),
+                )
+            })?;
+            bound.rate_limit_service = Some(service);
+            bound.reports.push(ListenerReport { name: "quota.listen".to_owned(), address, state: BOUND.to_owned() });
+        }
         // Sockets of other network namespaces are not stored: their addresses are ambiguous.
         let all = bound.shards.iter().flat_map(|shard| &shard.listeners);
         let own = all.filter(|(_, listener)| listener.load().netns.is_none());

@@ -111,6 +111,7 @@ impl Checker {
         let is_relevant = |name: &_| self.state.is_relevant(&store, name);
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies, &tokens));
         reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
+        reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
         reports.extend(self.state.recorder.check(&self.state.config.load()));

@@ -163,7 +163,10 @@ pub(crate) fn proxy_state(
         suffix: config.dns.suffix.clone(),
         defaults: ArcSwap::from_pointee(config.defaults.clone()),
         limits: ArcSwap::from_pointee(config.limits.clone()),
-        local_services: LocalServices::new(services.chain(outside)),
+        local_services: LocalServices::new(
+            services.chain(outside),
+            crate::quotas::open(&config.node.data_dir, membership.id()),
+        ),
         start_gate: Arc::default(),
         gone: parking_lot::Mutex::default(),
         context_propagation: Arc::default(),

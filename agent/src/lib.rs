@@ -14,6 +14,8 @@ mod link_faults;
 mod listeners;
 mod mesh_history;
 mod node_metrics;
+mod quotas;
+mod rate_limit_service;
 mod recorder;
 mod registrations;
 mod reload;
@@ -140,6 +142,13 @@ impl Node {
             membership.subscribe(),
             policies.clone(),
         ));
+        let quotas = Arc::clone(proxy.local_services.quotas());
+        let serves_gateways = config.quota.listen.is_some();
+        tokio::spawn(quotas::exchange(Arc::clone(&quotas), membership.clone(), policies.clone(), serves_gateways));
+        if let Some(service) = bound.rate_limit_service.take() {
+            let started = service.start(Arc::clone(&quotas), identity.clone(), stop.clone());
+            started.map_err(|error| StartError::System(format!("the rate limit service: {error}")))?;
+        }
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));
@@ -172,7 +181,8 @@ impl Node {
         membership.serve_admin(admin_api.remote_reader());
         let keep_current = Arc::clone(&state).keep_current(stop.clone());
         let record = recorder.run(membership.clone(), stop.clone(), move || mesh_view.sweep());
-        let background = async { _ = tokio::join!(keep_current, record) };
+        let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
+        let background = async { _ = tokio::join!(keep_current, record, save_quotas) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use starling_admin::Members;
 use starling_config::Config;
+use starling_gossip::Certificate;
 use starling_history::{Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, RuleView, Service, UNKNOWN};
 use starling_membership::{HistoryReader, RemoteReadError};
 use starling_proto::VERSION_LABEL;
@@ -17,8 +18,8 @@ use tokio::task::spawn_blocking;
 
 use crate::identity::IdentityManager;
 use crate::recorder::wall_ms;
-use crate::routes;
 use crate::state::State;
+use crate::{quotas, routes};
 
 /// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
 const MAX_QUERIES: usize = 6;
@@ -65,6 +66,10 @@ impl MeshHistory {
         }
         if !is_shared {
             return Report::refusal("it has telemetry.share = false");
+        }
+        if let Some(query) = &query.quotas {
+            let usage = quotas::usage(proxy.local_services.quotas(), &self.state.membership.view().load(), query);
+            return Report { quota_usage: Some(usage), ..Report::default() };
         }
         let mut report = proxy.telemetry.report(query, is_own);
         if query.series.is_some() {
@@ -173,6 +178,17 @@ impl Members for MeshHistory {
 
     fn rules(&self, service: &str) -> Vec<RuleView> {
         routes::views(&self.state.proxy, service)
+    }
+
+    fn quota_nodes(&self, service: &str) -> Vec<String> {
+        let (view, quotas) = (self.state.membership.view().load(), self.state.proxy.local_services.quotas());
+        let Some(service) = service.parse().ok().filter(|service| quotas.limited(service).is_some()) else {
+            return Vec::new();
+        };
+        let may_run = |certificate: &Certificate| certificate.services.matches(&service);
+        let others =
+            view.members.values().filter(|one| one.state.is_up() && one.certificate.as_ref().is_some_and(may_run));
+        view.members.get(&view.this).into_iter().chain(others).map(|member| member.name.clone()).collect()
     }
 
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {

@@ -118,8 +118,7 @@ pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>)
 
 /// The backends and mirrors of a rule, each with its id, role and share.
 fn destinations<'r>(
-    route: &'r Route,
-    rule: &'r Rule,
+    (route, index, rule): (&'r Route, usize, &'r Rule),
 ) -> impl Iterator<Item = (String, &'r Backend, &'static str, f64)> {
     let backends =
         rule.backends.iter().map(|one| (one, if one.is_standby { "standby" } else { "backend" }, rule.share(one)));
@@ -127,15 +126,14 @@ fn destinations<'r>(
         Filter::Mirror(mirror) => Some((&mirror.backend, "mirror", mirror.share())),
         _ => None,
     });
-    let index = route.rules.iter().position(|one| std::ptr::eq(one, rule)).unwrap_or_default();
     backends
         .chain(mirrors)
         .map(move |(one, role, share)| (format!("{} {index} {}", route.name, one.key), one, role, share))
 }
 
-fn rules<'t>(table: &'t RouteTable, service: &str) -> impl Iterator<Item = (&'t Route, &'t Rule)> + use<'t> {
+fn rules<'t>(table: &'t RouteTable, service: &str) -> impl Iterator<Item = (&'t Route, usize, &'t Rule)> + use<'t> {
     let routes = service.parse().ok().and_then(|service| table.service(&service));
-    routes.into_iter().flat_map(ServiceRoutes::rules).take(MAX_RULES).map(|(route, _, rule)| (route, rule))
+    routes.into_iter().flat_map(ServiceRoutes::rules).take(MAX_RULES)
 }
 
 /// The counters of all faults, and of the routes of a service.
@@ -144,7 +142,7 @@ pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
         let requests = RouteResult::ALL.iter().map(|result| backend.counts.get(*result)).sum::<u64>();
         BackendCount { id, requests, failed: requests.saturating_sub(backend.counts.get(RouteResult::Success)) }
     };
-    let backends = rules(table, service).flat_map(|(route, rule)| destinations(route, rule)).map(backend);
+    let backends = rules(table, service).flat_map(destinations).map(backend);
     let faults = table.faults().map(|(fault, is_running)| FaultCount {
         name: Fault::label(&fault.name),
         is_running,
@@ -162,11 +160,11 @@ pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
         let (endpoints, usable) = cluster.map_or((0, 0), |cluster| (cluster.len(), cluster.usable_endpoints()));
         BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() }
     };
-    let view = |(route, rule): (&Route, &Rule)| RuleView {
+    let view = |(route, index, rule): (&Route, usize, &Rule)| RuleView {
         route: route.name.to_string(),
         conditions: rule.conditions(),
         filters: rule.filters.iter().filter(|one| !matches!(one, Filter::Mirror(_))).map(ToString::to_string).collect(),
-        backends: destinations(route, rule).map(backend).collect(),
+        backends: destinations((route, index, rule)).map(backend).collect(),
     };
     rules(&table, service).map(view).collect()
 }

@@ -14,12 +14,13 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, NodeId, ServiceName};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::PolicyTrial;
+use starling_quota::{QUOTA_KIND, Quota};
 use starling_routing as routing;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::recorder::Recorder;
-use crate::routes;
+use crate::{quotas, routes};
 
 /// Maximum time after the start in which requests wait for the current policies.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -195,7 +196,7 @@ pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership)
     }
 }
 
-/// Applies the policies, routes and faults of the stored documents and trials, and keeps them current. Returns the documents
+/// Applies the policies, routes, faults and quotas of the stored documents and trials, and keeps them current. Returns the documents
 /// whose policies are in effect.
 pub(crate) async fn start_policies(proxy: &Arc<ProxyState>, membership: &Membership) -> watch::Receiver<Arc<Store>> {
     let mut documents = membership.documents().subscribe();
@@ -256,12 +257,19 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
     let in_effect = store.with_trials(is_used);
     routes::apply(proxy, trials, store, &in_effect, &used);
+    quotas::apply(proxy.local_services.quotas(), &in_effect, &proxy.routes.load());
     let after = Policies::of_store(&in_effect);
     let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
     let policy_trial = |one: &TrialDocument| {
         let requests = trials.requests(one.id);
         if one.tried.kind == MESH_KIND {
             return PolicyTrial { concerns: None, requests };
+        }
+        if one.tried.kind == QUOTA_KIND {
+            let versions = [store, &in_effect].into_iter().filter_map(|store| store.effective(&one.tried));
+            let limited: Vec<_> =
+                versions.filter_map(|found| Some(Quota::of_document(found.document)?.ok()?.service)).collect();
+            return PolicyTrial { concerns: Some(Arc::new(move |service| limited.contains(service))), requests };
         }
         let is_tried = |policy: &&AuthorizationPolicy| {
             (&policy.namespace, &policy.name) == (&one.tried.namespace, &one.tried.name)
@@ -274,7 +282,7 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     };
     let policy_trials = used
         .iter()
-        .filter(|one| [MESH_KIND, starling_policy::KIND].contains(&&*one.tried.kind))
+        .filter(|one| [MESH_KIND, starling_policy::KIND, QUOTA_KIND].contains(&&*one.tried.kind))
         .map(policy_trial)
         .collect();
     proxy.local_services.set_policies(after, policy_trials);

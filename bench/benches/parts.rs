@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use starling::bench::{Edge, Metrics};
-use starling_bench::{Authorization, GET, Heads, Resilience, Routes};
+use starling_bench::{Authorization, GET, Heads, RateLimit, Resilience, Routes};
 
 /// A request as the first one of its connection carries it, and as one that comes later.
 fn request(mut heads: Heads) -> (Heads, Bytes) {
@@ -109,8 +109,16 @@ fn route(mut routes: Routes) -> Routes {
     routes
 }
 
+#[library_benchmark]
+#[bench::all(RateLimit::new(false))]
+#[bench::by_caller(RateLimit::new(true))]
+fn quota(limit: RateLimit) -> RateLimit {
+    black_box(limit.admit());
+    limit
+}
+
 library_benchmark_group!(
     name = parts;
-    benchmarks = parse, forward, write_request, read_request, write_answer, read_answer, resilience_x100, metrics, authorize, route
+    benchmarks = parse, forward, write_request, read_request, write_answer, read_answer, resilience_x100, metrics, authorize, route, quota
 );
 main!(library_benchmark_groups = parts);

@@ -86,6 +86,7 @@ impl Heads {
             time_runs: false,
             tells_taken: false,
             client_connection: 0,
+            mirrored: false,
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

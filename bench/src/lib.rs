@@ -2,8 +2,10 @@
 
 mod decisions;
 mod heads;
+mod quota;
 mod routes;
 
 pub use decisions::{Authorization, Resilience};
 pub use heads::{GET, Heads};
+pub use quota::RateLimit;
 pub use routes::Routes;

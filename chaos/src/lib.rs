@@ -27,6 +27,7 @@ mod net;
 pub mod offer;
 mod pair;
 pub mod prequal;
+pub mod quotas;
 pub mod reach;
 pub mod roll;
 pub mod routes;

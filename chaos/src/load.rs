@@ -193,6 +193,9 @@ pub struct Report {
     pub sent: u64,
     /// Requests without a 2xx response.
     pub failed: u64,
+    /// Those of them with the status 429.
+    #[serde(default)]
+    pub over_limit: u64,
     /// Median latency, in ms.
     pub p50_ms: f64,
     /// 99th percentile, in ms.
@@ -236,6 +239,10 @@ impl Report {
             started_unix_ms: u64::try_from(started.as_millis()).unwrap_or(u64::MAX),
             sent: records.len() as u64,
             failed: failures.clone().count() as u64,
+            over_limit: records
+                .iter()
+                .filter(|one| one.outcome.as_ref().is_err_and(|error| error.starts_with("429 ")))
+                .count() as u64,
             p50_ms: percentile(&latencies, 50).unwrap_or(0.0),
             p99_ms: percentile(&latencies, 99).unwrap_or(0.0),
             max_ms: longest.map_or(0.0, |record| ms(record.latency)),

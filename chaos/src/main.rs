@@ -15,6 +15,7 @@ use starling_chaos::first_byte::{self, FirstByteOptions};
 use starling_chaos::goodput::{self, GoodputOptions};
 use starling_chaos::offer::{OfferOptions, offer};
 use starling_chaos::prequal::{self, PrequalOptions};
+use starling_chaos::quotas::{self, QuotasOptions};
 use starling_chaos::reach::{self, Part};
 use starling_chaos::roll::{self, RollOptions};
 use starling_chaos::routes::{self, RoutesOptions};
@@ -76,6 +77,8 @@ enum Verb {
     Roll(RollOptions),
     /// Change weights, fail a version and a mirror, and inject a delay, under load. Exits with 1 if a limit is exceeded.
     Routes(RoutesOptions),
+    /// Measure quotas on five hosts, also while hosts fail. Exits with 1 if a limit is exceeded.
+    Quotas(QuotasOptions),
     /// Upgrade a mesh of an older version with policies, enrollers and a revoked host under load. Exits with 1 if a request
     /// failed.
     Upgrade(UpgradeOptions),
@@ -156,6 +159,7 @@ fn main() -> ExitCode {
         Verb::Goodput(options) => goodput::run(&options),
         Verb::Storm(options) => storm::run(&options),
         Verb::Roll(options) => roll::run(&options),
+        Verb::Quotas(options) => quotas::run(&options),
         Verb::Routes(options) => routes::run(&options),
         Verb::Upgrade(options) => upgrade::run(&options),
         Verb::Changes(options) => changes::run(&options),

@@ -42,6 +42,14 @@ spec:
       filters: [{ type: ResponseHeaderModifier, responseHeaderModifier: { set: [{ name: x-routed, value: 'yes' }] } }]
 ";
 
+/// Refuses all requests for one path.
+const QUOTA: &str = "
+apiVersion: starling/v1
+kind: Quota
+metadata: { name: orders }
+spec: { service: orders, limits: [{ requests: 0, per: day, to: [{ paths: [/limited] }] }] }
+";
+
 /// Options of `starling-chaos upgrade`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct UpgradeOptions {
@@ -91,6 +99,7 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
                 upgrade.check_history();
                 upgrade.change_policies();
                 upgrade.apply_route();
+                upgrade.apply_quota();
             }
             1 => upgrade.change_members(),
             _ => {}
@@ -229,6 +238,22 @@ impl<'o> Upgrade<'o> {
         let Output { stderr, .. } = self.starling(Version::New, SERVERS[0], &apply);
         assert!(stderr.contains("node-0") && stderr.contains("ignores routes"), "{stderr}");
         assert!(!self.is_routed(CALLERS[0]));
+    }
+
+    /// A caller of the older version passes the refusal of an upgraded server on, and `apply` names the older servers.
+    #[track_caller]
+    fn apply_quota(&self) {
+        let file = self.mesh.host(SERVERS[0]).directory().join("quota.yaml");
+        std::fs::write(&file, QUOTA).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let apply = ["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")];
+        let Output { stderr, .. } = self.starling(Version::New, SERVERS[0], &apply);
+        assert!(stderr.contains("does not enforce quotas"), "{stderr}");
+        let url = format!("http://{PROXY_ADDRESS}/limited");
+        wait_until(CONVERGENCE_TIMEOUT, "the upgraded server refuses a request", || {
+            let response = self.mesh.host(CALLERS[0]).run("curl", ["-si", "--max-time", "5", &url]).stdout;
+            assert!(!response.starts_with("HTTP/1.1 50"), "{response}");
+            response.starts_with("HTTP/1.1 429") && response.contains("x-ratelimit-limit: 0")
+        });
     }
 
     /// Does the host apply [`ROUTE`]?

@@ -23,6 +23,7 @@ mod members;
 mod output;
 mod plan;
 mod policy;
+mod quota;
 mod register;
 mod revoke;
 mod routes;
@@ -127,7 +128,7 @@ enum Verb {
         /// Name, or NAMESPACE/NAME
         name: String,
     },
-    /// Show which calls of the last hour new policies would deny or allow, and new routes would send elsewhere
+    /// Show which calls of the last hour new policies would deny or allow, routes would send elsewhere, and quotas would refuse
     Plan(plan::Arguments),
     /// Test authorization policies, and set their default
     #[command(subcommand)]
@@ -164,6 +165,8 @@ enum Verb {
     Endpoints(services::EndpointsArguments),
     /// Show the settings, routes and endpoints of a service, or what happens to one request
     Why(why::Arguments),
+    /// Show who uses how much of the quotas of a service, over the whole mesh
+    Usage(quota::UsageArguments),
     /// Show request rate, success rate and latency of this node, or of the whole mesh
     Stat(services::StatArguments),
     /// Show the calls of the whole mesh live, worst first
@@ -254,6 +257,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Members(arguments) => block_on(members::run(&global, &arguments)),
         Verb::Services(arguments) => block_on(services::run(&global, &arguments)),
         Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
+        Verb::Usage(arguments) => block_on(quota::usage(&global, &arguments)),
         Verb::Why(arguments) => block_on(why::run(&global, &arguments)),
         Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
         Verb::Top(arguments) => block_on(top::run(&global, &arguments)),

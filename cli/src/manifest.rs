@@ -8,11 +8,12 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, PublicKey, REVOCATION_KIND, Store};
+use starling_documents::{DocumentName, Problem, PublicKey, REVOCATION_KIND, Store};
 use starling_policy::{AuthorizationPolicy, Effect, KIND, Policies, key_hint, run_tests};
 use starling_proto::{ServiceName, ServicePattern, nearest, text_file};
+use starling_quota::{QUOTA_KIND, Quota, QuotaBody};
 use starling_traffic::{
-    ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Problem, Rights, Route,
+    ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Rights, Route,
     RouteBody,
 };
 
@@ -47,6 +48,8 @@ enum Content {
     /// With the creation time of the file, if it has one.
     Route(RouteBody, Option<Timestamp>),
     Fault(Arc<Fault>),
+    /// With the secret that it gets if it is new.
+    Quota(Quota, [u8; 16]),
     Other,
 }
 
@@ -86,6 +89,11 @@ impl Manifest {
         if let Content::Fault(fault) = &self.content { Some(fault) } else { None }
     }
 
+    /// The quota in it; `None` if it is of another kind.
+    pub(super) const fn quota(&self) -> Option<&Quota> {
+        if let Content::Quota(quota, _) = &self.content { Some(quota) } else { None }
+    }
+
     /// The route in it, as nodes will read it if `signer` signs it; `None` if it is of another kind.
     pub(super) fn route(&self, present: &Store, signer: Option<PublicKey>) -> Option<Arc<Route>> {
         let name = self.document_name();
@@ -93,13 +101,16 @@ impl Manifest {
         Route::read(&name, &self.route_body(present)?, rights, None).ok().map(Arc::new)
     }
 
+    /// The body of the version in the mesh, or of its trial.
+    fn present_body(&self, present: &Store) -> Option<Value> {
+        let name = self.document_name();
+        present.ordinary(&name).value().or_else(|| present.trial_of(&name)?.trial.content)
+    }
+
     /// A route keeps the time of its first version, or of its trial.
     fn route_body(&self, present: &Store) -> Option<RouteBody> {
-        let (Content::Route(body, created), name) = (&self.content, self.document_name()) else { return None };
-        let known = || {
-            let before = present.ordinary(&name).value().or_else(|| present.trial_of(&name)?.trial.content)?;
-            before["created"].as_str()?.parse().ok()
-        };
+        let Content::Route(body, created) = &self.content else { return None };
+        let known = || self.present_body(present)?["created"].as_str()?.parse().ok();
         Some(RouteBody { created: created.or_else(known).unwrap_or(body.created), ..body.clone() })
     }
 
@@ -108,6 +119,12 @@ impl Manifest {
         if let Some(fault) = self.fault() {
             let until = fault.duration.and_then(|time| (Timestamp::now() + time).as_millisecond().try_into().ok());
             return json!(FaultBody { api_version: API_VERSION.to_owned(), until, spec: self.spec.clone() });
+        }
+        if let Content::Quota(_, new) = &self.content {
+            // With another secret, all counts would begin anew.
+            let before = self.present_body(present).and_then(|body| serde_json::from_value::<QuotaBody>(body).ok());
+            let secret = before.map_or(*new, |body| body.secret);
+            return json!(QuotaBody { api_version: API_VERSION.to_owned(), secret, spec: self.spec.clone() });
         }
         self.route_body(present).map_or_else(|| self.spec.clone(), |body| json!(body))
     }
@@ -144,7 +161,7 @@ impl Manifest {
 
 /// Do documents of this kind have a namespace?
 pub(super) fn has_namespace(kind: &str) -> bool {
-    [KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].contains(&kind)
+    [KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND].contains(&kind)
 }
 
 /// A signed document as administrators write it.
@@ -154,7 +171,7 @@ pub(super) fn to_manifest(name: &DocumentName, body: &Value) -> Value {
     if !name.namespace.is_empty() {
         manifest["metadata"]["namespace"] = json!(name.namespace);
     }
-    if [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].contains(&&*name.kind) {
+    if [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND].contains(&&*name.kind) {
         (manifest["apiVersion"], manifest["spec"]) = (body["apiVersion"].clone(), body["spec"].clone());
         for (key, value) in [("creationTimestamp", &body["created"]), ("annotations", &body["annotations"])] {
             if !value.is_null() && *value != json!({}) {
@@ -208,6 +225,9 @@ pub(super) fn read(file: &Path) -> Result<Vec<Manifest>, Failure> {
         for problem in manifest.policy().into_iter().flat_map(AuthorizationPolicy::problems) {
             manifest.warn(&problem.key, &problem.cause, &problem.hint);
         }
+        for problem in manifest.quota().into_iter().flat_map(|quota| &quota.warnings) {
+            manifest.warn(&problem.key, &problem.cause, &problem.hint);
+        }
         if let Content::Route(body, _) = &manifest.content {
             for problem in
                 Route::read(&manifest.document_name(), body, Rights::Owner, None).iter().flat_map(|one| &one.warnings)
@@ -238,8 +258,10 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
         add_error("apiVersion", format!("'{api_version}' is not {API_VERSION}"), hint);
         return None;
     }
-    if !is_route && (api_version != API_VERSION || ![KIND, REVOCATION_KIND, FAULT_KIND].contains(&kind)) {
-        let hint = format!("the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}");
+    if !is_route && (api_version != API_VERSION || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND].contains(&kind)) {
+        let hint = format!(
+            "the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}, that of a rate limit {QUOTA_KIND}"
+        );
         add_error("kind", format!("documents of kind '{kind}' cannot be applied"), hint);
         return None;
     }
@@ -264,6 +286,12 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
             let body = FaultBody { api_version: API_VERSION.to_owned(), until: None, spec: manifest.spec.clone() };
             Fault::read(&name, &body)
                 .map_or_else(|problems| (Content::Other, problems), |one| (Content::Fault(Arc::new(one)), vec![]))
+        }
+        QUOTA_KIND => {
+            let body =
+                QuotaBody { api_version: API_VERSION.to_owned(), secret: rand::random(), spec: manifest.spec.clone() };
+            Quota::read(&name, &body)
+                .map_or_else(|problems| (Content::Other, problems), |one| (Content::Quota(one, body.secret), vec![]))
         }
         _ if is_route => {
             let (annotations, created) = read_route_metadata(&value["metadata"], errors);

@@ -1,4 +1,4 @@
-//! `starling plan`: how new policies and routes would decide the calls of the last hour.
+//! `starling plan`: how new policies, routes and quotas would decide the calls of the last hour.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,13 +18,14 @@ use super::manifest::{Manifest, read, test_all, warn_of_unknown_names};
 use super::members::{is_up, query_members};
 use super::output::{Format, Listing, ago, column};
 use super::policy::DefaultName;
+use super::quota;
 use super::routes::{Rerouted, rerouted, review, table_of};
 use starling_admin::{CallReport, CallsReport, MemberReport};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct Arguments {
-    /// File with policies or routes in YAML or JSON; `-` reads stdin
+    /// File with policies, routes or quotas in YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE", value_parser = path())]
     file: Option<PathBuf>,
     /// Another default for services that no document selects
@@ -67,6 +68,28 @@ fn request(call: &CallReport) -> String {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
+    let has_quotas = manifests.iter().any(|manifest| manifest.quota().is_some());
+    let has_others = arguments.default.is_some() || manifests.iter().any(|manifest| manifest.quota().is_none());
+    let mut missing = if has_others { plan_decisions(global, arguments, &manifests).await? } else { Vec::new() };
+    if has_quotas {
+        quota::review(global, &manifests).await;
+        missing.extend(quota::plan(global, &manifests, has_others).await?);
+    }
+    if missing.is_empty() {
+        return Ok(());
+    }
+    missing.sort();
+    missing.dedup();
+    let hint = "`starling admin list` shows who may read other nodes; run it again when all are up";
+    Err(Failure::new(Exit::Failed, format!("the calls of {} are missing", missing.join(", ")), hint))
+}
+
+/// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.
+async fn plan_decisions(
+    global: &Global,
+    arguments: &Arguments,
+    manifests: &[Manifest],
+) -> Result<Vec<String>, Failure> {
     let client = global.client();
     let store = store_with_trials(&client.signed_documents().await?)?;
     let before = Policies::of_store(&store);
@@ -78,7 +101,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let services: BTreeMap<_, _> = client.services().await?.into_iter().map(|one| (one.name.clone(), one)).collect();
     let ports = services.iter().map(|(name, service)| (name.clone(), service.port)).collect();
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(&store, None)?))).collect();
-    review(global, &store, &manifests, &routes).await?;
+    review(global, &store, manifests, &routes).await?;
     let (calls, missing) = calls(global).await?;
     let mut changes = compare(&before, &after, &ports, &calls);
     let denied = changes.iter().filter(|change| change.after == "denied").count();
@@ -104,13 +127,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
-    warn_of_unknown_names(global, &manifests).await;
-    test_all(&before, &manifests)?;
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let hint = "`starling admin list` shows who may read other nodes; run it again when all are up";
-    Err(Failure::new(Exit::Failed, format!("the calls of {} are missing", missing.join(", ")), hint))
+    warn_of_unknown_names(global, manifests).await;
+    test_all(&before, manifests)?;
+    Ok(missing)
 }
 
 /// Calls to the services of this node, or with an administrator's key of all nodes. Also returns the nodes that did not
@@ -136,7 +155,6 @@ async fn calls(global: &Global) -> Result<(Vec<CallReport>, Vec<String>), Failur
             }
         }
     }
-    missing.sort();
     Ok((merge(reports), missing))
 }
 

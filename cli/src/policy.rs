@@ -10,6 +10,7 @@ use similar::TextDiff;
 use starling_documents::{DefaultAction, Document, DocumentName, Hash, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 use starling_policy::{KIND, Policies};
+use starling_quota::QUOTA_KIND;
 use starling_traffic::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE};
 
 use super::admin::OwnerArguments;
@@ -26,7 +27,7 @@ use super::manifest::{
 use super::output::{Format, Listing, ago, column, print_document, sanitize, wide_column, write_stdout};
 use super::trial::{TrialArguments, check_time, print_trials, shown_name};
 use super::yaml::Node;
-use super::{revoke, routes};
+use super::{quota, revoke, routes};
 use starling_admin::{DocumentReport, DocumentsReport, TrialReport};
 
 /// First line of the output of `starling convert`.
@@ -134,6 +135,7 @@ pub(super) async fn sign_and_publish(
         routes::check_rights(present, &routes)?;
     }
     routes::review(global, present, manifests, &routes).await?;
+    let bounds = quota::review(global, manifests).await;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;
     let mut signed = Vec::new();
@@ -155,13 +157,15 @@ pub(super) async fn sign_and_publish(
     if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
         routes::warn_of_older_members(global).await;
     }
-    Ok(Changed { published, signed, is_trial: trial.is_trial() })
+    Ok(Changed { published, signed, bounds, is_trial: trial.is_trial() })
 }
 
 /// The result of [`sign_and_publish`].
 pub(super) struct Changed {
     published: Published,
     signed: Vec<Document>,
+    /// The most that the nodes admit, for each rate limit.
+    bounds: Vec<String>,
     is_trial: bool,
 }
 
@@ -180,14 +184,20 @@ impl Changed {
         if self.is_trial {
             return change.trial.report(global, signing, (&self.published, &self.signed)).await;
         }
-        report_applied(global, &self.published, &self.signed)
+        report_applied(global, &self.published, &self.signed, &self.bounds)
     }
 }
 
-fn report_applied(global: &Global, published: &Published, signed: &[Document]) -> Result<(), Failure> {
+fn report_applied(
+    global: &Global,
+    published: &Published,
+    signed: &[Document],
+    bounds: &[String],
+) -> Result<(), Failure> {
     let mut names: Vec<String> = signed.iter().map(|document| shown_name(document).to_string()).collect();
     names.dedup();
-    let rows: Vec<_> = names.iter().map(|name| ("applied", name.clone())).collect();
+    let mut rows: Vec<_> = names.iter().map(|name| ("applied", name.clone())).collect();
+    rows.extend(bounds.iter().map(|bound| ("limit", bound.clone())));
     published.report(global, &names.join("\n"), "applied", json!({ "applied": names }), rows)
 }
 
@@ -209,7 +219,7 @@ async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
     check_age(&present, &documents, &new)?;
     check_time(&new)?;
     publish(global, &store, &new).await?;
-    report_applied(global, &Published::InEffect, &new)
+    report_applied(global, &Published::InEffect, &new, &[])
 }
 
 /// Fails if the mesh has a later version than the file. `new`: the documents of the file that the mesh lacks.
@@ -236,7 +246,7 @@ fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Failure> {
     let mode = |spec: &Value| spec.get("mode").and_then(Value::as_str).map(str::to_owned);
     let before = store.effective(&name).and_then(|found| serde_json::from_slice::<Value>(found.document.body()?).ok());
     let is_enforced = before.is_some_and(|spec| mode(&spec).as_deref() != Some("Audit"));
-    if !is_enforced || mode(&manifest.spec).as_deref() != Some("Audit") {
+    if manifest.policy().is_none() || !is_enforced || mode(&manifest.spec).as_deref() != Some("Audit") {
         return Ok(());
     }
     let message = format!("{name} is enforced now, and the mode Audit would end that");
@@ -319,7 +329,7 @@ pub(super) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName 
 }
 
 pub(super) fn document_name(kind: &str, name: &str) -> DocumentName {
-    let known = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND]
+    let known = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND]
         .into_iter()
         .find(|known| known.eq_ignore_ascii_case(kind));
     let kind = known.unwrap_or(kind);
@@ -373,9 +383,10 @@ pub(super) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(
     Ok(write_stdout(&text)?)
 }
 
-/// The part of a body that `diff` shows: without the end of a fault, which each `apply` sets anew.
+/// The part of a body that `diff` shows: without the end of a fault, which each `apply` sets anew, and the secret of a
+/// quota.
 fn compared_part(name: &DocumentName, body: &Value) -> Value {
-    if name.kind == FAULT_KIND { body["spec"].clone() } else { body.clone() }
+    if [FAULT_KIND, QUOTA_KIND].contains(&&*name.kind) { body["spec"].clone() } else { body.clone() }
 }
 
 /// The lines of both texts, with `-` for removed and `+` for added ones.

@@ -7,10 +7,10 @@ use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, SettingReport};
 use starling_config::status_codes;
-use starling_documents::{DocumentName, Store, TrialDocument};
+use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_proto::{Protocol, Route as Settings, ServiceName, VERSION_LABEL, nearest};
 use starling_traffic::{
-    Backend, Fault, Filter, Links, Parent, Problem, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
+    Backend, Fault, Filter, Links, Parent, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
     format_duration,
 };
 

@@ -171,6 +171,15 @@ keys! {
 }
 
 keys! {
+    /// `[quota]`
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Quota {
+        /// Address of [Envoy's rate limit service](quotas.md#gateways), such as `127.0.0.1:8081`. Its clients are not authenticated.
+        listen: Option<Listen> = listen_address("off").restart();
+    }
+}
+
+keys! {
     /// `[capture]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Capture {

@@ -243,6 +243,7 @@ fn sockets(config: &Config, diagnostics: &Diagnostics<'_>) -> Vec<Socket> {
         ("proxy.http", config.proxy.http, Layer::Tcp),
         ("proxy.socks5", config.proxy.socks5, Layer::Tcp),
         ("capture.listen", config.capture.listen, Layer::Tcp),
+        ("quota.listen", config.quota.listen, Layer::Tcp),
     ] {
         // After an invalid address, a conflict of the default would be misleading.
         if let Some(Listen { address, explicit }) = listen

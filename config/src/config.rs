@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use starling_proto::{Route, ServiceName};
 
-use super::agent::{Admin, Capture, Defaults, Dns, Identity, Limits, Log, Mesh, Node, Proxy, Telemetry};
+use super::agent::{Admin, Capture, Defaults, Dns, Identity, Limits, Log, Mesh, Node, Proxy, Quota, Telemetry};
 use super::edge::{Egress, Ingress};
 use super::route;
 use super::schema::{KeyChanges, Reload, Row, keys, section, tables};
@@ -40,6 +40,8 @@ keys! {
         routes: BTreeMap<ServiceName, Route> = route::routes().key("route");
         /// `[capture]`
         capture: Capture = section();
+        /// `[quota]`
+        quota: Quota = section();
         /// `[log]`
         log: Log = section();
         /// `[telemetry]`
@@ -64,6 +66,7 @@ impl Config {
         self.admin.compare(&running.admin, "admin", &mut changes);
         self.dns.compare(&running.dns, "dns", &mut changes);
         self.capture.compare(&running.capture, "capture", &mut changes);
+        self.quota.compare(&running.quota, "quota", &mut changes);
         self.log.compare(&running.log, "log", &mut changes);
         self.telemetry.compare(&running.telemetry, "telemetry", &mut changes);
         self.defaults.compare(&running.defaults, "defaults", &mut changes);

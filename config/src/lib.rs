@@ -27,7 +27,7 @@ pub use starling_proto::Seed;
 
 pub use agent::{
     AccessLog, Account, Admin, Capture, Defaults, Dns, Identity, Limits, Listen, Log, MAX_HEADER_FIELDS, Mesh,
-    Namespace, Node, Pods, Proxy, Telemetry, UnknownDestination, parse_seed,
+    Namespace, Node, Pods, Proxy, Quota, Telemetry, UnknownDestination, parse_seed,
 };
 pub use config::Config;
 pub use edge::{Egress, HostPort, Ingress};

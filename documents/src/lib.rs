@@ -12,6 +12,7 @@ mod keys;
 mod mesh;
 mod mesh_history;
 mod revocation;
+mod spec;
 mod store;
 mod trial;
 
@@ -24,6 +25,7 @@ pub use mesh::{
     MeshDocument, MeshSpec, Removed, Role, TRIALS_PATH, read_message,
 };
 pub use revocation::{REVOCATION_KIND, Revocation, Revocations};
+pub use spec::{Problem, read_spec, shown};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{
     Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,

@@ -9,6 +9,7 @@ mod mux;
 mod notice;
 mod path;
 mod people;
+mod quota;
 mod record;
 mod route;
 mod swim;
@@ -29,7 +30,7 @@ pub(crate) struct Target {
     pub(crate) start: fn() -> Run,
 }
 
-pub(crate) const ALL: [Target; 12] = [
+pub(crate) const ALL: [Target; 13] = [
     envelope::TARGET,
     swim::TARGET,
     notice::TARGET,
@@ -42,4 +43,5 @@ pub(crate) const ALL: [Target; 12] = [
     enrollment::TARGET,
     path::TARGET,
     route::TARGET,
+    quota::TARGET,
 ];

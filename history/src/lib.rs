@@ -12,6 +12,7 @@ mod message;
 mod node_history;
 mod page;
 mod periods;
+mod quotas;
 mod routes;
 mod span;
 #[cfg(test)]
@@ -25,11 +26,12 @@ pub use mesh::{
     TrafficStats,
 };
 pub use message::{
-    BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, RecentPath,
-    Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, UNKNOWN,
+    BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, QuotaQuery,
+    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, UNKNOWN,
 };
 pub use node_history::{HOUR, History, Sample};
 pub use page::{Page, PageQuery, Selection, View};
+pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
 pub use routes::{BackendView, FaultState, FaultsReport, MAX_RULES, RuleView, add_counts};
 pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

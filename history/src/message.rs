@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use starling_proto::decode::has_more_fields;
 use starling_proto::labels;
+use starling_proto::mesh::v1::QuotaUsage;
 
 use crate::Counts;
 
@@ -24,6 +25,8 @@ const MAX_REPORT_FIELDS: usize = 16_384;
 /// Maximum number of pairs in a query.
 pub(crate) const MAX_PAIRS: usize = 400;
 const MAX_QUERY_BYTES: usize = 128 << 10;
+/// Maximum number of keys in a query of quotas. Each is compared with all counters.
+const MAX_QUOTA_KEYS: usize = 64;
 /// A run without a hit for this long is over, in seconds.
 const MAX_QUIET_SECONDS: u64 = 10;
 /// Hits further apart than this never belong to one run, in seconds.
@@ -44,12 +47,27 @@ pub struct Query {
     /// If set, the report has only the counters of faults, and of the routes of this service.
     #[prost(string, optional, tag = "4")]
     pub routes_of: Option<String>,
+    /// If set, the report has only the use of these quotas.
+    #[prost(message, optional, tag = "5")]
+    pub quotas: Option<QuotaQuery>,
+}
+
+/// A request for the use of the quotas of a service.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct QuotaQuery {
+    /// The limited service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// Names of the keys to report; the busiest ones if there is none.
+    #[prost(string, repeated, tag = "2")]
+    pub keys: Vec<String>,
 }
 
 impl Query {
     /// Decodes the query of another node; `None` if it is malformed or too large.
     pub fn parse(bytes: Bytes) -> Option<Self> {
-        (bytes.len() <= MAX_QUERY_BYTES).then(|| Self::decode(bytes).ok())?
+        let query = (bytes.len() <= MAX_QUERY_BYTES).then(|| Self::decode(bytes).ok())?;
+        query.filter(|query| query.quotas.as_ref().is_none_or(|quotas| quotas.keys.len() <= MAX_QUOTA_KEYS))
     }
 }
 
@@ -129,6 +147,9 @@ pub struct Report {
     /// The response to [`Query::routes_of`].
     #[prost(message, optional, tag = "9")]
     pub route_counts: Option<RouteCounts>,
+    /// The response to [`Query::quotas`].
+    #[prost(message, optional, tag = "10")]
+    pub quota_usage: Option<QuotaUsage>,
 }
 
 impl Report {

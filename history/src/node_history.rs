@@ -501,13 +501,13 @@ mod tests {
     }
 
     fn query(now: u64) -> Query {
-        Query { now, window: 30, series: None, routes_of: None }
+        Query { now, window: 30, series: None, routes_of: None, quotas: None }
     }
 
     /// Requests in each bucket from `start` on.
     fn points(history: &History, now: u64, start: u64, pair: Pair) -> Vec<(u64, u64)> {
         let series = Some(SeriesQuery { start, step: 10, points: 60, pairs: vec![pair] });
-        let report = history.report(&Query { now, window: 0, series, routes_of: None }, false);
+        let report = history.report(&Query { now, window: 0, series, routes_of: None, quotas: None }, false);
         periods::decode(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
     }
 
@@ -613,12 +613,18 @@ mod tests {
         for value in [0, u64::MAX] {
             let series = SeriesQuery { start: value, step: value, points: value, pairs: vec![id.pair.clone(); 5_000] };
             assert_eq!(
-                history.report(&Query { now: value, window: value, series: None, routes_of: None }, false).routes.len(),
+                history
+                    .report(&Query { now: value, window: value, series: None, routes_of: None, quotas: None }, false)
+                    .routes
+                    .len(),
                 1
             );
             assert!(
                 history
-                    .report(&Query { now: value, window: 0, series: Some(series), routes_of: None }, false)
+                    .report(
+                        &Query { now: value, window: 0, series: Some(series), routes_of: None, quotas: None },
+                        false
+                    )
                     .series
                     .len()
                     <= MAX_PAIRS

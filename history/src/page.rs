@@ -11,7 +11,7 @@ use crate::mesh::{
 };
 use crate::message::{ALL, EventKind, Pair, RouteId, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
-use crate::{Counts, RuleView, periods};
+use crate::{Counts, LimitView, RuleView, periods};
 
 /// Maximum number of services on the map. With more, the page offers filters.
 const MAX_DRAWN: usize = 60;
@@ -226,6 +226,7 @@ impl<'m> Selection<'m> {
             zones: self.zones,
             choices: self.choices,
             rules: Vec::new(),
+            limits: Vec::new(),
         }
     }
 
@@ -439,6 +440,8 @@ pub struct Page {
     choices: Choices,
     /// The rules of the routes of the service in [`View::Service`].
     pub rules: Vec<RuleView>,
+    /// The limits of its quotas.
+    pub limits: Vec<LimitView>,
 }
 
 /// The names that the filters of the log search offer.

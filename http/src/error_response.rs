@@ -51,6 +51,7 @@ impl Failure {
     pub fn from_head(head: v1::ResponseHead) -> Self {
         let code = match ErrorCode::from_name(&head.error) {
             Some(ErrorCode::Refused) if head.denied => ErrorCode::Denied,
+            Some(ErrorCode::Refused) if head.over_quota => ErrorCode::Quota,
             code => code.unwrap_or(ErrorCode::HopProtocol),
         };
         let retry_after = head.headers.iter().find(|header| header.name == RETRY_AFTER.as_str().as_bytes());
@@ -159,7 +160,7 @@ pub const fn grpc_status(code: ErrorCode) -> u16 {
         ErrorCode::Cancelled => CANCELLED,
         ErrorCode::Deadline | ErrorCode::TryTimeout => DEADLINE_EXCEEDED,
         ErrorCode::Refused | ErrorCode::Denied => PERMISSION_DENIED,
-        ErrorCode::HeaderTooLarge => RESOURCE_EXHAUSTED,
+        ErrorCode::HeaderTooLarge | ErrorCode::Quota => RESOURCE_EXHAUSTED,
         ErrorCode::NotAMeshName | ErrorCode::NoRoute => UNIMPLEMENTED,
         ErrorCode::BadRequest | ErrorCode::NoBackend | ErrorCode::Internal => INTERNAL,
         _ => UNAVAILABLE,

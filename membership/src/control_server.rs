@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use starling_gossip::Engine;
@@ -11,7 +12,7 @@ use starling_gossip::catalog::wire;
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use starling_transport::{Connection, RecvHalf, SendHalf, StreamError};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::{Command, Commands};
 use crate::counters::{Counters, increment};
@@ -46,6 +47,8 @@ pub(crate) struct ControlServer {
     request_permits: Semaphore,
     message_permits: Semaphore,
     remote_reads: RemoteReads,
+    /// Receives the reports of quotas, each with its sender.
+    quota_reports: Mutex<Option<mpsc::Sender<(NodeId, Bytes)>>>,
     token_uses: Arc<TokenUses>,
     commands: Commands,
     counters: Arc<Counters>,
@@ -58,6 +61,7 @@ impl ControlServer {
             request_permits: Semaphore::new(MAX_REQUESTS),
             message_permits: Semaphore::new(MAX_MESSAGES),
             remote_reads: RemoteReads::default(),
+            quota_reports: Mutex::default(),
             token_uses: Arc::clone(token_uses),
             commands: commands.clone(),
             counters: Arc::clone(counters),
@@ -66,6 +70,12 @@ impl ControlServer {
 
     pub(crate) const fn remote_reads(&self) -> &RemoteReads {
         &self.remote_reads
+    }
+
+    pub(crate) fn subscribe_to_quota_reports(&self) -> mpsc::Receiver<(NodeId, Bytes)> {
+        let (sender, receiver) = mpsc::channel(MAX_MESSAGES);
+        *self.quota_reports.lock() = Some(sender);
+        receiver
     }
 
     /// Serves the streams of a peer until the connection is closed.
@@ -223,6 +233,13 @@ impl ControlServer {
                 }
             }
             Some(control_push::Kind::DialBack(_)) => peers.on_dial_back(from.peer()),
+            Some(control_push::Kind::Quotas(reports)) => {
+                let receiver = self.quota_reports.lock().clone();
+                if let (Some(node), Some(receiver)) = (peers.member_id(from.peer()), receiver) {
+                    // An error means that the node stops.
+                    let _ = receiver.send((node, reports)).await;
+                }
+            }
             None => {}
         }
         Ok(())

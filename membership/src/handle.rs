@@ -197,6 +197,22 @@ impl Membership {
         self.shared().breaker_events.subscribe()
     }
 
+    /// Sends reports of quotas to a member at its QUIC address. Returns whether it has acknowledged them.
+    pub async fn send_quota_reports(&self, at: SocketAddr, reports: Bytes) -> bool {
+        let push = v1::ControlPush { kind: Some(v1::control_push::Kind::Quotas(reports)) };
+        self.shared().peers.push(at, &push).await.is_ok()
+    }
+
+    /// The reports of quotas that members send from now on. Only the last receiver gets them.
+    pub fn quota_reports(&self) -> mpsc::Receiver<(NodeId, Bytes)> {
+        self.inner.server.subscribe_to_quota_reports()
+    }
+
+    /// Counts a report of quotas that was ignored.
+    pub fn on_quota_report_rejected(&self, from: NodeId, reason: &'static str) {
+        self.shared().counters.on_rejected("quota", reason, &from.short());
+    }
+
     /// Removes a member that is down: it counts as left, or is not listed at all (`prune`). Ignored if the member is
     /// up. Returns when this node's view has changed.
     pub async fn force_leave(&self, node: NodeId, prune: bool, reason: &str) -> Result<(), MembershipError> {

@@ -39,7 +39,7 @@ const SLOW_DIAL_EVERY: u32 = 4;
 const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 32;
-/// The same for reads of other nodes, which ask all members at once and must not take the dials of gossip.
+/// The same for reads and for reports of quotas, which go to many members at once and must not take the dials of gossip.
 const MAX_READ_DIALS: usize = 128;
 /// Maximum number of chitchat messages being sent. More wait in the queue.
 const MAX_SENDS: usize = 32;
@@ -112,7 +112,7 @@ impl Peers {
     }
 
     /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial. `is_read`: it is for an
-    /// operator who reads other nodes.
+    /// operator who reads other nodes, or for quotas.
     async fn connection(self: &Arc<Self>, at: SocketAddr, is_read: bool) -> Result<Connection, RequestError> {
         let mut dialed = {
             let mut slots = self.slots.lock();
@@ -455,8 +455,8 @@ impl Peers {
     }
 
     /// Sends a one-way message.
-    async fn push(self: &Arc<Self>, at: SocketAddr, push: &v1::ControlPush) -> Result<(), RequestError> {
-        let connection = self.connection(at, false).await?;
+    pub(crate) async fn push(self: &Arc<Self>, at: SocketAddr, push: &v1::ControlPush) -> Result<(), RequestError> {
+        let connection = self.connection(at, matches!(push.kind, Some(v1::control_push::Kind::Quotas(_)))).await?;
         let sending = async {
             let mut send = connection.open_uni().await?;
             send.send_head(push).await?;

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use starling_documents::Document;
 use starling_proto::{DNS_SUFFIX, ServiceName, ServicePattern, nearest};
 
-use crate::conditions::{AnyOf, Conditions, Match, Operation};
+use crate::conditions::{AnyOf, Conditions, Match, Operation, RequestSelector};
 use crate::decision::{Action, Mode};
 use crate::path::PathPattern;
 
@@ -184,6 +184,13 @@ impl AuthorizationPolicy {
         }
         self.services.matches(|pattern| Match::from(pattern.matches(service)))
     }
+}
+
+/// Reads an object with the keys `from` and `to`. The keys of the problems are relative to it.
+#[must_use]
+pub fn read_selector(namespace: &str, rule: &Value) -> (RequestSelector, Vec<Problem>) {
+    let mut reader = Reader { namespace, path: Vec::new(), unread: Effect::Undecided, problems: Vec::new() };
+    (RequestSelector(reader.rule(rule, Action::Deny)), reader.problems)
 }
 
 /// A request with its expected result.

@@ -51,7 +51,7 @@ pub enum Caller<'r> {
 pub struct Request<'r> {
     /// Who calls.
     pub caller: Caller<'r>,
-    /// Method and path of an HTTP request; `None` for TCP and UDP.
+    /// Method and path of an HTTP request; `None` for TCP and UDP. The method is empty if it is unknown.
     pub http: Option<(&'r str, ComparablePath<'r>)>,
     /// Port of the service; 0 if unknown.
     pub port: u16,
@@ -71,6 +71,7 @@ impl<'r> Compared<'r> {
     pub(crate) fn new(request: &'r Request<'_>, action: Action) -> Self {
         let (method, path) =
             request.http.as_ref().map_or((None, None), |(method, path)| (Some(*method), path.as_deref()));
+        let method = method.filter(|method| !method.is_empty());
         let path = match action {
             Action::Allow => path.map(Cow::Borrowed),
             Action::Deny => path.and_then(folded),
@@ -167,6 +168,31 @@ impl Conditions {
     /// Does the request meet the rule, apart from the caller?
     pub(crate) fn match_operation(&self, request: &Compared<'_>) -> Match {
         self.operations.as_ref().map_or(Match::Yes, |all| all.matches(|operation| operation.matches(request)))
+    }
+}
+
+/// The `from` and `to` of a rule in a document of another kind. They match as in a Deny rule: every spelling of a path, and
+/// what cannot be decided.
+#[derive(Debug, Clone)]
+pub struct RequestSelector(pub(crate) Conditions);
+
+impl RequestSelector {
+    /// Does it have a condition for method, path or port?
+    #[must_use]
+    pub const fn has_operations(&self) -> bool {
+        self.0.operations.is_some()
+    }
+
+    /// May this caller meet it?
+    #[must_use]
+    pub fn matches_caller(&self, caller: Caller<'_>) -> bool {
+        self.0.match_caller(caller) != Match::No
+    }
+
+    /// May this request meet it, apart from its caller?
+    #[must_use]
+    pub fn matches_operation(&self, request: &Request<'_>) -> bool {
+        self.0.match_operation(&Compared::new(request, Action::Deny)) != Match::No
     }
 }
 

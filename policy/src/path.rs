@@ -79,7 +79,8 @@ fn normalize(path: &str) -> Option<String> {
 /// A comparable path as Deny rules compare it: decoded, in lower case, and without a slash or space at its end. Many programs
 /// (Express, Rails, ASP.NET, IIS) treat such paths alike. `None` if it contains an encoded `;`, which begins parameters for
 /// some.
-pub(crate) fn folded(path: &str) -> Option<Cow<'_, str>> {
+#[must_use]
+pub fn folded(path: &str) -> Option<Cow<'_, str>> {
     let lower = lower_case(path);
     if lower.contains(';') {
         return None;

@@ -116,6 +116,8 @@ codes! {
     NoBackend = 0x28, "no-backend", 500, No;
     /// A `Fault` document ended the request. The status is that of the document.
     Fault = 0x29, "fault", 503, No;
+    /// A quota of the called service refuses the request.
+    Quota = 0x2a, "quota", 429, No;
     /// A bug in Starling.
     Internal = 0x2f, "internal", 500, Maybe;
 }

@@ -57,6 +57,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub time_runs: bool,
     pub tells_taken: bool,
     pub client_connection: u64,
+    pub mirrored: bool,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -84,6 +85,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         number(buffer, 23, self.time_runs.into());
         number(buffer, 25, self.tells_taken.into());
         number(buffer, 26, self.client_connection);
+        number(buffer, 27, self.mirrored.into());
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -225,6 +227,7 @@ impl DecodeHeader for v1::StreamHeader {
                 23 => head.time_runs = parts.long(part)? != 0,
                 25 => head.tells_taken = parts.long(part)? != 0,
                 26 => head.client_connection = parts.long(part)?,
+                27 => head.mirrored = parts.long(part)? != 0,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -249,6 +252,7 @@ impl DecodeHeader for v1::ResponseHead {
                 8 => head.load = Some(parts.load(part)?),
                 10 => head.taken = parts.long(part)? != 0,
                 11 => head.denied = parts.long(part)? != 0,
+                12 => head.over_quota = parts.long(part)? != 0,
                 RESPONSE_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -475,7 +479,7 @@ mod tests {
             (method, target, authority, trace) in (some_bytes(), some_bytes(), some_bytes(), some_bytes()),
             fields in some_fields(),
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
-            (content_length, client_connection) in any::<(Option<u64>, u64)>(),
+            (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
             upgrade in some_bytes(),
         ) -> v1::StreamHeader {
             v1::StreamHeader {
@@ -503,6 +507,7 @@ mod tests {
                 time_runs,
                 tells_taken,
                 client_connection,
+                mirrored,
             }
         }
     }
@@ -530,6 +535,7 @@ mod tests {
             time_runs: message.time_runs,
             tells_taken: message.tells_taken,
             client_connection: message.client_connection,
+            mirrored: message.mirrored,
         };
         encoded(head, compression)
     }

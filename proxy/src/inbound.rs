@@ -9,6 +9,7 @@ mod http1_client;
 mod http2;
 mod http2_client;
 mod local_services;
+mod quota;
 mod request;
 mod request_body;
 pub(crate) mod udp;
@@ -23,12 +24,12 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol, frame};
 use starling_relay::{Handover, Side, http2_ends, record_end, relay, relay_switched, stream_ends};
 use starling_routing::ConcurrencyPermit;
-use starling_telemetry::ByteCounts;
+use starling_telemetry::{ByteCounts, RequestObserver};
 use starling_transport::drain::DrainHold;
 use starling_transport::{Connection, PeerIdentity, RecvHalf, SendHalf};
 
 use self::context::{IncomingStream, Slot};
-use self::request::{ExchangeFailure, ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
+use self::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
 pub use local_services::{EndpointSettings, LocalInstance, LocalServices, PolicyTrial, Readiness};
@@ -203,12 +204,12 @@ fn admit(
     Ok(AdmittedRequest { instance, permit, audited })
 }
 
-/// Passes a request to an application that speaks `protocol`, within its concurrency limit.
+/// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
 async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, recv: RecvHalf) {
     let mut observer = inbound.observe();
-    let limit_permit = match inbound.admit() {
+    let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()) {
         Ok(limit_permit) => limit_permit,
-        Err(failure) => return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await,
+        Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
     };
     let in_flight = inbound.instance.begin_request();
     let result = if matches!(protocol, Protocol::Http2 | Protocol::Grpc) {
@@ -241,7 +242,7 @@ async fn serve_tcp(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvH
     }
     let mut observer = inbound.observe();
     let _in_flight = inbound.instance.begin_request();
-    let (local, _limit_permit) = match connect_tcp(inbound).await {
+    let (local, _limit_permit) = match connect_tcp(inbound, &mut observer).await {
         Ok(connected) => connected,
         Err(failure) => {
             observer.fail(failure.code, &failure);
@@ -268,9 +269,12 @@ async fn serve_tcp(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvH
     );
 }
 
-/// Connects to the application, within its connection limit.
-async fn connect_tcp(inbound: &InboundRequest) -> Result<(Stream, Option<ConcurrencyPermit>), Failure> {
-    let limit_permit = inbound.admit_connection()?;
+/// Connects to the application, within its quota and its connection limit.
+async fn connect_tcp(
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+) -> Result<(Stream, Option<ConcurrencyPermit>), Failure> {
+    let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
     let connected = inbound.instance.application.connect(&inbound.context.resolver).await;
     inbound.instance.on_connect_result(connected.is_ok());
     Ok((connected?, limit_permit))

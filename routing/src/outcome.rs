@@ -79,6 +79,7 @@ pub(crate) const fn is_same_at_every_endpoint(error: ErrorCode) -> bool {
             | ErrorCode::NoEndpoint
             | ErrorCode::Refused
             | ErrorCode::Denied
+            | ErrorCode::Quota
             | ErrorCode::Revoked
     )
 }
@@ -134,6 +135,7 @@ mod tests {
             E::NoEndpoint,
             E::Refused,
             E::Denied,
+            E::Quota,
             E::Revoked,
             E::NoBackend,
             E::Fault,

@@ -397,6 +397,7 @@ mod tests {
                 | E::NoEndpoint
                 | E::Refused
                 | E::Denied
+                | E::Quota
                 | E::Revoked
                 | E::Deadline
                 | E::Cancelled => [Expect::Not(NoRetryReason::NotRetryable), Expect::Not(NoRetryReason::NotRetryable)],

@@ -189,7 +189,7 @@ impl Telemetry {
 
     fn on_attempt_failed(&self, service: &ServiceName, node: &SpiffeId, error: ErrorCode) {
         // The other node counts those itself, and they come in thousands.
-        if !matches!(error, ErrorCode::Overloaded | ErrorCode::Denied) {
+        if !matches!(error, ErrorCode::Overloaded | ErrorCode::Denied | ErrorCode::Quota) {
             let mut failed = self.failed_attempts.lock();
             let (last, count) = failed.entry((service.clone(), node.clone())).or_insert((error, 0));
             (*last, *count) = (error, *count + 1);
@@ -522,7 +522,7 @@ mod tests {
     fn report(telemetry: &Telemetry, second: u64) -> starling_history::RouteReport {
         telemetry.tick(START + second);
         telemetry
-            .report(&Query { now: START + second, window: 1, series: None, routes_of: None }, true)
+            .report(&Query { now: START + second, window: 1, series: None, routes_of: None, quotas: None }, true)
             .routes
             .remove(0)
     }
@@ -581,7 +581,9 @@ mod tests {
         before.take_unsaved(true).into_iter().for_each(|frame| after.restore(frame));
         assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
         assert_eq!(
-            after.report(&Query { now: START + 5, window: 300, series: None, routes_of: None }, true).routes[0]
+            after
+                .report(&Query { now: START + 5, window: 300, series: None, routes_of: None, quotas: None }, true)
+                .routes[0]
                 .window
                 .requests,
             1

@@ -189,6 +189,11 @@ impl RequestObserver {
         }
     }
 
+    /// Records the document that refuses the request, or would.
+    pub fn on_policy(&mut self, decision: Arc<str>) {
+        self.0.record.policy = Some(decision);
+    }
+
     /// The connection was upgraded to another protocol, whose bytes are counted in `counts`.
     pub fn on_switched(&mut self, counts: &Arc<ByteCounts>) {
         self.0.switched = true;

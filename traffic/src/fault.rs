@@ -10,11 +10,11 @@ use http::StatusCode;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Document, DocumentName, Hash, Period};
+use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec};
 use starling_proto::{ServiceName, ServicePattern};
 
 use crate::link::{LinkSpec, Links, Side};
-use crate::validation::{Problem, Validation, format_duration, read_spec};
+use crate::validation::{Validation, format_duration};
 
 /// Kind of the document.
 pub const FAULT_KIND: &str = "Fault";

@@ -7,10 +7,11 @@ use http::header::{CONNECTION, COOKIE, HeaderMap, HeaderName, HeaderValue, SET_C
 use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use starling_documents::shown;
 
 use crate::fault::FAULT_KIND;
 use crate::matching::{Request, check_path, header_name, split_target};
-use crate::validation::{Validation, shown};
+use crate::validation::Validation;
 
 /// Maximum number of filters of a rule or backend, and of headers in each list of a modifier.
 const MAX_ENTRIES: usize = 16;

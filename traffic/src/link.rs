@@ -4,9 +4,10 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use serde::Deserialize;
+use starling_documents::shown;
 use starling_proto::LinkEffect;
 
-use crate::validation::{Validation, shown};
+use crate::validation::Validation;
 
 /// Units of a bandwidth, in bits per second.
 const UNITS: [(&str, u64); 3] = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];

@@ -9,11 +9,12 @@ use http::header::{COOKIE, HOST, HeaderMap, HeaderName};
 use regex_automata::meta::Regex;
 use regex_syntax::hir::{Hir, Look};
 use serde::Deserialize;
+use starling_documents::shown;
 use starling_policy::comparable;
 use starling_proto::ServiceName;
 
 use crate::baggage::{self, BAGGAGE};
-use crate::validation::{Validation, shown};
+use crate::validation::Validation;
 
 /// Maximum length of a path or a regular expression, in bytes.
 const MAX_PATTERN: usize = 1_024;

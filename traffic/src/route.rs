@@ -7,14 +7,14 @@ use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::DocumentName;
+use starling_documents::{DocumentName, Problem, read_spec, shown};
 use starling_proto::{ServiceName, SplitBy, nearest};
 
 use crate::counts::RouteResult;
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
 use crate::rights::Rights;
 use crate::rule::{Rule, RuleReader, RuleSpec, Totals};
-use crate::validation::{Problem, Validation, read_spec, shown};
+use crate::validation::Validation;
 
 /// Kind of routes for HTTP requests.
 pub const HTTP_ROUTE: &str = "HTTPRoute";

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use starling_documents::{Document, DocumentName, Hash, Store};
+use starling_documents::{Document, DocumentName, Hash, Problem, Store};
 use starling_proto::ServiceName;
 
 use crate::baggage;
@@ -13,7 +13,6 @@ use crate::matching::{MatchIndex, Request};
 use crate::rights::Rights;
 use crate::route::{GRPC_ROUTE, HTTP_ROUTE, Route};
 use crate::rule::Rule;
-use crate::validation::Problem;
 
 /// Maximum length of a version that is remembered for a call chain, in bytes: that of a service name.
 const MAX_VERSION: usize = 63;

@@ -5,10 +5,10 @@ use jiff::Timestamp;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
-use starling_documents::DocumentName;
+use starling_documents::{DocumentName, Problem};
 use starling_proto::ServiceName;
 
-use crate::{HTTP_ROUTE, Problem, Request, Rights, Route, RouteBody};
+use crate::{HTTP_ROUTE, Request, Rights, Route, RouteBody};
 
 pub(crate) fn rng() -> SmallRng {
     SmallRng::seed_from_u64(31)

@@ -3,59 +3,10 @@
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::Value;
-use starling_proto::{ServiceName, nearest};
+use starling_documents::{Problem, shown};
+use starling_proto::ServiceName;
 
-/// Maximum length of a value in a message, in characters.
-const MAX_SHOWN: usize = 60;
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-
-/// An error or a warning.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// Path of the key, such as `spec.rules[0].matches`.
-    pub key: String,
-    /// The cause.
-    pub cause: String,
-    /// Empty if there is none.
-    pub hint: String,
-}
-
-impl Problem {
-    /// A problem of the key with this path.
-    pub fn new(key: impl Into<String>, cause: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { key: key.into(), cause: cause.into(), hint: hint.into() }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.cause)
-    }
-}
-
-/// Deserializes `spec`. Unknown keys are errors.
-pub(crate) fn read_spec<'v, T: Deserialize<'v>>(spec: &'v Value) -> Result<T, Vec<Problem>> {
-    // Tracking the path takes three times as long, so it is left to a second pass.
-    T::deserialize(spec).or_else(|_| serde_path_to_error::deserialize(spec)).map_err(|error| {
-        let (path, cause) = (error.path().to_string(), error.inner().to_string());
-        let key = if path == "." { "spec".to_owned() } else { format!("spec.{path}") };
-        // The messages of serde have the unknown word and the expected ones in backticks.
-        let words: Vec<&str> = cause.split('`').skip(1).step_by(2).collect();
-        let problem = match words.split_first() {
-            Some((word, known)) if cause.starts_with("unknown") => {
-                let hint = nearest(word, known.iter().copied())
-                    .map_or_else(|| format!("known here: {}", known.join(", ")), |one| format!("did you mean {one}?"));
-                let what = if cause.starts_with("unknown field") { "key" } else { "value" };
-                Problem::new(key, format!("unknown {what} {}", shown(word)), hint)
-            }
-            _ if cause.ends_with("expected a string") => Problem::new(key, "this is no text", "put it in quotes"),
-            _ => Problem::new(key, cause.replace('`', "'"), ""),
-        };
-        vec![problem]
-    })
-}
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -198,12 +149,6 @@ impl Validation {
 
 fn is_dns_name(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(|label| ServiceName::try_new(label, label).is_ok())
-}
-
-/// A user's text for a message: quoted, escaped and shortened.
-pub(crate) fn shown(text: &str) -> String {
-    let start: String = text.chars().take(MAX_SHOWN).collect();
-    format!("'{}{}'", start.escape_debug(), if start.len() < text.len() { "…" } else { "" })
 }
 
 /// Parses a duration of Gateway API (GEP-2257): up to four numbers of up to five digits, each with `h`, `m`, `s` or `ms`.

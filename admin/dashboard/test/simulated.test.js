@@ -56,6 +56,12 @@ test('service shows the versions, shares and mirrors of its routes', async (t) =
   }, assertAccessible);
 });
 
+test('service shows who uses how much of its quotas', async (t) => {
+  await visit(await (await profileFor(t)).open(medium), {
+    'service/orders.shop': /Quotas.*<b>daily.*shop\/orders; resets in 7\sh.*jobs.*81\s%.*81,204.*web.*1(\.0)?\s%/,
+  }, assertAccessible);
+});
+
 test('each view shows 3 services on 1 node, and names the command for searches', async (t) => {
   await visit(await (await profileFor(t)).open(small), {
     map: /outside.*orders.*100\s% fail/,

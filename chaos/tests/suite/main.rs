@@ -24,6 +24,7 @@ mod nat;
 mod observability;
 mod other_users;
 mod policy;
+mod quotas;
 mod reach;
 mod register;
 mod reload;

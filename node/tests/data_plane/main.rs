@@ -24,6 +24,7 @@ mod hostile_clients;
 mod http2;
 mod invalid_requests;
 mod peers;
+mod quotas;
 mod retries;
 mod route_cases;
 mod routes;

@@ -12,6 +12,7 @@ use starling_config::Health;
 use starling_policy::{Decision, Policies, Reason, ServicePolicy};
 use starling_proto::mesh::v1;
 use starling_proto::{Protocol, Route, ServiceName};
+use starling_quota::{Quotas, ServiceQuota};
 use starling_routing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use tokio::sync::watch;
 
@@ -24,6 +25,7 @@ pub struct LocalServices {
     current: ArcSwap<Instances>,
     /// The authorization policies in effect, and those of them that are on trial.
     policies: ArcSwap<(Policies, Vec<PolicyTrial>)>,
+    quotas: Arc<Quotas>,
     policy_changes: watch::Sender<()>,
     changes: watch::Sender<()>,
 }
@@ -31,14 +33,15 @@ pub struct LocalServices {
 impl LocalServices {
     /// Creates the initial table.
     #[must_use]
-    pub fn new(instances: impl IntoIterator<Item = LocalInstance>) -> Self {
+    pub fn new(instances: impl IntoIterator<Item = LocalInstance>, quotas: Arc<Quotas>) -> Self {
         let offered = instances
             .into_iter()
-            .map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance)))
+            .map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance.with_quota(&quotas))))
             .collect();
         Self {
             current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
+            quotas,
             policy_changes: watch::Sender::default(),
             changes: watch::Sender::default(),
         }
@@ -68,7 +71,7 @@ impl LocalServices {
     /// Adds an instance. Returns the one that it replaces, of the same service and number. Requests of that one
     /// continue; call [`forget`](Self::forget) for it later.
     pub fn add(&self, instance: LocalInstance) -> Option<Arc<LocalInstance>> {
-        let instance = Arc::new(instance);
+        let instance = Arc::new(instance.with_quota(&self.quotas));
         let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| instance.set_policy(policies, trials);
         set_policy(&self.policies.load());
         let replaced = self.replace(&(instance.service.clone(), instance.number), Some(&instance));
@@ -108,6 +111,11 @@ impl LocalServices {
     #[must_use]
     pub fn policies(&self) -> Policies {
         self.policies.load().0.clone()
+    }
+
+    /// The quotas of all services.
+    pub const fn quotas(&self) -> &Arc<Quotas> {
+        &self.quotas
     }
 
     /// Notifies of each change of the policies.
@@ -160,6 +168,8 @@ pub struct LocalInstance {
     /// Changes of its policies that are on trial.
     trials: RwLock<Vec<PolicyTrial>>,
     is_on_trial: AtomicBool,
+    /// Shared by all instances of the service. Set when the instance is offered.
+    quota: Option<Arc<ServiceQuota>>,
     meter: LoadMeter,
     /// Number of consecutive connections that the application refused.
     refused_connections: AtomicU32,
@@ -250,6 +260,7 @@ impl LocalInstance {
             policy: ArcSwapOption::empty(),
             trials: RwLock::default(),
             is_on_trial: AtomicBool::new(false),
+            quota: None,
             meter,
             refused_connections,
             is_http1,
@@ -266,6 +277,15 @@ impl LocalInstance {
     #[must_use]
     pub fn with_default_limit(self) -> Self {
         self.with_limit(ConcurrencyLimit::default())
+    }
+
+    fn with_quota(self, quotas: &Quotas) -> Self {
+        Self { quota: Some(quotas.service(&self.service)), ..self }
+    }
+
+    /// The quota of its service, if that has limits.
+    pub(crate) fn quota(&self) -> Option<&ServiceQuota> {
+        self.quota.as_deref().filter(|quota| quota.has_limits())
     }
 
     /// Builds the record that announces the instance to the mesh.
@@ -397,10 +417,14 @@ mod tests {
         LocalInstance::new(name.parse().unwrap(), application, Protocol::Http, 80)
     }
 
+    fn table(instances: impl IntoIterator<Item = LocalInstance>) -> LocalServices {
+        let (this, saved) = (starling_proto::NodeId::from_bytes([0; 16]), v1::SavedQuotas::default());
+        LocalServices::new(instances, Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)))
+    }
+
     #[test]
     fn replaced_instance_is_found_and_earlier_requests_continue() {
-        let (services, orders) =
-            (LocalServices::new([instance("orders", 1), instance("web", 1)]), "orders".parse().unwrap());
+        let (services, orders) = (table([instance("orders", 1), instance("web", 1)]), "orders".parse().unwrap());
         let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
         let in_flight = before.begin_request();
         assert!(Arc::ptr_eq(&services.add(instance("orders", 2)).unwrap(), &before));
@@ -413,7 +437,7 @@ mod tests {
 
     #[test]
     fn removed_instance_serves_until_it_is_forgotten() {
-        let (services, orders) = (LocalServices::new([instance("orders", 1)]), "orders".parse().unwrap());
+        let (services, orders) = (table([instance("orders", 1)]), "orders".parse().unwrap());
         let removed = services.remove(&orders, 0).unwrap();
         assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
         assert!(services.remove(&orders, 0).is_none(), "it was removed already");
@@ -426,7 +450,7 @@ mod tests {
 
     #[test]
     fn instance_is_found_by_service() {
-        let services = LocalServices::new([instance("orders", 1), instance("stock", 2)]);
+        let services = table([instance("orders", 1), instance("stock", 2)]);
         let orders = "orders".parse().unwrap();
         assert_eq!(services.find(&orders, 0).unwrap().service, orders);
         assert!(services.find(&"web".parse().unwrap(), 0).is_none());
@@ -435,7 +459,7 @@ mod tests {
 
     #[test]
     fn request_is_in_flight_until_dropped() {
-        let instances = LocalServices::new([instance("orders", 1)]);
+        let instances = table([instance("orders", 1)]);
         let orders = instances.find(&"orders".parse().unwrap(), 0).unwrap();
         let in_flight = orders.begin_request();
         assert_eq!((instances.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));

@@ -206,12 +206,13 @@ pub(super) fn too_many_interim_responses(inbound: &InboundRequest) -> Failure {
 /// Sends an error response. `load` is the load report of the instance, if there is one.
 pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Option<v1::Load>) {
     let sending = {
-        let is_denied = failure.code == ErrorCode::Denied;
+        let (is_denied, over_quota) = (failure.code == ErrorCode::Denied, failure.code == ErrorCode::Quota);
         let head = v1::ResponseHead {
             status: failure.code.status().into(),
-            // Version 0.2.0 does not know `denied`.
-            error: if is_denied { ErrorCode::Refused } else { failure.code }.as_str().to_owned(),
+            // Version 0.2.0 knows neither code.
+            error: if is_denied || over_quota { ErrorCode::Refused } else { failure.code }.as_str().to_owned(),
             denied: is_denied,
+            over_quota,
             headers: failure.headers(),
             detail: failure.detail,
             no_body: true,

@@ -12,16 +12,17 @@ use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 use starling_relay::{datagrams, record_end};
 use starling_routing::ConcurrencyPermit;
-use starling_telemetry::ByteCounts;
+use starling_telemetry::{ByteCounts, RequestObserver};
 use starling_transport::{RecvHalf, SendHalf};
 use tokio::net::UdpSocket;
 
 use crate::inbound::application::Application;
+use crate::inbound::quota;
 use crate::inbound::request::{InboundRequest, send_error};
 
 pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: RecvHalf) {
     let mut observer = inbound.observe();
-    let (socket, _limit_permit) = match open_within_limit(inbound).await {
+    let (socket, _limit_permit) = match open_within_limit(inbound, &mut observer).await {
         Ok(opened) => opened,
         Err(failure) => {
             observer.fail(failure.code, &failure);
@@ -49,9 +50,12 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: Re
     );
 }
 
-/// Opens a socket, within the flow limit of the application.
-async fn open_within_limit(inbound: &InboundRequest) -> Result<(UdpSocket, Option<ConcurrencyPermit>), Failure> {
-    let limit_permit = inbound.admit_connection()?;
+/// Opens a socket, within the quota and the flow limit of the application.
+async fn open_within_limit(
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+) -> Result<(UdpSocket, Option<ConcurrencyPermit>), Failure> {
+    let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
     let failed = |error| Failure::new(ErrorCode::UpstreamConnect, format!("{}: {error}", inbound.instance.application));
     Ok((connect(&inbound.instance.application).await.map_err(failed)?, limit_permit))
 }

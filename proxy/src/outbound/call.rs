@@ -52,14 +52,14 @@ pub(super) struct Target<'t> {
     /// Timeouts and retries of the rule that has chosen them.
     pub(super) settings: Option<&'t Route>,
     pub(super) failover: Failover,
-    /// The request adds to the retry budget.
-    pub(super) is_budgeted: bool,
+    /// A copy for a mirror adds nothing to the retry budget, and counts in no quota.
+    pub(super) is_mirrored: bool,
 }
 
 impl<'t> Target<'t> {
     /// All instances of a service.
     pub(super) const fn service(to: &'t Destination, cluster: Arc<Cluster>) -> Self {
-        Self { to, cluster, settings: None, failover: Failover::Never, is_budgeted: true }
+        Self { to, cluster, settings: None, failover: Failover::Never, is_mirrored: false }
     }
 }
 
@@ -157,7 +157,7 @@ impl<'c> Call<'c> {
     /// Sends the request to endpoints of the target until it has a response.
     pub(super) async fn forward(
         &self,
-        Target { to, cluster, settings, failover, is_budgeted }: Target<'_>,
+        Target { to, cluster, settings, failover, is_mirrored }: Target<'_>,
         parts: &Parts,
         body: Option<ReplayBody<RequestBody>>,
         observer: RequestObserver,
@@ -177,7 +177,7 @@ impl<'c> Call<'c> {
             return error(observer, &throttled(&to.service));
         }
         // Throttled requests do not add to the retry budget.
-        if is_budgeted {
+        if !is_mirrored {
             cluster.budget().on_request(started);
         }
         let head_options = HeadOptions {
@@ -186,6 +186,7 @@ impl<'c> Call<'c> {
             priority,
             depth: self.inherited.as_ref().map_or(0, |inherited| inherited.depth),
             client_connection: caller.authenticated.number(),
+            is_mirrored,
         };
         let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
         let head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options);
@@ -346,7 +347,7 @@ fn into_proxy_response(
     let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     let grpc_status = headers::grpc_status(&head.headers);
     // An application may copy this header from a response that it received. It says nothing about this response.
-    head.headers.retain(|field| field.name != headers::STARLING_ERROR.as_str().as_bytes());
+    head.headers.retain(|field| field.name != headers::STARLING_ERROR.as_str().as_bytes() || head.over_quota);
     let headers = headers::from_wire(head.headers, 1);
     let (Some(status), Ok(mut headers)) = (status, headers) else {
         pick.on_outcome(Outcome::Failure, now);
@@ -355,6 +356,10 @@ fn into_proxy_response(
     };
     // The result of a gRPC call is in its trailers.
     match Outcome::from_response(status.as_u16(), grpc_status) {
+        _ if head.over_quota => {
+            pick.on_outcome(Outcome::Neutral, now);
+            observer.fail(ErrorCode::Quota, &"a quota refuses it");
+        }
         Outcome::Success if error_format == ErrorFormat::Grpc && grpc_status.is_none() && !head.no_body => {
             pick.on_response_start(now);
         }

@@ -63,7 +63,7 @@ async fn exchange(
     // The success rate of the caller stays that of its own requests.
     observer.discard();
     let (body, target) =
-        (replayable(body, &mut observer), Target { is_budgeted: false, ..Target::service(to, cluster) });
+        (replayable(body, &mut observer), Target { is_mirrored: true, ..Target::service(to, cluster) });
     let response = call.forward(target, &parts, body, observer).await.into_response();
     let ProxyResponse::Complete(response) = response else { return None };
     let (head, mut body) = response.into_parts();

@@ -44,6 +44,7 @@ pub(super) struct HeadOptions {
     pub(super) depth: u32,
     /// Number of the client's connection, if the application authenticates it.
     pub(super) client_connection: u64,
+    pub(super) is_mirrored: bool,
 }
 
 /// Marks a request that upgrades its connection.
@@ -148,6 +149,7 @@ impl<'r> RequestHeadBuilder<'r> {
             time_runs: time_runs && !self.options.no_body,
             tells_taken: !self.options.no_body && self.may_be_large(),
             client_connection: self.options.client_connection,
+            mirrored: self.options.is_mirrored,
         }
     }
 

@@ -297,7 +297,7 @@ impl RoutedRequest<'_> {
             };
             let has_settings = !rule.settings.is_empty() || to.service != call.to.service;
             let settings = has_settings.then_some(&rule.settings);
-            let target = Target { to: &to, cluster, settings, failover, is_budgeted: true };
+            let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     modify_response(&backend.filters, &mut response);

@@ -101,7 +101,7 @@ impl Reply {
     /// Reply code for a failure in the mesh.
     fn of_failure(failure: &Failure) -> Self {
         match failure.code {
-            ErrorCode::Refused | ErrorCode::Denied => Self::NotAllowed,
+            ErrorCode::Refused | ErrorCode::Denied | ErrorCode::Quota => Self::NotAllowed,
             ErrorCode::UpstreamConnect => Self::ConnectionRefused,
             ErrorCode::NoSuchService
             | ErrorCode::NoEndpoint

@@ -1,0 +1,241 @@
+//! Quotas on this node: applies their documents, exchanges reports with other nodes, and keeps the counts on disk.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use metrics::{counter, gauge};
+use prost::Message as _;
+use starling_admin::CheckReport;
+use starling_documents::{Hash, Store};
+use starling_gossip::{State, View};
+use starling_history::QuotaQuery;
+use starling_membership::{Membership, write_atomically};
+use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
+use starling_proto::{NodeId, ServiceName};
+use starling_quota::{Exchange, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
+use starling_traffic::{Filter, Route, RouteTable};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio_util::sync::CancellationToken;
+
+use crate::check::list;
+use crate::recorder::wall_ms;
+
+/// Name of the file with the counts, in the data directory.
+const FILE: &str = "quotas";
+/// Interval of saving the counts: a crash of all nodes forgets the requests of this time.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of the steps of a node that enforces no quota.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two log lines about one limit.
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
+
+fn wall() -> Duration {
+    Duration::from_millis(wall_ms())
+}
+
+/// The quotas of this node, with the counts of the previous process. Documents are still to be applied.
+pub(crate) fn open(data_dir: &Path, this: NodeId) -> Arc<Quotas> {
+    let path = data_dir.join(FILE);
+    let saved = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(SavedQuotas::default()),
+        read => read.and_then(|bytes| Ok(SavedQuotas::decode(&bytes[..])?)),
+    };
+    let saved = saved.unwrap_or_else(|error| {
+        tracing::warn!(file = %path.display(), %error, "cannot read the counts of quotas; those of other nodes are used");
+        SavedQuotas::default()
+    });
+    Arc::new(Quotas::new(this, rand::random(), saved, Instant::now(), wall()))
+}
+
+/// Puts the quotas of `store` into effect.
+pub(crate) fn apply(quotas: &Quotas, store: &Store, routes: &RouteTable) {
+    let read = |document: &starling_documents::Document| Some((document.name().clone(), Quota::of_document(document)?));
+    let documents = store.effective_of(QUOTA_KIND).filter_map(|found| read(found.document));
+    let known = quotas.unreadable();
+    quotas.set_documents(documents, |service| routes.routes().any(|route| mirrors_to(route, service)), Instant::now());
+    for (name, problem) in quotas.unreadable().into_iter().filter(|found| !known.contains(found)) {
+        tracing::warn!(document = %name, %problem, "this version cannot read a quota; its previous version stays in effect");
+    }
+}
+
+/// Does the route send copies of requests to this service, or to a version of it?
+fn mirrors_to(route: &Route, service: &ServiceName) -> bool {
+    route.rules.iter().flat_map(|rule| rule.all_filters()).any(|filter| {
+        let Filter::Mirror(mirror) = filter else { return false };
+        let is_parent = route.parents.iter().any(|parent| parent.service == *service);
+        mirror.backend.service == *service || (is_parent && mirror.backend.version_label(service).is_some())
+    })
+}
+
+/// Runs the steps of all quotas and their exchange of reports, until the membership ends. `documents` changes after
+/// [`apply`]. `serves_gateways`: requests can arrive for any service.
+pub(crate) async fn exchange(
+    quotas: Arc<Quotas>,
+    membership: Membership,
+    mut documents: watch::Receiver<Arc<Store>>,
+    serves_gateways: bool,
+) {
+    let (mut exchange, mut sending) = (Exchange::new(Arc::clone(&quotas)), JoinSet::new());
+    let (mut views, mut inbox) = (membership.subscribe(), membership.quota_reports());
+    let (mut next_tick, mut has_changed, mut has_quotas) = (Instant::now(), true, true);
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep_until(next_tick.into()), if has_quotas => {
+                let (now, view) = (Instant::now(), Arc::clone(&views.borrow()));
+                if std::mem::take(&mut has_changed) {
+                    let services: Vec<_> = quotas.all().into_iter().map(|(service, _)| service).collect();
+                    has_quotas = !services.is_empty();
+                    exchange.set_members(members(&view, &services));
+                }
+                for (node, message) in exchange.tick(now, wall()) {
+                    let (membership, at) = (membership.clone(), view.members.get(&node).map(|one| one.address.quic()));
+                    let send = async move { membership.send_quota_reports(at?, message).await.then(|| now.elapsed()) };
+                    sending.spawn(async move { (node, send.await) });
+                }
+                next_tick = if serves_gateways || exchange.is_enforcing() { quotas.next_step(now) } else { now + IDLE_INTERVAL };
+            }
+            Some(Ok((node, round_trip))) = sending.join_next() => exchange.on_sent(node, round_trip),
+            Some((node, message)) = inbox.recv() => {
+                if let Err(reason) = exchange.receive(node, message, Instant::now()) {
+                    membership.on_quota_report_rejected(node, reason.as_str());
+                }
+            }
+            Ok(()) = views.changed(), if has_quotas && !has_changed => {
+                (has_changed, next_tick) = (true, next_tick.min(quotas.next_step(Instant::now())));
+            }
+            changed = documents.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                (has_changed, has_quotas, next_tick) = (true, true, next_tick.min(quotas.next_step(Instant::now())));
+            }
+        }
+    }
+}
+
+fn members(view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
+    let present = view.members.values().filter(|member| member.state != State::Left);
+    let member = |member: &starling_gossip::Member| Member {
+        is_up: member.state.is_up(),
+        generation: member.generation,
+        may_run: member.certificate.as_ref().map(|certificate| certificate.services.clone()).unwrap_or_default(),
+        offers: std::collections::BTreeSet::new(),
+    };
+    let mut members: BTreeMap<_, _> = present.map(|one| (one.id, member(one))).collect();
+    for (service, endpoints) in limited.iter().filter_map(|service| view.services.get_key_value(service)) {
+        for endpoint in endpoints.iter() {
+            members.entry(endpoint.key.node).and_modify(|member| _ = member.offers.insert(service.clone()));
+        }
+    }
+    members
+}
+
+/// Saves the counts and logs refusals, until `stop` and once after it.
+pub(crate) async fn keep_saved(quotas: Arc<Quotas>, data_dir: PathBuf, stop: CancellationToken) {
+    let mut saver = Saver { quotas, path: data_dir.join(FILE), written: Some(Hash::of(&[])), logged: BTreeMap::new() };
+    loop {
+        let is_last = stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_none();
+        if !saver.quotas.all().is_empty() {
+            let save = move || {
+                saver.save();
+                saver.log_refusals();
+                saver
+            };
+            let Ok(returned) = spawn_blocking(save).await else { return };
+            saver = returned;
+        }
+        if is_last {
+            return;
+        }
+    }
+}
+
+struct Saver {
+    quotas: Arc<Quotas>,
+    path: PathBuf,
+    /// Hash of the counts in the file; `None` after an error.
+    written: Option<Hash>,
+    /// Time and number of refusals at the last log line of each limit.
+    logged: BTreeMap<u64, (Instant, u64)>,
+}
+
+impl Saver {
+    fn save(&mut self) {
+        let saved = self.quotas.save(Instant::now());
+        // Joined messages are read as one. The time alone is no reason to write.
+        let counts = SavedQuotas { clock: 0, limits: saved.limits }.encode_to_vec();
+        let hash = Hash::of(&counts);
+        if self.written == Some(hash) {
+            return;
+        }
+        let clock = SavedQuotas { clock: saved.clock, limits: Vec::new() }.encode_to_vec();
+        let written = write_atomically(&self.path, &[clock, counts].concat());
+        if let (Err(error), Some(_)) = (&written, self.written) {
+            tracing::warn!(file = %self.path.display(), %error, "cannot save the counts of quotas");
+        }
+        self.written = written.ok().map(|()| hash);
+    }
+
+    fn log_refusals(&mut self) {
+        let mut before = std::mem::take(&mut self.logged);
+        for metrics in self.quotas.metrics() {
+            let refusals = metrics.results.iter().filter(|(result, _)| *result != QuotaResult::Allowed);
+            let (limit, all, mut last) =
+                (&metrics.limit, refusals.map(|(_, count)| count).sum::<u64>(), before.remove(&metrics.limit.id));
+            let requests = all.saturating_sub(last.map_or(0, |(_, count)| count));
+            if requests > 0 && last.is_none_or(|(at, _)| at.elapsed() >= LOG_INTERVAL) {
+                let text = if limit.is_audited {
+                    "an audited quota would refuse requests"
+                } else {
+                    "a quota refuses requests"
+                };
+                tracing::info!(quota = limit.quota, limit = limit.name, requests, "{text}");
+                last = Some((Instant::now(), all));
+            }
+            self.logged.extend(last.map(|last| (limit.id, last)));
+        }
+    }
+}
+
+/// The response to a query of `starling usage` or of the dashboard.
+pub(crate) fn usage(quotas: &Quotas, view: &View, query: &QuotaQuery) -> QuotaUsage {
+    let name = |node: NodeId| view.members.get(&node).map_or_else(|| node.short(), |member| member.name.clone());
+    let quota = query.service.parse().ok().and_then(|service| quotas.limited(&service));
+    quota.map(|quota| quota.usage(&query.keys, name, Instant::now())).unwrap_or_default()
+}
+
+/// Publishes the counters by the macros of `metrics`.
+pub(crate) fn publish_metrics(quotas: &Quotas) {
+    for metrics in quotas.metrics().into_iter().filter(|metrics| metrics.is_used()) {
+        let labels = [("quota", metrics.limit.quota.clone()), ("limit", metrics.limit.name.clone())];
+        gauge!("starling_quota_used_ratio", &labels).set(metrics.used_ratio);
+        gauge!("starling_quota_counters", &labels).set(metrics.counters as f64);
+        for (result, count) in metrics.results {
+            let labels = [&labels[..], &[("result", result.to_string())]].concat();
+            counter!("starling_quota_requests_total", &labels).absolute(count);
+        }
+    }
+}
+
+/// Warns of unreadable documents, and of limits with too many keys.
+pub(crate) fn check(quotas: &Quotas) -> Vec<CheckReport> {
+    let unreadable = quotas.unreadable().into_iter().map(|(name, problem)| format!("{name} ({problem})")).collect();
+    let full = quotas.metrics().into_iter().filter(|metrics| metrics.counters >= starling_quota::MAX_COUNTERS);
+    let full: Vec<_> = full.map(|metrics| format!("{} ({})", metrics.limit.quota, metrics.limit.name)).collect();
+    let findings = [
+        ("this version cannot read", unreadable, "upgrade this host, or apply a corrected document"),
+        (
+            "new values share one counter in",
+            full,
+            "`starling usage SERVICE` shows it as (other); count by fewer values",
+        ),
+    ];
+    let findings = findings.into_iter().filter(|(_, names, _)| !names.is_empty());
+    findings
+        .map(|(what, names, hint)| CheckReport::warning("quotas", format!("{what} {}", list(&names)), hint))
+        .collect()
+}

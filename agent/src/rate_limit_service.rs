@@ -1,0 +1,280 @@
+//! Envoy's rate limit service v3 (`quota.listen`): gRPC over HTTP/2 without TLS. It has a thread of its own, because Envoy
+//! waits only 20 ms for a response.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use h2::RecvStream;
+use h2::server::SendResponse;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Request, Response};
+use prost::Message;
+use starling_proto::{ErrorCode, ServiceName};
+use starling_quota::{Descriptor, Per, Quotas, Status};
+use starling_transport::IdentityStore;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+/// Envoy opens one connection for each worker thread. More wait in the backlog.
+const MAX_CONNECTIONS: usize = 256;
+/// The default of Envoy for the concurrent requests to a cluster.
+const MAX_STREAMS: u32 = 1_024;
+/// Maximum number of calls whose request is being read, of all connections.
+const MAX_CALLS: usize = 2_048;
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
+const MAX_HEADER_BYTES: u32 = 16 << 10;
+const MAX_DESCRIPTORS: usize = 64;
+/// Timeout of the HTTP/2 handshake, and of the body of a request.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection without a call for this long is closed, so that its place becomes free.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
+/// Delay after a failed `accept`, so that the loop does not spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+const INVALID_ARGUMENT: u16 = 3;
+const PERMISSION_DENIED: u16 = 7;
+const RESOURCE_EXHAUSTED: u16 = 8;
+const UNIMPLEMENTED: u16 = 12;
+
+/// Values of `RateLimitResponse.Code`.
+const OK: i32 = 1;
+const OVER_LIMIT: i32 = 2;
+
+// The fields that are used of envoy/service/ratelimit/v3/rls.proto and of the messages that it imports.
+
+#[derive(Message)]
+struct RateLimitRequest {
+    #[prost(string, tag = "1")]
+    domain: String,
+    #[prost(message, repeated, tag = "2")]
+    descriptors: Vec<RateLimitDescriptor>,
+    /// 0 means 1.
+    #[prost(uint32, tag = "3")]
+    hits_addend: u32,
+}
+
+#[derive(Message)]
+struct RateLimitDescriptor {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<Entry>,
+    #[prost(message, optional, tag = "3")]
+    hits_addend: Option<u64>,
+    #[prost(bool, tag = "4")]
+    is_negative_hits: bool,
+}
+
+/// An entry of a descriptor, or a header. Envoy passes on header values that are no UTF-8.
+#[derive(Message)]
+struct Entry {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct RateLimitResponse {
+    #[prost(int32, tag = "1")]
+    overall_code: i32,
+    #[prost(message, repeated, tag = "2")]
+    statuses: Vec<DescriptorStatus>,
+    #[prost(message, repeated, tag = "3")]
+    response_headers_to_add: Vec<Entry>,
+}
+
+#[derive(Message)]
+struct DescriptorStatus {
+    #[prost(int32, tag = "1")]
+    code: i32,
+    #[prost(message, optional, tag = "2")]
+    current_limit: Option<RateLimit>,
+    #[prost(uint32, tag = "3")]
+    limit_remaining: u32,
+    /// A `google.protobuf.Duration` of whole seconds has the same encoding.
+    #[prost(message, optional, tag = "4")]
+    duration_until_reset: Option<u64>,
+}
+
+#[derive(Message)]
+struct RateLimit {
+    #[prost(uint32, tag = "1")]
+    requests_per_unit: u32,
+    #[prost(int32, tag = "2")]
+    unit: i32,
+}
+
+/// A gRPC status, and its message in printable ASCII.
+type CallError = (u16, String);
+
+/// The service, bound and not serving yet.
+pub(crate) struct RateLimitService(std::net::TcpListener);
+
+struct Shared {
+    quotas: Arc<Quotas>,
+    identity: IdentityStore,
+    calls: Arc<Semaphore>,
+}
+
+impl RateLimitService {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        starling_host::loopback::serve_this_host(&listener, address.ip());
+        Ok(Self(listener))
+    }
+
+    /// Serves until `stop`.
+    pub(crate) fn start(self, quotas: Arc<Quotas>, identity: IdentityStore, stop: CancellationToken) -> io::Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let listener = {
+            let _context = runtime.enter();
+            TcpListener::from_std(self.0)?
+        };
+        let shared = Arc::new(Shared { quotas, identity, calls: Arc::new(Semaphore::new(MAX_CALLS)) });
+        let serve = move || runtime.block_on(stop.run_until_cancelled(accept(listener, shared)));
+        std::thread::Builder::new().name("rate-limit".to_owned()).spawn(serve).map(drop)
+    }
+}
+
+async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let shared = Arc::clone(&shared);
+                tokio::spawn(async move { (serve_connection(stream, shared).await, permit) });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the rate limit service cannot accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> Option<()> {
+    stream.set_nodelay(true).ok()?;
+    let mut server = h2::server::Builder::new();
+    let handshake = server.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES).handshake(stream);
+    let mut connection = timeout(READ_TIMEOUT, handshake).await.ok()?.ok()?;
+    loop {
+        let (request, respond) = timeout(IDLE_TIMEOUT, connection.accept()).await.ok()??.ok()?;
+        let (shared, permit) = (Arc::clone(&shared), Arc::clone(&shared.calls).try_acquire_owned());
+        tokio::spawn(async move {
+            let result = match permit {
+                Ok(_permit) => read(request).await.and_then(|request| shared.should_rate_limit(&request)),
+                Err(_) => Err((RESOURCE_EXHAUSTED, "too many calls at once".to_owned())),
+            };
+            // An error means that the gateway has stopped waiting.
+            let _ = write(respond, result);
+        });
+    }
+}
+
+async fn read(request: Request<RecvStream>) -> Result<RateLimitRequest, CallError> {
+    if request.uri().path() != METHOD {
+        return Err((UNIMPLEMENTED, format!("the only method is {METHOD}")));
+    }
+    let (mut body, mut bytes) = (request.into_body(), BytesMut::new());
+    let malformed = || (INVALID_ARGUMENT, "the request is malformed or incomplete".to_owned());
+    let deadline = tokio::time::Instant::now() + READ_TIMEOUT;
+    while let Some(data) = tokio::time::timeout_at(deadline, body.data()).await.map_err(|_| malformed())? {
+        let data = data.map_err(|_| malformed())?;
+        let _ = body.flow_control().release_capacity(data.len());
+        bytes.put(data);
+        if bytes.len() > MAX_MESSAGE_BYTES {
+            return Err((RESOURCE_EXHAUSTED, format!("the request exceeds {MAX_MESSAGE_BYTES} bytes")));
+        }
+    }
+    match bytes.split_first_chunk::<5>() {
+        Some(([0, length @ ..], message)) if u32::try_from(message.len()) == Ok(u32::from_be_bytes(*length)) => {
+            RateLimitRequest::decode(message).map_err(|_| malformed())
+        }
+        Some(([1, ..], _)) => Err((UNIMPLEMENTED, "compression is not supported".to_owned())),
+        _ => Err(malformed()),
+    }
+}
+
+fn write(mut respond: SendResponse<Bytes>, result: Result<RateLimitResponse, CallError>) -> Result<(), h2::Error> {
+    let (mut head, mut status) = (Response::new(()), HeaderMap::new());
+    head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    status.insert("grpc-status", result.as_ref().map_or_else(|(code, _)| *code, |_| 0).into());
+    match result {
+        Ok(response) => {
+            let message = response.encode_to_vec();
+            let length = u32::try_from(message.len()).unwrap_or_default().to_be_bytes();
+            let mut body = respond.send_response(head, false)?;
+            body.send_data([&[0], &length[..], &message].concat().into(), false)?;
+            body.send_trailers(status)
+        }
+        Err((_, message)) => {
+            head.headers_mut().extend(status);
+            head.headers_mut()
+                .extend(message.parse().map(|text| (http::HeaderName::from_static("grpc-message"), text)));
+            respond.send_response(head, true).map(drop)
+        }
+    }
+}
+
+impl Shared {
+    fn should_rate_limit(&self, request: &RateLimitRequest) -> Result<RateLimitResponse, CallError> {
+        let invalid = |_| (INVALID_ARGUMENT, "the domain must name a service, such as orders.shop".to_owned());
+        let service: ServiceName = request.domain.parse().map_err(invalid)?;
+        if !self.identity.load().services().matches(&service) {
+            return Err((PERMISSION_DENIED, format!("the certificate of this node does not name {service}")));
+        }
+        if request.descriptors.len() > MAX_DESCRIPTORS {
+            return Err((RESOURCE_EXHAUSTED, format!("a request may have {MAX_DESCRIPTORS} descriptors")));
+        }
+        let descriptors: Vec<_> = request.descriptors.iter().map(|one| one.resolve(request.hits_addend)).collect();
+        let statuses = match self.quotas.limited(&service) {
+            Some(quota) => quota.check_descriptors(&descriptors, Instant::now()),
+            None => vec![None; descriptors.len()],
+        };
+        let retry_after = statuses.iter().flatten().filter_map(|status| status.retry_after).max();
+        let headers = retry_after.iter().flat_map(|seconds| {
+            let headers = [("retry-after", seconds.to_string()), ("starling-error", ErrorCode::Quota.to_string())];
+            headers.map(|(key, value)| Entry { key: key.to_owned(), value: value.into() })
+        });
+        Ok(RateLimitResponse {
+            overall_code: if retry_after.is_some() { OVER_LIMIT } else { OK },
+            response_headers_to_add: headers.collect(),
+            statuses: statuses.into_iter().map(DescriptorStatus::from).collect(),
+        })
+    }
+}
+
+impl RateLimitDescriptor {
+    /// Counts only grow, so a descriptor that gives hits back is a mere check.
+    fn resolve(&self, hits_of_request: u32) -> Descriptor<'_> {
+        let hits = if self.is_negative_hits { 0 } else { self.hits_addend.unwrap_or(hits_of_request.max(1).into()) };
+        Descriptor { entries: self.entries.iter().map(|entry| (&*entry.key, &entry.value[..])).collect(), hits }
+    }
+}
+
+impl From<Option<Status>> for DescriptorStatus {
+    fn from(status: Option<Status>) -> Self {
+        let Some(Status { limit, remaining, resets_in, retry_after }) = status else {
+            return Self { code: OK, ..Self::default() };
+        };
+        let unit = match limit.per {
+            Per::Second => 1,
+            Per::Minute => 2,
+            Per::Hour => 3,
+            Per::Day => 4,
+            Per::Month => 5,
+        };
+        Self {
+            code: if retry_after.is_some() { OVER_LIMIT } else { OK },
+            current_limit: Some(RateLimit { requests_per_unit: limit.requests.try_into().unwrap_or(u32::MAX), unit }),
+            limit_remaining: remaining.try_into().unwrap_or(u32::MAX),
+            duration_until_reset: Some(resets_in),
+        }
+    }
+}

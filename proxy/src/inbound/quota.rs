@@ -1,0 +1,141 @@
+//! The quota of the called service, and the response to a request that it refuses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use starling_http::error_response::{self, ErrorFormat};
+use starling_http::{Failure, headers};
+use starling_policy::Caller;
+use starling_proto::ErrorCode;
+use starling_proto::mesh::v1;
+use starling_quota::{Refusal, Request, ServiceQuota, Status};
+use starling_telemetry::RequestObserver;
+use starling_transport::SendHalf;
+
+use crate::inbound::request::{InboundRequest, send_error};
+
+const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
+const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
+const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
+/// The headers of a refusal that scripts in a browser may read.
+const EXPOSED: &str = "retry-after, starling-error, x-ratelimit-limit, x-ratelimit-remaining, x-ratelimit-reset";
+
+/// Why a request does not go to the application.
+pub(super) enum NotAdmitted {
+    OverQuota(Box<Status>),
+    Failed(Failure),
+}
+
+impl From<NotAdmitted> for Failure {
+    fn from(why: NotAdmitted) -> Self {
+        match why {
+            NotAdmitted::OverQuota(status) => failure(&status),
+            NotAdmitted::Failed(failure) => failure,
+        }
+    }
+}
+
+/// Applies the quota, and then the concurrency limit `next`. A request counts only if both admit it.
+#[inline]
+pub(super) fn admit<T>(
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+    next: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, NotAdmitted> {
+    match inbound.instance.quota() {
+        None => next().map_err(NotAdmitted::Failed),
+        Some(quota) => admit_within(quota, inbound, observer, next),
+    }
+}
+
+#[inline(never)]
+fn admit_within<T>(
+    quota: &ServiceQuota,
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+    next: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, NotAdmitted> {
+    let head = &inbound.head;
+    // A stream of bytes contains any request, whatever its head says.
+    let is_http = !matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
+    let request = Request {
+        caller: inbound.permit.source().map_or(Caller::AnyOf(&inbound.peer.services), Caller::Service),
+        node: &inbound.peer.spiffe,
+        method: if is_http { &head.method } else { &[] },
+        target: if is_http { &head.target } else { &[] },
+        headers: if is_http { &head.headers } else { &[] },
+        port: inbound.instance.port,
+        is_mirrored: is_http && head.mirrored,
+    };
+    let admission = quota.check(&request, inbound.started).map_err(|refusal| match refusal {
+        Refusal::OverLimit(status) => {
+            observer.on_policy(format!("Quota {}: {}", status.limit.quota, status.limit.name).into());
+            NotAdmitted::OverQuota(Box::new(status))
+        }
+        Refusal::RepeatedHeader(name) => {
+            NotAdmitted::Failed(Failure::new(ErrorCode::BadRequest, format!("the header {name} has several values")))
+        }
+    })?;
+    let admitted = next().map_err(NotAdmitted::Failed)?;
+    if let Some(limit) = admission.commit() {
+        observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
+    }
+    Ok(admitted)
+}
+
+/// The text names no service and no document: clients outside the mesh get it, too.
+fn failure(Status { limit, resets_in, retry_after, .. }: &Status) -> Failure {
+    let detail = format!("the limit of {} per {} is reached; it resets in {resets_in} s", limit.requests, limit.per);
+    let retry_after = retry_after.map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX));
+    Failure { retry_after, ..Failure::new(ErrorCode::Quota, detail) }
+}
+
+/// Responds to an HTTP request that was not admitted. A refusal by a quota is sent like a response of the application: calling
+/// nodes of all versions pass it on, and do not count it against the endpoint.
+pub(super) async fn respond(
+    inbound: &InboundRequest,
+    why: NotAdmitted,
+    mut observer: RequestObserver,
+    mut send: SendHalf,
+) {
+    let status = match why {
+        NotAdmitted::OverQuota(status) => status,
+        NotAdmitted::Failed(failure) => {
+            observer.fail(failure.code, &failure);
+            return send_error(&mut send, failure, Some(inbound.load())).await;
+        }
+    };
+    let (failure, format) = (failure(&status), ErrorFormat::from_head(&inbound.head));
+    observer.fail(failure.code, &failure);
+    let (mut response, body) = error_response::to_response(&failure, "", format).into_parts();
+    let numbers = [(LIMIT, status.limit.requests), (REMAINING, status.remaining), (RESET, status.resets_in)];
+    for (name, number) in numbers.into_iter().chain(status.retry_after.map(|seconds| (header::RETRY_AFTER, seconds))) {
+        response.headers.insert(name, number.into());
+    }
+    allow_origin(&inbound.head, &mut response.headers);
+    let head = v1::ResponseHead {
+        status: response.status.as_u16().into(),
+        headers: headers::to_wire(&response.headers),
+        no_body: body.is_empty() || inbound.head.method == "HEAD",
+        content_length: body.len() as u64,
+        has_content_length: !body.is_empty(),
+        load: Some(inbound.load()),
+        over_quota: true,
+        ..Default::default()
+    };
+    let body = if head.no_body { Bytes::new() } else { body };
+    // An error means that the client has disconnected.
+    let _ = send.send_head_and(&head, body, true).await;
+}
+
+/// Without these headers, a script of another origin sees a network error. The response holds nothing of the application.
+fn allow_origin(request: &v1::StreamHeader, response: &mut HeaderMap) {
+    let origin = request.headers.iter().find(|field| field.name == header::ORIGIN.as_str());
+    if let Some(origin) = origin.and_then(|field| HeaderValue::from_bytes(&field.value).ok()) {
+        response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+        response.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
+        response.insert(header::VARY, HeaderValue::from_static("origin"));
+    }
+}

@@ -1,0 +1,442 @@
+//! Nodes with the real [`Quotas`] and [`Exchange`] in virtual time, and the scenarios that show the bound of a limit.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
+use starling_documents::{DocumentName, Problem};
+use starling_policy::Caller;
+use starling_proto::mesh::v1::SavedQuotas;
+use starling_proto::{Generation, NodeId, ServiceName, SpiffeId};
+
+use crate::{Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, Refusal, Request, ServiceQuota, max_per_second};
+
+/// Resolution of the virtual time, in milliseconds. The steps of the nodes are not aligned.
+const TICK_MS: u64 = 10;
+const TICKS_PER_SECOND: usize = 100;
+/// Time until gossip counts a silent node as down, in milliseconds.
+const DOWN_AFTER_MS: u64 = 3_000;
+/// Time after which a message without acknowledgment fails, in milliseconds.
+const SEND_TIMEOUT_MS: u64 = 2_000;
+/// 2027-03-31T10:00:00Z
+const EPOCH: Duration = Duration::from_hours(501_802);
+
+pub(crate) fn read(spec: &Value) -> Result<Quota, Vec<Problem>> {
+    Quota::read(
+        &document_name("orders"),
+        &QuotaBody { api_version: String::new(), secret: [7; 16], spec: spec.clone() },
+    )
+}
+
+pub(crate) fn document_name(name: &str) -> DocumentName {
+    DocumentName { kind: QUOTA_KIND.to_owned(), namespace: "shop".to_owned(), name: name.to_owned() }
+}
+
+pub(crate) fn orders() -> ServiceName {
+    "orders.shop".parse().unwrap()
+}
+
+pub(crate) fn node_id(number: usize) -> NodeId {
+    NodeId::from_bytes((number as u128).to_be_bytes())
+}
+
+pub(crate) fn request(caller: &ServiceName) -> Request<'_> {
+    static NODE: LazyLock<SpiffeId> =
+        LazyLock::new(|| SpiffeId::try_new("demo.example".parse().unwrap(), "host").unwrap());
+    let caller = Caller::Service(caller);
+    Request { caller, node: &NODE, method: b"GET", target: b"/", headers: &[], port: 80, is_mirrored: false }
+}
+
+pub(crate) struct Node {
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) quota: Arc<ServiceQuota>,
+    pub(crate) exchange: Exchange,
+    /// Nodes on different sides do not reach each other.
+    pub(crate) side: u8,
+    /// Seconds that its clock is ahead.
+    pub(crate) clock_offset: i64,
+    pub(crate) offers: bool,
+    is_running: bool,
+    has_left: bool,
+    generation: u32,
+    /// Time at which it could last reach each node, in milliseconds.
+    reached: Vec<u64>,
+    next_step: Instant,
+}
+
+enum Event {
+    Arrival { from: usize, to: usize, message: Bytes, sent: u64 },
+    Sent { from: usize, to: usize, generation: u32, round_trip: Option<Duration> },
+}
+
+pub(crate) struct Mesh {
+    pub(crate) nodes: Vec<Node>,
+    /// Of a message, in milliseconds.
+    pub(crate) delay: RangeInclusive<u64>,
+    pub(crate) loss: f64,
+    /// All messages so far, and their bytes.
+    pub(crate) sent: (u64, u64),
+    pub(crate) largest_message: usize,
+    spec: Value,
+    start: Instant,
+    elapsed_ms: u64,
+    events: BTreeMap<u64, Vec<Event>>,
+    rng: SmallRng,
+}
+
+impl Mesh {
+    /// Nodes that offer `orders.shop` with these limits, in a fast network without losses.
+    pub(crate) fn new(nodes: usize, limits: &Value) -> Self {
+        let mut mesh = Self::with_spec(nodes, json!({ "service": "orders", "limits": limits }), 1);
+        mesh.wait(1.0);
+        mesh
+    }
+
+    pub(crate) fn with_spec(nodes: usize, spec: Value, seed: u64) -> Self {
+        let (events, rng, start) = (BTreeMap::new(), SmallRng::seed_from_u64(seed), Instant::now());
+        let (delay, sent) = (1..=1, (0, 0));
+        let mut mesh =
+            Self { nodes: vec![], delay, loss: 0.0, sent, largest_message: 0, spec, start, elapsed_ms: 0, events, rng };
+        for number in 0..nodes {
+            mesh.elapsed_ms = number as u64 * TICK_MS % 50;
+            let node = mesh.new_node(number, SavedQuotas::default(), 0);
+            mesh.nodes.push(node);
+        }
+        mesh.elapsed_ms = 40;
+        mesh
+    }
+
+    fn new_node(&mut self, number: usize, saved: SavedQuotas, clock_offset: i64) -> Node {
+        let now = self.now();
+        let quotas = Arc::new(Quotas::new(node_id(number), self.rng.random(), saved, now, self.wall(clock_offset)));
+        quotas.set_documents([(document_name("orders"), Ok(read(&self.spec).unwrap()))], |_| false, now);
+        Node {
+            quota: quotas.service(&orders()),
+            exchange: Exchange::new(Arc::clone(&quotas)),
+            next_step: quotas.next_step(now),
+            quotas,
+            side: 0,
+            clock_offset,
+            offers: true,
+            is_running: true,
+            has_left: false,
+            generation: 1,
+            reached: Vec::new(),
+        }
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.start + Duration::from_millis(self.elapsed_ms)
+    }
+
+    fn wall(&self, offset: i64) -> Duration {
+        Duration::from_secs(EPOCH.as_secs().saturating_add_signed(offset)) + Duration::from_millis(self.elapsed_ms)
+    }
+
+    pub(crate) fn set_limits(&mut self, limits: &Value) {
+        self.spec["limits"] = limits.clone();
+        let document = (document_name("orders"), Ok(read(&self.spec).unwrap()));
+        self.nodes.iter().for_each(|node| node.quotas.set_documents([document.clone()], |_| false, self.now()));
+    }
+
+    pub(crate) fn crash(&mut self, number: usize) {
+        self.nodes[number].is_running = false;
+    }
+
+    pub(crate) fn leave(&mut self, number: usize) {
+        (self.nodes[number].is_running, self.nodes[number].has_left) = (false, true);
+    }
+
+    pub(crate) fn save(&self, number: usize) -> SavedQuotas {
+        self.nodes[number].quotas.save(self.now())
+    }
+
+    pub(crate) fn restart(&mut self, number: usize, saved: SavedQuotas) {
+        let Node { generation, clock_offset, side, .. } = self.nodes[number];
+        self.nodes[number] = Node { generation: generation + 1, side, ..self.new_node(number, saved, clock_offset) };
+    }
+
+    fn is_connected(&self, from: usize, to: usize) -> bool {
+        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        from.is_running && to.is_running && from.side == to.side
+    }
+
+    pub(crate) fn send(&self, number: usize, request: &Request<'_>) -> Result<(), Refusal> {
+        self.nodes[number].quota.check(request, self.now()).map(|admission| drop(admission.commit()))
+    }
+
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    pub(crate) fn wait(&mut self, seconds: f64) {
+        (0..(seconds * TICKS_PER_SECOND as f64) as u64).for_each(|_| self.tick());
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.elapsed_ms += TICK_MS;
+        while let Some(due) = self.events.first_entry().filter(|first| *first.key() <= self.elapsed_ms) {
+            due.remove().into_iter().for_each(|event| self.handle(event));
+        }
+        for number in 0..self.nodes.len() {
+            let (now, node) = (self.now(), &self.nodes[number]);
+            if !node.is_running || now < node.next_step {
+                continue;
+            }
+            if node.reached.is_empty() || self.elapsed_ms % 500 < 50 {
+                self.gossip(number);
+            }
+            let wall = self.wall(self.nodes[number].clock_offset);
+            let node = &mut self.nodes[number];
+            node.next_step = node.quotas.next_step(now);
+            for (to, message) in node.exchange.tick(now, wall) {
+                self.sent = (self.sent.0 + 1, self.sent.1 + message.len() as u64);
+                self.largest_message = self.largest_message.max(message.len());
+                let to = usize::try_from(u128::from_be_bytes(*to.as_bytes())).unwrap();
+                let delay = self.rng.random_range(self.delay.clone());
+                self.schedule(delay, Event::Arrival { from: number, to, message, sent: self.elapsed_ms });
+            }
+        }
+    }
+
+    fn schedule(&mut self, delay: u64, event: Event) {
+        self.events.entry(self.elapsed_ms + delay).or_default().push(event);
+    }
+
+    fn handle(&mut self, event: Event) {
+        let now = self.now();
+        match event {
+            Event::Arrival { from, to, message, sent } => {
+                let arrives = self.is_connected(from, to) && !self.rng.random_bool(self.loss);
+                let delay = if arrives { self.rng.random_range(self.delay.clone()) } else { SEND_TIMEOUT_MS };
+                if arrives {
+                    _ = self.nodes[to].exchange.receive(node_id(from), message, now);
+                }
+                let round_trip = arrives.then(|| Duration::from_millis(self.elapsed_ms - sent + delay));
+                self.schedule(delay, Event::Sent { from, to, generation: self.nodes[from].generation, round_trip });
+            }
+            Event::Sent { from, to, generation, round_trip } if self.nodes[from].generation == generation => {
+                self.nodes[from].exchange.on_sent(node_id(to), round_trip);
+            }
+            Event::Sent { .. } => {}
+        }
+    }
+
+    /// Gives a node its view of the members.
+    fn gossip(&mut self, number: usize) {
+        let mut reached = std::mem::take(&mut self.nodes[number].reached);
+        reached.resize(self.nodes.len(), 0);
+        let (may_run, service) =
+            (["shop/*".parse().unwrap()].into_iter().collect::<starling_proto::ServicePatterns>(), orders());
+        let mut members = BTreeMap::new();
+        for (other, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.has_left) {
+            if self.is_connected(number, other) {
+                reached[other] = self.elapsed_ms;
+            }
+            let is_up = self.elapsed_ms < reached[other] + DOWN_AFTER_MS;
+            let offers = (is_up && node.offers).then(|| service.clone()).into_iter().collect();
+            let generation = Generation(node.generation);
+            members.insert(node_id(other), Member { is_up, generation, may_run: may_run.clone(), offers });
+        }
+        self.nodes[number].reached = reached;
+        self.nodes[number].exchange.set_members(members);
+    }
+
+    /// Sends requests at random times. `rate`: requests per second at a node, by second and node.
+    pub(crate) fn load(&mut self, seconds: usize, rate: impl Fn(f64, usize) -> f64) -> Counts {
+        let (caller, mut counts) = ("web.shop".parse().unwrap(), Counts::default());
+        for tick in 0..seconds * TICKS_PER_SECOND {
+            self.tick();
+            let (mut admitted, mut refused) = (0, 0);
+            for number in 0..self.nodes.len() {
+                let mean = rate(tick as f64 / TICKS_PER_SECOND as f64, number) / TICKS_PER_SECOND as f64;
+                let mut time = 0.0;
+                while self.nodes[number].is_running && {
+                    time -= (1.0 - self.rng.random::<f64>()).ln();
+                    time < mean
+                } {
+                    *if self.send(number, &request(&caller)).is_ok() { &mut admitted } else { &mut refused } += 1;
+                }
+            }
+            counts.admitted.push(admitted);
+            counts.refused.push(refused);
+        }
+        counts
+    }
+}
+
+/// Requests in each tick.
+#[derive(Default)]
+pub(crate) struct Counts {
+    admitted: Vec<u32>,
+    refused: Vec<u32>,
+}
+
+impl Counts {
+    pub(crate) fn admitted(&self) -> u32 {
+        self.admitted.iter().sum()
+    }
+
+    pub(crate) fn refused(&self) -> u32 {
+        self.refused.iter().sum()
+    }
+
+    fn then(mut self, later: Self) -> Self {
+        self.admitted.extend(later.admitted);
+        self.refused.extend(later.refused);
+        self
+    }
+
+    /// The highest rate in any period of this length.
+    fn peak(&self, seconds: usize) -> f64 {
+        let sums = self.admitted.windows(seconds * TICKS_PER_SECOND).map(|ticks| ticks.iter().sum::<u32>());
+        f64::from(sums.max().unwrap()) / seconds as f64
+    }
+
+    /// The part of the limit that was not used while requests were refused.
+    fn unused(&self) -> f64 {
+        let seconds = |ticks: &[u32]| {
+            ticks.chunks(TICKS_PER_SECOND).map(|one| f64::from(one.iter().sum::<u32>())).collect::<Vec<_>>()
+        };
+        let (admitted, refused) = (seconds(&self.admitted), seconds(&self.refused));
+        let unused = admitted.iter().zip(refused).map(|(admitted, refused)| refused.min(LIMIT - admitted).max(0.0));
+        unused.sum::<f64>() / LIMIT / admitted.len() as f64
+    }
+}
+
+const LIMIT: f64 = 1_000.0;
+
+/// Delays of a message, in milliseconds.
+const SLOW: RangeInclusive<u64> = 50..=500;
+const FAST: RangeInclusive<u64> = 1..=10;
+
+/// 1 % of the messages are lost.
+fn lossy_mesh(nodes: usize, delay: RangeInclusive<u64>, spec: Value, seed: u64) -> Mesh {
+    let mut mesh = Mesh::with_spec(nodes, spec, seed);
+    (mesh.delay, mesh.loss) = (delay, 0.01);
+    mesh.wait(2.0);
+    mesh
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+fn run(scenario: &str, mesh: &mut Mesh) -> Counts {
+    let nodes = mesh.nodes.len();
+    let (all, fifth) = (nodes as f64, nodes / 5);
+    let harmonic: f64 = (1..=nodes).map(|rank| 1.0 / rank as f64).sum();
+    let skewed = |part: f64| move |_, node: usize| part * LIMIT / (node + 1) as f64 / harmonic;
+    let moving = |part: f64| {
+        move |time: f64, node| {
+            part * LIMIT * if node == (time / 10.0) as usize * 7 % nodes { 0.8 } else { 0.2 / (all - 1.0) }
+        }
+    };
+    match scenario {
+        "skewed, 30 %" => mesh.load(60, skewed(0.3)),
+        "skewed, 80 %" => mesh.load(60, skewed(0.8)),
+        "skewed, 200 %" => mesh.load(60, skewed(2.0)),
+        "moving, 90 %" => mesh.load(60, moving(0.9)),
+        "moving, 200 %" => mesh.load(60, moving(2.0)),
+        "rush to 1000 %" => mesh.load(70, |time, _| LIMIT / all * if time < 10.0 { 0.02 } else { 10.0 }),
+        "crash and join, 150 %" => {
+            let even = |live: usize| 1.5 * LIMIT / live as f64;
+            (fifth..2 * fifth).for_each(|node| mesh.leave(node));
+            let counts = mesh.load(20, |_, _| even(nodes - fifth));
+            (0..fifth).for_each(|node| mesh.crash(node));
+            let counts = counts.then(mesh.load(20, |time, _| even(nodes - if time < 0.5 { fifth } else { 2 * fifth })));
+            (fifth..2 * fifth).for_each(|node| mesh.restart(node, SavedQuotas::default()));
+            counts.then(
+                mesh.load(20, |time, node| if time < 0.5 && node < 2 * fifth { 0.0 } else { even(nodes - fifth) }),
+            )
+        }
+        _ => unreachable!("{scenario}"),
+    }
+}
+
+const SCENARIOS: [&str; 7] = [
+    "skewed, 30 %",
+    "skewed, 80 %",
+    "skewed, 200 %",
+    "moving, 90 %",
+    "moving, 200 %",
+    "rush to 1000 %",
+    "crash and join, 150 %",
+];
+
+fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str], seeds: u64) {
+    let mut missed = Vec::new();
+    let cases = delays.iter().flat_map(|delay| scenarios.iter().map(move |scenario| (delay, scenario)));
+    for ((delay, scenario), seed) in cases.flat_map(|case| (1..=seeds).map(move |seed| (case, seed))) {
+        let mut mesh = lossy_mesh(
+            nodes,
+            delay.clone(),
+            json!({ "service": "orders", "limits": [{ "requests": 1_000, "per": "second" }] }),
+            seed,
+        );
+        let counts = run(scenario, &mut mesh);
+        let (second, minute, unused) = (counts.peak(1), counts.peak(60), counts.unused() * 100.0);
+        let [messages, bytes] = [mesh.sent.0, mesh.sent.1].map(|sum| sum * 1_000 / mesh.elapsed_ms / nodes as u64);
+        let line = format!(
+            "{nodes} nodes, {delay:?} ms, {scenario}, seed {seed}: second {second}, minute {minute:.0}, unused {unused:.1} %, \
+             {messages} messages and {bytes} bytes a second"
+        );
+        println!("{line}");
+        missed
+            .extend((second > max_per_second(1_000, nodes) * 1.01 || minute > 1_030.0 || unused > 8.0).then_some(line));
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+#[test]
+fn rate_of_5_nodes_keeps_its_bound() {
+    check_rates(5, &[SLOW, FAST], &SCENARIOS, 3);
+}
+
+#[test]
+fn rate_of_20_nodes_keeps_its_bound() {
+    check_rates(20, &[SLOW, FAST], &SCENARIOS, 1);
+}
+
+#[test]
+#[ignore = "takes minutes; docs/benchmarks.md has the command"]
+fn rate_of_200_nodes_keeps_its_bound() {
+    check_rates(200, &[SLOW], &SCENARIOS[4..], 1);
+}
+
+#[test]
+fn sides_of_a_partition_get_their_parts() {
+    for (partition, parts) in [("Majority", 1.4), ("Share", 1.0), ("Full", 2.0)] {
+        let limits = json!([{ "requests": 1_000, "per": "second" }]);
+        let mut mesh = lossy_mesh(5, SLOW, json!({ "service": "orders", "partition": partition, "limits": limits }), 1);
+        let rate = |mesh: &mut Mesh| {
+            mesh.load(8, |_, _| 600.0);
+            f64::from(mesh.load(20, |_, _| 600.0).admitted()) / 20.0 / LIMIT
+        };
+        rate(&mut mesh);
+        mesh.nodes[3..].iter_mut().for_each(|node| node.side = 1);
+        let apart = rate(&mut mesh);
+        mesh.nodes[3..].iter_mut().for_each(|node| node.side = 0);
+        let healed = rate(&mut mesh);
+        assert!((apart - parts).abs() < 0.03 * parts && (healed - 1.0).abs() < 0.03, "{partition}: {apart}, {healed}");
+    }
+}
+
+#[test]
+fn amount_is_used_up_and_hardly_exceeded() {
+    let mut missed = Vec::new();
+    let cases = [("skewed, 200 %", 20_000, 100), ("moving, 200 %", 20_000, 100), ("rush to 1000 %", 20_000, 100)];
+    for (scenario, amount, max_excess) in cases.into_iter().chain([("rush to 1000 %", 500, 400)]) {
+        for (nodes, delay) in [(5, SLOW), (20, SLOW), (5, FAST), (20, FAST)] {
+            let limits = json!([{ "requests": amount, "per": "day" }]);
+            let admitted = run(
+                scenario,
+                &mut lossy_mesh(nodes, delay.clone(), json!({ "service": "orders", "limits": limits }), 1),
+            )
+            .admitted();
+            let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted} of {amount}");
+            println!("{line}");
+            missed.extend((!(amount..=amount + max_excess).contains(&admitted)).then_some(line));
+        }
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
