@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""hop_instructions.py STARLING [--routes]: instructions that a request costs two nodes, as lines for bench/instructions.
+"""hop_instructions.py STARLING [--routes] [--quota]: instructions that a request costs two nodes, as lines for bench/instructions.
 
 Two agents run under callgrind on loopback, with all on that is on by default and an access log. One connection sends one request after the other. Counted is what the
 tasks that carry requests do, and QUIC's; not gossip and the like, which goes by time, and time passes slowly here.
 With --routes, the service has a route with ten rules, and the request goes through a split of two versions.
+With --quota, it has a rate limit for each caller.
 """
 import json
 import re
@@ -54,8 +55,12 @@ def apply_route(agents: Agents) -> None:
     matches = [{"path": {"value": f"/area-{n}"}} if n else {"headers": [{"name": "x-test", "value": "1"}]} for n in range(9)]
     rules = [{"matches": [match], "backendRefs": [backend("v2", 1)]} for match in matches]
     spec = {"parentRefs": [{"kind": "Service", "name": "orders"}], "rules": [*rules, {"backendRefs": [backend("v1", 999_999), backend("v2", 1)]}]}
-    file = agents.work / "route.json"
-    file.write_text(json.dumps({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": "orders"}, "spec": spec}))
+    apply(agents, "gateway.networking.k8s.io/v1", "HTTPRoute", spec)
+
+
+def apply(agents: Agents, version: str, kind: str, spec: object) -> None:
+    file = agents.work / "document.json"
+    file.write_text(json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": "orders"}, "spec": spec}))
     agents.command("apply", "-f", str(file), "--dir", str(agents.work / "ca"), "--admin", str(agents.work / "caller/admin.sock"))
 
 
@@ -69,6 +74,8 @@ def count(agents):
     agents.wait_for("an answer", lambda: answers(entry))
     if "--routes" in sys.argv:
         apply_route(agents)
+    if "--quota" in sys.argv:
+        apply(agents, "starling/v1", "Quota", {"service": "orders", "limits": [{"requests": 1_000_000, "per": "second", "by": "caller"}]})
     client = Client(entry)
     for _ in range(200):
         client.get()

@@ -1,6 +1,6 @@
 //! Quotas on this node: applies their documents, exchanges reports with other nodes, and keeps the counts on disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use metrics::{counter, gauge};
 use prost::Message as _;
 use starling_admin::CheckReport;
-use starling_documents::{Hash, Store};
+use starling_documents::{Document, Hash, Store};
 use starling_gossip::{State, View};
 use starling_history::QuotaQuery;
 use starling_membership::{Membership, write_atomically};
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName};
-use starling_quota::{Exchange, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
+use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
 use starling_traffic::{Filter, Route, RouteTable};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -53,7 +53,7 @@ pub(crate) fn open(data_dir: &Path, this: NodeId) -> Arc<Quotas> {
 
 /// Puts the quotas of `store` into effect.
 pub(crate) fn apply(quotas: &Quotas, store: &Store, routes: &RouteTable) {
-    let read = |document: &starling_documents::Document| Some((document.name().clone(), Quota::of_document(document)?));
+    let read = |document: &Document| Some((document.name().clone(), Quota::of_document(document)?));
     let documents = store.effective_of(QUOTA_KIND).filter_map(|found| read(found.document));
     let known = quotas.unreadable();
     quotas.set_documents(documents, |service| routes.routes().any(|route| mirrors_to(route, service)), Instant::now());
@@ -123,7 +123,7 @@ fn members(view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
         is_up: member.state.is_up(),
         generation: member.generation,
         may_run: member.certificate.as_ref().map(|certificate| certificate.services.clone()).unwrap_or_default(),
-        offers: std::collections::BTreeSet::new(),
+        offers: BTreeSet::new(),
     };
     let mut members: BTreeMap<_, _> = present.map(|one| (one.id, member(one))).collect();
     for (service, endpoints) in limited.iter().filter_map(|service| view.services.get_key_value(service)) {
@@ -210,7 +210,7 @@ pub(crate) fn usage(quotas: &Quotas, view: &View, query: &QuotaQuery) -> QuotaUs
 
 /// Publishes the counters by the macros of `metrics`.
 pub(crate) fn publish_metrics(quotas: &Quotas) {
-    for metrics in quotas.metrics().into_iter().filter(|metrics| metrics.is_used()) {
+    for metrics in quotas.metrics().into_iter().filter(LimitMetrics::is_used) {
         let labels = [("quota", metrics.limit.quota.clone()), ("limit", metrics.limit.name.clone())];
         gauge!("starling_quota_used_ratio", &labels).set(metrics.used_ratio);
         gauge!("starling_quota_counters", &labels).set(metrics.counters as f64);
@@ -221,17 +221,24 @@ pub(crate) fn publish_metrics(quotas: &Quotas) {
     }
 }
 
-/// Warns of unreadable documents, and of limits with too many keys.
+/// Warns of unreadable documents, of limits with too many keys, and of those that apply only in part.
 pub(crate) fn check(quotas: &Quotas) -> Vec<CheckReport> {
     let unreadable = quotas.unreadable().into_iter().map(|(name, problem)| format!("{name} ({problem})")).collect();
-    let full = quotas.metrics().into_iter().filter(|metrics| metrics.counters >= starling_quota::MAX_COUNTERS);
-    let full: Vec<_> = full.map(|metrics| format!("{} ({})", metrics.limit.quota, metrics.limit.name)).collect();
+    let all = quotas.metrics();
+    let limits = |is_it: fn(&&LimitMetrics) -> bool| -> Vec<_> {
+        all.iter().filter(is_it).map(|metrics| format!("{} ({})", metrics.limit.quota, metrics.limit.name)).collect()
+    };
     let findings = [
         ("this version cannot read", unreadable, "upgrade this host, or apply a corrected document"),
         (
             "new values share one counter in",
-            full,
+            limits(|metrics| metrics.counters >= MAX_COUNTERS),
             "`starling usage SERVICE` shows it as (other); count by fewer values",
+        ),
+        (
+            "hosts of the service are unreachable, so only a part applies of",
+            limits(|metrics| metrics.part < 1.0),
+            "`starling force-leave NODE` frees the part of a host that will not return",
         ),
     ];
     let findings = findings.into_iter().filter(|(_, names, _)| !names.is_empty());

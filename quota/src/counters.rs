@@ -17,6 +17,8 @@ use crate::meter::{Budget, Meter, Remote, STEPS_PER_SECOND, min_reported};
 pub const MAX_COUNTERS: usize = 10_000;
 /// Maximum number of counts of one limit: keys times nodes, 32 bytes each. Further ones of other nodes are dropped.
 const MAX_COUNTS: usize = 1_000_000;
+/// The same for one key: the nodes that have served it in one window.
+const MAX_COUNTS_PER_KEY: usize = 10_000;
 /// Maximum number of counts in one entry of a report, about 35 bytes each.
 const MAX_COUNTS_PER_PART: usize = 512;
 /// Maximum length of the name of a caller in a report, in bytes.
@@ -97,9 +99,12 @@ struct Counter {
 }
 
 impl Counter {
+    fn position(&self, node: NodeId, window_end: u64) -> Result<usize, usize> {
+        self.counts.binary_search_by_key(&(node, window_end), |count| (count.node, count.window_end))
+    }
+
     fn count_mut(&mut self, node: NodeId, window_end: u64) -> &mut u64 {
-        let found = self.counts.binary_search_by_key(&(node, window_end), |count| (count.node, count.window_end));
-        let index = found.unwrap_or_else(|index| {
+        let index = self.position(node, window_end).unwrap_or_else(|index| {
             self.counts.reserve_exact(1);
             self.counts.insert(index, Count { node, window_end, used: 0 });
             index
@@ -290,6 +295,11 @@ impl Counters {
         if self.terms.limit.requests == 0 { 1.0 } else { most / self.terms.limit.requests as f64 }
     }
 
+    /// The part of the limit for this side of a partition.
+    pub(crate) const fn part(&self) -> f64 {
+        self.terms.part
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_key.len()
     }
@@ -442,7 +452,8 @@ impl Counters {
         let (before, mut is_complete) = (counter.counts.len(), true);
         for QuotaCount { node, window_end, used } in counts {
             let Ok(node) = (if node.is_empty() { Ok(from) } else { NodeId::try_from(&node[..]) }) else { continue };
-            if room == 0 && !counter.counts.iter().any(|count| (count.node, count.window_end) == (node, window_end)) {
+            if (room == 0 || counter.counts.len() >= MAX_COUNTS_PER_KEY) && counter.position(node, window_end).is_err()
+            {
                 is_complete = false;
                 continue;
             }

@@ -48,6 +48,8 @@ pub struct LimitMetrics {
     pub used_ratio: f64,
     /// Number of keys.
     pub counters: usize,
+    /// The part of the limit that applies: less than 1 while too many nodes are unreachable.
+    pub part: f64,
 }
 
 impl LimitMetrics {
@@ -181,6 +183,7 @@ impl Quotas {
                 results: QuotaResult::ALL.iter().map(|result| (*result, counters.result(*result))).collect(),
                 used_ratio: counters.used_ratio(),
                 counters: counters.len(),
+                part: counters.part(),
             }));
         }
         all

@@ -42,6 +42,7 @@ fn amount_is_divided_in_a_partition_and_survives_a_crash_of_all_hosts() {
         mesh.starling(2, &["usage", "orders"]).stderr.contains("node-2 (33 %)")
     });
     assert_eq!([(); 4].map(|()| status(&mesh, 2)), ["200", "200", "429", "429"]);
+    assert!(mesh.starling(2, &["check"]).stdout.contains("only a part applies of default/orders (9 per month)"));
     drop(partition);
     wait_until(WAIT_TIMEOUT, "host 0 has all counts", || knows(&mesh, 0, "0.55"));
 
