@@ -16,7 +16,7 @@ use starling_membership::{Membership, write_atomically};
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName};
 use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
-use starling_traffic::{Filter, Route, RouteTable};
+use starling_traffic::{Filter, Route, RouteTable, Rule};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
@@ -64,7 +64,7 @@ pub(crate) fn apply(quotas: &Quotas, store: &Store, routes: &RouteTable) {
 
 /// Does the route send copies of requests to this service, or to a version of it?
 fn mirrors_to(route: &Route, service: &ServiceName) -> bool {
-    route.rules.iter().flat_map(|rule| rule.all_filters()).any(|filter| {
+    route.rules.iter().flat_map(Rule::all_filters).any(|filter| {
         let Filter::Mirror(mirror) = filter else { return false };
         let is_parent = route.parents.iter().any(|parent| parent.service == *service);
         mirror.backend.service == *service || (is_parent && mirror.backend.version_label(service).is_some())

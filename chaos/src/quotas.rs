@@ -32,6 +32,22 @@ pub struct QuotasOptions {
     /// Duration of each steady load.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=120))]
     pub seconds: u64,
+    /// Run only these cases.
+    #[arg(long)]
+    pub only: Option<Case>,
+}
+
+/// A group of measurements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Case {
+    /// Loads above and below a rate.
+    Rate,
+    /// One of two callers exceeds its own limit.
+    Greedy,
+    /// Hosts crash, join, restart and are cut off.
+    Failures,
+    /// All hosts crash while an amount is used.
+    Amount,
 }
 
 struct Testbed {
@@ -46,16 +62,27 @@ struct Testbed {
 pub fn run(options: &QuotasOptions) -> anyhow::Result<()> {
     let mut testbed = Testbed::start(options);
     println!("| case | result | |\n| --- | --- | --- |");
-    let distributions: [(_, &[u32]); 3] =
-        [("equal parts", &[20; 5]), ("one host", &[100]), ("skewed", &[44, 22, 15, 11, 8])];
-    for (name, percents) in distributions {
+    let is_chosen = |case| options.only.is_none_or(|only| only == case);
+    let distributions: [(_, &[u32]); 4] = [
+        ("equal parts", &[20; 5]),
+        ("one host", &[100]),
+        ("skewed", &[44, 22, 15, 11, 8]),
+        ("one caller's load balancer", &[0, 0, 0, 0, 0, 100]),
+    ];
+    for (name, percents) in distributions.into_iter().filter(|_| is_chosen(Case::Rate)) {
         testbed.above_the_limit(name, percents);
         testbed.below_the_limit(name, percents);
     }
-    testbed.greedy_caller();
-    testbed.failures("Majority", 1.0, 1.4);
-    testbed.failures("Share", 0.8, 1.0);
-    testbed.amount();
+    if is_chosen(Case::Greedy) {
+        testbed.greedy_caller();
+    }
+    if is_chosen(Case::Failures) {
+        testbed.failures("Majority", 1.0, 1.4);
+        testbed.failures("Share", 0.8, 1.0);
+    }
+    if is_chosen(Case::Amount) {
+        testbed.amount();
+    }
     ensure!(testbed.misses == 0, "{} figures miss their limit", testbed.misses);
     Ok(())
 }

@@ -466,8 +466,9 @@ impl Counters {
         self.counts += counter.counts.len() - before;
         if let Some(remote) = remote {
             self.activate(key, group);
-            let meter = self.by_key.get_mut(&key).and_then(|counter| counter.meter.as_mut());
-            meter.into_iter().for_each(|meter| meter.on_report(remote));
+            if let Some(meter) = self.by_key.get_mut(&key).and_then(|counter| counter.meter.as_mut()) {
+                meter.on_report(remote);
+            }
         }
         is_complete
     }

@@ -300,7 +300,7 @@ impl LimitReader<'_> {
         let (selector, problems) = (!rule.is_empty()).then(|| read_selector(namespace, &rule.into()))?;
         for found in problems {
             let problem = self.problem(&found.key, found.cause, found.hint);
-            if found.effect == Effect::Suspicious { &mut self.warnings } else { &mut self.errors }.push(problem);
+            if found.effect == Effect::Suspicious { self.warnings.push(problem) } else { self.errors.push(problem) }
         }
         Some(selector)
     }

@@ -68,7 +68,7 @@ pub struct Exchange {
     quotas: Arc<Quotas>,
     members: BTreeMap<NodeId, Member>,
     /// The services that this node enforces.
-    groups: BTreeMap<ServiceName, Peers>,
+    groups: BTreeMap<ServiceName, Enforcers>,
     links: BTreeMap<NodeId, Link>,
     /// Number of ticks, and their value at the last rounds.
     ticks: u64,
@@ -78,7 +78,7 @@ pub struct Exchange {
 
 /// The other nodes that enforce the quotas of one service.
 #[derive(Debug, Default)]
-struct Peers {
+struct Enforcers {
     peers: BTreeMap<NodeId, Peer>,
     /// Members that were told that this node serves a gateway.
     announced: BTreeMap<NodeId, Instant>,
@@ -183,7 +183,7 @@ impl Exchange {
     }
 
     /// Finds the nodes that enforce the quota, and those that this one reaches.
-    fn update_peers(&self, service: &ServiceName, group: &mut Peers, state: &mut State, now: Instant) {
+    fn update_peers(&self, service: &ServiceName, group: &mut Enforcers, state: &mut State, now: Instant) {
         let this = self.quotas.this();
         for (node, _) in self.members.iter().filter(|(node, member)| **node != this && member.offers.contains(service))
         {
@@ -222,7 +222,7 @@ impl Exchange {
     fn report(
         &self,
         header: &QuotaReport,
-        group: &mut Peers,
+        group: &mut Enforcers,
         state: &mut State,
         is_regular: bool,
         now: Instant,
@@ -260,7 +260,7 @@ impl Exchange {
         &self,
         service: &ServiceName,
         header: &QuotaReport,
-        group: &mut Peers,
+        group: &mut Enforcers,
         now: Instant,
         outbox: &mut Outbox,
     ) {
@@ -356,7 +356,7 @@ impl Exchange {
     }
 }
 
-impl Peers {
+impl Enforcers {
     fn is_reachable(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.generation.is_some())
     }
@@ -421,13 +421,13 @@ impl ReportBuilder {
 
     /// Returns whether there is room for another counter.
     fn add(&mut self, limit: u64, counter: CounterReport) -> bool {
+        // With the tags and lengths around them.
         self.size += counter.encoded_len() + 3;
-        match self.report.limits.iter_mut().find(|known| known.limit == limit) {
-            Some(known) => known.counters.push(counter),
-            None => {
-                self.size += 13;
-                self.report.limits.push(LimitReport { limit, counters: vec![counter] });
-            }
+        if let Some(known) = self.report.limits.iter_mut().find(|known| known.limit == limit) {
+            known.counters.push(counter);
+        } else {
+            self.size += 13;
+            self.report.limits.push(LimitReport { limit, counters: vec![counter] });
         }
         self.size < MAX_REPORT_BYTES
     }

@@ -12,8 +12,13 @@ const STEP_SECONDS: f64 = 0.05;
 const AVERAGE_SECONDS: f64 = 2.0;
 /// Steps in which a rise of the demand is detected: 0.2 s.
 const JUMP_STEPS: usize = 4;
-/// Steps in which a node admits no more than its share: 0.5 s.
-const GUARD_STEPS: usize = 10;
+/// Steps in half a second.
+const HALF_SECOND: usize = 10;
+/// Weight of the difference between the limit and the admitted rate in the odds. It makes up for what the guard of some
+/// nodes refuses while a load balancer moves the demand.
+const MAX_GAIN: f64 = 3.0;
+/// With slower reports than this, in seconds, the gain falls towards 1: old figures would make it overshoot.
+const FULL_GAIN_DELAY: f64 = 0.2;
 /// Steps after which all nodes know a demand, however slow the network is: 0.7 s.
 const MAX_NEWS_STEPS: usize = 14;
 /// Steps without a request after which the averages count as zero.
@@ -60,8 +65,8 @@ pub(crate) struct Meter {
     refused: f64,
     current: StepCounts,
     /// Requests and the reported demand of the last steps, the latest first.
-    past_arrived: [f32; GUARD_STEPS],
-    past_admitted: [f32; 2 * GUARD_STEPS - 1],
+    past_arrived: [f32; HALF_SECOND],
+    past_admitted: [f32; 2 * HALF_SECOND - 1],
     past_reported: [f32; MAX_NEWS_STEPS],
     idle_steps: u64,
     remotes: Vec<Remote>,
@@ -122,7 +127,7 @@ impl Meter {
             push(&mut self.past_arrived, arrived as f32);
             push(&mut self.past_admitted, admitted as f32);
             // Requests that catch up after a pause fill the short period, but not the long one.
-            if self.exceeds_usual(JUMP_STEPS) && self.exceeds_usual(GUARD_STEPS) {
+            if self.exceeds_usual(JUMP_STEPS) && self.exceeds_usual(HALF_SECOND) {
                 self.demand = sum(&self.past_arrived[..JUMP_STEPS]) / (JUMP_STEPS as f64 * STEP_SECONDS);
                 self.has_jumped = true;
             }
@@ -149,21 +154,21 @@ impl Meter {
         let nodes = nodes as f64;
         let (remote_demand, remote_admitted) = self.remote_rates();
         let known = f64::from(self.past_reported[((report_delay / STEP_SECONDS) as usize).min(MAX_NEWS_STEPS - 1)]);
-        let recent = sum(&self.past_admitted[..GUARD_STEPS - 1]);
-        let with_margin = |share: f64| (share + 3.0 * share.sqrt() + 1.0).floor() - recent;
         let (wanted, demand, allowance) = match budget {
             Budget::Rate(limit) => {
                 let known = known.max(self.demand.min(min_reported(limit, nodes)));
                 let all_known = known + remote_demand;
                 let share =
                     if all_known > limit { limit * known / all_known } else { known + (limit - all_known) / nodes };
-                let allowance = with_margin(share / 2.0).min(limit.ceil() - sum(&self.past_admitted));
-                (2.0 * limit - self.admitted - remote_admitted, self.demand + remote_demand, allowance)
+                let allowance = with_margin(share).min(limit.ceil()) - sum(&self.past_admitted);
+                let gain = (FULL_GAIN_DELAY / report_delay * MAX_GAIN).clamp(1.0, MAX_GAIN);
+                let correction = (gain * (limit - self.admitted - remote_admitted)).min(limit);
+                (limit + correction, self.demand + remote_demand, allowance)
             }
             Budget::Amount(left) => {
                 let share = if known > 0.0 { known / (known + remote_demand) } else { 0.0 }.max(1.0 / nodes);
-                let left = left as f64;
-                (left, remote_demand * report_delay, with_margin((left + recent) * share).min(left))
+                let (left, recent) = (left as f64, sum(&self.past_admitted[..HALF_SECOND - 1]));
+                (left, remote_demand * report_delay, (with_margin((left + recent) * share) - recent).min(left))
             }
         };
         self.odds = if wanted >= demand { 1.0 } else { (wanted / demand).max(0.0) };
@@ -225,6 +230,11 @@ impl Meter {
     pub(crate) const fn is_idle(&self) -> bool {
         self.idle_steps >= IDLE_STEPS && self.remotes.is_empty()
     }
+}
+
+/// A number of requests, and three standard deviations of random arrivals.
+fn with_margin(share: f64) -> f64 {
+    (share + 3.0 * share.sqrt() + 2.0).floor()
 }
 
 fn push<const N: usize>(latest_first: &mut [f32; N], value: f32) {

@@ -138,7 +138,9 @@ impl Quotas {
             let state = &mut *quota.lock();
             for counters in &mut state.limits {
                 let Some(counts) = inner.unassigned.remove(&counters.limit().id) else { continue };
-                counts.into_iter().for_each(|counter| _ = counters.merge(self.this, 0, counter, &state.group));
+                for counter in counts {
+                    counters.merge(self.this, 0, counter, &state.group);
+                }
                 counters.on_restored();
             }
         }

@@ -245,7 +245,9 @@ impl ServiceQuota {
                     Ok(key) => charged.push((index, key, positions)),
                     Err(_) if state.on_refused(index).is_some() => break 'limits,
                     Err(status) => {
-                        positions.into_iter().for_each(|position| statuses[position] = Some(status.clone()));
+                        for position in positions {
+                            statuses[position] = Some(status.clone());
+                        }
                         state.charges.clear();
                         break 'limits;
                     }

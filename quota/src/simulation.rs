@@ -337,6 +337,8 @@ fn run(scenario: &str, mesh: &mut Mesh) -> Counts {
         "skewed, 200 %" => mesh.load(60, skewed(2.0)),
         "moving, 90 %" => mesh.load(60, moving(0.9)),
         "moving, 200 %" => mesh.load(60, moving(2.0)),
+        "balanced, 80 %" => balanced(mesh, 0.8 * LIMIT),
+        "balanced, 200 %" => balanced(mesh, 2.0 * LIMIT),
         "rush to 1000 %" => mesh.load(70, |time, _| LIMIT / all * if time < 10.0 { 0.02 } else { 10.0 }),
         "crash and join, 150 %" => {
             let even = |live: usize| 1.5 * LIMIT / live as f64;
@@ -351,6 +353,22 @@ fn run(scenario: &str, mesh: &mut Mesh) -> Counts {
         }
         _ => unreachable!("{scenario}"),
     }
+}
+
+/// The load balancer of a single caller prefers other nodes every few tenths of a second.
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+fn balanced(mesh: &mut Mesh, rate: f64) -> Counts {
+    let nodes = mesh.nodes.len();
+    let mut ranks: Vec<_> = (0..nodes).collect();
+    let mut swap = |_| {
+        ranks.swap(mesh.rng.random_range(..nodes), mesh.rng.random_range(..nodes));
+        ranks.clone()
+    };
+    let ranks: Vec<_> = (0..60 * nodes).map(&mut swap).collect();
+    // The shares of the better of two random choices.
+    mesh.load(60, |time, node| {
+        rate * (2 * ranks[(time * nodes as f64) as usize][node] + 1) as f64 / (nodes * nodes) as f64
+    })
 }
 
 const SCENARIOS: [&str; 7] = [
@@ -390,6 +408,7 @@ fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str],
 #[test]
 fn rate_of_5_nodes_keeps_its_bound() {
     check_rates(5, &[SLOW, FAST], &SCENARIOS, 3);
+    check_rates(5, &[FAST], &["balanced, 80 %", "balanced, 200 %"], 1);
 }
 
 #[test]
@@ -400,7 +419,14 @@ fn rate_of_20_nodes_keeps_its_bound() {
 #[test]
 #[ignore = "takes minutes; docs/benchmarks.md has the command"]
 fn rate_of_200_nodes_keeps_its_bound() {
-    check_rates(200, &[SLOW], &SCENARIOS[4..], 1);
+    check_rates(200, &[SLOW], &["rush to 1000 %", "moving, 200 %", "crash and join, 150 %"], 1);
+}
+
+#[test]
+fn load_balancer_below_the_limit_causes_few_refusals() {
+    let spec = json!({ "service": "orders", "limits": [{ "requests": 1_000, "per": "second" }] });
+    let counts = balanced(&mut lossy_mesh(5, FAST, spec, 1), 0.8 * LIMIT);
+    assert!(counts.refused() * 200 < counts.admitted(), "{}", counts.refused());
 }
 
 #[test]
