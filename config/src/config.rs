@@ -160,6 +160,8 @@ private_domains = ["corp.example"]
 [proxy]
 http = "127.0.0.1:4"
 socks5 = "127.0.0.1:6"
+[quota]
+listen = "127.0.0.1:8081"
 [[service]]
 name = "orders.shop"
 address = "127.0.0.1:8080"
