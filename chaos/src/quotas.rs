@@ -42,6 +42,8 @@ pub struct QuotasOptions {
 pub enum Case {
     /// Loads above and below a rate.
     Rate,
+    /// The same from one caller, whose load balancer spreads them.
+    Balanced,
     /// One of two callers exceeds its own limit.
     Greedy,
     /// Hosts crash, join, restart and are cut off.
@@ -63,13 +65,13 @@ pub fn run(options: &QuotasOptions) -> anyhow::Result<()> {
     let mut testbed = Testbed::start(options);
     println!("| case | result | |\n| --- | --- | --- |");
     let is_chosen = |case| options.only.is_none_or(|only| only == case);
-    let distributions: [(_, &[u32]); 4] = [
-        ("equal parts", &[20; 5]),
-        ("one host", &[100]),
-        ("skewed", &[44, 22, 15, 11, 8]),
-        ("one caller's load balancer", &[0, 0, 0, 0, 0, 100]),
+    let distributions: [(_, _, &[u32]); 4] = [
+        (Case::Rate, "equal parts", &[20; 5]),
+        (Case::Rate, "one host", &[100]),
+        (Case::Rate, "skewed", &[44, 22, 15, 11, 8]),
+        (Case::Balanced, "one caller's load balancer", &[0, 0, 0, 0, 0, 100]),
     ];
-    for (name, percents) in distributions.into_iter().filter(|_| is_chosen(Case::Rate)) {
+    for (_, name, percents) in distributions.into_iter().filter(|(case, ..)| is_chosen(*case)) {
         testbed.above_the_limit(name, percents);
         testbed.below_the_limit(name, percents);
     }
@@ -188,6 +190,7 @@ impl Testbed {
         let loads = percents
             .iter()
             .enumerate()
+            .filter(|(_, percent)| **percent > 0)
             .map(|(host, percent)| self.load(host, WEB, total * percent / 100, self.seconds));
         let requests = Requests::of(loads.collect::<Vec<_>>());
         let first = self.backends[0].reached().saturating_sub(before) as f64 * 100.0 / requests.admitted.len() as f64;
