@@ -13,7 +13,7 @@ use starling_quota::{Refusal, Request, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
 use starling_transport::SendHalf;
 
-use crate::inbound::request::{InboundRequest, send_error};
+use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
@@ -102,8 +102,7 @@ pub(super) async fn respond(
     let status = match why {
         NotAdmitted::OverQuota(status) => status,
         NotAdmitted::Failed(failure) => {
-            observer.fail(failure.code, &failure);
-            return send_error(&mut send, failure, Some(inbound.load())).await;
+            return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await;
         }
     };
     let (failure, format) = (failure(&status), ErrorFormat::from_head(&inbound.head));
