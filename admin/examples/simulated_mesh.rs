@@ -219,7 +219,7 @@ impl Members for SimulatedMesh {
         if service == service_name(FAILING) { vec![rule] } else { Vec::new() }
     }
 
-    /// It also has a quota.
+    /// The failing service has a quota.
     fn quota_nodes(&self, service: &str) -> Vec<String> {
         (service == service_name(FAILING)).then(|| self.catalog.node.clone()).into_iter().collect()
     }

@@ -193,7 +193,7 @@ pub struct Report {
     pub sent: u64,
     /// Requests without a 2xx response.
     pub failed: u64,
-    /// Those of them with the status 429.
+    /// Failed requests with the status 429.
     #[serde(default)]
     pub over_limit: u64,
     /// Median latency, in ms.

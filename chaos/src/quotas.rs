@@ -44,7 +44,7 @@ pub enum Case {
     Rate,
     /// The same from one caller, whose load balancer spreads them.
     Balanced,
-    /// One of two callers exceeds its own limit.
+    /// A caller exceeds its own limit, and another does not.
     Greedy,
     /// Hosts crash, join, restart and are cut off.
     Failures,

@@ -25,7 +25,7 @@ pub struct UsageReport {
     pub missing: Vec<Missing>,
 }
 
-/// One limit of a quota, on all nodes.
+/// A limit of a quota, on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitView {
     /// Namespace and name of the document.
@@ -36,7 +36,7 @@ pub struct LimitView {
     pub requests: u64,
     /// `second`, `minute`, `hour`, `day` or `month`.
     pub per: String,
-    /// It refuses nothing; `refused` is what it would refuse.
+    /// Audit mode: `refused` counts the requests that the limit would refuse.
     pub audited: bool,
     /// Seconds until the window ends; missing for a rate.
     pub resets_in: Option<u64>,
@@ -66,7 +66,7 @@ pub struct KeyView {
 /// The figures of a node, as the other nodes have received them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its name; its id if it is no member any more.
+    /// Name of the node; its id if it is no member any more.
     pub name: String,
     /// Requests per second, refused ones included.
     pub demand: f64,

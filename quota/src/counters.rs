@@ -40,7 +40,7 @@ const QUIET_ROUNDS: u64 = 5;
 labels! {
     /// The result of a request, for one limit.
     pub enum QuotaResult {
-        /// It was counted.
+        /// The request was counted.
         Allowed = "allowed",
         /// This limit refused it.
         Refused = "refused",
@@ -181,7 +181,7 @@ impl Terms {
     }
 }
 
-/// One limit with its counters.
+/// A limit with its counters.
 #[derive(Debug)]
 pub(crate) struct Counters {
     terms: Terms,

@@ -104,7 +104,7 @@ pub struct Quota {
     pub warnings: Vec<Problem>,
 }
 
-/// One limit of a [`Quota`].
+/// A limit of a [`Quota`].
 #[derive(Debug)]
 pub struct Limit {
     /// Identifies its counters. The number of requests, the mode and the position in the document are no part of it.
@@ -121,7 +121,7 @@ pub struct Limit {
     pub by: Vec<Attribute>,
     /// The requests that it applies to; `None`: all.
     pub selector: Option<RequestSelector>,
-    /// It refuses nothing, and counts what it would refuse.
+    /// Audit mode: the limit refuses nothing, and counts what it would refuse.
     pub is_audited: bool,
     pub(crate) partition: Partition,
     pub(crate) trusted_hops: u8,

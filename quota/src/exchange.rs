@@ -53,7 +53,7 @@ pub struct Member {
 labels! {
     /// Why a report was ignored, or a part of it.
     pub enum RejectedReport {
-        /// It cannot be decoded.
+        /// The report cannot be decoded.
         Malformed = "malformed",
         /// The certificate of its sender does not name the service.
         NotAllowed = "not-allowed",
@@ -93,9 +93,9 @@ struct Peer {
     unlisted: Option<Instant>,
     /// `None` while it is not reachable.
     generation: Option<Generation>,
-    /// It is to be asked for its counts.
+    /// The next report requests its counts.
     must_ask: bool,
-    /// It is to get all counts, once those of `backlog` are sent.
+    /// The peer needs all counts, once those of `backlog` are sent.
     must_tell: bool,
     /// Limits and keys whose counts are still to be sent.
     backlog: Vec<(u64, u64)>,

@@ -82,7 +82,7 @@ impl Attribute {
         }
     }
 
-    /// One form for all spellings of a value. Empty if it is missing or invalid.
+    /// The canonical form of all spellings of a value. Empty if it is missing or invalid.
     fn canonical<'v>(&self, value: &'v [u8]) -> Cow<'v, [u8]> {
         let value = value.trim_ascii();
         match self {

@@ -76,7 +76,7 @@ enum Event {
 
 pub(crate) struct Mesh {
     pub(crate) nodes: Vec<Node>,
-    /// Of a message, in milliseconds.
+    /// Delay of a message, in milliseconds.
     pub(crate) delay: RangeInclusive<u64>,
     pub(crate) loss: f64,
     /// All messages so far, and their bytes.
