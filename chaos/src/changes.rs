@@ -70,7 +70,7 @@ pub fn run(options: &ChangesOptions) -> anyhow::Result<()> {
         }
     });
     mesh.wait_until_converged(WAIT_TIMEOUT);
-    let _server = mesh.host(last).python(SERVER, &[]);
+    let _server = mesh.host(last).python_server(8081, SERVER, &[]);
     let ca = mesh.ca();
     let file = mesh.host(0).directory().join("policy.yaml");
     fs::write(&file, POLICY)?;

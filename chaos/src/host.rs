@@ -121,6 +121,18 @@ impl Host {
         self.spawn(Program::new("python3").args(["-u", "-c", script]).args(arguments))
     }
 
+    /// Starts a Python script, and waits until it listens on this TCP or UDP port. An endpoint without a health check is
+    /// ready before that.
+    #[track_caller]
+    pub fn python_server(&self, port: u16, script: &str, arguments: &[&str]) -> Process {
+        let (server, filter) = (self.python(script, arguments), format!("sport = :{port}"));
+        let owner = format!("pid={},", server.pid());
+        wait_until(Duration::from_mins(1), "the server listens", || {
+            self.run("ss", ["-Hlntup", &filter]).stdout.contains(&owner)
+        });
+        server
+    }
+
     /// Starts a web server and waits until it responds. The body of each response is `text`, with `{source}`, `{peer}` and
     /// `{path}` replaced by the calling service, the client address and the path.
     #[track_caller]

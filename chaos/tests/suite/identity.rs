@@ -519,7 +519,7 @@ fn revocation_ends_live_connections_on_all_nodes() {
         }
     });
     mesh.wait_until_converged(WAIT_TIMEOUT);
-    let _program = mesh.host(4).python(changes::SERVER, &[]);
+    let _program = mesh.host(4).python_server(8081, changes::SERVER, &[]);
     wait_until(WAIT_TIMEOUT, "all find it", || (0..4).all(|number| mesh.instances(number, "orders") == 1));
     let mut clients = [0, 1, 2, 3].map(|number| mesh.host(number).python(changes::CLIENT, &[]));
     wait_until(WAIT_TIMEOUT, "all are connected", || clients.iter().all(|client| client.log().contains("open")));

@@ -59,7 +59,7 @@ fn captured_mesh(plan: &MeshPlan) -> MeshOfHosts {
 
 fn gets_nothing_after_a_crash(plan: &MeshPlan, is_privileged: bool) {
     let mut mesh = captured_mesh(plan);
-    let _names = mesh.host(1).python(DNS_SERVER, &["10.78.0.2"]);
+    let _names = mesh.host(1).python_server(53, DNS_SERVER, &["10.78.0.2"]);
     let _orders = mesh.host(1).web_server("127.0.0.1:8080", "orders\n");
     let get = |host: &Host| host.run("curl", ["-s", "--max-time", "5", "http://orders.mesh/"]).stdout;
     wait_until(WAIT_TIMEOUT, "services are reached", || get(mesh.host(0)) == "orders\n");

@@ -138,7 +138,7 @@ fn each_dns_server_of_a_host_finds_services_while_the_agent_runs_and_other_names
 fn datagrams_reach_a_service_whose_port_a_program_of_the_host_has() {
     let mesh = mesh("datagrams", "nameserver 10.78.0.2\n", |_, _| {});
     install(&mesh);
-    let _echo = mesh.host(1).python(ECHO, &[]);
+    let _echo = mesh.host(1).python_server(5353, ECHO, &[]);
     let host = mesh.host(0);
     wait_until(WAIT_TIMEOUT, "the service has an address", || !dig(host, "127.77.0.53", "echo.mesh").is_empty());
     let program = host.python(BIND_PORT, &["udp", "5353"]);
@@ -155,7 +155,7 @@ fn socket_gets_late_responses_of_a_udp_service_also_after_a_restart_of_the_agent
     let limits =
         "cd /proc/sys/net/netfilter && echo 1 >nf_conntrack_udp_timeout && echo 1 >nf_conntrack_udp_timeout_stream";
     mesh.host(0).run("sh", ["-c", limits]).expect_success("the conntrack timeout is shortened");
-    let _echo = mesh.host(1).python(LATE_ECHO, &[]);
+    let _echo = mesh.host(1).python_server(5353, LATE_ECHO, &[]);
     wait_until(WAIT_TIMEOUT, "the service has an address", || {
         !dig(mesh.host(0), "127.77.0.53", "echo.mesh").is_empty()
     });
@@ -205,7 +205,7 @@ fn service_name_does_not_resolve_while_a_program_has_its_port_without_capture() 
 #[test]
 fn captured_connection_survives_the_conntrack_idle_timeout() {
     let mut mesh = mesh("idle", "nameserver 10.78.0.2\n", |_, _| {});
-    let _greeter = mesh.host(1).python(LATE_GREETER, &["9"]);
+    let _greeter = mesh.host(1).python_server(3306, LATE_GREETER, &["9"]);
     install(&mesh);
     let limit = "echo 3 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
     mesh.host(0).run("sh", ["-c", limit]).expect_success("the conntrack timeout is shortened");

@@ -60,7 +60,7 @@ fn no_request_is_lost_when_either_agent_restarts_beside_idle_connections() {
             node.service("db", "127.0.0.1:5432").protocol("tcp").port(5432);
         }
     });
-    let _server = mesh.host(1).python(SERVER, &[]);
+    let _server = mesh.host(1).python_server(9000, SERVER, &[]);
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let url = "http://127.0.0.1:8080/";
     wait_until(WAIT_TIMEOUT, "the service is reached", || {
@@ -85,7 +85,7 @@ fn no_request_by_name_is_lost_when_the_agent_restarts_without_capture() {
             node.service("web", "127.0.0.1:9000").protocol("http").port(80);
         }
     });
-    let _server = mesh.host(1).python(SERVER, &[]);
+    let _server = mesh.host(1).python_server(9000, SERVER, &[]);
     std::fs::write(mesh.host(0).resolv_conf(), "nameserver 127.0.0.1\n").expect("a host's resolv.conf can be written");
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let url = "http://web.mesh/";

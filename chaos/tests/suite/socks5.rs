@@ -64,7 +64,7 @@ fn mesh(name: &str, unknown: &'static str) -> (MeshOfHosts, [Process; 2]) {
         }
     });
     let host = mesh.host(1);
-    let greeter = host.python(GREETER, &["127.0.0.1", "3306"]);
+    let greeter = host.python_server(3306, GREETER, &["127.0.0.1", "3306"]);
     let web = host.web_server("127.0.0.1:8080", "ok");
     (0..2).for_each(|number| mesh.start_agent(number));
     let known = |service: &str| mesh.starling(0, &["endpoints", service]).stdout.contains("node-1");
