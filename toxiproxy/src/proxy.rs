@@ -1,0 +1,286 @@
+//! The proxies of a server: their settings, toxics and connections.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use socket2::SockRef;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error::Error;
+use crate::link::{Abort, Link};
+use crate::listener::{Listener, resolve, with_default_host};
+use crate::toxic::{Stream, Toxic, ToxicFields};
+
+const MAX_PROXIES: usize = 1024;
+const MAX_TOXICS_PER_PROXY: usize = 64;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the rest of a request is read after the response of the `http` toxic.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Body of a request that creates or updates a proxy.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProxyFields {
+    name: String,
+    listen: Option<String>,
+    upstream: Option<String>,
+    enabled: Option<bool>,
+}
+
+impl ProxyFields {
+    fn missing(&self) -> Option<&'static str> {
+        if self.name.is_empty() {
+            return Some("name");
+        }
+        self.upstream.as_deref().is_none_or(str::is_empty).then_some("upstream")
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Proxies(BTreeMap<String, Proxy>);
+
+impl Proxies {
+    pub(crate) fn describe(&self) -> Value {
+        self.0.iter().map(|(name, proxy)| (name, proxy.describe())).collect()
+    }
+
+    pub(crate) fn get(&mut self, name: &str) -> Result<&mut Proxy, Error> {
+        self.0.get_mut(name).ok_or(Error::ProxyNotFound)
+    }
+
+    pub(crate) async fn create(&mut self, fields: ProxyFields) -> Result<&Proxy, Error> {
+        if let Some(field) = fields.missing() {
+            return Err(Error::MissingField(field.into()));
+        }
+        if self.0.contains_key(&fields.name) {
+            return Err(Error::ProxyExists);
+        }
+        if self.0.len() >= MAX_PROXIES {
+            return Err(Error::TooManyProxies(MAX_PROXIES));
+        }
+        let mut proxy = Proxy {
+            name: fields.name,
+            listen: fields.listen.unwrap_or_default(),
+            upstream: fields.upstream.unwrap_or_default(),
+            toxics: watch::Sender::default(),
+            accepted: Arc::default(),
+            task: None,
+        };
+        if fields.enabled.unwrap_or(true) {
+            proxy.enable().await?;
+        }
+        Ok(self.0.entry(proxy.name.clone()).or_insert(proxy))
+    }
+
+    pub(crate) async fn delete(&mut self, name: &str) -> Result<(), Error> {
+        self.0.remove(name).ok_or(Error::ProxyNotFound)?.disable().await;
+        Ok(())
+    }
+
+    /// Creates each proxy, or replaces it if its addresses differ. An unchanged proxy keeps toxics and connections.
+    pub(crate) async fn populate(&mut self, list: Vec<ProxyFields>) -> Result<Vec<Value>, Error> {
+        for (number, fields) in (1..).zip(&list) {
+            if let Some(field) = fields.missing() {
+                return Err(Error::MissingField(format!("{field} at proxy {number}")));
+            }
+        }
+        if list.len() > MAX_PROXIES {
+            return Err(Error::TooManyProxies(MAX_PROXIES));
+        }
+        let mut described = Vec::new();
+        for fields in list {
+            if let Some(proxy) = self.0.get(&fields.name) {
+                if !proxy.differs(&fields).await? {
+                    described.push(proxy.describe());
+                    continue;
+                }
+                self.delete(&fields.name).await?;
+            }
+            described.push(self.create(fields).await?.describe());
+        }
+        Ok(described)
+    }
+
+    /// Removes all toxics and enables all proxies. A proxy that cannot listen does not hold up the others.
+    pub(crate) async fn reset(&mut self) -> Result<(), Error> {
+        let mut result = Ok(());
+        for proxy in self.0.values_mut() {
+            proxy.toxics.send_modify(Vec::clear);
+            result = result.and(proxy.enable().await);
+        }
+        result
+    }
+}
+
+pub(crate) struct Proxy {
+    name: String,
+    /// The bound address once the proxy was enabled, so that port 0 is chosen only once.
+    listen: String,
+    upstream: String,
+    toxics: watch::Sender<Vec<Toxic>>,
+    accepted: Arc<AtomicU64>,
+    /// Owns the listener and the connections while the proxy is enabled.
+    task: Option<AbortOnDropHandle<()>>,
+}
+
+impl Proxy {
+    pub(crate) fn describe(&self) -> Value {
+        let Self { name, listen, upstream, .. } = self;
+        let enabled = self.task.is_some();
+        json!({ "name": name, "listen": listen, "upstream": upstream, "enabled": enabled, "toxics": self.toxics() })
+    }
+
+    /// A new address closes all connections. Absent fields keep their value.
+    pub(crate) async fn update(&mut self, fields: ProxyFields) -> Result<&Self, Error> {
+        let enabled = fields.enabled.unwrap_or(self.task.is_some());
+        if self.differs(&fields).await? {
+            self.disable().await;
+            self.listen = fields.listen.unwrap_or_else(|| self.listen.clone());
+            self.upstream = fields.upstream.unwrap_or_else(|| self.upstream.clone());
+        }
+        if enabled {
+            self.enable().await?;
+        } else {
+            self.disable().await;
+        }
+        Ok(self)
+    }
+
+    async fn differs(&self, fields: &ProxyFields) -> Result<bool, Error> {
+        let listen_differs = match &fields.listen {
+            Some(listen) if *listen != self.listen => resolve(listen).await?.to_string() != self.listen,
+            _ => false,
+        };
+        Ok(listen_differs || fields.upstream.as_ref().is_some_and(|upstream| *upstream != self.upstream))
+    }
+
+    async fn enable(&mut self) -> Result<(), Error> {
+        if self.task.is_some() {
+            return Ok(());
+        }
+        let listener = Listener::bind(resolve(&self.listen).await?).await?;
+        self.listen = listener.address().to_string();
+        let upstream = with_default_host(&self.upstream, Ipv4Addr::LOCALHOST);
+        let (toxics, accepted) = (self.toxics.subscribe(), self.accepted.clone());
+        let serve = listener.serve(move |client| {
+            let (upstream, toxics) = (upstream.clone(), toxics.clone());
+            let number = accepted.fetch_add(1, Ordering::Relaxed);
+            async move {
+                if let Err(error) = relay(client, &upstream, number, toxics).await {
+                    tracing::warn!(upstream, %error, "cannot relay a connection");
+                }
+            }
+        });
+        self.task = Some(AbortOnDropHandle::new(tokio::spawn(serve)));
+        Ok(())
+    }
+
+    /// Returns when the port is free.
+    async fn disable(&mut self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+            task.await.ok();
+        }
+    }
+
+    /// Upstream toxics come first, as in Toxiproxy.
+    pub(crate) fn toxics(&self) -> Vec<Toxic> {
+        let mut toxics = self.toxics.borrow().clone();
+        toxics.sort_by_key(Toxic::stream);
+        toxics
+    }
+
+    fn position(&self, name: &str) -> Result<usize, Error> {
+        self.toxics.borrow().iter().position(|toxic| toxic.name == name).ok_or(Error::ToxicNotFound)
+    }
+
+    pub(crate) fn toxic(&self, name: &str) -> Result<Toxic, Error> {
+        let position = self.position(name)?;
+        Ok(self.toxics.borrow()[position].clone())
+    }
+
+    pub(crate) fn add_toxic(&mut self, fields: ToxicFields) -> Result<Toxic, Error> {
+        let toxic = Toxic::new(fields, self.accepted.load(Ordering::Relaxed))?;
+        if self.position(&toxic.name).is_ok() {
+            return Err(Error::ToxicExists);
+        }
+        if self.toxics.borrow().len() >= MAX_TOXICS_PER_PROXY {
+            return Err(Error::TooManyToxics(MAX_TOXICS_PER_PROXY));
+        }
+        self.toxics.send_modify(|toxics| toxics.push(toxic.clone()));
+        Ok(toxic)
+    }
+
+    pub(crate) fn update_toxic(&mut self, name: &str, fields: ToxicFields) -> Result<Toxic, Error> {
+        let (position, toxic) = (self.position(name)?, self.toxic(name)?.updated(fields)?);
+        self.toxics.send_modify(|toxics| toxics[position] = toxic.clone());
+        Ok(toxic)
+    }
+
+    pub(crate) fn delete_toxic(&mut self, name: &str) -> Result<(), Error> {
+        let position = self.position(name)?;
+        self.toxics.send_modify(|toxics| drop(toxics.remove(position)));
+        Ok(())
+    }
+}
+
+/// Connects to `upstream` and runs both links of the connection.
+async fn relay(
+    mut client: TcpStream,
+    upstream: &str,
+    number: u64,
+    toxics: watch::Receiver<Vec<Toxic>>,
+) -> io::Result<()> {
+    let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(upstream)).await??;
+    // Nagle's algorithm would join the slices of `slicer`, and add delays of its own.
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    let one_ended = AtomicBool::new(false);
+    let run = async |stream, mut source: ReadHalf<'_>, sink: WriteHalf<'_>| {
+        Link::new(stream, number).run(&mut source, sink, toxics.clone()).await?;
+        if one_ended.swap(true, Ordering::Relaxed) {
+            return Err(Abort::Close);
+        }
+        // A peer that is blocked in a write to a dead receiver would never read what the other link still holds.
+        tokio::io::copy(&mut source, &mut tokio::io::sink()).await.ok();
+        Ok(())
+    };
+    let ended = tokio::try_join!(
+        run(Stream::Upstream, from_client, to_server),
+        run(Stream::Downstream, from_server, to_client)
+    );
+    match ended {
+        Ok(_) | Err(Abort::Close) => {}
+        Err(Abort::Reset) => {
+            SockRef::from(&client).set_linger(Some(Duration::ZERO))?;
+            SockRef::from(&server).set_linger(Some(Duration::ZERO))?;
+        }
+        Err(Abort::Respond { status }) => {
+            drop(server);
+            timeout(DRAIN_TIMEOUT, respond(client, status)).await.ok();
+        }
+    }
+    Ok(())
+}
+
+async fn respond(mut client: TcpStream, status: u16) -> io::Result<u64> {
+    let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason()).unwrap_or_default();
+    let response = format!("HTTP/1.1 {status} {reason}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    client.write_all(response.as_bytes()).await?;
+    client.shutdown().await?;
+    // A close with unread data sends a reset, which can hide the response (RFC 9112, section 9.6).
+    tokio::io::copy(&mut client, &mut tokio::io::sink()).await
+}
