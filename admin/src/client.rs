@@ -13,7 +13,7 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
-use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, UsageReport};
+use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport, UsageReport};
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
@@ -264,6 +264,18 @@ impl Client {
         self.get("/v1/mesh/faults").await
     }
 
+    /// The calls to these services in each of the last `seconds`, on these members. An empty list means all.
+    pub async fn mesh_timeline(
+        &self,
+        seconds: u64,
+        services: &[String],
+        nodes: &[String],
+    ) -> Result<TimelineReport, ClientError> {
+        let names = services.iter().map(|name| ("service", name)).chain(nodes.iter().map(|name| ("node", name)));
+        let query = serde_urlencoded::to_string(names.collect::<Vec<_>>()).unwrap_or_default();
+        self.get(&format!("/v1/mesh/timeline?since={seconds}&{query}")).await
+    }
+
     /// The events of the whole mesh in the last `seconds`.
     pub async fn mesh_events(&self, seconds: u64) -> Result<EventsReport, ClientError> {
         self.get(&format!("/v1/mesh/events?since={seconds}")).await
@@ -320,7 +332,8 @@ impl Client {
         })?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.unreachable(&error))?;
-        let is_large = [DOCUMENTS_PATH, "/v1/mesh/stat"].iter().any(|path| target.starts_with(path));
+        let is_large =
+            [DOCUMENTS_PATH, "/v1/mesh/stat", "/v1/mesh/timeline"].iter().any(|path| target.starts_with(path));
         let limit = if is_large { MAX_DOCUMENTS_RESPONSE } else { MAX_RESPONSE };
         let request = Request::builder()
             .method(method)

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use starling_history::{
     CallersReport, Catalog, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, QuotaQuery, Report, Response,
-    RuleView, Selection, SeriesQuery, UsageReport, View, add_counts,
+    RuleView, Selection, SeriesQuery, TimelineQuery, TimelineReport, UsageReport, View, add_counts,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -119,6 +119,17 @@ impl MeshView {
     pub async fn faults(&self) -> FaultsReport {
         let responses = self.route_counts("").await;
         FaultsReport::new(&responses.0, responses.1.clone())
+    }
+
+    /// The calls of each second on these members, or on all if none is named.
+    pub async fn timeline(&self, query: TimelineQuery, nodes: &[String]) -> TimelineReport {
+        // Any local program can ask for a long period.
+        let _turn = if query.since > LIVE_SECONDS { Some(self.other_periods.lock().await) } else { None };
+        let mut catalog = self.members.catalog();
+        catalog.members.retain(|name, _| nodes.is_empty() || nodes.contains(name));
+        let (responses, missing) =
+            self.ask_members(&catalog, Query { timeline: Some(query), ..Query::default() }).await;
+        TimelineReport::new(responses, missing)
     }
 
     /// The use of the quotas of a service, on all nodes.

@@ -15,7 +15,7 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
-use starling_history::{HOUR, PageQuery, QuotaQuery};
+use starling_history::{HOUR, PageQuery, QuotaQuery, TimelineQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
@@ -124,7 +124,13 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
         Json(view().mesh(LIVE_SECONDS).await.events(since.unwrap_or(HOUR)))
     };
     let faults = |State(view): View| async move { Json(view().faults().await) };
+    let timeline = |State(view): View, Query(SinceQuery { since }), Query(all): Query<Vec<(String, String)>>| async move {
+        let values = |key: &str| all.iter().filter(|(name, _)| name == key).map(|(_, value)| value.clone()).collect();
+        let (services, nodes): (Vec<_>, Vec<_>) = (values("service"), values("node"));
+        Json(view().timeline(TimelineQuery { since: since.unwrap_or(LIVE_SECONDS), services }, &nodes).await)
+    };
     let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
+    let routes = routes.route("/v1/mesh/timeline", get(timeline));
     let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
     let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
     routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
@@ -290,7 +296,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

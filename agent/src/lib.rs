@@ -180,7 +180,8 @@ impl Node {
         let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader, &mesh_view));
         membership.serve_admin(admin_api.remote_reader());
         let keep_current = Arc::clone(&state).keep_current(stop.clone());
-        let record = recorder.run(membership.clone(), stop.clone(), move || mesh_view.sweep());
+        let record =
+            recorder.run(membership.clone(), Arc::clone(&state.proxy), stop.clone(), move || mesh_view.sweep());
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let background = async { _ = tokio::join!(keep_current, record, save_quotas) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());

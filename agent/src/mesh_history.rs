@@ -61,7 +61,8 @@ impl MeshHistory {
         let is_shared = is_own || config.telemetry.share;
         if let Some(service) = &query.routes_of {
             // Faults are always reported: whoever stops one must see that it has ended.
-            let counts = routes::counts(&proxy.routes.load(), if is_shared { service } else { "" });
+            let mut counts = routes::counts(&proxy.routes.load(), if is_shared { service } else { "" });
+            counts.clock_ahead = self.now().saturating_sub(query.now);
             return Report { route_counts: Some(counts), ..Report::default() };
         }
         if !is_shared {
@@ -72,7 +73,7 @@ impl MeshHistory {
             return Report { quota_usage: Some(usage), ..Report::default() };
         }
         let mut report = proxy.telemetry.report(query, is_own);
-        if query.series.is_some() {
+        if query.series.is_some() || query.timeline.is_some() {
             return report;
         }
         report.routes.iter_mut().for_each(|route| mark_edges(route, &config));

@@ -17,9 +17,13 @@ use starling_history::{Event, EventKind, Frame, HOUR};
 use starling_logs::{Logs, Order, ServiceLog, Source, Store};
 use starling_membership::Membership;
 use starling_proto::ServiceName;
+use starling_proxy::ProxyState;
 use starling_telemetry::Telemetry;
+use starling_traffic::{FAULT_KIND, Fault, RouteTable};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
+
+use crate::routes::running_faults;
 
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
@@ -100,7 +104,13 @@ impl Recorder {
 
     /// Continues the stored history, advances it once a second until `stop`, and then saves it. Calls `each_tick` after
     /// each tick.
-    pub(crate) async fn run(self: Arc<Self>, membership: Membership, stop: CancellationToken, each_tick: impl Fn()) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        membership: Membership,
+        proxy: Arc<ProxyState>,
+        stop: CancellationToken,
+        each_tick: impl Fn(),
+    ) {
         let mut watcher = MeshWatcher::new(&membership);
         // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
@@ -111,6 +121,7 @@ impl Recorder {
             let is_last = stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none();
             let second = self.clock.now_ms() / 1_000;
             watcher.record_changes(&membership, &self);
+            watcher.record_faults(&proxy.routes.load(), &self);
             self.telemetry.tick(second);
             each_tick();
             let this = Arc::clone(&self);
@@ -250,16 +261,18 @@ fn service_logs(config: &Config) -> Vec<ServiceLog> {
     config.services.iter().filter_map(log).collect()
 }
 
-/// Turns changes of members and documents into events.
+/// Turns changes of members, documents and faults into events.
 struct MeshWatcher {
     view: Arc<View>,
     documents_hash: u64,
     documents: BTreeMap<DocumentName, Hash>,
+    faults: Vec<Arc<Fault>>,
 }
 
 impl MeshWatcher {
     fn new(membership: &Membership) -> Self {
-        let mut watcher = Self { view: membership.view().load_full(), documents_hash: 0, documents: BTreeMap::new() };
+        let view = membership.view().load_full();
+        let mut watcher = Self { view, documents_hash: 0, documents: BTreeMap::new(), faults: Vec::new() };
         watcher.changed_documents(membership);
         watcher
     }
@@ -273,7 +286,7 @@ impl MeshWatcher {
             let (kind, text) = match member.state {
                 MemberState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
                 MemberState::Left if was != MemberState::Left => (EventKind::MemberLeft, "leaves the mesh"),
-                state if state.is_up() && was == MemberState::Down => (EventKind::MemberUp, "is back"),
+                state if state.is_up() && !was.is_up() => (EventKind::MemberUp, "is back"),
                 _ => continue,
             };
             recorder.add_event(kind, name, &services_of(&before, member), format!("host {name} {text}"));
@@ -286,6 +299,18 @@ impl MeshWatcher {
         }
     }
 
+    fn record_faults(&mut self, table: &RouteTable, recorder: &Recorder) {
+        let before = std::mem::replace(&mut self.faults, running_faults(table).cloned().collect());
+        for (these, others, change) in [(&before, &self.faults, "ends"), (&self.faults, &before, "is injected")] {
+            let changed = these.iter().filter(|fault| others.iter().all(|other| other.name != fault.name));
+            for fault in changed.take(MAX_DOCUMENT_EVENTS) {
+                let services: Vec<_> = fault.services.iter().map(ToString::to_string).collect();
+                let text = format!("fault {} {change}: {fault}", Fault::label(&fault.name));
+                recorder.add_event(EventKind::Fault, "", &services.join(" "), text);
+            }
+        }
+    }
+
     /// Every member may read events, so they name a document without its content.
     fn changed_documents(&mut self, membership: &Membership) -> Vec<String> {
         let store = membership.documents().load();
@@ -293,7 +318,8 @@ impl MeshWatcher {
             return Vec::new();
         }
         let (before, mut texts) = (std::mem::take(&mut self.documents), Vec::new());
-        for (document, _) in store.effective_with_mesh() {
+        // Faults have events of their own.
+        for (document, _) in store.effective_with_mesh().filter(|(document, _)| document.name().kind != FAULT_KIND) {
             self.documents.insert(document.name().clone(), document.hash());
             if before.get(document.name()) != Some(&document.hash()) {
                 let name = document.name();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use starling_proto::ErrorCode;
 
 use crate::latency_histogram::{bucket, upper_edge};
@@ -10,7 +11,8 @@ use crate::latency_histogram::{bucket, upper_edge};
 const MAX_KEY: u64 = 256;
 
 /// The traffic of a route in a period. Sums saturate, since other nodes may send any number.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Counts {
     /// Finished HTTP requests.
     #[prost(uint64, tag = "1")]
@@ -57,6 +59,12 @@ impl Counts {
         pairs
     }
 
+    /// A single request.
+    pub fn of_request(latency: Duration, has_failed: bool) -> Self {
+        let latency = vec![bucket(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX)) as u64, 1];
+        Self { requests: 1, failed: has_failed.into(), latency, ..Self::default() }
+    }
+
     /// Adds another period, route or node.
     pub fn add(&mut self, other: &Self) {
         for (own, other) in self.numbers_mut().into_iter().zip(other.numbers()) {
@@ -82,6 +90,17 @@ impl Counts {
             *since = now.saturating_sub(before);
         }
         since
+    }
+
+    /// Part `index` of `parts` nearly equal ones, whose sum is the whole.
+    pub(crate) fn part(&self, index: u64, parts: u64) -> Self {
+        let share = |count: u64| count / parts + u64::from(index < count % parts);
+        let shares = |all: &[u64]| Self::pairs(pairs(all).map(|(key, count)| (key, share(count))));
+        let mut part = Self { errors: shares(&self.errors), latency: shares(&self.latency), ..Self::default() };
+        for (part, whole) in part.numbers_mut().into_iter().zip(self.numbers()) {
+            *part = share(whole);
+        }
+        part
     }
 
     /// Whether nothing happened.

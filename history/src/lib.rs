@@ -17,6 +17,7 @@ mod routes;
 mod span;
 #[cfg(test)]
 mod testing;
+mod timeline;
 mod waterfall;
 
 pub use counts::Counts;
@@ -27,11 +28,12 @@ pub use mesh::{
 };
 pub use message::{
     BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, QuotaQuery,
-    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, UNKNOWN,
+    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, TimelineQuery, UNKNOWN,
 };
 pub use node_history::{HOUR, History, Sample};
 pub use page::{Page, PageQuery, Selection, View};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
 pub use routes::{BackendView, FaultState, FaultsReport, MAX_RULES, RuleView, add_counts};
 pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
+pub use timeline::{NodeTimeline, TimelineReport};
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

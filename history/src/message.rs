@@ -50,6 +50,20 @@ pub struct Query {
     /// If set, the report has only the use of these quotas.
     #[prost(message, optional, tag = "5")]
     pub quotas: Option<QuotaQuery>,
+    /// If set, the report has only a series of seconds for each called service, and the events of that time.
+    #[prost(message, optional, tag = "6")]
+    pub timeline: Option<TimelineQuery>,
+}
+
+/// A request for the calls that a node has sent in each second.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TimelineQuery {
+    /// Length of the period, in seconds.
+    #[prost(uint64, tag = "1")]
+    pub since: u64,
+    /// Called services; all if there is none.
+    #[prost(string, repeated, tag = "2")]
+    pub services: Vec<String>,
 }
 
 /// A request for the use of the quotas of a service.
@@ -150,6 +164,9 @@ pub struct Report {
     /// The response to [`Query::quotas`].
     #[prost(message, optional, tag = "10")]
     pub quota_usage: Option<QuotaUsage>,
+    /// In the response to [`Query::timeline`]: its last second.
+    #[prost(uint64, optional, tag = "11")]
+    pub timeline_end: Option<u64>,
 }
 
 impl Report {
@@ -174,6 +191,9 @@ pub struct RouteCounts {
     /// All faults that the node knows.
     #[prost(message, repeated, tag = "2")]
     pub faults: Vec<FaultCount>,
+    /// Seconds by which the clock of the node is ahead of [`Query::now`].
+    #[prost(uint64, tag = "3")]
+    pub clock_ahead: u64,
 }
 
 /// Requests for one backend of one rule, since the last change of its route.
@@ -377,6 +397,8 @@ labels! {
         MemberLeft = "member-left",
         /// A signed document changed.
         Policy = "policy",
+        /// An injected fault began or ended.
+        Fault = "fault",
     }
 }
 
@@ -412,8 +434,8 @@ impl Event {
 
     /// Whether every node records it, so that none needs to report it.
     pub(crate) fn is_seen_by_all(&self) -> bool {
-        use EventKind::{MemberDown, MemberLeft, MemberUp, Policy};
-        [MemberDown, MemberUp, MemberLeft, Policy].into_iter().any(|kind| self.is(kind))
+        use EventKind::{Fault, MemberDown, MemberLeft, MemberUp, Policy};
+        [MemberDown, MemberUp, MemberLeft, Policy, Fault].into_iter().any(|kind| self.is(kind))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The last hour of one node: the last minute by second, and the hour in buckets of ten seconds.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use starling_proto::{ErrorCode, Protocol};
@@ -8,9 +8,10 @@ use starling_proto::{ErrorCode, Protocol};
 use crate::Counts;
 use crate::message::{
     ALL, Event, FailedAttempts, Frame, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport, Run, Series,
-    SeriesQuery, UNKNOWN,
+    SeriesQuery, TimelineQuery, UNKNOWN,
 };
 use crate::periods::Periods;
+use crate::timeline::MAX_NODE_POINTS;
 
 /// Length of the history, in seconds.
 pub const HOUR: u64 = 3_600;
@@ -203,16 +204,16 @@ impl History {
         if let Some(series) = &query.series {
             return Report { series: self.series(series, clock), ..Report::default() };
         }
+        if let Some(timeline) = &query.timeline {
+            return self.timeline(timeline, clock);
+        }
         let routes = self.routes.iter().map(|(id, route)| RouteReport {
             id: id.clone(),
             hangs_since: self.hangs_since(id, route).map_or(0, |since| clock.to_other(since)),
             ..route.report(query.window.min(HOUR), clock)
         });
         let events = self.events.iter().rev().filter(|event| is_own || !event.is_seen_by_all());
-        let events = events.take(if is_own { MAX_EVENTS } else { MAX_REPORTED_EVENTS }).map(|event| Event {
-            at: clock.to_other(event.at / 1_000).saturating_mul(1_000).saturating_add(event.at % 1_000),
-            ..event.clone()
-        });
+        let events = events.take(if is_own { MAX_EVENTS } else { MAX_REPORTED_EVENTS }).map(|event| clock.event(event));
         let attempts = self.attempts.iter().filter_map(|((service, node), (error, run))| {
             let run = clock.run(*run).filter(|run| run.is_active)?;
             Some(FailedAttempts { service: service.clone(), node: node.clone(), error: error.number(), run })
@@ -262,6 +263,45 @@ impl History {
         };
         let ids = |pair: &Pair| [false, true].map(|inbound| RouteId { pair: pair.clone(), inbound });
         query.pairs.iter().take(MAX_PAIRS).flat_map(ids).filter_map(series).collect()
+    }
+
+    /// Single seconds exist for the last minute. Before it, each second gets a tenth of its bucket.
+    fn timeline(&self, query: &TimelineQuery, clock: Clock) -> Report {
+        let wanted: BTreeSet<&String> = query.services.iter().collect();
+        let mut by_service: BTreeMap<&String, Vec<&RouteHistory>> = BTreeMap::new();
+        for (RouteId { pair, .. }, route) in self.routes.iter().filter(|(id, _)| !id.inbound) {
+            if wanted.is_empty() || wanted.contains(&pair.destination) {
+                by_service.entry(&pair.destination).or_default().push(route);
+            }
+        }
+        let since = query.since.min(HOUR).min(MAX_NODE_POINTS / by_service.len().max(1) as u64);
+        let first = (self.second + 1).saturating_sub(since);
+        let oldest_second = (self.second + 1).saturating_sub(MINUTE);
+        let first_single = if first >= oldest_second { first } else { oldest_second.next_multiple_of(BUCKET) };
+        let series = |(service, routes): (&String, Vec<&RouteHistory>)| {
+            let mut points = Periods::default();
+            if first < first_single {
+                let buckets = Periods::merge(routes.iter().map(|route| &route.buckets), first / BUCKET);
+                for (number, counts) in buckets.from(0) {
+                    let seconds = (0..BUCKET).map(|index| (number * BUCKET + index, index));
+                    for (second, index) in seconds.filter(|(second, _)| (first..first_single).contains(second)) {
+                        points.push(clock.to_other(second), &counts.part(index, BUCKET));
+                    }
+                }
+            }
+            for (second, counts) in Periods::merge(routes.iter().map(|route| &route.seconds), first_single).from(0) {
+                points.push(clock.to_other(second), &counts);
+            }
+            Series { id: RouteId { pair: Pair::new(ALL, service), inbound: false }, points: points.into_bytes().into() }
+        };
+        let recent = self.events.iter().filter(|event| event.at / 1_000 >= first);
+        let skipped = recent.clone().count().saturating_sub(MAX_REPORTED_EVENTS);
+        Report {
+            series: by_service.into_iter().map(series).filter(|series| !series.points.is_empty()).collect(),
+            events: recent.skip(skipped).map(|event| clock.event(event)).collect(),
+            timeline_end: Some(clock.to_other(self.second)),
+            ..Report::default()
+        }
     }
 
     fn keep_event(&mut self, event: Event) {
@@ -321,8 +361,8 @@ impl History {
         }
         for (inbound, routes) in merged {
             let other = self.routes.entry(RouteId { pair: Pair::new(UNKNOWN, OTHER), inbound }).or_default();
-            other.buckets = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.buckets));
-            other.seconds = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.seconds));
+            other.buckets = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.buckets), 0);
+            other.seconds = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.seconds), 0);
             other.last = self.second;
         }
     }
@@ -347,6 +387,11 @@ impl Clock {
 
     const fn to_own(self, time: u64) -> u64 {
         time.saturating_add(self.own).saturating_sub(self.other)
+    }
+
+    fn event(self, event: &Event) -> Event {
+        let at = self.to_other(event.at / 1_000).saturating_mul(1_000).saturating_add(event.at % 1_000);
+        Event { at, ..event.clone() }
     }
 
     fn run(self, run: Run) -> Option<Run> {
@@ -501,13 +546,14 @@ mod tests {
     }
 
     fn query(now: u64) -> Query {
-        Query { now, window: 30, series: None, routes_of: None, quotas: None }
+        Query { now, window: 30, series: None, routes_of: None, quotas: None, timeline: None }
     }
 
     /// Requests in each bucket from `start` on.
     fn points(history: &History, now: u64, start: u64, pair: Pair) -> Vec<(u64, u64)> {
         let series = Some(SeriesQuery { start, step: 10, points: 60, pairs: vec![pair] });
-        let report = history.report(&Query { now, window: 0, series, routes_of: None, quotas: None }, false);
+        let report =
+            history.report(&Query { now, window: 0, series, routes_of: None, quotas: None, timeline: None }, false);
         periods::decode(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
     }
 
@@ -614,7 +660,17 @@ mod tests {
             let series = SeriesQuery { start: value, step: value, points: value, pairs: vec![id.pair.clone(); 5_000] };
             assert_eq!(
                 history
-                    .report(&Query { now: value, window: value, series: None, routes_of: None, quotas: None }, false)
+                    .report(
+                        &Query {
+                            now: value,
+                            window: value,
+                            series: None,
+                            routes_of: None,
+                            quotas: None,
+                            timeline: None
+                        },
+                        false
+                    )
                     .routes
                     .len(),
                 1
@@ -622,7 +678,14 @@ mod tests {
             assert!(
                 history
                     .report(
-                        &Query { now: value, window: 0, series: Some(series), routes_of: None, quotas: None },
+                        &Query {
+                            now: value,
+                            window: 0,
+                            series: Some(series),
+                            routes_of: None,
+                            quotas: None,
+                            timeline: None
+                        },
                         false
                     )
                     .series

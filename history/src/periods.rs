@@ -28,10 +28,12 @@ impl Periods {
         counts.encode(chunk).expect("a vector grows");
     }
 
-    /// The sums of several lists.
-    pub(crate) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Self {
+    /// The sums of several lists, from the period `first` on.
+    pub(crate) fn merge<'a>(lists: impl Iterator<Item = &'a Self>, first: u64) -> Self {
         let (mut sums, mut merged) = (BTreeMap::<u64, Counts>::new(), Self::default());
-        lists.flat_map(|list| list.from(0)).for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
+        lists
+            .flat_map(|list| list.from(first))
+            .for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
         for (number, counts) in sums {
             merged.push(number, &counts);
         }

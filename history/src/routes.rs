@@ -10,6 +10,8 @@ use crate::message::FaultCount;
 
 /// Maximum number of rules in a view of the dashboard.
 pub const MAX_RULES: usize = 64;
+/// A clock counts as ahead from this many seconds on: a query takes up to two.
+const MIN_CLOCK_AHEAD: u64 = 4;
 /// Maximum number of faults that count in the report of a node.
 const MAX_FAULTS: usize = 2_000;
 
@@ -71,6 +73,9 @@ pub struct FaultsReport {
     pub unsupported: Vec<String>,
     /// Members that did not respond.
     pub missing: Vec<Missing>,
+    /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
+    #[serde(default)]
+    pub clocks_ahead: BTreeMap<String, u64>,
 }
 
 /// A fault on all nodes.
@@ -96,6 +101,9 @@ impl FaultsReport {
                 continue;
             };
             merged.members.push(node.clone());
+            merged
+                .clocks_ahead
+                .extend((counts.clock_ahead >= MIN_CLOCK_AHEAD).then(|| (node.clone(), counts.clock_ahead)));
             for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
                 let state = merged.faults.entry(name.clone()).or_default();
                 state.hits = state.hits.saturating_add(*hits);
@@ -118,7 +126,7 @@ mod tests {
         let counts = |is_running, hits| Report {
             route_counts: Some(RouteCounts {
                 faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
-                backends: Vec::new(),
+                ..RouteCounts::default()
             }),
             ..Report::default()
         };

@@ -144,7 +144,7 @@ impl Simulation {
     }
 
     pub(crate) fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
-        let query = Query { now: self.now, window: 30, series, routes_of: None, quotas: None };
+        let query = Query { now: self.now, window: 30, series, routes_of: None, quotas: None, timeline: None };
         let responding = self.histories.iter().filter(|(node, _)| !self.silent.contains(*node));
         let respond = |(node, history): (&String, &History)| {
             let mut report = history.report(&query, *node == self.catalog.node);

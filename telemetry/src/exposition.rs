@@ -51,6 +51,7 @@ const HELP: &[(&str, &str)] = &[
     ("starling_quota_used_ratio", "Part of a limit that its busiest key uses, on all nodes."),
     ("starling_quota_counters", "Callers or values that a limit has a counter for at this node."),
     ("starling_fault_hits_total", "Requests that a Fault document has hit."),
+    ("starling_faults_running", "Faults that are injected on this node now."),
     ("starling_gossip_bytes_received_total", "Bytes received on the gossip port."),
     ("starling_gossip_bytes_sent_total", "Bytes sent from the gossip port."),
     ("starling_gossip_certificates_issued_total", "Certificates that this enroller issued."),

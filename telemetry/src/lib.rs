@@ -522,7 +522,10 @@ mod tests {
     fn report(telemetry: &Telemetry, second: u64) -> starling_history::RouteReport {
         telemetry.tick(START + second);
         telemetry
-            .report(&Query { now: START + second, window: 1, series: None, routes_of: None, quotas: None }, true)
+            .report(
+                &Query { now: START + second, window: 1, series: None, routes_of: None, quotas: None, timeline: None },
+                true,
+            )
             .routes
             .remove(0)
     }
@@ -582,7 +585,10 @@ mod tests {
         assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
         assert_eq!(
             after
-                .report(&Query { now: START + 5, window: 300, series: None, routes_of: None, quotas: None }, true)
+                .report(
+                    &Query { now: START + 5, window: 300, series: None, routes_of: None, quotas: None, timeline: None },
+                    true
+                )
                 .routes[0]
                 .window
                 .requests,

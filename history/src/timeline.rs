@@ -1,0 +1,129 @@
+//! The calls of each second and the events, as each node saw them. `starling chaos` draws its reports from them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Counts;
+use crate::mesh::{EventReport, Missing, Response};
+use crate::periods::decode;
+
+/// Maximum number of seconds of all services in the timeline of one node. A longer period is cut at its start.
+pub(crate) const MAX_NODE_POINTS: u64 = 20_000;
+/// The same for all nodes of a report together.
+const MAX_POINTS: usize = 200_000;
+
+/// The response of `GET /v1/mesh/timeline`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct TimelineReport {
+    /// By node name.
+    pub nodes: BTreeMap<String, NodeTimeline>,
+    /// Members that are not included.
+    pub missing: Vec<Missing>,
+}
+
+/// The recent past of one node. Times are on the clock of the node that was asked.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeTimeline {
+    /// Last second, in Unix time. A second reaches from half a second before its time to half a second after it.
+    pub last: u64,
+    /// The calls that programs of the node sent, by called service and second.
+    pub services: BTreeMap<String, BTreeMap<u64, Counts>>,
+    /// Oldest first. They include the changes of members.
+    pub events: Vec<EventReport>,
+}
+
+impl TimelineReport {
+    /// Merges the responses of the members.
+    pub fn new(responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
+        let (mut nodes, mut points) = (BTreeMap::new(), 0);
+        for Response { node, report, .. } in responses {
+            let Some(last) = report.timeline_end.filter(|_| points < MAX_POINTS) else {
+                let reason = match report.timeline_end {
+                    Some(_) => "the report is full".to_owned(),
+                    None if report.refusal.is_empty() => "its version has no timeline".to_owned(),
+                    None => report.refusal,
+                };
+                missing.push(Missing { node, reason });
+                continue;
+            };
+            let events = report.events.iter().map(EventReport::from).collect();
+            let (mut timeline, mut left) = (NodeTimeline { last, events, ..NodeTimeline::default() }, MAX_NODE_POINTS);
+            for series in report.series {
+                let seconds: BTreeMap<_, _> = decode(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();
+                (points, left) = (points + seconds.len(), left - seconds.len() as u64);
+                timeline.services.insert(series.id.pair.destination, seconds);
+            }
+            nodes.insert(node, timeline);
+        }
+        Self { nodes, missing }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use starling_proto::Protocol;
+
+    use super::*;
+    use crate::{Event, EventKind, History, Pair, Query, Report, RouteId, Sample, TimelineQuery};
+
+    const START: u64 = 1_800_000_000;
+
+    /// 200 s in which two callers send 3 requests a second to `orders`, and one of them 1 to `cart`.
+    fn history() -> History {
+        let mut history = History::new(START, 1 << 20);
+        let id = |source, destination, inbound| RouteId { pair: Pair::new(source, destination), inbound };
+        let routes = [
+            (id("web", "orders", false), 1),
+            (id("cron", "orders", false), 2),
+            (id("web", "cart", false), 1),
+            (id("web", "orders", true), 9),
+        ];
+        for second in START + 1..=START + 200 {
+            let samples = routes.iter().map(|(id, requests)| Sample {
+                id,
+                protocol: Protocol::Http,
+                counts: Counts { requests: *requests, ..Counts::default() },
+                streams: 0,
+                open: 0,
+                waiting: 0,
+            });
+            history.tick(second, samples);
+        }
+        for second in [10, 198] {
+            history.add_event(Event::new((START + second) * 1_000, EventKind::MemberDown, "b", "", String::new()));
+        }
+        history
+    }
+
+    fn ask(now: u64, since: u64, services: &[&str]) -> NodeTimeline {
+        let services = services.iter().map(|name| (*name).to_owned()).collect();
+        let query = Query { now, timeline: Some(TimelineQuery { since, services }), ..Query::default() };
+        let response =
+            Response { node: "a".to_owned(), report: history().report(&query, false), elapsed: Duration::ZERO };
+        TimelineReport::new(vec![response], Vec::new()).nodes.remove("a").unwrap()
+    }
+
+    #[test]
+    fn each_second_has_its_outbound_calls_also_beyond_the_last_minute() {
+        let timeline = ask(START + 200, 155, &["orders"]);
+        let seconds: Vec<_> = timeline.services["orders"].iter().map(|(at, counts)| (*at, counts.requests)).collect();
+        assert_eq!(seconds, (START + 46..=START + 200).map(|at| (at, 3)).collect::<Vec<_>>());
+        assert_eq!((timeline.services.len(), timeline.events.len(), timeline.last), (1, 1, START + 200));
+    }
+
+    #[test]
+    fn times_are_on_the_clock_of_the_node_that_asks() {
+        let timeline = ask(START + 260, 3, &[]);
+        assert_eq!(timeline.services["cart"].keys().copied().collect::<Vec<_>>(), [258, 259, 260].map(|at| START + at));
+        assert_eq!(timeline.events[0].time.as_second().cast_unsigned(), START + 258);
+    }
+
+    #[test]
+    fn earlier_version_is_named() {
+        let response = Response { node: "old".to_owned(), report: Report::default(), elapsed: Duration::ZERO };
+        assert_eq!(TimelineReport::new(vec![response], Vec::new()).missing[0].reason, "its version has no timeline");
+    }
+}
