@@ -11,7 +11,7 @@ use starling_documents::{
 };
 use starling_proto::{TrustDomain, text_file};
 use starling_transport::SigningKey;
-use starling_transport::ca::{self, Administrator, MeshChange, RecoveryKey};
+use starling_transport::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use tokio::time::Instant;
 
 use super::args::{Global, path};
@@ -23,13 +23,15 @@ use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait until all members that are up have a change. The others get it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for another command that signs with the same directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a file with signed documents, in bytes.
 pub(super) const MAX_FILE: u64 = 256 << 20;
 /// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
 const MAX_MESH_DOCUMENTS: usize = 64 << 20;
 
 /// The key that signs.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(super) struct SignerArguments {
     /// Directory that `ca init` created; its admin.key signs
     #[arg(long, value_name = "DIR", value_parser = path(), conflicts_with = "key")]
@@ -42,7 +44,7 @@ pub(super) struct SignerArguments {
 }
 
 /// Source of the current documents of the mesh.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(super) struct KnownArguments {
     /// Documents of the mesh, for a machine without an agent: the output of `starling get all --signed` on any host
     #[arg(long = "documents", value_name = "FILE", value_parser = path())]
@@ -77,6 +79,10 @@ pub(super) enum Published {
 }
 
 impl SignerArguments {
+    pub(super) fn of_authority(dir: PathBuf) -> Self {
+        Self { dir: Some(dir), ..Self::default() }
+    }
+
     /// Reads the key, and the documents of the directory and of the running mesh.
     pub(super) async fn open(&self, global: &Global) -> Result<Signing, Failure> {
         if let Some(dir) = &self.dir {
@@ -152,7 +158,15 @@ impl OutArguments {
 impl Signing {
     /// The key of an authority, with the documents of its directory and of the running mesh.
     pub(super) async fn of_authority(global: &Global, dir: &Path, known: &KnownArguments) -> Result<Self, Failure> {
-        let administrator = Administrator::open(dir)?;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let administrator = loop {
+            match Administrator::open(dir) {
+                Err(CaError::Busy(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await
+                }
+                opened => break opened?,
+            }
+        };
         let known = known.read(global, administrator.trust_domain()).await?;
         let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
         show_recovery_key(recovery_key.as_ref());

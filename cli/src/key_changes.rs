@@ -238,7 +238,7 @@ mod tests {
         let directory = CaDirectory::new();
         let _first = directory.open();
         let refused = Administrator::open(&directory.dir.path().join("ca")).err().unwrap().to_string();
-        assert!(refused.contains("another `starling keyring` works in this directory"), "{refused}");
+        assert!(refused.contains("another `starling` command signs with this directory"), "{refused}");
         let refused = Administrator::open(directory.dir.path()).err().unwrap().to_string();
         assert!(refused.contains("no administrator's key is here"), "{refused}");
     }

@@ -71,6 +71,9 @@ pub(crate) const BACKDATE: Duration = Duration::from_mins(5);
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the error texts describe the variants")]
 pub enum CaError {
+    /// Another process has locked the directory.
+    #[error("{}: another `starling` command signs with this directory; try again when it has ended", .0.display())]
+    Busy(PathBuf),
     #[error(transparent)]
     File(#[from] FileError),
     #[error("{} exists already; {hint}", .path.display())]

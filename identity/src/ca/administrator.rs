@@ -37,9 +37,7 @@ impl Administrator {
         let lock = File::open(&key).map_err(|error| FileError::new("read", &key, error))?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(bad(name::ADMIN_KEY, "another `starling keyring` works in this directory".to_owned()));
-            }
+            Err(TryLockError::WouldBlock) => return Err(CaError::Busy(dir.to_owned())),
             Err(TryLockError::Error(error)) => return Err(FileError::new("lock", &key, error).into()),
         }
         let text = Zeroizing::new(files::read(&key)?);
