@@ -20,10 +20,8 @@ pub mod changes;
 pub mod churn;
 pub mod first_byte;
 pub mod goodput;
-mod host;
 mod load;
 mod mesh;
-mod net;
 pub mod offer;
 mod pair;
 pub mod prequal;
@@ -37,11 +35,9 @@ pub mod storm;
 pub mod upgrade;
 mod usage;
 
-pub use host::{Host, Output, Program};
 pub use load::{Failure, OpenLoop, Report, RunningLoad};
 pub use mesh::{MeshOfHosts, MeshPlan};
-pub use net::{HostsError, Net, Partition};
-pub use starling_launcher::{NodeConfig, Process, wait_until};
+pub use starling_launcher::{Host, HostsError, Net, NodeConfig, Output, Partition, Process, Program, wait_until};
 
 /// Prints a Markdown table, or its rows as JSON.
 fn print_table<T: std::fmt::Display + serde::Serialize>(

@@ -6,11 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_launcher::{Mesh, Node, NodeConfig, Process, QUIC_PORT, wait_until};
+use starling_launcher::{Host, Mesh, NOBODY, Net, Node, NodeConfig, Output, Process, Program, QUIC_PORT, wait_until};
 
 use crate::binary;
-use crate::host::{Host, NOBODY, Output, Program};
-use crate::net::Net;
 
 /// Default number of seeds. With several, any one may be down.
 const SEEDS: usize = 3;

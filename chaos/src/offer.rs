@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::binary;
-use crate::host::{Host, Program};
 use crate::load::{Client, RunningLoad};
+use crate::{Host, Program};
 
 /// Further failures are recorded without a reason.
 const MAX_REPORTED_FAILURES: usize = 5_000;

@@ -1,12 +1,17 @@
-//! Starts the agents of a temporary mesh, for `starling demo`, tests and benchmarks.
+//! Starts the agents of a temporary mesh, for `starling demo`, `starling chaos up`, tests and benchmarks.
 //!
 //! A [`Mesh`] is a directory with a certificate authority. [`Mesh::add`] turns a [`NodeConfig`] into a [`Node`] with a
 //! certificate and a configuration file, and [`Node::start`] runs its agent as a [`Process`]. Scripts use the command
 //! `starling-launcher`.
 //!
+//! A [`Net`] has [`Host`]s in network namespaces on one bridge. The namespaces have no names, so runs do not collide.
+//!
 //! The launcher uses only the command line and the admin API of `starling`, so it also works with released versions.
 
 mod config;
+mod host;
+mod namespaces;
+mod net;
 mod process;
 
 use std::io::{self, Read, Write};
@@ -25,6 +30,9 @@ use tempfile::TempDir;
 pub use config::{
     GOSSIP_PORT, NodeConfig, QUIC_PORT, ServiceConfig, free_address, keep_addresses_after_exec, loopback_address,
 };
+pub use host::{Host, NOBODY, Output, Program};
+pub use namespaces::{HostsError, NamespaceId, namespace_of, process_ids};
+pub use net::{MAX_HOSTS, Net, Partition};
 pub use process::{Process, memory, wait_until};
 
 /// Trust domain of every mesh of the launcher.

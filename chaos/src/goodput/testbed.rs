@@ -9,8 +9,8 @@ use serde::Serialize;
 use toml::{Table, Value};
 
 use super::fault::Step;
+use crate::Program;
 use crate::backend::{Backend, Capacity};
-use crate::host::Program;
 use crate::{Host, MeshOfHosts, MeshPlan, Net, Process, wait_until};
 
 /// Listener of the proxy on the client host.

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fmt, fs};
 
-use starling_launcher::{Process, wait_until};
-
-use crate::net::{HostsError, Namespaces, Switch, hardware_address};
+use crate::namespaces::{HostsError, NamespaceId, Namespaces};
+use crate::net::{Switch, hardware_address};
+use crate::{Process, wait_until};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Id of `nobody` on most systems. It needs no entry in `/etc/passwd`.
-pub(crate) const NOBODY: u32 = 65_534;
+pub const NOBODY: u32 = 65_534;
 
 /// A host with its own bridge address, loopback interface and `/etc/resolv.conf`. It shares files and process ids with the
 /// machine.
@@ -57,9 +57,9 @@ impl Host {
         self.namespaces.batch(&others.collect::<String>())
     }
 
-    /// Starts the shutdown of the host without waiting for it.
-    pub(crate) fn begin_shutdown(&mut self) {
-        self.namespaces.release();
+    /// The address of its namespaces, for other processes.
+    pub const fn namespace_id(&self) -> &NamespaceId {
+        &self.namespaces.id
     }
 
     /// Index in the [`Net`](crate::Net), from 0.
@@ -96,7 +96,7 @@ impl Host {
     /// Like [`Host::run`], with the environment and user of a [`Program`].
     #[track_caller]
     pub fn run_program(&self, program: &Program) -> Output {
-        let mut command = self.namespaces.command("timeout");
+        let mut command = self.namespaces.id.command("timeout");
         command.args(["--foreground", "--kill-after=1", &COMMAND_TIMEOUT.as_secs().to_string()]);
         program.append_to(&mut command, self.is_rootless());
         let output = command.stdin(std::process::Stdio::null()).output();
@@ -107,11 +107,11 @@ impl Host {
     #[track_caller]
     pub fn spawn(&self, program: &Program) -> Process {
         let log = self.next_file(&format!("{}.log", program.name()));
-        let mut command = self.namespaces.command("env");
+        let mut command = self.namespaces.id.command("env");
         program.append_to(&mut command, self.is_rootless());
         let process = Process::start(command.process_group(0), &program.name(), &log)
             .unwrap_or_else(|error| panic!("{program} did not start on {self}: {error}"));
-        Namespaces::wait_for_entry(process.pid());
+        self.namespaces.id.wait_for_entry(process.pid());
         process
     }
 
@@ -146,18 +146,18 @@ impl Host {
     }
 
     /// A new, unique path in the host's directory.
-    pub(crate) fn next_file(&self, name: &str) -> PathBuf {
+    pub fn next_file(&self, name: &str) -> PathBuf {
         self.directory.join(format!("{}-{name}", self.files.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Kills all processes of the host, like a power failure. Its namespaces remain.
     pub fn kill9(&self) {
-        self.namespaces.kill_all();
+        self.namespaces.id.kill_all();
     }
 
     /// Number of processes on the host.
     pub fn process_count(&self) -> usize {
-        self.namespaces.processes().len()
+        self.namespaces.id.processes().len()
     }
 
     /// Takes the link down at the switch, so that packets are dropped silently.
