@@ -16,7 +16,7 @@ use starling_admin::{Client, SharedSigner};
 use starling_config::{self as config, Sources, default, suggest};
 
 /// Options of every command.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct Global {
     /// Admin socket of the agent
     #[arg(long, global = true, env = "STARLING_ADMIN", value_name = "PATH", default_value = default::ADMIN_SOCKET, value_parser = path())]

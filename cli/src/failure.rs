@@ -19,6 +19,8 @@ pub(super) enum Exit {
     Unreachable = 3,
     NotFound = 4,
     Denied = 5,
+    /// An experiment could not be carried out, so it says nothing about the services.
+    NotTested = 6,
     TimedOut = 124,
     HungUp = 129,
     Interrupted = 130,
@@ -55,6 +57,18 @@ impl Failure {
 
     pub(super) const fn exit(&self) -> Exit {
         self.exit
+    }
+
+    pub(super) fn message(&self) -> &str {
+        &self.message
+    }
+
+    pub(super) fn with_message(self, message: String) -> Self {
+        Self { message, ..self }
+    }
+
+    pub(super) fn with_exit(self, exit: Exit) -> Self {
+        Self { exit, ..self }
     }
 
     /// Prints the error to stderr, and returns the exit code.

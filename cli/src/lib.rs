@@ -57,7 +57,7 @@ use starling_admin::ServiceChange;
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
 #[command(
-    after_help = "Exit codes: 0 ok, 1 failed, 2 usage, 3 agent unreachable, 4 not found, 5 denied, 124 timed out"
+    after_help = "Exit codes: 0 ok, 1 failed, 2 usage, 3 agent unreachable, 4 not found, 5 denied, 6 experiment not carried out, 124 timed out"
 )]
 struct Cli {
     #[command(flatten)]

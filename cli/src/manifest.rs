@@ -85,7 +85,7 @@ impl Manifest {
     }
 
     /// The fault in it; `None` if it is of another kind.
-    pub(super) fn fault(&self) -> Option<&Fault> {
+    pub(super) fn fault(&self) -> Option<&Arc<Fault>> {
         if let Content::Fault(fault) = &self.content { Some(fault) } else { None }
     }
 
@@ -406,6 +406,20 @@ fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, Str
 /// Reads a file of YAML documents, or stdin if it is `-`. Fails if there is none.
 pub(super) fn read_yaml(file: &Path) -> Result<Vec<Node>, Failure> {
     read_with(file, yaml::parse)
+}
+
+/// The same for a file with exactly one document.
+pub(super) fn read_one(file: &Path) -> Result<Node, Failure> {
+    let mut all = read_yaml(file).map_err(|failure| failure.with_exit(Exit::Usage))?;
+    let problem = || vec![Problem::new("", "the file has one document, and no list", "")];
+    all.get(1).map_or(Ok(()), |second| Err(refuse_file(file, second, Exit::Usage, problem())))?;
+    Ok(all.swap_remove(0))
+}
+
+/// Lists the problems of a document of a file, each with its line.
+pub(super) fn refuse_file(file: &Path, document: &Node, exit: Exit, problems: Vec<Problem>) -> Failure {
+    let error = |Problem { key, cause, hint }| FileError { line: document.line_of(&key), key, cause, hint };
+    failure(file, &problems.into_iter().map(error).collect::<Vec<_>>()).with_exit(exit)
 }
 
 /// The same for manifests that Kubernetes will read.

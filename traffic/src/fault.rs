@@ -158,6 +158,12 @@ impl Fault {
         self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|one| one.matches(caller)))
     }
 
+    /// Share of the requests that it makes fail for as long as it runs, 0 to 1. A fault with `first` has none.
+    #[must_use]
+    pub fn failing_share(&self) -> f64 {
+        if self.action == FaultAction::Forward || self.first.is_some() { 0.0 } else { self.percent / 100.0 }
+    }
+
     /// Value of [`Self::hits`].
     #[must_use]
     pub fn hits(&self) -> u64 {

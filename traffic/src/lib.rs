@@ -33,4 +33,4 @@ pub use route::{
 };
 pub use rule::{Backend, Choice, ChoiceError, ChoiceOptions, Rule, StickyKey};
 pub use table::{RouteTable, Selection, ServiceRoutes};
-pub use validation::format_duration;
+pub use validation::{format_duration, parse_duration};

@@ -152,7 +152,7 @@ fn is_dns_name(name: &str) -> bool {
 }
 
 /// Parses a duration of Gateway API (GEP-2257): up to four numbers of up to five digits, each with `h`, `m`, `s` or `ms`.
-fn parse_duration(mut text: &str) -> Option<Duration> {
+pub fn parse_duration(mut text: &str) -> Option<Duration> {
     let mut millis = 0;
     for _ in 0..4 {
         let (number, rest) = text.split_at(text.find(|one: char| !one.is_ascii_digit()).filter(|digits| *digits <= 5)?);

@@ -153,7 +153,8 @@ const ECHO_CLIENT: &str = "import socket, sys, time\n\
 #[test]
 fn open_tcp_connection_breaks_quickly_when_udp_is_blocked_and_the_next_works() {
     let mut mesh = prepare("midtcp");
-    let (_server, _echo) = (mesh.host(1).web_server("127.0.0.1:8080", "ok"), mesh.host(1).python_server(8081, ECHO, &[]));
+    let (_server, _echo) =
+        (mesh.host(1).web_server("127.0.0.1:8080", "ok"), mesh.host(1).python_server(8081, ECHO, &[]));
     (0..2).for_each(|number| mesh.start_agent(number));
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let run_client = |seconds: &str| {

@@ -49,7 +49,7 @@ fn shop() -> (Command, TempDir) {
 
 /// Processes with this directory in their arguments, environment or working directory. Redis and `PostgreSQL` overwrite the first
 /// two.
-fn processes_of(dir: &Path) -> Vec<String> {
+pub(crate) fn processes_of(dir: &Path) -> Vec<String> {
     let text = dir.to_str().unwrap();
     let mentions =
         |path: PathBuf| std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text));
@@ -61,8 +61,8 @@ fn processes_of(dir: &Path) -> Vec<String> {
     known.map(|process| std::fs::read_to_string(process.join("comm")).unwrap_or_default().trim().to_owned()).collect()
 }
 
-fn assert_cleaned_up(dir: &Path) {
-    wait_until(Duration::from_secs(20), "all processes of the shop end", || processes_of(dir).is_empty());
+pub(crate) fn assert_cleaned_up(dir: &Path) {
+    wait_until(Duration::from_secs(20), "all processes end", || processes_of(dir).is_empty());
     assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0, "files stay in {}", dir.display());
 }
 

@@ -51,7 +51,8 @@ impl Shop {
             _ => {}
         });
         let sink = "import socket\ns = socket.create_server(('127.0.0.1', 8081))\nwhile True:\n    c = s.accept()[0]\n    while d := c.recv(999): c.sendall(d)";
-        let programs = [mesh.host(1).python(ORDERS, &[log.to_str().unwrap()]), mesh.host(1).python_server(8081, sink, &[])];
+        let programs =
+            [mesh.host(1).python(ORDERS, &[log.to_str().unwrap()]), mesh.host(1).python_server(8081, sink, &[])];
         mesh.wait_until_converged(WAIT_TIMEOUT);
         wait_until(WAIT_TIMEOUT, "orders listens", || {
             mesh.host(1).run("curl", ["-s", "http://127.0.0.1:8080/"]).status.success()

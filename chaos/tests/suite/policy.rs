@@ -53,7 +53,8 @@ fn shop(name: &str, hosts: usize) -> (MeshOfHosts, [Process; 2]) {
     });
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let echo = "import socket, threading\ns = socket.create_server(('127.0.0.1', 8081))\ndef echo(c):\n    while d := c.recv(99): c.sendall(d)\nwhile True: threading.Thread(target=echo, args=(s.accept()[0],)).start()";
-    let programs = [mesh.host(hosts - 1).web_server("127.0.0.1:8080", "one"), mesh.host(hosts - 1).python_server(8081, echo, &[])];
+    let programs =
+        [mesh.host(hosts - 1).web_server("127.0.0.1:8080", "one"), mesh.host(hosts - 1).python_server(8081, echo, &[])];
     wait_until(WAIT_TIMEOUT, "all find the services", || {
         (0..hosts - 1).all(|number| mesh.instances(number, "orders") + mesh.instances(number, "db") == 2)
     });

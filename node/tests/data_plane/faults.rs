@@ -37,7 +37,7 @@ async fn abort_hits_the_first_requests_and_is_not_retried() {
 async fn timeout_covers_a_delay_and_stop_releases_waiting_requests() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     for fault in ["delay orders --by 1h", "hang orders"] {
-        mesh.signed(&orders, &format!("chaos {fault} --for 5m --detach")).await.succeeds();
+        mesh.signed(&orders, &format!("chaos {fault} --for 5m --detach --force")).await.succeeds();
         let response = web.call(with_headers(get("/"), &[("starling-timeout", "50ms")])).await;
         assert_eq!(response.error(), (504, "deadline-exceeded"));
         let waiting = tokio::spawn(web.call(get("/")));
@@ -69,7 +69,7 @@ async fn delay_leaves_the_program_only_the_rest_of_the_timeout() {
 async fn one_of_two_faults_ends_and_the_other_goes_on() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     for _ in 0..2 {
-        mesh.signed(&orders, "chaos reset orders --for 5m --detach").await.succeeds();
+        mesh.signed(&orders, "chaos reset orders --for 5m --force --detach").await.succeeds();
     }
     assert!(try_call(web.listener("orders"), get("/")).await.is_err());
     mesh.signed(&orders, "chaos stop reset-orders").await.succeeds();
@@ -86,7 +86,7 @@ async fn fault_survives_a_restart_and_ends_without_any_other_node() {
     let web =
         mesh.node("web-1").offers("orders", Backend::fixed("served").await.address).with_listener("orders").start();
     admin.wait_for_endpoints("orders", 1).await;
-    let started = mesh.signed(&admin, "chaos abort orders --for 8s --detach -o json").await.json();
+    let started = mesh.signed(&admin, "chaos abort orders --for 8s --force --detach -o json").await.json();
     let until: jiff::Timestamp = started["until"].as_str().unwrap().parse().unwrap();
     let (setup, mut web) = (web.setup().clone(), Some(web));
     admin.stop().await.unwrap();
@@ -104,10 +104,18 @@ async fn command_fails_without_hits_and_ends_its_fault_on_ctrl_c() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     mesh.signed(&orders, "chaos delay order --by 1s --for 1s").await.fails(4, "did you mean orders?");
     mesh.signed(&orders, "chaos delay orders --by 1s --for 6m").await.fails(2, "at most 5m");
-    mesh.signed(&orders, "chaos delay orders --by 1s --for 1s").await.fails(1, "the fault hit nothing");
+    mesh.signed(&orders, "chaos delay orders --by 1s --for 1s --after 1ms").await.fails(1, "the fault hit nothing");
     let ca = mesh.path("ca");
-    let mut command =
-        orders.setup().node.command(&["chaos", "abort", "orders", "--for", "5m", "--dir", ca.to_str().unwrap()]);
+    let mut command = orders.setup().node.command(&[
+        "chaos",
+        "abort",
+        "orders",
+        "--for",
+        "5m",
+        "--force",
+        "--dir",
+        ca.to_str().unwrap(),
+    ]);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("a hit", async { while web.call(get("/")).await.status == 200 {} }).await;
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
@@ -153,7 +161,7 @@ async fn partition_cuts_gossip_and_requests_and_stop_crosses_it() {
     assert!(reaches_far(&a).await);
     mesh.signed(&a, "chaos partition zone=a zone=c --for 1m").await.fails(4, "no host is in the zone 'c'");
     mesh.signed(&a, "chaos partition nodes=a-1,b-1 --for 1m").await.fails(2, "no host is on the other side");
-    mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --detach").await.succeeds();
+    mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --force --detach").await.succeeds();
     eventually("each side declares the other down", || [state_at(&a, "b-1"), state_at(&b, "a-1")] == ["down", "down"])
         .await;
     assert!(!reaches_far(&a).await && hits(&a) > 0 && hits(&b) > 0);
@@ -166,7 +174,7 @@ async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
     let (mesh, [a, b]) = two_zones("tcp").await;
     assert!(reaches_far(&a).await);
     mesh.signed(&b, "chaos abort far --first 1 --for 6s --detach").await.succeeds();
-    let partition = mesh.signed(&b, "chaos partition nodes=b-1 --one-way --for 4s -o json");
+    let partition = mesh.signed(&b, "chaos partition nodes=b-1 --one-way --for 4s --after 1s --force -o json");
     let cut = wait_for("the cut", async { while reaches_far(&a).await || hits(&b) == 0 {} });
     let (ended, ()) = tokio::join!(partition, cut);
     assert!(ended.json()["hits"].as_u64() > Some(0));
@@ -178,7 +186,7 @@ async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
 async fn requests_survive_loss_and_limited_bandwidth() {
     let (mesh, [a, _b]) = two_zones("auto").await;
     for fault in ["loss zone=a --percent 10", "bandwidth zone=a --rate 1mbit"] {
-        mesh.signed(&a, &format!("chaos {fault} --for 5m --detach")).await.succeeds();
+        mesh.signed(&a, &format!("chaos {fault} --for 5m --detach --force")).await.succeeds();
         let name = format!("fault=\"{}\"", &fault[..fault.find(' ').unwrap()]);
         let sending = async {
             while a.metric("starling_fault_hits_total", &[&name]) < 5 {

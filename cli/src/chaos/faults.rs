@@ -1,0 +1,342 @@
+//! The `Fault` documents of `starling chaos`: checks them against the limits, publishes, lists and deletes them.
+
+use std::cell::OnceCell;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::{Value, json};
+use starling_documents::{Document, DocumentName};
+use starling_experiment::{BlastRadius, VirtualHosts, millis, namespace_of_fault, now_ms};
+use starling_history::{FaultState, FaultsReport};
+use starling_proto::ServiceName;
+use starling_traffic::{FAULT_KIND, Fault, LINK_LEAD_TIME, RouteTable, format_duration};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::Target;
+use crate::args::Global;
+use crate::documents::{OutArguments, Signing, merge_checked, store_of};
+use crate::failure::{Exit, Failure};
+use crate::manifest::{API_VERSION, Manifest, to_manifest};
+use crate::output::{Listing, column, joined, print_result, sanitize, time_and_remaining};
+use crate::policy::known_name;
+use crate::routes::{review, table_of, warn_of_older_members};
+use crate::traffic::warn_of_missing;
+
+/// Maximum time of a fault without `--force`.
+const MAX_UNFORCED_DURATION: Duration = Duration::from_mins(5);
+/// Maximum time until all members that have a document report its effect.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for members that a partition had cut off.
+pub(super) const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
+const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// The keys of a spec that name its effect. The first that it has begins the name of its document.
+const EFFECTS: [&str; 7] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth"];
+
+/// Starts and ends the faults of one command.
+pub(super) struct Injector<'t> {
+    pub(super) target: &'t Target,
+    /// False with `--force`, and on virtual hosts.
+    is_limited: bool,
+    /// Read before the first fault, which may hide endpoints.
+    radius: Mutex<Option<BlastRadius>>,
+    /// Members that did not respond before the first fault. Nobody waits for them.
+    absent: OnceCell<Vec<String>>,
+}
+
+/// A signed fault that is not published yet. It holds the lock of the authority's directory.
+pub(super) struct Injection {
+    pub(super) fault: Arc<Fault>,
+    /// The time in which it acts, in Unix milliseconds.
+    pub(super) period: Range<u64>,
+    signing: Signing,
+    signed: Document,
+}
+
+impl Injection {
+    pub(super) fn id(&self) -> String {
+        Fault::label(&self.fault.name)
+    }
+
+    pub(super) fn until(&self) -> Timestamp {
+        Timestamp::from_millisecond(self.period.end.cast_signed()).unwrap_or_default()
+    }
+}
+
+impl<'t> Injector<'t> {
+    pub(super) fn new(target: &'t Target, is_forced: bool) -> Self {
+        Self {
+            target,
+            is_limited: !is_forced && target.hosts.is_none(),
+            radius: Mutex::default(),
+            absent: OnceCell::new(),
+        }
+    }
+
+    /// Signs a fault, unless its names are unknown, the key may not sign it, or it exceeds a limit.
+    pub(super) async fn prepare(&self, spec: &Value) -> Result<Injection, Failure> {
+        let (global, fault) = (self.target.global(), validate(spec)?);
+        let lead_time = if fault.links.is_some() { LINK_LEAD_TIME } else { Duration::ZERO };
+        let time = fault.duration.unwrap_or_default().saturating_sub(lead_time);
+        if self.is_limited && time > MAX_UNFORCED_DURATION {
+            let message = format!("a fault takes at most {}", format_duration(MAX_UNFORCED_DURATION));
+            return Err(Failure::new(Exit::Usage, message, "--force allows up to 24h"));
+        }
+        let signing = self.target.signer.open(&global).await?;
+        let table = table_of(&signing.present);
+        let manifests = [manifest(spec, &table)?];
+        review(&global, &signing.present, &manifests, &[]).await?;
+        let (name, fault) = (manifests[0].document_name(), Arc::clone(manifests[0].fault().expect("it is a fault")));
+        merge_checked(&signing.store, &[signing.sign(name.clone(), None)?])?;
+        self.check_members(&global, &fault).await?;
+        if let Some(excess) = self.excess(&table, &[&fault]).await? {
+            let hint = "choose fewer hosts or a lower --percent; --force lifts the limit";
+            return Err(Failure::new(Exit::Usage, format!("the fault exceeds the blast radius: {excess}"), hint));
+        }
+        let body = manifests[0].body(&signing.present);
+        let until = body["until"].as_u64().unwrap_or_default();
+        let signed = signing.sign(name, Some(body.to_string().into_bytes()))?;
+        Ok(Injection { fault, period: until.saturating_sub(millis(time))..until, signing, signed })
+    }
+
+    /// Publishes a fault, and waits until the members report it.
+    pub(super) async fn publish(&self, injection: Injection) -> Result<FaultState, Failure> {
+        let (global, id, Injection { period, signing, signed, .. }) = (self.target.global(), injection.id(), injection);
+        signing.publish(&global, &OutArguments::default(), &[signed]).await?;
+        // Other commands can sign while this one waits.
+        drop(signing);
+        let runs_on_all = |report: &FaultsReport| running_on(report, &id).len() == report.members.len();
+        let mut report = poll(&global, EFFECT_TIMEOUT, |report| runs_on_all(report) || now_ms() >= period.end).await?;
+        if !runs_on_all(&report) && now_ms() < period.end {
+            let idle = report.members.iter().filter(|member| !running_on(&report, &id).contains(member));
+            eprintln!(
+                "warning: the fault does not run on {}\n  hint: `starling check` there compares the clocks",
+                sanitize(&joined(idle))
+            );
+        }
+        Ok(report.faults.remove(&id).unwrap_or_default())
+    }
+
+    /// Waits until no member reports a fault of requests whose time is over.
+    pub(super) async fn confirm_end(&self, id: &str) -> Result<FaultsReport, Failure> {
+        poll(&self.target.global(), EFFECT_TIMEOUT, |report| running_on(report, id).is_empty()).await
+    }
+
+    /// Deletes those of the faults that exist.
+    pub(super) async fn delete(&self, mut names: Vec<DocumentName>) -> Result<(), Failure> {
+        let global = self.target.global();
+        let signing = self.target.signer.open(&global).await?;
+        let table = table_of(&signing.present);
+        names.retain(|name| table.fault(&name.namespace, &name.name).is_some());
+        if names.is_empty() { Ok(()) } else { delete(&global, &signing, &names, &self.absent()).await }
+    }
+
+    /// Members that were absent before the first fault, and virtual hosts whose agent a step has stopped.
+    pub(super) fn absent(&self) -> Vec<String> {
+        let stopped = self.target.hosts.iter().flat_map(VirtualHosts::stopped);
+        self.absent.get().into_iter().flatten().cloned().chain(stopped).collect()
+    }
+
+    /// The service of which `own` faults now take too much, together with other faults and dead endpoints.
+    pub(super) async fn excess_now(&self, own: &[&Fault]) -> Result<Option<String>, Failure> {
+        if !self.is_limited || own.is_empty() {
+            return Ok(None);
+        }
+        self.excess(&table_of(&store_of(&self.target.global.client().signed_documents().await?)?), own).await
+    }
+
+    async fn excess(&self, table: &RouteTable, own: &[&Fault]) -> Result<Option<String>, Failure> {
+        if !self.is_limited {
+            return Ok(None);
+        }
+        let (client, mut radius) = (self.target.global.client(), self.radius.lock().await);
+        let radius = match &mut *radius {
+            Some(radius) => radius,
+            none => none.insert(BlastRadius::read(&client).await?),
+        };
+        let mut running: Vec<&Fault> = table.faults().filter(|(_, runs)| *runs).map(|(fault, _)| &**fault).collect();
+        radius.update(&client, own, &running).await?;
+        running.retain(|fault| own.iter().all(|own| own.name != fault.name));
+        running.extend(own);
+        Ok(radius.excess(own, &running))
+    }
+
+    /// Before the first fault: names the members that cannot take part, and refuses a clock that would cut faults short.
+    async fn check_members(&self, global: &Global, fault: &Fault) -> Result<(), Failure> {
+        if self.absent.get().is_some() {
+            return Ok(());
+        }
+        let report = global.client().mesh_faults().await?;
+        if !report.unsupported.is_empty() {
+            warn_of_older_members(global).await;
+        }
+        warn_of_missing(&report.missing);
+        if !report.clocks_ahead.is_empty() {
+            let clocks = joined(report.clocks_ahead.iter().map(|(node, seconds)| format!("{node} ({seconds}s)")));
+            let message = sanitize(&format!("'{fault}' would end early where the clock is ahead: {clocks}"));
+            if self.is_limited {
+                return Err(Failure::new(
+                    Exit::Failed,
+                    message,
+                    "`starling check` compares the clocks; --force starts it anyway",
+                ));
+            }
+            eprintln!("warning: {message}");
+        }
+        self.absent.get_or_init(|| report.missing.into_iter().map(|missing| missing.node).collect());
+        Ok(())
+    }
+}
+
+/// The fault of a spec.
+pub(super) fn validate(spec: &Value) -> Result<Arc<Fault>, Failure> {
+    Ok(Arc::clone(manifest(spec, &RouteTable::default())?.fault().expect("it is a fault")))
+}
+
+/// The name is the effect and the first service, with a number if a running fault has it.
+fn manifest(spec: &Value, table: &RouteTable) -> Result<Manifest, Failure> {
+    let effect = EFFECTS.into_iter().find(|key| spec.get(key).is_some_and(|value| *value != json!(false)));
+    let service = spec["services"][0].as_str().and_then(|name| name.split('.').next());
+    let (namespace, base) = (namespace_of_fault(spec), effect.into_iter().chain(service).collect::<Vec<_>>().join("-"));
+    let mut names = [base.clone()].into_iter().chain((2..).map(|number| format!("{base}-{number}")));
+    let name = names.find(|name| table.fault(&namespace, name).is_none()).unwrap_or_default();
+    let name = DocumentName { kind: FAULT_KIND.to_owned(), namespace, name };
+    Manifest::of_value(&to_manifest(&name, &json!({ "apiVersion": API_VERSION, "spec": spec })))
+}
+
+fn running_on<'r>(report: &'r FaultsReport, id: &str) -> &'r [String] {
+    report.faults.get(id).map_or(&[], |state| &state.running_on)
+}
+
+fn end_of(fault: &Fault) -> Option<Timestamp> {
+    Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()
+}
+
+/// Asks all members until the condition holds, or until the timeout.
+async fn poll(
+    global: &Global,
+    timeout: Duration,
+    is_done: impl Fn(&FaultsReport) -> bool,
+) -> Result<FaultsReport, Failure> {
+    let end = Instant::now() + timeout;
+    loop {
+        let report = global.local_client()?.mesh_faults().await?;
+        if is_done(&report) || Instant::now() >= end {
+            return Ok(report);
+        }
+        tokio::time::sleep(EFFECT_POLL_INTERVAL).await;
+    }
+}
+
+/// Deletes faults, and fails unless each member that is not `absent` reports their end, or their time is over.
+async fn delete(global: &Global, signing: &Signing, names: &[DocumentName], absent: &[String]) -> Result<(), Failure> {
+    let signed: Result<Vec<_>, _> = names.iter().map(|name| signing.sign(name.clone(), None)).collect();
+    signing.publish(global, &OutArguments::default(), &signed?).await?;
+    let running = |report: &FaultsReport| -> Vec<String> {
+        names.iter().flat_map(|name| running_on(report, &Fault::label(name))).cloned().collect()
+    };
+    let missing = |report: &FaultsReport| -> Vec<String> {
+        report.missing.iter().map(|missing| &missing.node).filter(|node| !absent.contains(node)).cloned().collect()
+    };
+    let table = table_of(&signing.present);
+    let has_links =
+        names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).any(|one| one.links.is_some());
+    let has_ended = |report: &FaultsReport| running(report).is_empty() && (!has_links || missing(report).is_empty());
+    let report = poll(global, if has_links { HEALING_TIMEOUT } else { EFFECT_TIMEOUT }, has_ended).await?;
+    let ends: Vec<_> =
+        names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).map(|one| end_of(one)).collect();
+    let mut silent = running(&report);
+    silent.extend(missing(&report).into_iter().filter(|_| !ends.is_empty()));
+    silent.sort();
+    silent.dedup();
+    if silent.is_empty() {
+        return Ok(());
+    }
+    let hint = match ends.into_iter().collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max()) {
+        Some(end) => {
+            format!("it ends there when they reach the mesh, and at the latest at {}", time_and_remaining(end))
+        }
+        None => "it ends there when they reach the mesh".to_owned(),
+    };
+    Err(Failure::new(
+        Exit::Failed,
+        format!("the fault is deleted, but {} did not report its end", joined(silent)),
+        hint,
+    ))
+}
+
+/// Without names, stops all faults that the key may sign.
+pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failure> {
+    let global = &target.global();
+    let signing = target.signer.open(global).await?;
+    let present =
+        signing.present.effective_of(FAULT_KIND).map(|found| found.document).filter(|one| one.body().is_some());
+    let present: Vec<&DocumentName> = present.map(Document::name).collect();
+    let may_sign = |name: &&&DocumentName| {
+        signing.present.mesh().is_some_and(|mesh| mesh.spec.may_sign(signing.signer.public_key(), name))
+    };
+    let mut names: Vec<DocumentName> =
+        present.iter().filter(|name| wanted.is_empty() && may_sign(name)).map(|name| (*name).clone()).collect();
+    for name in wanted.iter().map(|name| known_name(&signing.present, FAULT_KIND, name)) {
+        if !present.contains(&&name) {
+            return Err(Failure::new(Exit::NotFound, format!("there is no {name}"), "`starling chaos list` names all"));
+        }
+        names.extend((!names.contains(&name)).then_some(name));
+    }
+    if wanted.is_empty() && names.len() < present.len() {
+        let others = present.iter().filter(|name| !names.contains(name)).map(|name| Fault::label(name));
+        eprintln!("warning: this key may not stop {}", joined(others));
+    }
+    if names.is_empty() {
+        eprintln!("no fault to stop");
+    } else {
+        delete(global, &signing, &names, &[]).await?;
+    }
+    let ids: Vec<String> = names.iter().map(Fault::label).collect();
+    let rows: Vec<_> = ids.iter().map(|id| ("stopped", id.clone())).collect();
+    print_result(global.output, &ids.join("\n"), &json!({ "stopped": ids }), &rows)
+}
+
+#[derive(Debug, Serialize)]
+struct FaultRow {
+    name: String,
+    effect: String,
+    /// Empty: it concerns links, or acts where a rule refers to it.
+    services: Vec<ServiceName>,
+    until: Option<Timestamp>,
+    #[serde(flatten)]
+    state: FaultState,
+}
+
+const FAULTS: Listing<FaultRow> = Listing {
+    columns: &[
+        column("NAME", |one| one.name.clone()),
+        column("EFFECT", |one| one.effect.clone()),
+        column("SERVICES", |one| joined(&one.services)),
+        column("NODES", |one| one.state.running_on.len().to_string()),
+        column("HITS", |one| one.state.hits.to_string()),
+        column("UNTIL", |one| match one.until {
+            _ if one.state.running_on.is_empty() => "ended".to_owned(),
+            until => until.map_or_else(|| "it is stopped".to_owned(), time_and_remaining),
+        }),
+    ],
+    name: |one| one.name.clone(),
+    empty: "no faults",
+};
+
+pub(super) async fn list(global: &Global) -> Result<(), Failure> {
+    let client = global.local_client()?;
+    let (table, mut report) = (table_of(&store_of(&client.signed_documents().await?)?), client.mesh_faults().await?);
+    warn_of_missing(&report.missing);
+    let row = |fault: &Fault| FaultRow {
+        name: Fault::label(&fault.name),
+        effect: fault.to_string(),
+        services: fault.services.clone(),
+        until: end_of(fault),
+        state: report.faults.remove(&Fault::label(&fault.name)).unwrap_or_default(),
+    };
+    FAULTS.print(global.output, &table.faults().map(|(fault, _)| &**fault).map(row).collect::<Vec<_>>())
+}

@@ -1,0 +1,206 @@
+//! The file of `starling chaos up`: zones, and the programs of their hosts. `docs/reference/chaos.md` describes its keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_documents::{Problem, shown};
+use starling_launcher::{MAX_HOSTS, NodeConfig};
+use starling_proto::ServiceName;
+use toml::Table;
+
+use crate::values::{self, duration, unknown};
+
+/// Name of the agent among the programs of a host.
+pub(crate) const AGENT: &str = "agent";
+const MAX_SERVICES: usize = 200;
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A valid file of virtual hosts.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct HostsFile {
+    /// The number of hosts of each zone.
+    zones: BTreeMap<String, usize>,
+    pub(crate) services: Vec<ServiceSpec>,
+    /// A command that runs on the machine first, with its network.
+    pub(crate) setup: Option<String>,
+    /// Configuration of every agent.
+    config: Table,
+    /// Files with documents.
+    pub(crate) apply: Vec<String>,
+    #[serde(deserialize_with = "duration")]
+    start_timeout: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ServiceSpec {
+    pub(crate) name: ServiceName,
+    pub(crate) run: String,
+    /// `None`: the program only calls others.
+    pub(crate) address: Option<SocketAddr>,
+    port: Option<u16>,
+    protocol: Option<String>,
+    /// Names of hosts or zones; `None`: all.
+    hosts: Option<Vec<String>>,
+    /// Texts, numbers and booleans.
+    #[serde(default)]
+    pub(crate) env: BTreeMap<String, Value>,
+    /// The port of a listener on 127.0.0.1 for each called service.
+    #[serde(default)]
+    calls: BTreeMap<ServiceName, u16>,
+    /// Further keys of its `[[service]]`.
+    #[serde(default)]
+    config: Table,
+}
+
+impl HostsFile {
+    /// Validates a file.
+    pub fn read(file: &Value) -> Result<Self, Vec<Problem>> {
+        let file: Self = values::read(file)?;
+        let count = file.zones.values().fold(0, |sum: usize, count| sum.saturating_add(*count));
+        let is_label = |zone: &&String| ServiceName::try_new("default", &format!("{zone}-{MAX_HOSTS}")).is_ok();
+        let problems = if !(1..=MAX_HOSTS).contains(&count) || file.zones.values().any(|count| *count == 0) {
+            let cause = format!("each zone has a host, and all have 1 to {MAX_HOSTS}");
+            vec![Problem::new("zones", cause, "write zones: { a: 2, b: 2 }")]
+        } else if let Some(zone) = file.zones.keys().find(|zone| !is_label(zone)) {
+            vec![Problem::new("zones", format!("{} is no name", shown(zone)), "use lower-case letters, digits and -")]
+        } else if file.services.len() > MAX_SERVICES {
+            vec![Problem::new("services", format!("the limit is {MAX_SERVICES}"), "")]
+        } else {
+            file.problems_of_services()
+        };
+        if problems.is_empty() { Ok(file) } else { Err(problems) }
+    }
+
+    /// Name and zone of each host: `a-1`, `a-2`, `b-1`.
+    pub(crate) fn hosts(&self) -> Vec<(String, String)> {
+        let of_zone = |(zone, count): (&String, &usize)| {
+            (1..=*count).map(|number| (format!("{zone}-{number}"), zone.clone())).collect::<Vec<_>>()
+        };
+        self.zones.iter().flat_map(of_zone).collect()
+    }
+
+    /// Time that each program has until it listens.
+    pub(crate) fn start_timeout(&self) -> Duration {
+        self.start_timeout.unwrap_or(DEFAULT_START_TIMEOUT)
+    }
+
+    /// Adds the settings of the file and the services of a host to its configuration.
+    pub(crate) fn configure(&self, (name, zone): (&str, &str), config: &mut NodeConfig) -> Result<(), toml::de::Error> {
+        config.merge(&self.config.to_string())?;
+        for service in self.services.iter().filter(|service| service.runs_on(name, zone)) {
+            let own = service.name.to_string();
+            for (called, port) in &service.calls {
+                config.listener_of(&format!("127.0.0.1:{port}"), &called.to_string(), &own);
+            }
+            let Some(address) = service.address else { continue };
+            let entry = config.service(&own, &address.to_string());
+            let port = service.port.map(|port| ("port", toml::Value::from(i64::from(port))));
+            let protocol = service.protocol.as_deref().map(|protocol| ("protocol", protocol.into()));
+            for (key, value) in
+                service.config.iter().map(|(key, value)| (&**key, value.clone())).chain(port).chain(protocol)
+            {
+                entry.set(key, value);
+            }
+        }
+        Ok(())
+    }
+
+    fn problems_of_services(&self) -> Vec<Problem> {
+        let (hosts, mut problems) = (self.hosts(), Vec::new());
+        let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
+        for (index, service) in self.services.iter().enumerate() {
+            let key = |key: &str| format!("services[{index}].{key}");
+            let places = || hosts.iter().map(|(name, _)| &**name).chain(self.zones.keys().map(String::as_str));
+            problems.extend(
+                service.hosts.iter().flatten().filter_map(|one| unknown(key("hosts"), "host or zone", one, places())),
+            );
+            let offered: Vec<_> =
+                self.services.iter().filter(|one| one.address.is_some()).map(|one| one.name.to_string()).collect();
+            let called = service.calls.keys().map(ToString::to_string);
+            problems.extend(
+                called.filter_map(|one| unknown(key("calls"), "service", &one, offered.iter().map(String::as_str))),
+            );
+            let mut own_hosts = hosts.iter().filter(|(name, zone)| service.runs_on(name, zone)).map(|(name, _)| name);
+            let own_ports = || service.address.iter().map(SocketAddr::port).chain(service.calls.values().copied());
+            let (at, cause) = if service.hosts.as_ref().is_some_and(Vec::is_empty) {
+                ("hosts", "the list is empty".to_owned())
+            } else if service.name.to_string() == AGENT {
+                ("name", format!("steps mean Starling by '{AGENT}'"))
+            } else if let Some(name) =
+                service.env.iter().find(|(_, value)| text_of(value).is_none()).map(|(name, _)| name)
+            {
+                ("env", format!("{} is no text or number", shown(name)))
+            } else if let Some(host) = own_hosts.clone().find(|host| !names.insert((*host, &service.name))) {
+                ("name", format!("{host} has this service twice"))
+            } else if let Some((host, port)) =
+                own_hosts.find_map(|host| Some((host, own_ports().find(|port| !ports.insert((host, *port)))?)))
+            {
+                ("address", format!("{host} uses the port {port} twice"))
+            } else {
+                continue;
+            };
+            problems.push(Problem::new(key(at), cause, ""));
+        }
+        problems
+    }
+}
+
+impl ServiceSpec {
+    pub(crate) fn runs_on(&self, host: &str, zone: &str) -> bool {
+        self.hosts.as_ref().is_none_or(|names| names.iter().any(|name| name == host || name == zone))
+    }
+}
+
+/// The value of an environment variable.
+pub(crate) fn text_of(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn invalid_files_are_refused_with_key_and_cause() {
+        let web = json!({"name": "web", "run": "web", "address": "127.0.0.1:80", "hosts": ["a"]});
+        let with = |service: Value| json!({"zones": {"a": 2, "b": 1}, "services": [web, service]});
+        for (file, expected) in [
+            (json!({"services": []}), "zones: each zone has a host"),
+            (json!({"zones": {"a": 150, "b": 51}}), "zones: each zone has a host, and all have 1 to 200"),
+            (json!({"zones": {"../a": 1}}), "zones: '../a' is no name"),
+            (
+                with(json!({"name": "db", "run": "db", "hosts": ["c-1"]})),
+                "services[1].hosts: there is no host or zone 'c-1'",
+            ),
+            (with(json!({"name": "db", "run": "db", "hosts": []})), "services[1].hosts: the list is empty"),
+            (
+                with(json!({"name": "db", "run": "db", "calls": {"wbe": 9000}})),
+                "services[1].calls: there is no service 'wbe'",
+            ),
+            (
+                with(json!({"name": "db", "run": "db", "address": "0.0.0.0:80"})),
+                "services[1].address: a-1 uses the port 80 twice",
+            ),
+            (
+                with(json!({"name": "web", "run": "web", "hosts": ["a-2"]})),
+                "services[1].name: a-2 has this service twice",
+            ),
+        ] {
+            let error = HostsFile::read(&file).unwrap_err()[0].to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+        let file = HostsFile::read(&with(json!({"name": "web", "run": "web --v2", "hosts": ["b-1"]}))).unwrap();
+        assert_eq!(file.hosts().into_iter().map(|(name, _)| name).collect::<Vec<_>>(), ["a-1", "a-2", "b-1"]);
+    }
+}

@@ -1,0 +1,51 @@
+//! Values that scenarios and files of hosts share, and the reading of such files.
+
+use std::time::Duration;
+
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use starling_documents::{Problem, read_spec, shown};
+use starling_proto::nearest;
+use starling_traffic::parse_duration;
+
+/// Deserializes a whole file. Unknown keys are errors.
+pub(crate) fn read<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Problem>> {
+    let in_file = |problem: Problem| {
+        let key = problem.key.trim_start_matches("spec").trim_start_matches('.').to_owned();
+        Problem { key, ..problem }
+    };
+    read_spec(file).map_err(|problems| problems.into_iter().map(in_file).collect())
+}
+
+/// The problem of a name that is none of `known`.
+pub(crate) fn unknown<'k>(
+    key: String,
+    what: &str,
+    name: &str,
+    known: impl Iterator<Item = &'k str>,
+) -> Option<Problem> {
+    let known: Vec<_> = known.collect();
+    let hint = match nearest(name, known.iter().copied()) {
+        _ if known.contains(&name) => return None,
+        Some(meant) => format!("did you mean {meant}?"),
+        None if known.is_empty() => String::new(),
+        None => format!("known: {}", known[..known.len().min(20)].join(", ")),
+    };
+    Some(Problem::new(key, format!("there is no {what} {}", shown(name)), hint))
+}
+
+/// A duration such as `1m30s`.
+pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let duration = value.as_str().and_then(parse_duration);
+    duration.map(Some).ok_or_else(|| D::Error::custom("write a number and a unit, such as 500ms, 30s or 2m"))
+}
+
+/// A share such as `99.5%`, as 0 to 1. The sign is required: 0.99 could mean 99 %.
+pub(crate) fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.trim_end().parse::<f64>().ok());
+    let share = percent.filter(|percent| (0.0..=100.0).contains(percent)).map(|percent| percent / 100.0);
+    share.map(Some).ok_or_else(|| D::Error::custom("write a percentage from 0% to 100%, such as 99.5%"))
+}
