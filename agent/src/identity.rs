@@ -70,6 +70,8 @@ impl IdentityManager {
         let mut backoff = RenewalBackoff::default();
         let mut clock = SteadyClock::new(SystemTime::now(), Instant::now());
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        // Members remember the newer certificate, so a previous one is always due for renewal.
+        let mut fallback = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -82,11 +84,12 @@ impl IdentityManager {
             let identity = self.state.proxy.identity.load_full();
             let is_valid = self.state.proxy.identity.check_certificate(&identity).is_ok();
             if !is_valid {
-                self.use_previous_identity().await;
+                fallback = self.use_previous_identity().await.or(fallback);
             }
-            let left = identity.not_after().duration_since(wall).ok().filter(|_| is_valid).unwrap_or_default();
+            let is_current = is_valid && fallback != Some(identity.fingerprint());
+            let left = identity.not_after().duration_since(wall).ok().filter(|_| is_current).unwrap_or_default();
             let needs_renewal =
-                !is_valid || (self.is_renewal_due(&identity, wall) && (is_steady || left < CLOCK_SETTLE_TIME));
+                !is_current || (self.is_renewal_due(&identity, wall) && (is_steady || left < CLOCK_SETTLE_TIME));
             if !needs_renewal || !self.has_enroller() || !backoff.is_due(left, now) {
                 continue;
             }
@@ -265,15 +268,13 @@ impl IdentityManager {
     }
 
     /// Falls back to the previous certificate, which may be valid if a clock was wrong during the renewal.
-    async fn use_previous_identity(&self) {
-        let previous = self.files.lock().previous.take();
-        let Some(previous) = previous.filter(|previous| self.state.proxy.identity.check_certificate(previous).is_ok())
-        else {
-            return;
-        };
-        if self.replace_identity(Identity::clone(&previous)).await.is_ok() {
-            tracing::warn!("the renewed certificate is not valid now: using the one before it");
-        }
+    /// Returns its fingerprint.
+    async fn use_previous_identity(&self) -> Option<Hash> {
+        let previous = self.files.lock().previous.take()?;
+        self.state.proxy.identity.check_certificate(&previous).ok()?;
+        self.replace_identity(Identity::clone(&previous)).await.ok()?;
+        tracing::warn!("the renewed certificate is not valid now: using the one before it");
+        Some(previous.fingerprint())
     }
 
     /// Writes the files of the certificate in use. After an error it stays in use, and the write is retried.

@@ -396,6 +396,20 @@ fn running_nodes_return_after_all_certificates_ended_in_a_partition() {
 }
 
 #[test]
+fn node_that_falls_back_to_its_first_certificate_renews_it_when_the_enroller_returns() {
+    let mut mesh = mesh_with_clocks("fallback", 2, "7d");
+    let first = end_of_certificate(&mesh, 1);
+    let cut = mesh.net().partition(&[0], &[1]);
+    (0..2).for_each(|number| mesh.set_clock(number, "+10d"));
+    wait_until(WAIT_TIMEOUT, "it falls back, and cannot renew", || {
+        let log = mesh.agent(1).log();
+        log.contains("using the one before it") && log.contains("was not renewed")
+    });
+    drop(cut);
+    wait_until(Duration::from_mins(2), "it has a new certificate", || end_of_certificate(&mesh, 1) > first);
+}
+
+#[test]
 fn clocks_that_jump_for_a_moment_leave_certificates_that_are_valid() {
     let mut mesh = mesh_with_clocks("jump", 3, "7d");
     let set_clocks = |mesh: &mut MeshOfHosts, offset: &str| (0..3).for_each(|number| mesh.set_clock(number, offset));
