@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures how soon a fault acts on an open connection between two nodes, and how soon Ctrl-C ends it.
 
-Run it on the virtual hosts of examples/chaos/first: the host b-1 calls `db`, which only zone a has.
+Run it on the virtual hosts of examples/chaos/first: the host b-1 calls `db`, which only zone a has. The commands treat the hosts as a live
+mesh, so that faults and their deletions travel through it.
 """
 import json
 import os
@@ -17,6 +18,10 @@ PARTITION = ["partition", "zone=a", "zone=b"]
 PARTITION_SECONDS = 3
 # Seconds before Ctrl-C. After the longer time, the zones list each other as down.
 CASES = [(["abort", "db"], 1), (PARTITION, 1), (PARTITION, 15)]
+
+
+def chaos(*arguments: str) -> list[str]:
+    return ["env", "-C", "/", "-u", "CHAOS_DIR", "starling", "chaos", *arguments, "--force", "--dir", os.environ["CHAOS_CA"]]
 
 
 def succeeds() -> bool:
@@ -38,7 +43,7 @@ def wait_for(success: bool) -> float:
 
 def begin_delay() -> float:
     """Seconds from the planned start of a partition to the first request that fails."""
-    command = ["starling", "chaos", *PARTITION, "--for", f"{PARTITION_SECONDS}s", "--detach", "-o", "json"]
+    command = chaos(*PARTITION, "--for", f"{PARTITION_SECONDS}s", "--detach", "-o", "json")
     until = datetime.fromisoformat(json.loads(subprocess.run(command, check=True, capture_output=True).stdout)["until"])
     delay = wait_for(False) - (until.timestamp() - PARTITION_SECONDS)
     wait_for(True)
@@ -47,7 +52,7 @@ def begin_delay() -> float:
 
 def end_delay(fault: list[str], seconds: int) -> float:
     """Seconds from SIGINT to the first request that succeeds."""
-    with subprocess.Popen(["starling", "chaos", *fault, "--for", "1m"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as command:
+    with subprocess.Popen(chaos(*fault, "--for", "1m"), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as command:
         wait_for(False)
         time.sleep(seconds)
         start = time.time()

@@ -139,7 +139,7 @@ impl Node {
         tokio::spawn(link_faults::follow(
             Arc::clone(&proxy),
             Arc::clone(tls.link_faults()),
-            membership.subscribe(),
+            membership.clone(),
             policies.clone(),
         ));
         let quotas = Arc::clone(proxy.local_services.quotas());

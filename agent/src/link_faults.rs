@@ -1,12 +1,14 @@
 //! Turns the faults of links, which name zones and hosts, into addresses for the transport and gossip.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::seq::IteratorRandom;
 use starling_documents::Store;
 use starling_gossip::{Member, View};
+use starling_membership::Membership;
 use starling_proto::LinkEffect;
 use starling_proxy::ProxyState;
 use starling_traffic::{Fault, LINK_LEAD_TIME};
@@ -16,14 +18,18 @@ use tokio::time::Instant;
 
 use crate::recorder::wall_ms;
 
+/// Number of members on the other side to which each node brings the deletion of a fault. They pass it on.
+const MAX_NOTIFIED_MEMBERS: usize = 3;
+
 /// Keeps `links` current with the faults in `documents` and with the members. Runs until the membership ends.
 pub(crate) async fn follow(
     proxy: Arc<ProxyState>,
     links: Arc<LinkFaults>,
-    mut views: watch::Receiver<Arc<View>>,
+    membership: Membership,
     mut documents: watch::Receiver<Arc<Store>>,
 ) {
-    let (mut faults, mut applied) = (Vec::<(Arc<Fault>, Instant)>::new(), Vec::new());
+    let (mut faults, mut applied) = (Vec::<(Arc<Fault>, Instant)>::new(), Vec::<(Arc<Fault>, _, _)>::new());
+    let mut views = membership.subscribe();
     loop {
         documents.mark_unchanged();
         let start = |fault: &Arc<Fault>| {
@@ -46,6 +52,14 @@ pub(crate) async fn follow(
                 by_address.entry(*to).or_default().push(LinkFault::new(*effect, Arc::clone(&fault.hits)));
             }
             links.set(by_address);
+            let table = proxy.routes.load();
+            let is_deleted = |fault: &Fault| table.faults().all(|(known, _)| known.name != fault.name);
+            let reopened: BTreeSet<_> =
+                applied.iter().filter(|(fault, ..)| is_deleted(fault)).map(|(_, to, _)| *to).collect();
+            let others = view.members.values().filter(|one| reopened.contains(&one.address.ip.to_canonical()));
+            for member in others.sample(&mut rand::rng(), MAX_NOTIFIED_MEMBERS) {
+                membership.end_partition_at(member.address.quic());
+            }
             applied = effects;
         }
         let next_start = faults.iter().map(|(_, start)| *start).filter(|start| *start > now).min();

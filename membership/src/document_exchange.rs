@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use starling_documents::{Document, Hash, Page, Revocation, Store};
+use starling_proto::ErrorCode;
 use starling_proto::mesh::v1::{
     self, DocumentExchange, control_request, control_response, enroll_request, enroll_response,
 };
@@ -47,6 +48,16 @@ pub(crate) async fn exchange_documents(peers: &Arc<Peers>, at: SocketAddr) -> Re
         request_documents(peers, at, DocumentExchange { held, documents, ..DocumentExchange::default() }).await?;
     }
     Ok(())
+}
+
+/// Exchanges documents with a member that still applies a partition which was deleted here. It responds only on a new
+/// connection over TCP. An open one may never count as silent there, because the packets of this node arrive.
+pub(crate) async fn exchange_across_partition(peers: &Arc<Peers>, at: SocketAddr) -> Result<(), RequestError> {
+    let connection = peers.redial_over_tcp(at).await?;
+    let exchanged = exchange_documents(peers, at).await;
+    peers.forget_connection(&connection);
+    connection.close(ErrorCode::Cancelled, "idle");
+    exchanged
 }
 
 /// Gets current documents from the first member, so that requests can be served soon: where UDP is blocked, no packet

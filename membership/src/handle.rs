@@ -25,7 +25,7 @@ use crate::connectivity::{self, ConnectivityReport};
 use crate::control_server::ControlServer;
 use crate::counters::{Counters, Counts, increment};
 use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
-use crate::document_exchange::exchange_documents;
+use crate::document_exchange::{exchange_across_partition, exchange_documents};
 use crate::documents::{self, Documents};
 use crate::driver::{Driver, Shared};
 use crate::enrollment::{TokenExchange, TokenUses};
@@ -241,6 +241,15 @@ impl Membership {
         read: v1::RemoteRead,
     ) -> Result<v1::RemoteResponse, RemoteReadError> {
         self.shared().peers.read_remote(at, read).await
+    }
+
+    /// Brings the deletion of a partition to a member on its other side, in the background.
+    pub fn end_partition_at(&self, at: SocketAddr) {
+        self.shared().peers.spawn(|peers| async move {
+            if let Err(error) = exchange_across_partition(&peers, at).await {
+                tracing::debug!(%at, %error, "the end of a partition did not reach a member");
+            }
+        });
     }
 
     /// Exchanges documents with a member at its QUIC address now.

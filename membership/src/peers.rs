@@ -122,7 +122,7 @@ impl Peers {
                     *used = Instant::now();
                     return Ok(connection.clone());
                 }
-                slot.ready = None;
+                self.close_unused(slot.ready.take());
             }
             if let Some(dialing) = &slot.dialing {
                 dialing.clone()
@@ -166,7 +166,7 @@ impl Peers {
         let slot = slots.entry(at).or_default();
         slot.dialing = None;
         if let Ok(connection) = outcome {
-            slot.ready = Some((connection.clone(), Instant::now()));
+            self.close_unused(slot.ready.replace((connection.clone(), Instant::now())));
             slot.failures = 0;
             drop(slots);
             self.rejected.reset(&at);
@@ -181,6 +181,14 @@ impl Peers {
             drop(slots);
             increment(&self.counters.dials_failed);
         }
+    }
+
+    /// Makes a new connection over TCP the one to this peer.
+    pub(crate) async fn redial_over_tcp(self: &Arc<Self>, at: SocketAddr) -> Result<Connection, RequestError> {
+        let expected = self.member_index.load().expected_name_at(at).cloned();
+        let connection = self.dialer.connect_tcp(at, expected.as_ref(), Alpn::Control, SLOW_DIAL_TIMEOUT).await?;
+        self.on_dialed(at, &Ok(connection.clone()));
+        Ok(connection)
     }
 
     /// This node's certificate or trusted roots changed: rejected peers are dialed again.
@@ -220,7 +228,7 @@ impl Peers {
     pub(crate) fn forget_connection(&self, connection: &Connection) {
         let is_it = |slot: &Slot| slot.ready.as_ref().is_some_and(|(known, _)| known.id() == connection.id());
         for slot in self.slots.lock().values_mut().filter(|slot| is_it(slot)) {
-            slot.ready = None;
+            self.close_unused(slot.ready.take());
         }
     }
 
@@ -527,9 +535,14 @@ impl Peers {
         self.close_replaced(old);
     }
 
+    /// A TCP fallback that has left its slot would stay open for ever: only those in slots return to QUIC or become idle.
+    fn close_unused(&self, old: Option<(Connection, Instant)>) {
+        self.close_replaced(old.filter(|(old, _)| !self.tunnels.uses(old)));
+    }
+
     /// Closes a replaced connection after the requests on it have finished. The peer also uses the new connection once
     /// it is open.
-    fn close_replaced(self: &Arc<Self>, old: Option<(Connection, Instant)>) {
+    fn close_replaced(&self, old: Option<(Connection, Instant)>) {
         let Some((old, _)) = old.filter(|(old, _)| old.is_tcp_fallback() && old.close_reason().is_none()) else {
             return;
         };
