@@ -21,6 +21,9 @@ pub(super) struct Global {
     /// Admin socket of the agent
     #[arg(long, global = true, env = "STARLING_ADMIN", value_name = "PATH", default_value = default::ADMIN_SOCKET, value_parser = path())]
     pub(super) admin: PathBuf,
+    /// Set if `--admin` or its variable is given.
+    #[arg(skip)]
+    pub(super) is_admin_named: bool,
     /// Read from this node instead, through the agent of this host; needs --remote-key
     #[arg(long, global = true, value_name = "NODE", requires = "remote_key")]
     pub(super) remote: Option<String>,

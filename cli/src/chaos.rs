@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use starling_config::default;
 use starling_experiment::{Scenario, VirtualHosts};
 use starling_proto::ServiceName;
 use starling_traffic::format_duration;
@@ -60,7 +59,7 @@ pub(super) enum Verb {
     /// Drop a share of the packets between two groups of hosts
     Loss {
         /// Share of the packets
-        #[arg(long)]
+        #[arg(long, value_parser = percent)]
         percent: f64,
         #[command(flatten)]
         fault: LinkArguments,
@@ -82,7 +81,7 @@ pub(super) enum Verb {
     /// Run your programs on virtual hosts of this machine, each with an agent; needs root or user namespaces
     Up(hosts::UpArguments),
     /// End the virtual hosts of this directory, and remove all that they have left
-    Down(hosts::LogArguments),
+    Down(hosts::DownArguments),
     /// Run a command on a virtual host
     Exec(hosts::ExecArguments),
     /// Serve the API of Toxiproxy, for tests without a mesh
@@ -106,7 +105,7 @@ pub(super) struct RequestArguments {
     #[arg(long, value_name = "SERVICE,…", value_delimiter = ',', value_parser = service)]
     from: Vec<ServiceName>,
     /// Hit only this share of the requests
-    #[arg(long)]
+    #[arg(long, value_parser = percent)]
     percent: Option<f64>,
     /// Hit only this many requests on each calling node
     #[arg(long, value_name = "N")]
@@ -132,6 +131,10 @@ pub(super) struct LinkArguments {
     one_way: bool,
     #[command(flatten)]
     run: RunArguments,
+}
+
+fn percent(text: &str) -> Result<f64, &'static str> {
+    text.strip_suffix('%').unwrap_or(text).parse().map_err(|_| "write a number, such as 20")
 }
 
 fn side(text: &str) -> Result<Value, &'static str> {
@@ -200,16 +203,22 @@ impl Target {
     fn find(global: &Global, signer: Option<&SignerArguments>) -> Result<Self, Failure> {
         global.local_client()?;
         let signer = signer.filter(|signer| signer.is_given());
-        let is_named = signer.is_some() || global.admin != Path::new(default::ADMIN_SOCKET);
-        let found = if is_named { VirtualHosts::find().ok().flatten() } else { VirtualHosts::find()? };
-        let hosts = found.filter(|hosts| !is_named || hosts.current().is_some());
+        let is_own = |hosts: &VirtualHosts| {
+            hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
+        };
+        let hosts = if signer.is_some() || global.is_admin_named {
+            VirtualHosts::find().ok().flatten().filter(is_own)
+        } else {
+            VirtualHosts::find()?.inspect(|_| eprintln!("using the virtual hosts of this directory"))
+        };
         let of_hosts = hosts.as_ref().map(|hosts| SignerArguments::of_authority(hosts.ca()));
         Ok(Self { global: global.clone(), signer: signer.cloned().or(of_hosts).unwrap_or_default(), hosts })
     }
 
     /// A scenario may have stopped the agent that served until now.
     fn global(&self) -> Global {
-        let admin = self.hosts.as_ref().map_or_else(|| self.global.admin.clone(), VirtualHosts::socket);
+        let admin =
+            self.hosts.as_ref().map_or_else(|| self.global.admin.clone(), |hosts| hosts.socket(&self.global.admin));
         Global { admin, ..self.global.clone() }
     }
 }
@@ -281,7 +290,8 @@ impl RunArguments {
                 .watch_fault(&self.reports)
                 .await;
         }
-        let injection = injector.prepare(&spec).await?;
+        injector.check(&spec).await?;
+        let injection = injector.sign(&spec).await?;
         let (id, effect, until) = (injection.id(), injection.fault.to_string(), injection.until());
         let members = injector.publish(injection).await?.running_on;
         let rows = [
@@ -301,6 +311,7 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
         let this = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
         return hosts::replace_process(hosts, &hosts.all()[0], this);
     }
+    arguments.reports.remove_old(file)?;
     let (document, name) = (read_one(file)?, file.file_stem().unwrap_or_default().to_string_lossy());
     let refuse = |exit, problems| refuse_file(file, &document, exit, problems);
     let scenario = Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(Exit::Usage, problems))?;

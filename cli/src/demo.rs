@@ -2,7 +2,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::agent::ShutdownSignals;
 use super::failure::Failure;
@@ -33,13 +32,8 @@ fn seconds(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let (mut signals, mut hangup) = (ShutdownSignals::listen()?, signal(SignalKind::hangup())?);
-    let stop = async {
-        tokio::select! {
-            name = signals.next() => name,
-            _ = hangup.recv() => "SIGHUP",
-        }
-    };
+    let mut signals = ShutdownSignals::listen_with_hangup()?;
+    let stop = signals.next();
     let Some(name) = starling_demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else {
         return Ok(());
     };

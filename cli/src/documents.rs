@@ -162,7 +162,7 @@ impl Signing {
         let administrator = loop {
             match Administrator::open(dir) {
                 Err(CaError::Busy(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await
+                    tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
                 }
                 opened => break opened?,
             }

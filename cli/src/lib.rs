@@ -3,6 +3,14 @@
 //!
 //! A crate of its own, so that it is optimized for size while the program is linked for speed.
 
+/// Unlike that of the standard library, it does not panic if stderr is closed: a command must still undo its work.
+macro_rules! eprintln {
+    () => { eprintln!("") };
+    ($($argument:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($argument)*)));
+    }};
+}
+
 mod admin;
 mod agent;
 mod args;
@@ -41,6 +49,7 @@ mod yaml;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use serde_json::json;
@@ -208,6 +217,7 @@ pub fn run() -> ExitCode {
 fn parse() -> Cli {
     let matches = Cli::command().get_matches();
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    cli.global.is_admin_named = matches.value_source("admin") != Some(ValueSource::DefaultValue);
     let format = matches.get_raw("output").and_then(|mut values| values.next()?.to_str());
     cli.global.graph = format.and_then(|format| Graph::from_str(format, false).ok());
     if cli.global.graph.is_some() && !matches!(cli.verb, Verb::Edges(_)) {

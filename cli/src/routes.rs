@@ -8,6 +8,7 @@ use serde::Serialize;
 use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, SettingReport};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
+use starling_experiment::now_ms;
 use starling_proto::{Protocol, Route as Settings, ServiceName, VERSION_LABEL, nearest};
 use starling_traffic::{
     Backend, Fault, Filter, Links, Parent, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
@@ -15,7 +16,6 @@ use starling_traffic::{
 };
 
 use super::args::Global;
-use super::documents::unix_now;
 use super::failure::{Exit, Failure};
 use super::manifest::Manifest;
 use super::output::{Listing, column, counted, joined, sanitize};
@@ -26,7 +26,7 @@ const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
 /// The routes and faults of a store, by this machine's clock.
 pub(super) fn table_of(store: &Store) -> RouteTable {
     let periods = store.effective_of(starling_traffic::FAULT_KIND).filter_map(|found| Fault::period(found.document));
-    let running: BTreeSet<_> = periods.filter(|one| one.until > unix_now() * 1_000).map(|one| one.id).collect();
+    let running: BTreeSet<_> = periods.filter(|one| one.until > now_ms()).map(|one| one.id).collect();
     RouteTable::default().updated(store, |id| running.contains(&id))
 }
 

@@ -1,14 +1,14 @@
 //! The file of `starling chaos up`: zones, and the programs of their hosts. `docs/reference/chaos.md` describes its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_documents::{Problem, shown};
 use starling_launcher::{MAX_HOSTS, NodeConfig};
-use starling_proto::ServiceName;
+use starling_proto::{Protocol, ServiceName};
 use toml::Table;
 
 use crate::values::{self, duration, unknown};
@@ -43,10 +43,10 @@ pub(crate) struct ServiceSpec {
     /// `None`: the program only calls others.
     pub(crate) address: Option<SocketAddr>,
     port: Option<u16>,
-    protocol: Option<String>,
+    protocol: Option<Protocol>,
     /// Names of hosts or zones; `None`: all.
     hosts: Option<Vec<String>>,
-    /// Texts, numbers and booleans.
+    /// Texts, whole numbers and booleans.
     #[serde(default)]
     pub(crate) env: BTreeMap<String, Value>,
     /// The port of a listener on 127.0.0.1 for each called service.
@@ -64,7 +64,7 @@ impl HostsFile {
         let count = file.zones.values().fold(0, |sum: usize, count| sum.saturating_add(*count));
         let is_label = |zone: &&String| ServiceName::try_new("default", &format!("{zone}-{MAX_HOSTS}")).is_ok();
         let problems = if !(1..=MAX_HOSTS).contains(&count) || file.zones.values().any(|count| *count == 0) {
-            let cause = format!("each zone has a host, and all have 1 to {MAX_HOSTS}");
+            let cause = format!("a zone has at least 1 host, and all together at most {MAX_HOSTS}");
             vec![Problem::new("zones", cause, "write zones: { a: 2, b: 2 }")]
         } else if let Some(zone) = file.zones.keys().find(|zone| !is_label(zone)) {
             vec![Problem::new("zones", format!("{} is no name", shown(zone)), "use lower-case letters, digits and -")]
@@ -95,12 +95,19 @@ impl HostsFile {
         for service in self.services.iter().filter(|service| service.runs_on(name, zone)) {
             let own = service.name.to_string();
             for (called, port) in &service.calls {
-                config.listener_of(&format!("127.0.0.1:{port}"), &called.to_string(), &own);
+                let is_udp = self.services.iter().any(|one| one.name == *called && one.protocol == Some(Protocol::Udp));
+                let protocol = if is_udp { ", protocol = 'udp'" } else { "" };
+                let listener =
+                    format!("{{ address = '127.0.0.1:{port}', service = '{called}', source = '{own}'{protocol} }}");
+                config.may_run(&own).merge(&format!("listener = [{listener}]"))?;
             }
-            let Some(address) = service.address else { continue };
+            let Some(mut address) = service.address else { continue };
+            if address.ip().is_unspecified() {
+                address.set_ip(Ipv4Addr::LOCALHOST.into());
+            }
             let entry = config.service(&own, &address.to_string());
             let port = service.port.map(|port| ("port", toml::Value::from(i64::from(port))));
-            let protocol = service.protocol.as_deref().map(|protocol| ("protocol", protocol.into()));
+            let protocol = service.protocol.map(|protocol| ("protocol", protocol.to_string().into()));
             for (key, value) in
                 service.config.iter().map(|(key, value)| (&**key, value.clone())).chain(port).chain(protocol)
             {
@@ -130,11 +137,11 @@ impl HostsFile {
             let (at, cause) = if service.hosts.as_ref().is_some_and(Vec::is_empty) {
                 ("hosts", "the list is empty".to_owned())
             } else if service.name.to_string() == AGENT {
-                ("name", format!("steps mean Starling by '{AGENT}'"))
+                ("name", format!("the name '{AGENT}' is reserved for the agent"))
             } else if let Some(name) =
                 service.env.iter().find(|(_, value)| text_of(value).is_none()).map(|(name, _)| name)
             {
-                ("env", format!("{} is no text or number", shown(name)))
+                ("env", format!("put the value of {} in quotes", shown(name)))
             } else if let Some(host) = own_hosts.clone().find(|host| !names.insert((*host, &service.name))) {
                 ("name", format!("{host} has this service twice"))
             } else if let Some((host, port)) =
@@ -160,7 +167,8 @@ impl ServiceSpec {
 pub(crate) fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
-        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        // The text of a fraction is lost: `1.10` would become `1.1`.
+        Value::Number(_) | Value::Bool(_) if !value.is_f64() => Some(value.to_string()),
         _ => None,
     }
 }
@@ -172,16 +180,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn listener_for_a_udp_service_is_one_for_udp() {
+        let dns = json!({"name": "dns", "run": "dns", "address": "0.0.0.0:5353", "protocol": "udp"});
+        let services = json!([dns, {"name": "web", "run": "web", "calls": {"dns": 9003}}]);
+        let mut config = NodeConfig::new("a-1", "/".as_ref(), Ipv4Addr::LOCALHOST, &[]);
+        HostsFile::read(&json!({"zones": {"a": 1}, "services": services}))
+            .unwrap()
+            .configure(("a-1", "a"), &mut config)
+            .unwrap();
+        let written: Table = config.to_toml().parse().unwrap();
+        assert_eq!(written["listener"][0]["protocol"].as_str(), Some("udp"));
+        assert_eq!(written["service"][0]["address"].as_str(), Some("127.0.0.1:5353"));
+    }
+
+    #[test]
     fn invalid_files_are_refused_with_key_and_cause() {
         let web = json!({"name": "web", "run": "web", "address": "127.0.0.1:80", "hosts": ["a"]});
         let with = |service: Value| json!({"zones": {"a": 2, "b": 1}, "services": [web, service]});
         for (file, expected) in [
-            (json!({"services": []}), "zones: each zone has a host"),
-            (json!({"zones": {"a": 150, "b": 51}}), "zones: each zone has a host, and all have 1 to 200"),
+            (json!({"services": []}), "zones: a zone has at least 1 host"),
+            (json!({"zones": {"a": 150, "b": 51}}), "zones: a zone has at least 1 host, and all together at most 200"),
             (json!({"zones": {"../a": 1}}), "zones: '../a' is no name"),
             (
                 with(json!({"name": "db", "run": "db", "hosts": ["c-1"]})),
                 "services[1].hosts: there is no host or zone 'c-1'",
+            ),
+            (
+                with(json!({"name": "db", "run": "db", "env": {"V": 1.10}})),
+                "services[1].env: put the value of 'V' in quotes",
             ),
             (with(json!({"name": "db", "run": "db", "hosts": []})), "services[1].hosts: the list is empty"),
             (

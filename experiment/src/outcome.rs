@@ -7,17 +7,17 @@ use std::time::Duration;
 use serde::Serialize;
 use starling_traffic::format_duration;
 
-use crate::millis;
 use crate::recorder::NodeRecord;
 use crate::scenario::{Expectation, Scenario};
-use crate::series::{Figures, Series, Subject};
+use crate::series::{CallSeries, Figures, Subject};
+use crate::whole_millis;
 
 /// Maximum number of services in tables and charts, beside those that the scenario names.
 const MAX_SHOWN_SERVICES: usize = 12;
 
 /// Everything that a run has recorded. Times are Unix milliseconds.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct RunOutcome {
     /// Name of the scenario.
     pub name: String,
     /// Time of the whole run.
@@ -26,15 +26,17 @@ pub struct Outcome {
     pub steps: Vec<StepRun>,
     /// The faults that were published.
     pub faults: Vec<FaultRun>,
-    /// After [`Outcome::judge`], errors come first, and then failures in the order in which they began.
+    /// After [`RunOutcome::judge`], errors come first, and then failures in the order in which they began.
     pub checks: Vec<Check>,
     /// Calls over time.
-    pub series: BTreeMap<Subject, Series>,
+    pub series: BTreeMap<Subject, CallSeries>,
     /// Subjects that faults and expectations name.
     pub named: Vec<Subject>,
     /// Data that the figures lack.
     pub warnings: Vec<String>,
     pub(crate) nodes: BTreeMap<String, NodeRecord>,
+    /// Times for which the series of services lack calls, each with the cause.
+    pub(crate) lost: Vec<(Range<u64>, String)>,
 }
 
 /// A step that has begun.
@@ -67,7 +69,7 @@ pub struct FaultRun {
 pub struct Check {
     /// The step and the requirement, such as `split: probe page: success at least 99%`.
     pub name: String,
-    /// Its result.
+    /// Decides the position in reports.
     pub result: CheckResult,
     /// The measured value, or the cause.
     pub detail: String,
@@ -84,7 +86,7 @@ pub enum CheckResult {
     Error,
     /// The services did not meet the requirement.
     Failed,
-    /// They met it.
+    /// The services met the requirement.
     Passed,
     /// The run ended before it.
     Skipped,
@@ -105,7 +107,7 @@ impl CheckResult {
     }
 }
 
-impl Outcome {
+impl RunOutcome {
     /// Adds the checks of all expectations and faults, and sorts the checks.
     pub fn judge(&mut self, scenario: &Scenario) {
         let completed = |name: &str| self.steps.iter().find(|step| step.name == name && step.is_complete);
@@ -120,11 +122,23 @@ impl Outcome {
         for (step, expectations, period) in lists {
             for expectation in expectations {
                 let subject = expectation.subject();
-                let series = self.series.entry(subject.clone()).or_insert_with(|| Series::new(1_000));
+                let series = self.series.entry(subject.clone()).or_insert_with(|| CallSeries::new(1_000));
                 let judged = Requirement::all(expectation).map(|requirement| {
                     let name = format!("{step}: {subject}: {requirement}");
                     let Some(period) = &period else { return Check { name, ..Check::skipped() } };
-                    Check { name, ..requirement.check(series, period, self.period.start) }
+                    let check = Check { name, ..requirement.check(series, period, self.period.start) };
+                    // The missing calls may be the ones that failed.
+                    let lost =
+                        self.lost.iter().find(|(lost, _)| lost.start + 1_000 < period.end && period.start < lost.end);
+                    match (lost, &subject, check.result) {
+                        (Some((_, cause)), Subject::Service(_), CheckResult::Passed) => Check {
+                            result: CheckResult::Error,
+                            detail: format!("the figures lack {cause}"),
+                            at: self.period.end,
+                            ..check
+                        },
+                        _ => check,
+                    }
                 });
                 checks.extend(judged);
                 self.named.push(subject);
@@ -137,7 +151,7 @@ impl Outcome {
                     Some(period.end),
                     "the fault hit nothing, so nothing was tested: send requests while it runs".to_owned(),
                 ),
-                _ => Check::new(None, format!("{hits} hits")),
+                _ => Check::new(None, format!("hits: {hits}")),
             };
             checks.push(Check { name: format!("fault {name}: hits something"), ..check });
         }
@@ -161,7 +175,7 @@ impl Outcome {
     }
 
     /// The subjects for tables and charts: probes, named services, and then the services with the most failures and calls.
-    pub fn shown(&self) -> Vec<(&Subject, &Series)> {
+    pub fn shown(&self) -> Vec<(&Subject, &CallSeries)> {
         let (mut shown, mut others): (Vec<_>, Vec<_>) =
             self.series.iter().partition(|(subject, _)| self.is_named(subject));
         others.retain(|(_, series)| series.figures(&self.period).calls > 0);
@@ -211,14 +225,20 @@ impl Requirement {
     }
 
     /// Messages give times relative to `zero`.
-    fn check(self, series: &Series, period: &Range<u64>, zero: u64) -> Check {
+    fn check(self, series: &CallSeries, period: &Range<u64>, zero: u64) -> Check {
         let period = match self {
-            Self::Success(_, Some(after)) | Self::P99(_, Some(after)) => period.start + millis(after)..period.end,
+            Self::Success(_, Some(after)) | Self::P99(_, Some(after)) => period.start + whole_millis(after)..period.end,
             _ => period.clone(),
         };
         let (figures, seconds) = (series.figures(&period), |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e3);
         let Some(success) = figures.success else {
-            return Check::new(Some(period.end), "no call was made in this time".to_owned());
+            let is_short = period.end < period.start + 2 * series.width;
+            let cause = if is_short {
+                "this time is too short: nodes count by second"
+            } else {
+                "no call was made in this time"
+            };
+            return Check::new(Some(period.end), cause.to_owned());
         };
         match self {
             Self::Success(limit, _) => {
@@ -241,7 +261,7 @@ impl Requirement {
                 let Some((last, cause)) = series.failures(&period).next_back() else {
                     return Check::new(None, "no call failed".to_owned());
                 };
-                let (end, deadline) = (last + series.width, period.start + millis(limit));
+                let (end, deadline) = (last + series.width, period.start + whole_millis(limit));
                 if series.figures(&(end..period.end)).calls == 0 {
                     return Check::new(Some(deadline.min(period.end)), format!("calls failed until the end: {cause}"));
                 }
@@ -273,26 +293,26 @@ pub(crate) mod tests {
     use super::*;
 
     /// A step of 10 s, with one request in each 100 ms. `request` gives its latency in milliseconds and whether it fails.
-    pub(crate) fn judged(expect: &Value, request: impl Fn(u64) -> (u64, bool)) -> Outcome {
+    pub(crate) fn judged(expect: &Value, request: impl Fn(u64) -> (u64, bool)) -> RunOutcome {
         let probes = json!([{"name": "page", "http": {"url": "http://web.mesh/"}}]);
         let file = json!({"probes": probes, "steps": [{"name": "split", "wait": "10s", "expect": expect}]});
-        let mut series = Series::new(100);
+        let mut series = CallSeries::new(100);
         for at in (0..10_000).step_by(100) {
             let (latency, has_failed) = request(at);
             let counts = Counts::of_request(Duration::from_millis(latency), has_failed);
             series.add(at, &counts, has_failed.then(|| "status 503".to_owned()));
         }
-        let mut outcome = Outcome {
+        let mut outcome = RunOutcome {
             period: 0..10_000,
             steps: vec![StepRun { name: "split".to_owned(), period: 0..10_000, is_complete: true }],
             series: BTreeMap::from([(Subject::Probe("page".to_owned()), series)]),
-            ..Outcome::default()
+            ..RunOutcome::default()
         };
         outcome.judge(&Scenario::read(&file, "test").unwrap());
         outcome
     }
 
-    fn first(outcome: &Outcome) -> Option<String> {
+    fn first(outcome: &RunOutcome) -> Option<String> {
         outcome.first_problem().map(|check| format!("{}: {}", check.name, check.detail))
     }
 
@@ -309,6 +329,18 @@ pub(crate) mod tests {
         assert!(problem.starts_with("split: probe page: p99 at most 100ms: 2"), "{problem}");
         let problem = first(&judged(&all, |at| (5, at == 4_000))).unwrap();
         assert_eq!(problem, "split: probe page: recovery within 2s: the last call failed after 4.1s: status 503");
+    }
+
+    #[test]
+    fn service_does_not_pass_while_the_calls_of_a_node_are_missing() {
+        let mut outcome = judged(&json!([]), |_| (5, false));
+        let series = outcome.series.pop_first().unwrap().1;
+        outcome.series.insert(Subject::Service("web".to_owned()), series);
+        outcome.lost.push((4_000..10_000, "b-1: it is down".to_owned()));
+        let step = json!({"name": "split", "wait": "10s", "expect": [{"service": "web", "success": "99%"}]});
+        outcome.judge(&Scenario::read(&json!({"steps": [step]}), "test").unwrap());
+        assert_eq!(outcome.verdict(), Verdict::Error);
+        assert!(first(&outcome).unwrap().ends_with("the figures lack b-1: it is down"));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::now_ms;
 use crate::scenario::{HttpProbe, MeshProbe, Probe};
-use crate::series::Series;
+use crate::series::CallSeries;
 use crate::shell::run_to_end;
 use crate::virtual_hosts::{VirtualHost, VirtualHosts};
 
@@ -54,7 +54,7 @@ struct Shared {
     admin: Client,
     http: hyper_util::client::legacy::Client<HttpConnector, Full<Bytes>>,
     in_flight: Arc<Semaphore>,
-    series: Mutex<Series>,
+    series: Mutex<CallSeries>,
 }
 
 impl Prober {
@@ -85,7 +85,7 @@ impl Prober {
             directory: directory.to_owned(),
             http: hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector),
             in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)),
-            series: Mutex::new(Series::new(SLOT_WIDTH)),
+            series: Mutex::new(CallSeries::new(SLOT_WIDTH)),
         };
         Ok(Self { shared: Arc::new(shared), runtime: handle, repetition: Mutex::default(), thread })
     }
@@ -116,7 +116,7 @@ impl Prober {
     }
 
     /// The attempts that have ended.
-    pub fn series(&self) -> MutexGuard<'_, Series> {
+    pub fn series(&self) -> MutexGuard<'_, CallSeries> {
         self.shared.series.lock()
     }
 }
@@ -202,7 +202,7 @@ impl Shared {
         }
         if let Some(minimum) = probe.success {
             let (report, mut series) =
-                (self.admin.mesh_timeline(SUCCESS_SECONDS, &[service.to_string()], &[]).await?, Series::new(1));
+                (self.admin.mesh_timeline(SUCCESS_SECONDS, &[service.to_string()], &[]).await?, CallSeries::new(1));
             let seconds = report.nodes.values().flat_map(|node| node.services.values()).flat_map(|all| all.values());
             seconds.for_each(|counts| series.add(0, counts, None));
             let success = series.figures(&(0..1)).success.ok_or_else(|| anyhow::anyhow!("nobody calls {service}"))?;

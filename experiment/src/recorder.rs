@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use futures_util::future::join_all;
 use starling_admin::Client;
-use starling_history::{EventKind, EventReport, NodeTimeline};
+use starling_history::{EventKind, EventReport, HOUR, NodeTimeline};
 
 use crate::now_ms;
-use crate::outcome::Outcome;
-use crate::series::{Series, Subject};
+use crate::outcome::RunOutcome;
+use crate::series::{CallSeries, Subject};
 
 /// Period of an ordinary query, in seconds. A query waits up to 2 s for members that do not respond.
 const QUERY_SECONDS: u64 = 6;
@@ -17,6 +17,10 @@ const QUERY_SECONDS: u64 = 6;
 const SECOND_OFFSET: u64 = 500;
 /// Maximum number of seconds of all services together: about 200 MB.
 const MAX_SLOTS: usize = 500_000;
+/// The offset that a node applies to its clock varies by up to this many seconds.
+const MAX_OFFSET_JITTER: u64 = 4;
+/// A loss up to this long gets no warning, in milliseconds: an interrupted run does not wait for its last seconds.
+const SILENT_LOSS: u64 = 3_000;
 /// Maximum number of events of one node.
 const MAX_EVENTS: usize = 5_000;
 
@@ -25,37 +29,41 @@ const MAX_EVENTS: usize = 5_000;
 pub(crate) struct NodeRecord {
     /// Last Unix second that it has delivered.
     last: u64,
+    /// Seconds that are added to its own clock, as of its first response.
+    offset: Option<i64>,
     pub(crate) events: Vec<(u64, EventReport)>,
     /// Times for which it has delivered nothing.
     pub(crate) gaps: Vec<Range<u64>>,
 }
 
 /// The calls to all services, and the events of all nodes, from a start time on.
-pub struct Recorder {
-    /// Each agent, with the members for which it is asked. An empty list means all.
+pub struct RunRecorder {
+    /// Each agent, with the members whose timelines it fetches. An empty list means all.
     sources: Vec<(Client, Vec<String>)>,
     /// Unix second before the first one.
     start: u64,
     nodes: BTreeMap<String, NodeRecord>,
     /// The last reason why a member has not responded.
     missing: BTreeMap<String, String>,
-    series: BTreeMap<Subject, Series>,
+    series: BTreeMap<Subject, CallSeries>,
+    /// Times for which calls are known to be missing, each with the cause.
+    lost: Vec<(Range<u64>, String)>,
     is_full: bool,
 }
 
-impl Recorder {
+impl RunRecorder {
     /// Records from the time `start` on, which may be in the past.
     pub fn new(sources: Vec<(Client, Vec<String>)>, start: u64) -> Self {
-        let (nodes, missing, series) = Default::default();
-        Self { sources, start: (start / 1_000).saturating_sub(1), nodes, missing, series, is_full: false }
+        let (nodes, missing, series, lost) = Default::default();
+        Self { sources, start: (start / 1_000).saturating_sub(1), nodes, missing, series, lost, is_full: false }
     }
 
     /// The series of all services.
-    pub const fn series(&self) -> &BTreeMap<Subject, Series> {
+    pub const fn series(&self) -> &BTreeMap<Subject, CallSeries> {
         &self.series
     }
 
-    /// Asks for the seconds since the last call. Call it about once a second.
+    /// Fetches the seconds since the last call. Call it about once a second.
     pub async fn poll(&mut self) {
         let ask = |(client, nodes): &(Client, Vec<String>)| {
             let (client, nodes) = (client.clone(), nodes.clone());
@@ -73,11 +81,12 @@ impl Recorder {
             self.missing.remove("this host");
             self.missing.extend(report.missing.into_iter().map(|missing| (missing.node, missing.reason)));
             let (current, behind): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                report.nodes.into_iter().partition(|(node, one)| one.last <= self.last_of(node) + QUERY_SECONDS);
+                report.nodes.into_iter().partition(|(node, one)| one.first <= self.last_of(node));
             self.add_all(current);
-            if let Some(gap) = behind.iter().map(|(node, one)| one.last - self.last_of(node)).max() {
+            if let Some(gap) = behind.iter().map(|(node, one)| one.last.saturating_sub(self.last_of(node))).max() {
                 let nodes: Vec<_> = behind.into_keys().collect();
-                let report = client.mesh_timeline(gap + QUERY_SECONDS, &[], &nodes).await;
+                self.missing.extend(nodes.iter().map(|node| (node.clone(), "it did not respond".to_owned())));
+                let report = client.mesh_timeline(gap.min(HOUR) + QUERY_SECONDS, &[], &nodes).await;
                 self.add_all(report.map(|report| report.nodes).unwrap_or_default());
             }
         }
@@ -95,20 +104,23 @@ impl Recorder {
         self.nodes.keys().filter(|node| self.missing.contains_key(*node))
     }
 
-    /// Moves the record into an outcome.
-    pub fn finish(mut self, outcome: &mut Outcome) {
-        for (node, reason) in &self.missing {
-            let from = end_of(self.last_of(node));
-            let since = (from.saturating_sub(outcome.period.start) / 1_000).checked_sub(1);
-            let since = since.map(|seconds| format!(" after {seconds}s")).unwrap_or_default();
-            outcome.warnings.push(format!("the figures of services lack the calls of {node}{since}: {reason}"));
-            self.nodes.entry(node.clone()).or_default().gaps.push(from..now_ms());
+    /// Moves the record into an outcome. `absent`: members that are known to send no calls, or that never took part.
+    pub fn finish(mut self, outcome: &mut RunOutcome, absent: &[String]) {
+        let end = outcome.period.end;
+        for (node, record) in self.nodes.iter_mut().filter(|(_, record)| end_of(record.last + 1) <= end) {
+            let reason = self.missing.get(node).map_or("the run ended first", String::as_str);
+            record.gaps.push(end_of(record.last)..end);
+            self.lost.extend((!absent.contains(node)).then(|| (end_of(record.last)..end, format!("{node}: {reason}"))));
         }
-        if self.is_full {
-            outcome.warnings.push("the figures of services are incomplete: the run has too much data".to_owned());
+        let never = self.missing.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
+        outcome.warnings.extend(never.map(|(node, reason)| format!("the figures of services lack {node}: {reason}")));
+        for (period, cause) in self.lost.iter().filter(|(period, _)| period.start + SILENT_LOSS < period.end) {
+            let [from, to] =
+                [period.start, period.end.min(end)].map(|time| time.saturating_sub(outcome.period.start) / 1_000);
+            outcome.warnings.push(format!("from {from}s to {to}s, the figures of services lack {cause}"));
         }
         outcome.series.extend(self.series);
-        outcome.nodes = self.nodes;
+        (outcome.nodes, outcome.lost) = (self.nodes, self.lost);
     }
 
     fn last_of(&self, node: &str) -> u64 {
@@ -116,25 +128,43 @@ impl Recorder {
     }
 
     fn add_all(&mut self, timelines: BTreeMap<String, NodeTimeline>) {
-        self.is_full |= self.series.values().map(Series::len).sum::<usize>() > MAX_SLOTS;
+        if !self.is_full && self.series.values().map(CallSeries::len).sum::<usize>() > MAX_SLOTS {
+            self.is_full = true;
+            self.lost.push((
+                now_ms() - QUERY_SECONDS * 1_000..u64::MAX / 2,
+                "all nodes: the run has too much data".to_owned(),
+            ));
+        }
         for (node, timeline) in timelines {
             self.add(node, timeline);
         }
     }
 
-    fn add(&mut self, node: String, NodeTimeline { last, services, events }: NodeTimeline) {
+    fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events }: NodeTimeline) {
+        let (known, offset) = (self.last_of(&node), last.wrapping_sub(own_last).cast_signed());
+        // A second must have the same number in each response. A larger change is a step of the node's clock.
+        let before = self.nodes.get(&node).and_then(|record| record.offset);
+        let kept = before.filter(|before| before.abs_diff(offset) <= MAX_OFFSET_JITTER).unwrap_or(offset);
+        let corrected = |second: u64| second.saturating_add_signed(kept - offset);
         // Another node may report any time.
-        let (known, last) = (self.last_of(&node), last.min(now_ms() / 1_000 + QUERY_SECONDS));
+        let last = corrected(last).min(now_ms() / 1_000 + QUERY_SECONDS);
+        if corrected(first).min(last) > known + 1 {
+            self.lost
+                .push((end_of(known)..end_of(corrected(first).min(last)), format!("{node}: it has too much data")));
+        }
         self.missing.remove(&node);
         for (service, seconds) in services.into_iter().filter(|_| !self.is_full) {
-            for (second, counts) in seconds.range(known + 1..).take_while(|(second, _)| **second <= last) {
-                let series = self.series.entry(Subject::Service(service.clone())).or_insert_with(|| Series::new(1_000));
+            let seconds = seconds.iter().map(|(second, counts)| (corrected(*second), counts));
+            for (second, counts) in seconds.filter(|(second, _)| (known + 1..=last).contains(second)) {
+                let series =
+                    self.series.entry(Subject::Service(service.clone())).or_insert_with(|| CallSeries::new(1_000));
                 series.add(end_of(second - 1), counts, None);
             }
         }
         let record = self.nodes.entry(node).or_default();
+        record.offset = Some(kept);
         for event in events {
-            let at = event.time.as_millisecond().cast_unsigned();
+            let at = (event.time.as_millisecond() + (kept - offset) * 1_000).cast_unsigned();
             if (end_of(known)..end_of(last)).contains(&at) && record.events.len() < MAX_EVENTS {
                 record.gaps.extend((event.kind == EventKind::Start.as_str()).then(|| end_of(known)..at));
                 record.events.push((at, event));
@@ -155,13 +185,35 @@ mod tests {
 
     use super::*;
 
+    /// The last six seconds of a node whose clock is a minute behind, with one call in each.
+    fn timeline(own_last: u64, offset: u64) -> NodeTimeline {
+        let (first, last) = (own_last + offset - 5, own_last + offset);
+        let seconds = (first..=last).map(|second| (second, Counts { requests: 1, ..Counts::default() }));
+        NodeTimeline {
+            first,
+            last,
+            own_last,
+            services: [("orders".to_owned(), seconds.collect())].into(),
+            events: Vec::new(),
+        }
+    }
+
     #[test]
-    fn seconds_that_a_node_delivers_twice_count_once() {
-        let mut recorder = Recorder::new(Vec::new(), 100_000);
-        for (node, last) in [("a", 103), ("a", 105), ("b", 105), ("a", 104)] {
-            let seconds = (last - 5..=last).map(|second| (second, Counts { requests: 1, ..Counts::default() }));
-            let services = BTreeMap::from([("orders".to_owned(), seconds.collect())]);
-            recorder.add(node.to_owned(), NodeTimeline { last, services, events: Vec::new() });
+    fn node_that_stops_responding_is_a_loss_unless_it_is_known_to_be_absent() {
+        let (mut recorder, mut outcome) = (RunRecorder::new(Vec::new(), 100_000), RunOutcome::default());
+        for node in ["cut-off", "killed"] {
+            recorder.add(node.to_owned(), timeline(43, 60));
+        }
+        outcome.period = 100_000..120_000;
+        recorder.finish(&mut outcome, &["killed".to_owned()]);
+        assert_eq!(outcome.warnings, ["from 3s to 20s, the figures of services lack cut-off: the run ended first"]);
+    }
+
+    #[test]
+    fn each_second_counts_once_although_responses_overlap_and_the_offset_varies() {
+        let mut recorder = RunRecorder::new(Vec::new(), 100_000);
+        for (node, own_last, offset) in [("a", 43, 60), ("a", 45, 61), ("b", 45, 60), ("a", 44, 59)] {
+            recorder.add(node.to_owned(), timeline(own_last, offset));
         }
         assert_eq!(recorder.series[&Subject::Service("orders".to_owned())].figures(&(0..200_000)).calls, 12);
         assert!(recorder.has_reached(106_499) && !recorder.has_reached(106_500));

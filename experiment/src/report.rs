@@ -4,7 +4,7 @@ mod timeline;
 
 use std::fmt::{self, Write as _};
 
-use crate::outcome::{Check, CheckResult, Outcome};
+use crate::outcome::{Check, CheckResult, RunOutcome};
 use crate::series::Figures;
 
 /// Text in XML or HTML, also in an attribute. XML 1.0 cannot represent most control characters at all.
@@ -21,7 +21,7 @@ impl<T: fmt::Display> fmt::Display for Text<T> {
 }
 
 /// One test suite, with a test case for each check.
-pub fn junit(outcome: &Outcome) -> String {
+pub fn junit(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let count = |result| outcome.checks.iter().filter(|check| check.result == result).count();
         let [errors, failures, skipped] = [CheckResult::Error, CheckResult::Failed, CheckResult::Skipped].map(count);
@@ -50,7 +50,7 @@ pub fn junit(outcome: &Outcome) -> String {
 }
 
 /// The verdict, a timeline, the checks, and the figures of each step.
-pub fn html(outcome: &Outcome) -> String {
+pub fn html(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let (name, verdict) = (Text(&outcome.name), outcome.verdict().as_str());
         writeln!(
@@ -70,7 +70,7 @@ pub fn html(outcome: &Outcome) -> String {
     .to_string()
 }
 
-fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
+fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
     let (verdict, passed) =
         (outcome.verdict().as_str(), outcome.checks.iter().filter(|one| one.result == CheckResult::Passed));
     writeln!(
@@ -93,7 +93,7 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
     outcome.warnings.iter().try_for_each(|warning| writeln!(f, "<p class=\"warning\">Warning: {}</p>", Text(warning)))
 }
 
-fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
+fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
     writeln!(f, "<section><h2>Checks</h2><table><tr><th>result<th>check<th>measured")?;
     for Check { name, result, detail, .. } in &outcome.checks {
         let result = result.as_str();
@@ -102,7 +102,7 @@ fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
     writeln!(f, "</table></section>")
 }
 
-fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
+fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
     writeln!(
         f,
         "<section><h2>Figures by step</h2><table class=\"figures\">\
@@ -123,12 +123,12 @@ fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &Outcome) -> fmt::Result {
     writeln!(f, "</table></section>")
 }
 
-fn start(outcome: &Outcome) -> jiff::Timestamp {
+fn start(outcome: &RunOutcome) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(outcome.period.start.cast_signed()).unwrap_or_default()
 }
 
 /// A time as seconds since the start of the run.
-fn seconds(outcome: &Outcome, time: u64) -> f64 {
+fn seconds(outcome: &RunOutcome, time: u64) -> f64 {
     time.saturating_sub(outcome.period.start) as f64 / 1e3
 }
 

@@ -12,9 +12,9 @@ use starling_traffic::{FAULT_KIND, Fault, FaultBody, format_duration};
 
 use crate::series::Subject;
 use crate::values::{self, duration, percentage, unknown};
-use crate::virtual_hosts::{Change, VirtualHosts};
+use crate::virtual_hosts::{ProcessChange, VirtualHosts};
 
-/// Maximum value of every duration in a scenario. Nodes keep the figures of one hour.
+/// Maximum timeout of a run. Nodes keep the figures of one hour.
 const MAX_RUN_TIME: Duration = Duration::from_hours(1);
 const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_mins(15);
 /// Time that a step has by default, beyond the time that it states.
@@ -79,7 +79,7 @@ pub enum When {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default, deny_unknown_fields, expecting = "a map such as { url: http://web.mesh/ }")]
 pub(crate) struct HttpProbe {
     pub(crate) url: String,
     pub(crate) method: Option<String>,
@@ -128,7 +128,7 @@ pub struct Step {
 
 /// Processes of virtual hosts.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a map such as { hosts: [a-1], programs: [web] }")]
 pub struct Processes {
     /// Names of hosts or zones.
     pub hosts: Vec<String>,
@@ -138,7 +138,7 @@ pub struct Processes {
 
 /// The action of a [`Step`].
 #[derive(Debug)]
-pub enum Action<'s> {
+pub enum StepAction<'s> {
     /// Lets time pass.
     Wait(Duration),
     /// Waits until the probe with this name passes, or until the fault of the step with this name ends.
@@ -148,7 +148,20 @@ pub enum Action<'s> {
     /// Runs a shell command, on each of these virtual hosts or zones if there are any.
     Run(&'s str, &'s [String]),
     /// Stops, starts or pauses processes.
-    Change(Change, &'s Processes),
+    Change(ProcessChange, &'s Processes),
+}
+
+impl StepAction<'_> {
+    /// Its key in a step.
+    fn key(&self) -> &'static str {
+        match self {
+            Self::Wait(_) => "wait",
+            Self::WaitFor(_) => "waitFor",
+            Self::Fault(_) => "fault",
+            Self::Run(..) => "run",
+            Self::Change(change, _) => change.key(),
+        }
+    }
 }
 
 /// A fault of a step.
@@ -193,8 +206,22 @@ impl Scenario {
         if scenario.name.is_empty() {
             default_name.clone_into(&mut scenario.name);
         }
-        for (index, step) in scenario.steps.iter_mut().enumerate().filter(|(_, step)| step.name.is_empty()) {
-            step.name = format!("step {}", index + 1);
+        for (index, step) in scenario.steps.iter_mut().enumerate() {
+            if step.name.is_empty() {
+                let key = step.actions().next().map_or("step", |action| action.key());
+                step.name = format!("{key} {}", index + 1);
+            }
+            // As in expectations, a share may have the sign.
+            for share in step
+                .fault
+                .iter_mut()
+                .filter_map(Value::as_object_mut)
+                .flatten()
+                .filter(|(key, _)| *key == "percent" || *key == "loss")
+            {
+                let number = share.1.as_str().and_then(|text| text.strip_suffix('%')?.trim_end().parse::<f64>().ok());
+                *share.1 = number.map_or_else(|| share.1.take(), Value::from);
+            }
         }
         for index in 0..scenario.steps.len() {
             let (steps, step) = (&scenario.steps, &scenario.steps[index]);
@@ -217,6 +244,11 @@ impl Scenario {
     /// Maximum time of the whole run.
     pub fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_RUN_TIMEOUT)
+    }
+
+    /// The time that the steps state.
+    pub fn planned_time(&self) -> Duration {
+        self.steps.iter().filter(|step| !step.background).map(Step::planned_time).sum()
     }
 
     /// The services that expectations and probes name, each with its key.
@@ -245,8 +277,8 @@ impl Scenario {
         }
         for (index, step) in self.steps.iter().enumerate() {
             let (key, names, programs) = match step.action() {
-                Action::Run(_, names) if !names.is_empty() => ("hosts", names, &[][..]),
-                Action::Change(change, these) => {
+                StepAction::Run(_, names) if !names.is_empty() => ("hosts", names, &[][..]),
+                StepAction::Change(change, these) => {
                     (change.key(), &these.hosts[..], these.programs.as_deref().unwrap_or_default())
                 }
                 _ => continue,
@@ -303,15 +335,16 @@ impl Scenario {
             let continuous =
                 self.probes.iter().filter(|probe| probe.when() == When::Continuous).map(|probe| &*probe.name);
             let probe = one.probe.as_ref();
-            problems
-                .extend(probe.and_then(|name| unknown(format!("{key}.probe"), "continuous probe", name, continuous)));
+            problems.extend(probe.and_then(|name| {
+                unknown(format!("{key}.probe"), "probe with `when: continuous` called", name, continuous)
+            }));
             if one.probe.is_some() == one.service.is_some() {
                 problems.push(Problem::new(key, "an expectation has either probe or service", ""));
             } else if one.success.is_none() && one.p99.is_none() && one.recovery.is_none() {
                 problems.push(Problem::new(key, "an expectation has success, p99 or recovery", ""));
             }
         }
-        let planned: Duration = self.steps.iter().filter(|step| !step.background).map(Step::planned_time).sum();
+        let planned = self.planned_time();
         if self.timeout() > MAX_RUN_TIME {
             problems.push(Problem::new("timeout", format!("it is at most {}", format_duration(MAX_RUN_TIME)), ""));
         } else if planned >= self.timeout() {
@@ -386,7 +419,7 @@ impl HttpProbe {
 
 impl Step {
     /// Its one action.
-    pub fn action(&self) -> Action<'_> {
+    pub fn action(&self) -> StepAction<'_> {
         self.actions().next().expect("a valid step has an action")
     }
 
@@ -395,22 +428,22 @@ impl Step {
         self.timeout.unwrap_or(self.planned_time() + DEFAULT_STEP_TIMEOUT)
     }
 
-    fn actions(&self) -> impl Iterator<Item = Action<'_>> {
+    fn actions(&self) -> impl Iterator<Item = StepAction<'_>> {
         let changes = [
-            (Change::Kill, &self.kill),
-            (Change::Stop, &self.stop),
-            (Change::Start, &self.start),
-            (Change::Restart, &self.restart),
-            (Change::Pause, &self.pause),
-            (Change::Resume, &self.resume),
+            (ProcessChange::Kill, &self.kill),
+            (ProcessChange::Stop, &self.stop),
+            (ProcessChange::Start, &self.start),
+            (ProcessChange::Restart, &self.restart),
+            (ProcessChange::Pause, &self.pause),
+            (ProcessChange::Resume, &self.resume),
         ];
         let others = [
-            self.wait.map(Action::Wait),
-            self.wait_for.as_deref().map(Action::WaitFor),
-            self.fault_step().map(Action::Fault),
-            self.run.as_deref().map(|command| Action::Run(command, self.hosts.as_deref().unwrap_or_default())),
+            self.wait.map(StepAction::Wait),
+            self.wait_for.as_deref().map(StepAction::WaitFor),
+            self.fault_step().map(StepAction::Fault),
+            self.run.as_deref().map(|command| StepAction::Run(command, self.hosts.as_deref().unwrap_or_default())),
         ];
-        let changes = changes.into_iter().map(|(change, these)| Some(Action::Change(change, these.as_ref()?)));
+        let changes = changes.into_iter().map(|(change, these)| Some(StepAction::Change(change, these.as_ref()?)));
         others.into_iter().chain(changes).flatten()
     }
 
@@ -434,7 +467,7 @@ impl Step {
     fn problems(&self) -> Vec<Problem> {
         let is_empty = |names: Option<&Vec<String>>| names.is_some_and(Vec::is_empty);
         let has_empty_list = |action| match action {
-            Action::Change(_, these) => these.hosts.is_empty() || is_empty(these.programs.as_ref()),
+            StepAction::Change(_, these) => these.hosts.is_empty() || is_empty(these.programs.as_ref()),
             _ => is_empty(self.hosts.as_ref()),
         };
         let cause = match self.read_fault() {
@@ -451,6 +484,11 @@ impl Step {
             _ if self.background && self.repeat.is_some() => "a fault in the background cannot repeat",
             _ if self.background && !self.expect.is_empty() => {
                 "a step in the background takes no time: expect in a later one"
+            }
+            _ if self.expect.iter().any(|one| one.after >= Some(self.planned_time()))
+                && !self.planned_time().is_zero() =>
+            {
+                "after leaves out the whole step"
             }
             _ if self.hosts.is_some() && self.run.is_none() => "hosts belongs to run",
             // An unset variable of a script must not select everything.

@@ -29,7 +29,7 @@ impl fmt::Display for Subject {
 
 /// Counts in slots of equal width. Empty slots take no space.
 #[derive(Debug, Clone)]
-pub struct Series {
+pub struct CallSeries {
     /// In milliseconds.
     pub(crate) width: u64,
     /// By start.
@@ -60,7 +60,7 @@ pub struct Figures {
     pub p99: Option<f64>,
 }
 
-impl Series {
+impl CallSeries {
     pub(crate) const fn new(width: u64) -> Self {
         Self { width, slots: BTreeMap::new() }
     }
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn slots_at_the_borders_of_a_period_do_not_count() {
-        let mut series = Series::new(1_000);
+        let mut series = CallSeries::new(1_000);
         for (start, has_failed) in [(500, true), (1_500, false), (2_500, false), (3_500, true)] {
             series.add(start, &Counts::of_request(Duration::from_millis(1), has_failed), None);
         }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn request_that_the_caller_gave_up_has_failed() {
-        let mut series = Series::new(1_000);
+        let mut series = CallSeries::new(1_000);
         series.add(0, &Counts { requests: 4, cancelled: 1, ..Counts::default() }, None);
         assert_eq!(series.figures(&(0..1_000)).success, Some(0.75));
         assert_eq!(series.failures(&(0..1_000)).next(), Some((0, "the caller gave up".to_owned())));

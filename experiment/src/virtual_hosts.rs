@@ -1,7 +1,7 @@
 //! Hosts in network namespaces, each with an agent and a user's programs.
 //!
 //! No server manages them. Their directory has all that a command needs to enter a host, and a file with the id of each
-//! program. They exist while their [`Owner`] keeps a pipe open, and it holds a lock on the directory for as long.
+//! program. They exist while their [`HostsKeeper`] keeps a pipe open, and it holds a lock on the directory for as long.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, geteuid, getpgid};
 use serde::{Deserialize, Serialize};
@@ -30,16 +30,21 @@ use crate::hosts_file::{AGENT, HostsFile, ServiceSpec, text_of};
 use crate::scenario::Processes;
 use crate::shell::run_to_end;
 use crate::values::unknown;
+use crate::{now_ms, whole_millis};
 
 /// Variable with the directory of the hosts, for commands that run on them.
 const DIRECTORY_VARIABLE: &str = "CHAOS_DIR";
+const DIRECTORY_PREFIX: &str = "starling-hosts-";
+/// File with the names of the network namespaces, one on each line.
+const NETWORKS_FILE: &str = "networks";
 const STATE_FILE: &str = "hosts.json";
 /// File with the id of the process that keeps the hosts.
-const OWNER_FILE: &str = "owner.pid";
+const KEEPER_FILE: &str = "keeper.pid";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that a program has to exit after SIGTERM, and that all hosts have to end.
+/// Time that a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const DOWN_TIMEOUT: Duration = Duration::from_mins(1);
 /// An error shows this many lines of the log of a program.
 const LOG_TAIL_LINES: usize = 15;
 /// Makes the C library of a host ask its agent, not the resolver or cache of the machine. `$0` is a new file.
@@ -57,14 +62,16 @@ pub struct VirtualHosts {
     hosts: Vec<VirtualHost>,
     services: Vec<ServiceSpec>,
     start_timeout: Duration,
+    /// Time at which they end by themselves, in Unix milliseconds.
+    until: u64,
 }
 
-/// One host.
+/// A network namespace with an agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VirtualHost {
     /// The zone and a number, such as `a-1`.
     pub name: String,
-    /// Its zone.
+    /// Value of `node.zone`.
     pub zone: String,
     /// Address on the bridge.
     pub address: Ipv4Addr,
@@ -73,16 +80,16 @@ pub struct VirtualHost {
 }
 
 /// Keeps virtual hosts running. A drop ends all their processes, and removes their files.
-pub struct Owner {
+pub struct HostsKeeper {
     net: Net,
     lock: File,
-    /// The hosts.
+    /// The handle that other processes get from [`VirtualHosts::find`].
     pub hosts: VirtualHosts,
 }
 
 /// A change of processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum ProcessChange {
     /// SIGKILL.
     Kill,
     /// SIGTERM, and after 30 s SIGKILL.
@@ -97,19 +104,19 @@ pub enum Change {
     Resume,
 }
 
-impl Change {
+impl ProcessChange {
     /// Its key in a step.
     pub(crate) fn key(self) -> &'static str {
         ["kill", "stop", "start", "restart", "pause", "resume"][self as usize]
     }
 }
 
-impl Owner {
+impl HostsKeeper {
     /// Creates the hosts of the working directory, without any process. `base`: the directory of the file.
-    pub async fn create(file: &HostsFile, base: &Path) -> anyhow::Result<Self> {
+    pub async fn create(file: &HostsFile, base: &Path, lifetime: Duration) -> anyhow::Result<Self> {
         let directory = VirtualHosts::directory()?;
         ensure!(
-            owner_of(&directory)?.is_none(),
+            keeper_of(&directory)?.is_none(),
             "virtual hosts of this directory are running: `starling chaos down` ends them"
         );
         VirtualHosts::down().await?;
@@ -122,8 +129,10 @@ impl Owner {
         let temporary = tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(parent)?;
         let lock = File::open(&directory)?;
         lock.lock()?;
-        fs::write(directory.join(OWNER_FILE), std::process::id().to_string())?;
+        fs::write(directory.join(KEEPER_FILE), std::process::id().to_string())?;
         let net = Net::in_directory(temporary, file.hosts().len())?;
+        let networks = net.hosts().iter().map(|host| host.namespace_id().network().display().to_string());
+        fs::write(directory.join(NETWORKS_FILE), networks.collect::<Vec<_>>().join("\n"))?;
         let program = directory.join("bin/starling");
         fs::create_dir(directory.join("bin"))?;
         std::os::unix::fs::symlink(env::current_exe()?, &program)?;
@@ -135,7 +144,14 @@ impl Owner {
             namespaces: host.namespace_id().clone(),
         });
         let (services, start_timeout) = (file.services.clone(), file.start_timeout());
-        let hosts = VirtualHosts { directory, base: base.to_owned(), hosts: hosts.collect(), services, start_timeout };
+        let hosts = VirtualHosts {
+            directory,
+            base: base.to_owned(),
+            hosts: hosts.collect(),
+            services,
+            start_timeout,
+            until: now_ms().saturating_add(whole_millis(lifetime)),
+        };
         let mesh = Mesh::open(&program, &hosts.directory)?;
         for (host, made) in hosts.hosts.iter().zip(net.hosts()) {
             hosts.prepare(host, made, file, &mesh).await.with_context(|| format!("host {}", host.name))?;
@@ -166,12 +182,12 @@ impl Owner {
         Ok(fs::write(hosts.directory.join(STATE_FILE), serde_json::to_vec(hosts)?)?)
     }
 
-    /// Hands the hosts over to a process in the background, which ends them after `lifetime`.
-    pub fn detach(self, lifetime: Duration) -> io::Result<()> {
+    /// Hands the hosts over to a process in the background, which ends them at their time.
+    pub fn detach(self) -> io::Result<()> {
         let mut sleep = Command::new("sleep");
-        sleep.arg(lifetime.as_secs().to_string()).current_dir("/").process_group(0);
+        sleep.arg(self.hosts.remaining().as_secs().to_string()).current_dir("/").process_group(0);
         let keeper = sleep.stdin(self.lock).stdout(self.net.detach()).stderr(Stdio::null()).spawn()?;
-        fs::write(self.hosts.directory.join(OWNER_FILE), keeper.id().to_string())
+        fs::write(self.hosts.directory.join(KEEPER_FILE), keeper.id().to_string())
     }
 }
 
@@ -179,7 +195,7 @@ impl VirtualHosts {
     /// The hosts that this process runs on, or else those of the working directory.
     pub fn find() -> anyhow::Result<Option<Self>> {
         let directory = Self::directory()?;
-        if owner_of(&directory)?.is_none() {
+        if keeper_of(&directory)?.is_none() {
             return Ok(None);
         }
         let state = fs::read(directory.join(STATE_FILE)).context("the virtual hosts are still starting")?;
@@ -191,21 +207,27 @@ impl VirtualHosts {
 
     /// Ends the hosts of the working directory, and removes what an earlier run has left. False if there was nothing.
     pub async fn down() -> anyhow::Result<bool> {
-        let (directory, deadline) = (Self::directory()?, Instant::now() + STOP_TIMEOUT);
+        let (directory, deadline) = (Self::directory()?, Instant::now() + DOWN_TIMEOUT);
+        // The holders remove this file with the directory.
+        let networks = fs::read_to_string(directory.join(NETWORKS_FILE)).unwrap_or_default();
         let mut found = directory.exists();
-        if let Some(owner) = owner_of(&directory)? {
-            kill(owner, Signal::SIGTERM).context("the owner of the virtual hosts cannot be ended")?;
+        if let Some(keeper) = keeper_of(&directory)? {
+            kill(keeper, Signal::SIGTERM).context("the process that keeps the virtual hosts cannot be ended")?;
+        }
+        // The command of `up --exec` still writes its reports.
+        while keeper_of(&directory)?.is_some() {
+            ensure!(Instant::now() < deadline, "the process that keeps the virtual hosts does not end");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         loop {
-            let left = leftovers(&directory);
-            if left.is_empty() && owner_of(&directory)?.is_none() {
-                match fs::remove_dir_all(&directory) {
-                    // A holder of the namespaces removes it at the same time.
-                    Err(error) if directory.exists() => {
-                        ensure!(Instant::now() < deadline, "{}: {error}", directory.display())
+            let left = leftovers(&directory, &networks);
+            if left.is_empty() {
+                return match fs::remove_dir_all(&directory) {
+                    Err(error) if error.kind() != ErrorKind::NotFound => {
+                        Err(anyhow!("{}: {error}", directory.display()))
                     }
-                    _ => return Ok(found),
-                }
+                    _ => Ok(found),
+                };
             }
             ensure!(Instant::now() < deadline, "processes of the virtual hosts do not end: {left:?}");
             found = true;
@@ -217,16 +239,23 @@ impl VirtualHosts {
         }
     }
 
-    /// One for each user and working directory.
+    /// One for each user and working directory. `down` removes it, so a variable of that name alone does not count.
     fn directory() -> io::Result<PathBuf> {
-        if let Some(directory) =
-            env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from).filter(|path| path.join(STATE_FILE).exists())
-        {
+        let is_of_hosts = |path: &PathBuf| {
+            let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
+            has_prefix && path.join(NETWORKS_FILE).exists()
+        };
+        if let Some(directory) = env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from).filter(is_of_hosts) {
             return Ok(directory);
         }
         let mut hasher = DefaultHasher::new();
         (geteuid().as_raw(), env::current_dir()?).hash(&mut hasher);
-        Ok(env::temp_dir().canonicalize()?.join(format!("starling-hosts-{:08x}", hasher.finish() >> 32)))
+        Ok(env::temp_dir().canonicalize()?.join(format!("{DIRECTORY_PREFIX}{:08x}", hasher.finish() >> 32)))
+    }
+
+    /// Time until they end by themselves.
+    pub fn remaining(&self) -> Duration {
+        Duration::from_millis(self.until.saturating_sub(now_ms()))
     }
 
     /// All hosts, by zone and number.
@@ -249,9 +278,9 @@ impl VirtualHosts {
         self.hosts.iter().filter(move |host| names.contains(&host.name) || names.contains(&host.zone))
     }
 
-    /// The names of the hosts whose agent does not run.
+    /// The names of the hosts whose agent is stopped or paused.
     pub fn stopped(&self) -> impl Iterator<Item = String> {
-        self.hosts.iter().filter(|host| host.process(AGENT).is_none()).map(|host| host.name.clone())
+        self.hosts.iter().filter(|host| !host.agent_responds()).map(|host| host.name.clone())
     }
 
     /// The names of the services of a host.
@@ -259,10 +288,17 @@ impl VirtualHosts {
         self.programs(host, None).flatten().map(|service| service.name.to_string()).collect()
     }
 
-    /// Admin socket of a running agent: that of the current host, or else the first.
-    pub fn socket(&self) -> PathBuf {
-        let running = self.current().into_iter().chain(&self.hosts).find(|host| host.process(AGENT).is_some());
-        running.unwrap_or(&self.hosts[0]).socket()
+    /// Admin socket of an agent that responds: `preferred`, or else the first.
+    pub fn socket(&self, preferred: &Path) -> PathBuf {
+        let preferred = self.hosts.iter().filter(|host| host.socket() == preferred);
+        preferred.chain(&self.hosts).find(|host| host.agent_responds()).unwrap_or(&self.hosts[0]).socket()
+    }
+
+    /// Hands signed documents to each agent directly, so that no partition holds them back.
+    pub async fn deliver(&self, documents: &str) {
+        let clients: Vec<_> = self.hosts.iter().filter(|host| host.agent_responds()).map(VirtualHost::client).collect();
+        // An agent that fails gets them from the mesh.
+        join_all(clients.iter().map(|client| client.add_documents(documents.to_owned()))).await;
     }
 
     /// Directory of the certificate authority.
@@ -298,9 +334,9 @@ impl VirtualHosts {
     }
 
     /// Changes processes, and waits for the effect.
-    pub async fn change(&self, change: Change, Processes { hosts, programs }: &Processes) -> anyhow::Result<()> {
+    pub async fn change(&self, change: ProcessChange, Processes { hosts, programs }: &Processes) -> anyhow::Result<()> {
         let on = |host| self.change_on(host, change, programs.as_deref());
-        if change != Change::Restart {
+        if change != ProcessChange::Restart {
             return try_join_all(self.select(hosts).map(on)).await.map(drop);
         }
         for host in self.select(hosts) {
@@ -312,8 +348,8 @@ impl VirtualHosts {
     /// Undoes all changes, so that every program runs again. `waits`: also until every agent knows that.
     pub async fn restore(&self, waits: bool) -> anyhow::Result<()> {
         let all = Processes { hosts: self.hosts.iter().map(|host| host.name.clone()).collect(), programs: None };
-        self.change(Change::Resume, &all).await?;
-        self.change(Change::Start, &all).await?;
+        self.change(ProcessChange::Resume, &all).await?;
+        self.change(ProcessChange::Start, &all).await?;
         if waits { self.wait_until_known(&self.services).await } else { Ok(()) }
     }
 
@@ -360,29 +396,44 @@ impl VirtualHosts {
         let [mut resolver, mut capture] = [0, 1].map(|_| self.command(host, &self.base));
         resolver.args(["sh", "-ec", RESOLVER_SCRIPT]).arg(host.directory.join("nsswitch.conf"));
         capture.args(["starling", "capture", "install", "--no-resolver", "-c"]).arg(host.config());
-        try_join_all([resolver, capture].map(run_to_end)).await.map(drop).map_err(anyhow::Error::msg)
+        let ran = try_join_all([resolver, capture].map(run_to_end)).await;
+        // The user has never seen the generated file, so its path and line are left out.
+        ran.map(drop).map_err(|error| match error.split_once("starling.toml:") {
+            Some((_, problem)) => anyhow!("config: {}", problem.trim_start_matches(|one: char| !one.is_alphabetic())),
+            None => anyhow!(error),
+        })
     }
 
-    async fn change_on(&self, host: &VirtualHost, change: Change, names: Option<&[String]>) -> anyhow::Result<()> {
+    async fn change_on(
+        &self,
+        host: &VirtualHost,
+        change: ProcessChange,
+        names: Option<&[String]>,
+    ) -> anyhow::Result<()> {
         // The agent stops first, so that it drains while its programs still serve.
         for name in self.programs(host, names).map(name_of) {
             match change {
-                Change::Kill => host.end(&name, Signal::SIGKILL).await,
-                Change::Stop | Change::Restart => host.end(&name, Signal::SIGTERM).await,
-                Change::Pause => host.signal(&name, Signal::SIGSTOP),
-                Change::Resume => host.signal(&name, Signal::SIGCONT),
-                Change::Start => {}
+                ProcessChange::Kill => host.end(&name, Signal::SIGKILL).await,
+                ProcessChange::Stop | ProcessChange::Restart => host.end(&name, Signal::SIGTERM).await,
+                ProcessChange::Pause => host.signal(&name, Signal::SIGSTOP),
+                ProcessChange::Resume => host.signal(&name, Signal::SIGCONT),
+                ProcessChange::Start => {}
             }
         }
-        for program in self.programs(host, names).filter(|_| matches!(change, Change::Start | Change::Restart)) {
+        for program in
+            self.programs(host, names).filter(|_| matches!(change, ProcessChange::Start | ProcessChange::Restart))
+        {
             self.start(host, program).await?;
         }
-        if change == Change::Restart { self.wait_until_known(&self.services).await } else { Ok(()) }
+        if change == ProcessChange::Restart { self.wait_until_known(&self.services).await } else { Ok(()) }
     }
 
     /// Starts a service or the agent unless it runs, and waits until it listens.
     async fn start(&self, host: &VirtualHost, service: Option<&ServiceSpec>) -> anyhow::Result<()> {
         let name = name_of(service);
+        if host.file(&name, "stops").exists() {
+            host.end(&name, Signal::SIGKILL).await;
+        }
         if host.process(&name).is_some() {
             return Ok(());
         }
@@ -400,7 +451,13 @@ impl VirtualHosts {
         let deadline = Instant::now() + self.start_timeout;
         let problem = loop {
             match service.map(|service| service.address) {
-                _ if let Some(status) = child.try_wait()? => break format!("ended with {status}"),
+                _ if let Some(status) = child.try_wait()? => {
+                    break if status.success() {
+                        "has exited; it must stay in the foreground".to_owned()
+                    } else {
+                        format!("ended with {status}")
+                    };
+                }
                 None if host.client().get_raw("/ready").await.is_ok_and(|(status, _)| status.is_success()) => {
                     return Ok(());
                 }
@@ -420,7 +477,7 @@ impl VirtualHosts {
 
     /// Waits until each running agent lists the others as alive, and the running programs of these services as ready.
     async fn wait_until_known(&self, services: &[ServiceSpec]) -> anyhow::Result<()> {
-        let running: Vec<_> = self.hosts.iter().filter(|host| host.process(AGENT).is_some()).collect();
+        let running: Vec<_> = self.hosts.iter().filter(|host| host.agent_responds()).collect();
         let knows_all = async |client: &Client| {
             let members = client.members().await?;
             for VirtualHost { name, .. } in &running {
@@ -459,7 +516,14 @@ impl VirtualHost {
         is_member(group.as_raw().cast_unsigned()) || process_ids().any(is_member)
     }
 
-    fn socket(&self) -> PathBuf {
+    /// The agent runs, and is not paused: state `T` in proc(5).
+    fn agent_responds(&self) -> bool {
+        let status = self.process(AGENT).and_then(|id| fs::read_to_string(format!("/proc/{id}/status")).ok());
+        status.is_some_and(|status| !status.contains("\nState:\tT"))
+    }
+
+    /// Admin socket of its agent.
+    pub fn socket(&self) -> PathBuf {
         self.directory.join("admin.sock")
     }
 
@@ -482,7 +546,10 @@ impl VirtualHost {
         let _ = self.process(program).map(|group| killpg(group, signal));
     }
 
+    /// A marker file tells the next start that the program is about to exit, in case this wait is cancelled.
     async fn end(&self, program: &str, signal: Signal) {
+        let marker = self.file(program, "stops");
+        let _ = File::create(&marker);
         self.signal(program, signal);
         self.signal(program, Signal::SIGCONT);
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -492,6 +559,7 @@ impl VirtualHost {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        let _ = fs::remove_file(marker);
     }
 
     /// By the socket tables of proc(5): state 0A is `LISTEN`, and 07 that of an unconnected UDP socket.
@@ -511,7 +579,7 @@ fn name_of(service: Option<&ServiceSpec>) -> String {
 }
 
 /// The process that keeps the hosts of a directory, if there is one.
-fn owner_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
+fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
     let opened = fs::symlink_metadata(directory).and_then(|metadata| Ok((metadata, File::open(directory)?)));
     let (metadata, lock) = match opened {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -523,20 +591,28 @@ fn owner_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
     if lock.try_lock_shared().is_ok() {
         return Ok(None);
     }
-    let id = fs::read_to_string(directory.join(OWNER_FILE)).ok().and_then(|text| text.parse().ok());
+    let id = fs::read_to_string(directory.join(KEEPER_FILE)).ok().and_then(|text| text.parse().ok());
     Ok(id.filter(|id| *id > 1).map(Pid::from_raw))
 }
 
-/// The processes in each network in which a program writes to a log in the directory. They remain only if the holders of their
-/// namespaces were killed.
-fn leftovers(directory: &Path) -> Vec<Pid> {
+/// The processes that remain of the hosts of a directory: those that write to its logs, the others in their `networks`, and the
+/// holder that is about to remove it. The kernel reuses the names of networks, so a name alone does not count.
+fn leftovers(directory: &Path, networks: &str) -> Vec<Pid> {
     let of_hosts = directory.join("host-").display().to_string();
-    let writes_log = |id: &u32| {
-        fs::read_link(format!("/proc/{id}/fd/1")).is_ok_and(|log| log.to_string_lossy().starts_with(&of_hosts))
+    let log_of = |id: u32| fs::read_link(format!("/proc/{id}/fd/1")).unwrap_or_default().display().to_string();
+    let is_outside = |id: &u32| namespace_of(*id, "net") == namespace_of(std::process::id(), "net");
+    let writers: Vec<_> = process_ids().filter(|id| log_of(*id).starts_with(&of_hosts) && !is_outside(id)).collect();
+    let used: Vec<_> = writers.iter().filter_map(|id| namespace_of(*id, "net")).collect();
+    let is_inside = |id: u32| {
+        namespace_of(id, "net")
+            .is_some_and(|one| used.contains(&one) && networks.lines().any(|own| one == Path::new(own)))
     };
-    let mut networks: BTreeSet<_> = process_ids().filter(writes_log).filter_map(|id| namespace_of(id, "net")).collect();
-    networks
-        .retain(|network| [1, std::process::id()].iter().all(|id| namespace_of(*id, "net").as_ref() != Some(network)));
-    let inside = process_ids().filter(|id| namespace_of(*id, "net").is_some_and(|network| networks.contains(&network)));
-    inside.map(|id| Pid::from_raw(id.cast_signed())).collect()
+    let removes_directory = |id: u32| {
+        let line = String::from_utf8_lossy(&fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default()).into_owned();
+        line.ends_with(&format!("\0{}\0", directory.display()))
+            && (line.contains("\0holder\0") || line.starts_with("rm\0"))
+    };
+    let left = process_ids()
+        .filter(|id| writers.contains(id) || is_inside(*id) || (removes_directory(*id) && !is_outside(id)));
+    left.map(|id| Pid::from_raw(id.cast_signed())).collect()
 }

@@ -28,7 +28,8 @@ pub use mesh::{
 };
 pub use message::{
     BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, QuotaQuery,
-    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, TimelineQuery, UNKNOWN,
+    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, TimelineQuery, TimelineRange,
+    UNKNOWN,
 };
 pub use node_history::{HOUR, History, Sample};
 pub use page::{Page, PageQuery, Selection, View};

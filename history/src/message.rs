@@ -66,6 +66,20 @@ pub struct TimelineQuery {
     pub services: Vec<String>,
 }
 
+/// The seconds of a timeline.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct TimelineRange {
+    /// First second.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    /// Last second.
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    /// The last second on the clock of the node that responds.
+    #[prost(uint64, tag = "3")]
+    pub own_last: u64,
+}
+
 /// A request for the use of the quotas of a service.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct QuotaQuery {
@@ -164,9 +178,9 @@ pub struct Report {
     /// The response to [`Query::quotas`].
     #[prost(message, optional, tag = "10")]
     pub quota_usage: Option<QuotaUsage>,
-    /// In the response to [`Query::timeline`]: its last second.
-    #[prost(uint64, optional, tag = "11")]
-    pub timeline_end: Option<u64>,
+    /// In the response to [`Query::timeline`]: the seconds that it covers.
+    #[prost(message, optional, tag = "11")]
+    pub timeline: Option<TimelineRange>,
 }
 
 impl Report {

@@ -8,7 +8,7 @@ use starling_proto::{ErrorCode, Protocol};
 use crate::Counts;
 use crate::message::{
     ALL, Event, FailedAttempts, Frame, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport, Run, Series,
-    SeriesQuery, TimelineQuery, UNKNOWN,
+    SeriesQuery, TimelineQuery, TimelineRange, UNKNOWN,
 };
 use crate::periods::Periods;
 use crate::timeline::MAX_NODE_POINTS;
@@ -299,7 +299,11 @@ impl History {
         Report {
             series: by_service.into_iter().map(series).filter(|series| !series.points.is_empty()).collect(),
             events: recent.skip(skipped).map(|event| clock.event(event)).collect(),
-            timeline_end: Some(clock.to_other(self.second)),
+            timeline: Some(TimelineRange {
+                first: clock.to_other(first),
+                last: clock.to_other(self.second),
+                own_last: self.second,
+            }),
             ..Report::default()
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Counts;
 use crate::mesh::{EventReport, Missing, Response};
 use crate::periods::decode;
+use crate::{Counts, TimelineRange};
 
 /// Maximum number of seconds of all services in the timeline of one node. A longer period is cut at its start.
 pub(crate) const MAX_NODE_POINTS: u64 = 20_000;
@@ -22,11 +22,15 @@ pub struct TimelineReport {
     pub missing: Vec<Missing>,
 }
 
-/// The recent past of one node. Times are on the clock of the node that was asked.
+/// The recent past of one node. Times are on the clock of the node that got the request.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeTimeline {
-    /// Last second, in Unix time. A second reaches from half a second before its time to half a second after it.
+    /// First second, in Unix time. A second reaches from half a second before its time to half a second after it.
+    pub first: u64,
+    /// Last second.
     pub last: u64,
+    /// The last second on the node's own clock. The offset of a clock that is off varies by a second between requests.
+    pub own_last: u64,
     /// The calls that programs of the node sent, by called service and second.
     pub services: BTreeMap<String, BTreeMap<u64, Counts>>,
     /// Oldest first. They include the changes of members.
@@ -38,8 +42,8 @@ impl TimelineReport {
     pub fn new(responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
         let (mut nodes, mut points) = (BTreeMap::new(), 0);
         for Response { node, report, .. } in responses {
-            let Some(last) = report.timeline_end.filter(|_| points < MAX_POINTS) else {
-                let reason = match report.timeline_end {
+            let Some(TimelineRange { first, last, own_last }) = report.timeline.filter(|_| points < MAX_POINTS) else {
+                let reason = match report.timeline {
                     Some(_) => "the report is full".to_owned(),
                     None if report.refusal.is_empty() => "its version has no timeline".to_owned(),
                     None => report.refusal,
@@ -48,7 +52,8 @@ impl TimelineReport {
                 continue;
             };
             let events = report.events.iter().map(EventReport::from).collect();
-            let (mut timeline, mut left) = (NodeTimeline { last, events, ..NodeTimeline::default() }, MAX_NODE_POINTS);
+            let (mut timeline, mut left) =
+                (NodeTimeline { first, last, own_last, events, services: BTreeMap::new() }, MAX_NODE_POINTS);
             for series in report.series {
                 let seconds: BTreeMap<_, _> = decode(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();
                 (points, left) = (points + seconds.len(), left - seconds.len() as u64);

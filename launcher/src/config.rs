@@ -124,7 +124,8 @@ impl NodeConfig {
         offered.chain(self.allowed.iter().map(String::as_str)).collect()
     }
 
-    pub(crate) fn to_toml(&self) -> String {
+    /// The text of the file.
+    pub fn to_toml(&self) -> String {
         let mut file = self.keys.clone();
         for service in &self.services {
             append(&mut file, "service", service.0.clone());

@@ -43,8 +43,8 @@ impl Host {
         let host = Self { number, address, namespaces, switch, directory, files: AtomicUsize::new(0) };
         fs::write(host.resolv_conf(), "# this host has no resolver\n").map_err(step)?;
         let system = fs::canonicalize("/etc/resolv.conf").map_err(step)?;
-        let script = format!("mount --bind {} {}\n", host.resolv_conf().display(), system.display());
-        host.namespaces.run_with_input("sh", &["-e"], &script)?;
+        let paths = [host.resolv_conf(), system].map(|path| path.display().to_string());
+        host.namespaces.run_with_input("mount", &["--bind", &paths[0], &paths[1]], "")?;
         Ok(host)
     }
 

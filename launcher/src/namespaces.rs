@@ -83,6 +83,11 @@ impl NamespaceId {
         PathBuf::from(format!("/proc/{}", self.holder))
     }
 
+    /// Name of the network namespace, as [`namespace_of`] gives it.
+    pub fn network(&self) -> &Path {
+        &self.network
+    }
+
     /// Is this process in the network namespace? False once it has exited.
     pub fn contains(&self, pid: u32) -> bool {
         namespace_of(pid, "net").as_ref() == Some(&self.network)

@@ -115,7 +115,7 @@ fn host_whose_clock_is_ahead_is_named_before_the_fault_and_one_that_is_behind_ta
     wait_until(WAIT_TIMEOUT, "both report", || {
         mesh.node(0).get("/v1/mesh/faults").is_ok_and(|report| report.contains("\"missing\":[]"))
     });
-    assert_fails(&chaos(&mesh, "partition zone=a zone=b --for 30s"), 1, "where the clock is ahead: node-1");
+    assert_fails(&chaos(&mesh, "partition zone=a zone=b --for 30s"), 6, "where the clock is ahead: node-1");
     mesh.set_clock(1, "-1m");
     chaos(&mesh, "partition zone=a zone=b --for 5s --detach").expect_success("the fault starts");
     let hits = |number: usize| {
@@ -138,6 +138,7 @@ fn partition_cuts_an_open_stream_and_ends_although_its_command_was_killed() {
     wait_until(WAIT_TIMEOUT, "the service is known", || mesh.instances(0, "ticks") == 1);
     let listener = mesh.host(0).python(LISTENER, &[]);
     wait_until(WAIT_TIMEOUT, "the stream is open", || listener.log().contains("open"));
+    assert!(!listener.log().contains("silent"));
     let mut command = start_chaos(&mesh, "partition --nodes node-0 --for 10s");
     wait_until(WAIT_TIMEOUT, "both have the fault", || (0..2).all(|number| running_faults(&mesh, number) == Some(1)));
     command.kill9();

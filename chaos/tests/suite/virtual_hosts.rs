@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -43,7 +43,7 @@ struct Project {
 
 impl Project {
     fn new() -> Self {
-        let [files, temporary] = [0, 1].map(|_| tempfile::tempdir().unwrap());
+        let [files, temporary] = [0, 1].map(|_| TempDir::with_prefix("a b").unwrap());
         let project = Self { files, temporary, starling: vec![binary::starling()] };
         project.write("web.py", SERVER);
         project.write("services.yaml", SERVICES);
@@ -152,9 +152,18 @@ fn broken_service_fails_each_kind_of_expectation_and_the_reports_name_it_first()
     let crash = "[{ kill: { hosts: [b], programs: [web] } }, { name: back, waitFor: page, timeout: 1s }]";
     assert_eq!(project.run(crash), (Some(124), "error back".to_owned()));
     assert_eq!(project.run("[{ name: script, run: exit 3, hosts: [b] }]"), (Some(6), "error script".to_owned()));
-    let unused = "[{ fault: { services: [web], from: [{ service: nobody }], hang: true, for: 1s } }]";
+    let unused = "[{ fault: { services: [web], from: [{ service: web }], hang: true, for: 1s } }]";
     assert_eq!(project.run(unused), (Some(1), "failed fault default/hang-web: hits something".to_owned()));
-    project.write("broken", "");
+    assert_eq!(
+        project.run("[{ wait: 1s, name: long }, { run: tail -f /dev/null, name: hangs }]\ntimeout: 4s").0,
+        Some(124)
+    );
+    let stopped = "[{ background: true, fault: { services: [web], delay: { by: 1ms }, for: 5m } }, \
+                   { run: starling chaos stop --all }, { name: alone, wait: 1m }]";
+    assert_eq!(project.run(stopped).0, Some(6));
+    project.write("end.yaml", "{ probes: [{ name: whole, run: '! test -e broken' }], steps: [{ run: touch broken }] }");
+    let output = project.chaos(&["run", "end.yaml"]);
+    assert!(output.status.code() == Some(1) && output.stderr.contains("error: end: probe whole"), "{output:?}");
     let abort = "[{ fault: { services: [web], abort: {}, for: 1m } }]";
     assert_eq!(project.run(abort), (Some(6), "error start: probe page".to_owned()));
     assert!(!project.chaos(&["list"]).expect_success("faults are listed").contains("abort"));
@@ -170,9 +179,7 @@ fn broken_service_fails_each_kind_of_expectation_and_the_reports_name_it_first()
 fn interrupted_run_of_an_ordinary_user_writes_its_report_and_leaves_nothing() {
     let project = Project::new().without_root();
     let mut up = project.start_long_run();
-    for _ in 0..2 {
-        signal(up.pid(), Signal::SIGINT);
-    }
+    signal(up.pid(), Signal::SIGINT);
     assert_eq!(up.wait(WAIT_TIMEOUT).code(), Some(130));
     assert!(project.read("report.html").contains("ended by SIG"));
     assert_cleaned_up(project.temporary.path());
@@ -197,6 +204,62 @@ fn killed_run_leaves_nothing_and_down_cleans_up_if_the_holders_were_killed_too()
     assert!(processes_of(project.temporary.path()).contains(&"python3".to_owned()));
     project.chaos(&["down"]).expect_success("the rest is removed");
     assert_cleaned_up(project.temporary.path());
+}
+
+#[test]
+fn fault_reaches_hosts_behind_a_partition_and_a_second_ctrl_c_changes_nothing() {
+    let project = Project::new();
+    project.chaos(&["up", "services.yaml"]).expect_success("the hosts start");
+    project
+        .chaos(&["loss", "--services", "web", "--percent", "1%", "--for", "5m", "--detach"])
+        .expect_success("it starts");
+    assert!(project.chaos(&["list"]).stdout.contains("loss 1 % between nodes=b-1 and all others"));
+    let scenario = "
+probes: [{ name: apart, run: starling members | grep down, when: never }]
+steps:
+  - { background: true, fault: { between: [{ zone: a }], partition: true, for: 5m } }
+  - { waitFor: apart }
+  - { fault: { services: [web], abort: { status: 418 }, for: 5m } }";
+    project.write("test.yaml", scenario);
+    let on_b = |arguments: &[&str]| project.chaos(&[&["exec", "--host", "b-1"], arguments].concat()).stdout;
+    let mut command = project.command(&["run", "test.yaml", "--report", "report.html"]);
+    let mut abort = Process::start(&mut command, "abort", &project.files.path().join("abort.log")).unwrap();
+    let status = || on_b(&["curl", "-so", "/dev/null", "-w", "%{http_code}", "http://web.mesh:8080/"]);
+    wait_until(WAIT_TIMEOUT, "the fault acts behind the partition", || status() == "418");
+    wait_until(WAIT_TIMEOUT, "the command ends", || {
+        signal(abort.pid(), Signal::SIGINT);
+        !abort.is_running()
+    });
+    assert!(project.read("report.html").contains("ended by SIGINT") && status() == "200", "{}", abort.log());
+}
+
+#[test]
+fn run_cleans_up_after_its_terminal_has_closed() {
+    let project = Project::new();
+    project.chaos(&["up", "services.yaml"]).expect_success("the hosts start");
+    let steps = "[{ pause: { hosts: [b], programs: [web] } }, { fault: { services: [web], abort: {}, percent: 99%, for: 5m } }]";
+    project.write("test.yaml", &format!("steps: {steps}"));
+    let mut command = Command::new("env");
+    let run = project.command(&["run", "test.yaml", "--junit", "junit.xml"]);
+    command.arg("--default-signal=HUP").arg(run.get_program()).args(run.get_args()).current_dir(&project.files);
+    let mut child =
+        command.env("TMPDIR", project.temporary.path()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    drop(child.stderr.take());
+    let has_fault = || project.chaos(&["list"]).stdout.contains("abort-web");
+    wait_until(WAIT_TIMEOUT, "the fault runs", has_fault);
+    signal(child.id(), Signal::SIGHUP);
+    assert_eq!((child.wait().unwrap().code(), has_fault()), (Some(129), false));
+    assert!(project.read("junit.xml").contains("ended by SIGHUP"));
+    assert_eq!(project.chaos(&["exec", "curl -s -m 30 http://web.mesh:8080/"]).stdout, "b-1");
+}
+
+#[test]
+fn directory_of_the_user_is_not_taken_for_that_of_virtual_hosts() {
+    let project = Project::new();
+    project.write("hosts.json", "{}");
+    project.write("networks", "");
+    assert!(project.command(&["down"]).env("CHAOS_DIR", project.files.path()).output().unwrap().status.success());
+    assert_eq!(project.read("hosts.json"), "{}");
 }
 
 #[test]

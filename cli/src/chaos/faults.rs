@@ -9,9 +9,9 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_documents::{Document, DocumentName};
-use starling_experiment::{BlastRadius, VirtualHosts, millis, namespace_of_fault, now_ms};
-use starling_history::{FaultState, FaultsReport};
-use starling_proto::ServiceName;
+use starling_experiment::{BlastRadius, VirtualHosts, namespace_of_fault, now_ms, whole_millis};
+use starling_history::{FaultState, FaultsReport, HOUR};
+use starling_proto::{ServiceName, nearest};
 use starling_traffic::{FAULT_KIND, Fault, LINK_LEAD_TIME, RouteTable, format_duration};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use crate::traffic::warn_of_missing;
 const MAX_UNFORCED_DURATION: Duration = Duration::from_mins(5);
 /// Maximum time until all members that have a document report its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for members that a partition had cut off.
+/// Maximum time until members that a partition had cut off respond again.
 pub(super) const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
 const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// The keys of a spec that name its effect. The first that it has begins the name of its document.
@@ -76,8 +76,24 @@ impl<'t> Injector<'t> {
         }
     }
 
-    /// Signs a fault, unless its names are unknown, the key may not sign it, or it exceeds a limit.
-    pub(super) async fn prepare(&self, spec: &Value) -> Result<Injection, Failure> {
+    /// Refuses a fault that cannot be signed, or whose names are unknown. Call it before the first fault, which may hide names.
+    pub(super) async fn check(&self, spec: &Value) -> Result<(), Failure> {
+        let (global, manifests) = (self.target.global(), [manifest(spec, &RouteTable::default())?]);
+        let checks = async {
+            let present = self.target.signer.open(&global).await?.present;
+            review(&global, &present, &manifests, &[]).await?;
+            check_callers(&global, manifests[0].fault().expect("it is a fault")).await?;
+            let fault = self.sign(spec).await?.fault;
+            self.check_members(&global, &fault).await
+        };
+        // Exit code 1 would say that the services have failed.
+        checks
+            .await
+            .map_err(|failure| if failure.exit() == Exit::Failed { failure.with_exit(Exit::Usage) } else { failure })
+    }
+
+    /// Signs a fault, unless the key may not sign it, or it exceeds a limit.
+    pub(super) async fn sign(&self, spec: &Value) -> Result<Injection, Failure> {
         let (global, fault) = (self.target.global(), validate(spec)?);
         let lead_time = if fault.links.is_some() { LINK_LEAD_TIME } else { Duration::ZERO };
         let time = fault.duration.unwrap_or_default().saturating_sub(lead_time);
@@ -87,25 +103,23 @@ impl<'t> Injector<'t> {
         }
         let signing = self.target.signer.open(&global).await?;
         let table = table_of(&signing.present);
-        let manifests = [manifest(spec, &table)?];
-        review(&global, &signing.present, &manifests, &[]).await?;
-        let (name, fault) = (manifests[0].document_name(), Arc::clone(manifests[0].fault().expect("it is a fault")));
+        let manifest = manifest(spec, &table)?;
+        let (name, fault) = (manifest.document_name(), Arc::clone(manifest.fault().expect("it is a fault")));
         merge_checked(&signing.store, &[signing.sign(name.clone(), None)?])?;
-        self.check_members(&global, &fault).await?;
         if let Some(excess) = self.excess(&table, &[&fault]).await? {
             let hint = "choose fewer hosts or a lower --percent; --force lifts the limit";
             return Err(Failure::new(Exit::Usage, format!("the fault exceeds the blast radius: {excess}"), hint));
         }
-        let body = manifests[0].body(&signing.present);
+        let body = manifest.body(&signing.present);
         let until = body["until"].as_u64().unwrap_or_default();
         let signed = signing.sign(name, Some(body.to_string().into_bytes()))?;
-        Ok(Injection { fault, period: until.saturating_sub(millis(time))..until, signing, signed })
+        Ok(Injection { fault, period: until.saturating_sub(whole_millis(time))..until, signing, signed })
     }
 
     /// Publishes a fault, and waits until the members report it.
     pub(super) async fn publish(&self, injection: Injection) -> Result<FaultState, Failure> {
         let (global, id, Injection { period, signing, signed, .. }) = (self.target.global(), injection.id(), injection);
-        signing.publish(&global, &OutArguments::default(), &[signed]).await?;
+        publish(self.target, &signing, &[signed]).await?;
         // Other commands can sign while this one waits.
         drop(signing);
         let runs_on_all = |report: &FaultsReport| running_on(report, &id).len() == report.members.len();
@@ -116,6 +130,12 @@ impl<'t> Injector<'t> {
                 "warning: the fault does not run on {}\n  hint: `starling check` there compares the clocks",
                 sanitize(&joined(idle))
             );
+        }
+        let absent = self.absent();
+        let unreached: Vec<_> =
+            report.missing.iter().map(|one| &one.node).filter(|node| !absent.contains(node)).collect();
+        if !unreached.is_empty() && self.target.hosts.is_none() {
+            eprintln!("warning: the fault may not have reached {}", sanitize(&joined(unreached)));
         }
         Ok(report.faults.remove(&id).unwrap_or_default())
     }
@@ -131,7 +151,7 @@ impl<'t> Injector<'t> {
         let signing = self.target.signer.open(&global).await?;
         let table = table_of(&signing.present);
         names.retain(|name| table.fault(&name.namespace, &name.name).is_some());
-        if names.is_empty() { Ok(()) } else { delete(&global, &signing, &names, &self.absent()).await }
+        if names.is_empty() { Ok(()) } else { delete(self.target, &signing, &names, &self.absent()).await }
     }
 
     /// Members that were absent before the first fault, and virtual hosts whose agent a step has stopped.
@@ -179,7 +199,7 @@ impl<'t> Injector<'t> {
             let message = sanitize(&format!("'{fault}' would end early where the clock is ahead: {clocks}"));
             if self.is_limited {
                 return Err(Failure::new(
-                    Exit::Failed,
+                    Exit::NotTested,
                     message,
                     "`starling check` compares the clocks; --force starts it anyway",
                 ));
@@ -189,6 +209,24 @@ impl<'t> Injector<'t> {
         self.absent.get_or_init(|| report.missing.into_iter().map(|missing| missing.node).collect());
         Ok(())
     }
+}
+
+/// Refuses a caller that is no service and has made no call in the last hour.
+async fn check_callers(global: &Global, fault: &Fault) -> Result<(), Failure> {
+    if fault.from.is_empty() {
+        return Ok(());
+    }
+    let mut known: Vec<_> = global.client().services().await?.into_iter().map(|service| service.name).collect();
+    known.extend(global.client().mesh_stats(HOUR).await?.calls.iter().filter_map(|call| call.source.parse().ok()));
+    let Some(unknown) = fault.from.iter().find(|caller| !known.iter().any(|name| caller.matches(name))) else {
+        return Ok(());
+    };
+    let path = unknown.to_string();
+    let meant = nearest(path.rsplit('/').next().unwrap_or_default(), known.iter().map(ServiceName::name));
+    let meant = known.iter().find(|name| Some(name.name()) == meant);
+    let hint = meant
+        .map_or_else(|| "`starling edges` shows who calls whom".to_owned(), |name| format!("did you mean {name}?"));
+    Err(Failure::new(Exit::NotFound, format!("no caller is known as {unknown}"), hint))
 }
 
 /// The fault of a spec.
@@ -215,6 +253,13 @@ fn end_of(fault: &Fault) -> Option<Timestamp> {
     Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()
 }
 
+async fn publish(target: &Target, signing: &Signing, signed: &[Document]) -> Result<(), Failure> {
+    if let Some(hosts) = &target.hosts {
+        hosts.deliver(&starling_documents::to_text(signed)).await;
+    }
+    signing.publish(&target.global(), &OutArguments::default(), signed).await.map(drop)
+}
+
 /// Asks all members until the condition holds, or until the timeout.
 async fn poll(
     global: &Global,
@@ -232,9 +277,9 @@ async fn poll(
 }
 
 /// Deletes faults, and fails unless each member that is not `absent` reports their end, or their time is over.
-async fn delete(global: &Global, signing: &Signing, names: &[DocumentName], absent: &[String]) -> Result<(), Failure> {
+async fn delete(target: &Target, signing: &Signing, names: &[DocumentName], absent: &[String]) -> Result<(), Failure> {
     let signed: Result<Vec<_>, _> = names.iter().map(|name| signing.sign(name.clone(), None)).collect();
-    signing.publish(global, &OutArguments::default(), &signed?).await?;
+    publish(target, signing, &signed?).await?;
     let running = |report: &FaultsReport| -> Vec<String> {
         names.iter().flat_map(|name| running_on(report, &Fault::label(name))).cloned().collect()
     };
@@ -242,14 +287,14 @@ async fn delete(global: &Global, signing: &Signing, names: &[DocumentName], abse
         report.missing.iter().map(|missing| &missing.node).filter(|node| !absent.contains(node)).cloned().collect()
     };
     let table = table_of(&signing.present);
-    let has_links =
-        names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).any(|one| one.links.is_some());
+    let faults: Vec<_> = names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).collect();
+    let has_links = faults.iter().any(|one| one.links.is_some());
     let has_ended = |report: &FaultsReport| running(report).is_empty() && (!has_links || missing(report).is_empty());
-    let report = poll(global, if has_links { HEALING_TIMEOUT } else { EFFECT_TIMEOUT }, has_ended).await?;
-    let ends: Vec<_> =
-        names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).map(|one| end_of(one)).collect();
+    let report = poll(&target.global(), if has_links { HEALING_TIMEOUT } else { EFFECT_TIMEOUT }, has_ended).await?;
+    let ends: Vec<_> = faults.iter().map(|one| end_of(one)).collect();
     let mut silent = running(&report);
-    silent.extend(missing(&report).into_iter().filter(|_| !ends.is_empty()));
+    // Virtual hosts have got the deletion directly.
+    silent.extend(missing(&report).into_iter().filter(|_| !ends.is_empty() && target.hosts.is_none()));
     silent.sort();
     silent.dedup();
     if silent.is_empty() {
@@ -293,7 +338,7 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
     if names.is_empty() {
         eprintln!("no fault to stop");
     } else {
-        delete(global, &signing, &names, &[]).await?;
+        delete(target, &signing, &names, &[]).await?;
     }
     let ids: Vec<String> = names.iter().map(Fault::label).collect();
     let rows: Vec<_> = ids.iter().map(|id| ("stopped", id.clone())).collect();

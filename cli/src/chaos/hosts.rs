@@ -11,7 +11,7 @@ use clap::Args;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::Serialize;
-use starling_experiment::{HostsFile, Owner, VirtualHost, VirtualHosts};
+use starling_experiment::{HostsFile, HostsKeeper, VirtualHost, VirtualHosts};
 use starling_traffic::format_duration;
 
 use crate::agent::ShutdownSignals;
@@ -34,12 +34,13 @@ pub(crate) struct UpArguments {
     /// Time after which the hosts end by themselves
     #[arg(long = "for", value_name = "TIME", value_parser = duration, default_value = "1h")]
     lifetime: Duration,
-    #[command(flatten)]
-    logs: LogArguments,
+    /// Copy the logs of all programs to this directory after the command
+    #[arg(long, value_name = "DIR", value_parser = path(), requires = "exec")]
+    logs: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct LogArguments {
+pub(crate) struct DownArguments {
     /// Copy the logs of all programs to this directory before the hosts end
     #[arg(long, value_name = "DIR", value_parser = path())]
     logs: Option<PathBuf>,
@@ -50,7 +51,7 @@ pub(crate) struct ExecArguments {
     /// Name of the host [default: the first]
     #[arg(long)]
     host: Option<String>,
-    /// Program and arguments
+    /// Program and arguments, or one shell command in quotes
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
 }
@@ -75,31 +76,33 @@ const HOSTS: Listing<HostRow> = Listing {
 };
 
 pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), Failure> {
-    let (path, mut signals) = (&arguments.file, ShutdownSignals::listen()?);
+    let (path, mut signals) = (&arguments.file, ShutdownSignals::listen_with_hangup()?);
     let (document, base) = (read_one(path)?, directory_of(path)?);
     let file = HostsFile::read(&document.to_value())
         .map_err(|problems| refuse_file(path, &document, Exit::Usage, problems))?;
-    let owner = unless_signalled(&mut signals, Owner::create(&file, &base)).await?;
-    let started = unless_signalled(&mut signals, owner.start(&file)).await;
+    let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, &base, arguments.lifetime)).await?;
+    let started = unless_signalled(&mut signals, keeper.start(&file)).await;
     let result = match (started, &arguments.exec) {
         (Err(failure), _) => Err(failure),
-        (Ok(()), Some(script)) => execute(&owner.hosts, script, arguments.lifetime, &mut signals).await,
+        (Ok(()), Some(script)) => execute(&keeper.hosts, script, arguments.lifetime, &mut signals).await,
         (Ok(()), None) => {
             let row = |host: &VirtualHost| HostRow {
                 name: host.name.clone(),
                 zone: host.zone.clone(),
                 address: host.address,
-                services: owner.hosts.services_of(host),
+                services: keeper.hosts.services_of(host),
             };
-            let rows: Vec<_> = owner.hosts.all().iter().map(row).collect();
-            owner.detach(arguments.lifetime)?;
+            let rows: Vec<_> = keeper.hosts.all().iter().map(row).collect();
+            keeper.detach()?;
             HOSTS.print(global.output, &rows)?;
             eprintln!("the hosts run for {}, or until `starling chaos down`", format_duration(arguments.lifetime));
             return Ok(());
         }
     };
-    arguments.logs.copy(&owner.hosts);
-    drop(owner);
+    if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
+        eprintln!("warning: {}", failure.message());
+    }
+    drop(keeper);
     match result? {
         0 => Ok(()),
         status => std::process::exit(status),
@@ -147,9 +150,9 @@ async fn execute(
     Err(failure)
 }
 
-pub(super) async fn down(arguments: &LogArguments) -> Result<(), Failure> {
+pub(super) async fn down(arguments: &DownArguments) -> Result<(), Failure> {
     if let Ok(Some(hosts)) = VirtualHosts::find() {
-        arguments.copy(&hosts);
+        copy_logs(&hosts, arguments.logs.as_deref())?;
     }
     eprintln!(
         "{}",
@@ -170,7 +173,9 @@ pub(super) fn exec(ExecArguments { host, command }: &ExecArguments) -> Result<()
     let known = || format!("known: {}", joined(hosts.all().iter().map(|host| &host.name)));
     let host =
         hosts.host(name).ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no host '{name}'"), known()))?;
-    replace_process(&hosts, host, command.iter().cloned())
+    let is_script = matches!(&command[..], [one] if one.to_string_lossy().contains(' ') && !Path::new(one).exists());
+    let shell = ["sh", "-c"].into_iter().filter(|_| is_script).map(OsString::from);
+    replace_process(&hosts, host, shell.chain(command.iter().cloned()))
 }
 
 /// Runs a command line on a host, in place of this process.
@@ -187,13 +192,8 @@ pub(super) fn directory_of(file: &Path) -> Result<PathBuf, Failure> {
     Ok(std::path::absolute(file)?.parent().map(Path::to_owned).unwrap_or_default())
 }
 
-impl LogArguments {
-    /// An error does not keep the hosts from ending.
-    fn copy(&self, hosts: &VirtualHosts) {
-        if let Some((directory, Err(error))) =
-            self.logs.as_ref().map(|directory| (directory, hosts.copy_logs(directory)))
-        {
-            eprintln!("warning: the logs were not copied to {}: {error}", directory.display());
-        }
-    }
+fn copy_logs(hosts: &VirtualHosts, directory: Option<&Path>) -> Result<(), Failure> {
+    let Some(directory) = directory else { return Ok(()) };
+    let failed = |error| Failure::failed(format!("the logs were not copied to {}: {error}", directory.display()));
+    hosts.copy_logs(directory).map_err(failed)
 }

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::{IsTerminal, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use futures_util::future::{join_all, try_join_all};
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_experiment::{
-    Action, Check, CheckResult, FaultRun, FaultStep, Figures, Outcome, Prober, Recorder, Scenario, Step, StepRun,
-    Subject, VirtualHosts, When, html, junit, now_ms, run_to_end,
+    Check, CheckResult, FaultRun, FaultStep, Figures, Prober, RunOutcome, RunRecorder, Scenario, Step, StepAction,
+    StepRun, Subject, VirtualHosts, When, html, junit, now_ms, run_to_end,
 };
 use starling_history::FaultsReport;
 use starling_traffic::{Fault, format_duration};
@@ -26,15 +27,15 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, millis, percent, print_document, print_result, sanitize, write_stdout};
 
 /// A single fault is compared with the calls of this time before it, in milliseconds.
-const BEFORE: u64 = 10_000;
+const BASELINE_PERIOD: u64 = 10_000;
 /// Period of the live figures, and their distance from now, in which nodes deliver them. In milliseconds.
 const LIVE_PERIOD: u64 = 2_000;
 const LIVE_DELAY: u64 = 1_000;
 /// Interval of the live figures if stderr is no terminal, in seconds.
 const LOG_INTERVAL: u64 = 5;
 const MAX_LIVE_SUBJECTS: usize = 3;
-/// Time between the attempts of a probe that a step waits for, and between the last queries of a run.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two tests of a condition that the run waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The files that a run writes.
 #[derive(Debug, Args)]
@@ -48,6 +49,19 @@ pub(super) struct Reports {
     junit: Option<PathBuf>,
 }
 
+impl Reports {
+    /// Removes the reports of an earlier run, so that CI does not show them if this one is refused.
+    pub(super) fn remove_old(&self, scenario: &Path) -> Result<(), Failure> {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let files: Vec<_> = self.report.iter().chain(&self.junit).map(|file| real(file)).collect();
+        if files.contains(&real(scenario)) || files.len() == 2 && files[0] == files[1] {
+            return Err(Failure::new(Exit::Usage, "each report needs a file of its own", ""));
+        }
+        files.iter().filter(|file| file.is_file()).try_for_each(std::fs::remove_file)?;
+        Ok(())
+    }
+}
+
 /// One run of a scenario.
 pub(super) struct Player<'r> {
     scenario: &'r Scenario,
@@ -55,8 +69,9 @@ pub(super) struct Player<'r> {
     /// Working directory of commands.
     directory: PathBuf,
     probers: Vec<Prober>,
-    outcome: RefCell<Outcome>,
-    /// For each of [`Outcome::faults`].
+    created: Instant,
+    outcome: RefCell<RunOutcome>,
+    /// For each of [`RunOutcome::faults`].
     injected: RefCell<Vec<Injected>>,
 }
 
@@ -65,6 +80,8 @@ struct Injected {
     fault: Arc<Fault>,
     /// Until then, members may report the hits of an earlier fault with its name.
     is_confirmed: bool,
+    /// This command deletes it, or has done so.
+    is_deleted: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -108,6 +125,7 @@ impl<'r> Player<'r> {
             scenario,
             probers: probers.collect::<Result<_, _>>()?,
             injector,
+            created: Instant::now(),
             directory: directory.to_owned(),
             outcome: RefCell::default(),
             injected: RefCell::default(),
@@ -127,7 +145,7 @@ impl<'r> Player<'r> {
         } else if format == Format::Name {
             CHECKS.print(format, &outcome.checks)
         } else {
-            let Outcome { name, checks, faults, .. } = &outcome;
+            let RunOutcome { name, checks, faults, .. } = &outcome;
             let verdict = outcome.verdict();
             print_document(
                 format,
@@ -135,10 +153,8 @@ impl<'r> Player<'r> {
             )
         };
         // The next scenario finds the hosts as this one did.
-        let is_signalled =
-            result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated));
         if let Some(hosts) = &target.hosts
-            && let Err(error) = hosts.restore(!is_signalled).await
+            && let Err(error) = hosts.restore(!is_interrupted(&result)).await
         {
             eprintln!("warning: the virtual hosts are not as before: {error:#}");
         }
@@ -148,7 +164,7 @@ impl<'r> Player<'r> {
     /// A command with a single fault, such as `starling chaos delay`.
     pub(super) async fn watch_fault(self, reports: &Reports) -> Result<(), Failure> {
         let format = self.injector.target.global.output;
-        let (outcome, result) = Box::pin(self.run(reports, BEFORE)).await?;
+        let (outcome, result) = Box::pin(self.run(reports, BASELINE_PERIOD)).await?;
         let Some(FaultRun { name, effect, hits, .. }) = outcome.faults.first() else { return result };
         let (figures, rows) =
             (figure_rows(&outcome), [("fault", name.clone()), ("effect", effect.clone()), ("hits", hits.to_string())]);
@@ -162,12 +178,16 @@ impl<'r> Player<'r> {
 
     /// Fails if the scenario is refused before anything has begun. Otherwise returns the record and the command's result.
     /// `before`: milliseconds of the past that the record includes.
-    async fn run(self, reports: &Reports, before: u64) -> Result<(Outcome, Result<(), Failure>), Failure> {
-        let mut signals = ShutdownSignals::listen()?;
+    async fn run(self, reports: &Reports, before: u64) -> Result<(RunOutcome, Result<(), Failure>), Failure> {
+        let mut signals = ShutdownSignals::listen_with_hangup()?;
         for step in &self.scenario.steps {
-            if let Action::Fault(FaultStep { spec, .. }) = step.action() {
-                self.injector.prepare(spec).await?;
+            if let StepAction::Fault(FaultStep { spec, .. }) = step.action() {
+                self.injector.check(spec).await?;
             }
+        }
+        if self.injector.target.hosts.as_ref().is_some_and(|hosts| hosts.remaining() <= self.scenario.planned_time()) {
+            let hint = "start them again, or with a longer `starling chaos up --for`";
+            return Err(Failure::new(Exit::NotTested, "the virtual hosts end before the experiment would", hint));
         }
         // A path that cannot be written shows before the experiment, and no report of an earlier run remains.
         let files =
@@ -182,12 +202,12 @@ impl<'r> Player<'r> {
                 is_complete: true,
             }));
         }
-        // The agents of virtual hosts are asked directly, so that no partition hides them.
+        // The agents of virtual hosts are queried directly, so that no partition hides them.
         let sources = match &target.hosts {
             Some(hosts) => hosts.all().iter().map(|host| (host.client(), vec![host.name.clone()])).collect(),
             None => vec![(target.global.client(), Vec::new())],
         };
-        let (mut recorder, limit) = (Recorder::new(sources, start - before), self.scenario.timeout());
+        let (mut recorder, limit) = (RunRecorder::new(sources, start - before), self.scenario.timeout());
         let mut result = tokio::select! {
             biased;
             signal = signals.next() => Err(Failure::ended_by(signal, "")),
@@ -196,13 +216,16 @@ impl<'r> Player<'r> {
             () = sleep(limit) => Err(timed_out("the run", limit)),
         };
         self.probers.iter().for_each(|prober| prober.set_repeating(false));
+        self.end_time();
         let ended = self.end_faults().await;
-        if !result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated)) {
-            // A signal only shortens this wait.
-            tokio::select! { () = self.collect(&mut recorder) => {}, _ = signals.next() => {} }
+        if !is_interrupted(&result) {
+            tokio::select! {
+                () = self.collect(&mut recorder) => {}
+                signal = signals.next() => result = result.and(Err(Failure::ended_by(signal, ""))),
+            }
         }
         let mut outcome = self.outcome.take();
-        recorder.finish(&mut outcome);
+        recorder.finish(&mut outcome, &self.injector.absent());
         for prober in self.probers.iter().filter(|prober| prober.probe().when() == When::Continuous) {
             outcome.series.insert(Subject::Probe(prober.probe().name.clone()), prober.series().clone());
         }
@@ -211,7 +234,7 @@ impl<'r> Player<'r> {
         }
         let result = conclude(&mut outcome, self.scenario, result);
         outcome.warnings.iter().for_each(|warning| eprintln!("warning: {}", sanitize(warning)));
-        let write = |(file, render): (Option<File>, fn(&Outcome) -> String)| {
+        let write = |(file, render): (Option<File>, fn(&RunOutcome) -> String)| {
             file.map_or(Ok(()), |mut file| file.write_all(render(&outcome).as_bytes()))
         };
         let written = files.into_iter().zip([html, junit]).try_for_each(write);
@@ -250,9 +273,10 @@ impl<'r> Player<'r> {
             self.change_step(|run| (run.period.end, run.is_complete) = (now_ms().max(run.period.start), true));
         }
         join_all(self.probers.iter().map(Prober::drain)).await;
+        self.add_hits(self.injector.target.global().client().mesh_faults().await.ok());
+        self.end_faults().await?;
         self.check_probes("end", CheckResult::Failed, |prober| matches!(prober.probe().when(), When::End | When::Edge))
             .await;
-        self.add_hits(self.injector.target.global().client().mesh_faults().await.ok());
         Ok(())
     }
 
@@ -275,17 +299,17 @@ impl<'r> Player<'r> {
     async fn play_step(&self, step: &Step, cause: &RefCell<String>) -> Result<(), Failure> {
         let hosts = self.injector.target.hosts.as_ref();
         match step.action() {
-            Action::Wait(time) => sleep(time).await,
-            Action::WaitFor(name) => match self.probers.iter().find(|prober| prober.probe().name == name) {
+            StepAction::Wait(time) => sleep(time).await,
+            StepAction::WaitFor(name) => match self.probers.iter().find(|prober| prober.probe().name == name) {
                 Some(prober) => {
                     while let Err(reason) = prober.attempt().await {
                         cause.replace(format!(", whose probe fails ({reason}),"));
-                        sleep(RETRY_INTERVAL).await;
+                        sleep(POLL_INTERVAL).await;
                     }
                 }
                 None => self.wait_for_end(name).await?,
             },
-            Action::Fault(FaultStep { spec, is_background, repeat }) => {
+            StepAction::Fault(FaultStep { spec, is_background, repeat }) => {
                 for round in 0..repeat {
                     self.inject(step, spec, round == 0 && !is_background).await?;
                     if !is_background {
@@ -293,16 +317,16 @@ impl<'r> Player<'r> {
                     }
                 }
             }
-            Action::Run(script, names) => {
+            StepAction::Run(script, names) => {
                 let selected: Vec<_> =
                     hosts.iter().flat_map(|hosts| hosts.select(names).map(move |host| Some((*hosts, host)))).collect();
-                let places = if selected.is_empty() { vec![None] } else { selected };
+                let targets = if selected.is_empty() { vec![None] } else { selected };
                 let run =
-                    places.into_iter().map(|place| run_to_end(VirtualHosts::shell(place, &self.directory, script)));
+                    targets.into_iter().map(|host| run_to_end(VirtualHosts::shell(host, &self.directory, script)));
                 try_join_all(run).await.map_err(Failure::failed)?;
             }
-            Action::Change(change, processes) => {
-                hosts.expect("the names were checked").change(change, processes).await?
+            StepAction::Change(change, processes) => {
+                hosts.expect("the names were checked").change(change, processes).await?;
             }
         }
         Ok(())
@@ -310,7 +334,7 @@ impl<'r> Player<'r> {
 
     /// Returns when the fault has begun. `begins_step`: the step's figures begin with it.
     async fn inject(&self, step: &Step, spec: &Value, begins_step: bool) -> Result<(), Failure> {
-        let injection = self.injector.prepare(spec).await?;
+        let injection = self.injector.sign(spec).await?;
         let (fault, period) = (Arc::clone(&injection.fault), injection.period.clone());
         eprintln!(
             "{}: {fault}, for {}; Ctrl-C ends it",
@@ -324,7 +348,12 @@ impl<'r> Player<'r> {
             .borrow_mut()
             .named
             .extend(fault.services.iter().map(|service| Subject::Service(service.to_string())));
-        self.injected.borrow_mut().push(Injected { step: step.name.clone(), fault, is_confirmed: false });
+        self.injected.borrow_mut().push(Injected {
+            step: step.name.clone(),
+            fault,
+            is_confirmed: false,
+            is_deleted: false,
+        });
         if begins_step {
             self.change_step(|run| run.period.start = period.start);
         }
@@ -346,23 +375,33 @@ impl<'r> Player<'r> {
         Ok(())
     }
 
-    /// Records calls and hits, and shows them. Returns only if the faults exceed the blast radius.
-    async fn watch(&self, recorder: &mut Recorder) -> Failure {
+    /// Records calls and hits, and shows them. Returns only if the run must end.
+    async fn watch(&self, recorder: &mut RunRecorder) -> Failure {
         let (mut ticks, mut next_line) = (tokio::time::interval(Duration::from_secs(1)), Instant::now());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let (running, client) = (self.running(), self.injector.target.global().client());
             let own: Vec<&Fault> = running.iter().map(|fault| &**fault).collect();
-            let hits = async { self.add_hits(if own.is_empty() { None } else { client.mesh_faults().await.ok() }) };
+            let confirmed = self.injected.borrow().iter().filter(|one| one.is_confirmed).count();
             // The agent may restart meanwhile, so errors do not end the run.
-            if let (Ok(Some(excess)), (), ()) = tokio::join!(self.injector.excess_now(&own), recorder.poll(), hits) {
+            let faults = async { if own.is_empty() { None } else { client.mesh_faults().await.ok() } };
+            let (excess, (), faults) = tokio::join!(self.injector.excess_now(&own), recorder.poll(), faults);
+            if let Ok(Some(excess)) = excess {
                 return Failure::new(
                     Exit::NotTested,
                     format!("the blast radius is exceeded: {excess}"),
                     "--force lifts the limit",
                 );
             }
+            if let Some(name) = faults
+                .as_ref()
+                .filter(|all| !all.members.is_empty())
+                .and_then(|all| self.stopped_elsewhere(confirmed, all))
+            {
+                return Failure::new(Exit::NotTested, format!("another command has stopped the fault {name}"), "");
+            }
+            self.add_hits(faults);
             if Instant::now() >= next_line
                 && let Some(line) = self.live_line(recorder)
             {
@@ -374,7 +413,7 @@ impl<'r> Player<'r> {
     }
 
     /// The step, and the recent figures of probes, named services, and the services with the most failures.
-    fn live_line(&self, recorder: &Recorder) -> Option<String> {
+    fn live_line(&self, recorder: &RunRecorder) -> Option<String> {
         let (outcome, end) = (self.outcome.borrow(), now_ms() - LIVE_DELAY);
         let period = end - LIVE_PERIOD..end;
         let of_probes =
@@ -390,7 +429,7 @@ impl<'r> Player<'r> {
         let cells = Some(cells.collect::<Vec<_>>().join(" | ")).filter(|cells| !cells.is_empty());
         let step = outcome.steps.iter().rfind(|step| step.period.start < end)?;
         let width = self.scenario.steps.iter().map(|step| step.name.chars().count()).max().unwrap_or(0);
-        let seconds = end.saturating_sub(outcome.period.start) / 1_000;
+        let seconds = self.created.elapsed().as_secs();
         Some(format!("{seconds:>4}s  {:width$}  {}", step.name, cells.as_deref().unwrap_or("no calls")))
     }
 
@@ -412,23 +451,36 @@ impl<'r> Player<'r> {
         }
     }
 
-    /// Ends the time of the run, and deletes the faults that outlast it.
+    /// Ends the time of the run and of its last step.
+    fn end_time(&self) {
+        let (RunOutcome { period, steps, .. }, now) = (&mut *self.outcome.borrow_mut(), now_ms());
+        period.end = now;
+        for step in steps {
+            cut_at(&mut step.period, now);
+        }
+    }
+
+    /// Deletes the faults whose time is not over.
     async fn end_faults(&self) -> Result<(), Failure> {
         let (names, now) = (self.running().iter().map(|fault| fault.name.clone()).collect::<Vec<_>>(), now_ms());
-        {
-            let Outcome { period, steps, faults, .. } = &mut *self.outcome.borrow_mut();
-            period.end = now;
-            for period in
-                steps.iter_mut().map(|step| &mut step.period).chain(faults.iter_mut().map(|run| &mut run.period))
-            {
-                *period = period.start.min(now)..period.end.min(now);
-            }
-        }
-        if names.is_empty() { Ok(()) } else { self.injector.delete(names).await }
+        self.injected.borrow_mut().iter_mut().for_each(|one| one.is_deleted = true);
+        let deleted = if names.is_empty() { Ok(()) } else { self.injector.delete(names).await };
+        self.outcome.borrow_mut().faults.iter_mut().for_each(|run| cut_at(&mut run.period, now));
+        deleted.map_err(|failure| failure.with_exit(Exit::NotTested))
+    }
+
+    /// A fault that was confirmed at the start of this query, and that no member has any more. Its time ends now.
+    fn stopped_elsewhere(&self, confirmed: usize, report: &FaultsReport) -> Option<String> {
+        let (mut outcome, injected, now) = (self.outcome.borrow_mut(), self.injected.borrow(), now_ms());
+        let mut runs = outcome.faults.iter_mut().zip(&*injected).take(confirmed);
+        let (run, _) =
+            runs.find(|(run, one)| run.period.end > now && !one.is_deleted && !report.faults.contains_key(&run.name))?;
+        cut_at(&mut run.period, now);
+        Some(run.name.clone())
     }
 
     /// Gets the last seconds from all nodes, and waits for those that a partition had cut off.
-    async fn collect(&self, recorder: &mut Recorder) {
+    async fn collect(&self, recorder: &mut RunRecorder) {
         let (end, absent) = (self.outcome.borrow().period.end, self.injector.absent());
         let has_cut = self.injected.borrow().iter().any(|one| one.fault.links.is_some());
         loop {
@@ -439,7 +491,7 @@ impl<'r> Player<'r> {
             {
                 break;
             }
-            sleep(RETRY_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         if has_cut {
             self.add_hits(self.injector.target.global().client().mesh_faults().await.ok());
@@ -452,7 +504,7 @@ impl<'r> Player<'r> {
 }
 
 /// Judges the run, and returns the result of the command. A failure without a message has its checks already.
-fn conclude(outcome: &mut Outcome, scenario: &Scenario, played: Result<(), Failure>) -> Result<(), Failure> {
+fn conclude(outcome: &mut RunOutcome, scenario: &Scenario, played: Result<(), Failure>) -> Result<(), Failure> {
     if let Some(failure) = played.as_ref().err().filter(|failure| !failure.message().is_empty()) {
         let step = outcome.steps.last().filter(|step| !step.is_complete).map_or("run", |step| &step.name);
         let (name, detail) = (step.to_owned(), failure.message().to_owned());
@@ -461,10 +513,19 @@ fn conclude(outcome: &mut Outcome, scenario: &Scenario, played: Result<(), Failu
     outcome.judge(scenario);
     let Some(Check { name, detail, .. }) = outcome.first_problem() else { return Ok(()) };
     let message = sanitize(&format!("{name}: {detail}"));
-    Err(played.err().unwrap_or_else(|| Failure::failed("")).with_message(message))
+    let exit = if outcome.verdict() == CheckResult::Error { Exit::NotTested } else { Exit::Failed };
+    Err(played.err().unwrap_or_else(|| Failure::new(exit, "", "")).with_message(message))
 }
 
-fn figure_rows(outcome: &Outcome) -> Vec<FigureRow> {
+fn is_interrupted(result: &Result<(), Failure>) -> bool {
+    result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated | Exit::HungUp))
+}
+
+fn cut_at(period: &mut Range<u64>, end: u64) {
+    *period = period.start.min(end)..period.end.min(end);
+}
+
+fn figure_rows(outcome: &RunOutcome) -> Vec<FigureRow> {
     let row = |(subject, step, figures): (&Subject, &StepRun, _)| FigureRow {
         subject: subject.clone(),
         step: step.name.clone(),

@@ -7,9 +7,9 @@ use std::ops::Range;
 use starling_history::EventKind;
 
 use super::{Text, latency};
-use crate::outcome::Outcome;
+use crate::outcome::RunOutcome;
 use crate::recorder::NodeRecord;
-use crate::series::{Figures, Series, Subject};
+use crate::series::{CallSeries, Figures, Subject};
 
 /// Maximum number of bars of a chart.
 const MAX_BARS: u64 = 240;
@@ -21,7 +21,7 @@ const TICK_STEPS: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 1_800, 7_200];
 /// Ratio of the top of a latency chart to its bottom. The scale is logarithmic.
 const LATENCY_RANGE: f64 = 3_000.0;
 
-pub(super) fn write(f: &mut Formatter<'_>, outcome: &Outcome) -> fmt::Result {
+pub(super) fn write(f: &mut Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
     let timeline = Timeline(outcome);
     writeln!(
         f,
@@ -42,7 +42,7 @@ pub(super) fn write(f: &mut Formatter<'_>, outcome: &Outcome) -> fmt::Result {
 }
 
 #[derive(Clone, Copy)]
-struct Timeline<'o>(&'o Outcome);
+struct Timeline<'o>(&'o RunOutcome);
 
 impl Timeline<'_> {
     /// The position of a time, in percent of the width.
@@ -103,7 +103,7 @@ impl Timeline<'_> {
         Ok(())
     }
 
-    fn write_series(self, f: &mut Formatter<'_>, subject: &Subject, series: &Series) -> fmt::Result {
+    fn write_series(self, f: &mut Formatter<'_>, subject: &Subject, series: &CallSeries) -> fmt::Result {
         let Range { start, end } = self.0.period;
         let width = end.saturating_sub(start).div_ceil(MAX_BARS * 1_000).max(1) * 1_000;
         // The seconds of nodes begin at half seconds, and every slot of a probe fits into them.

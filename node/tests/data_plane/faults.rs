@@ -103,6 +103,7 @@ async fn fault_survives_a_restart_and_ends_without_any_other_node() {
 async fn command_fails_without_hits_and_ends_its_fault_on_ctrl_c() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     mesh.signed(&orders, "chaos delay order --by 1s --for 1s").await.fails(4, "did you mean orders?");
+    mesh.signed(&orders, "chaos hang orders --from order --for 1s").await.fails(4, "did you mean orders?");
     mesh.signed(&orders, "chaos delay orders --by 1s --for 6m").await.fails(2, "at most 5m");
     mesh.signed(&orders, "chaos delay orders --by 1s --for 1s --after 1ms").await.fails(1, "the fault hit nothing");
     let ca = mesh.path("ca");
@@ -165,6 +166,15 @@ async fn partition_cuts_gossip_and_requests_and_stop_crosses_it() {
     eventually("each side declares the other down", || [state_at(&a, "b-1"), state_at(&b, "a-1")] == ["down", "down"])
         .await;
     assert!(!reaches_far(&a).await && hits(&a) > 0 && hits(&b) > 0);
+    mesh.signed(&a, "chaos stop partition").await.succeeds();
+    wait_for("requests", async { while !reaches_far(&a).await {} }).await;
+}
+
+#[tokio::test]
+async fn stop_crosses_a_partition_that_no_member_has_noticed_yet() {
+    let (mesh, [a, b]) = two_zones("auto").await;
+    mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --force --detach").await.succeeds();
+    eventually("it begins", || hits(&a) > 0 && hits(&b) > 0).await;
     mesh.signed(&a, "chaos stop partition").await.succeeds();
     wait_for("requests", async { while !reaches_far(&a).await {} }).await;
 }

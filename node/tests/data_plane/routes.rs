@@ -429,7 +429,7 @@ async fn apply_refuses_with_document_line_and_key() {
         "documents.yaml:6: HTTPRoute default/db: spec.rules[0].backendRefs[0]: a Service as backend needs a port",
     );
     mesh.signed(&node, "split db db=1").await.fails(1, "db is a tcp service");
-    mesh.signed(&node, "chaos hang db --for 1s").await.fails(1, "db is a tcp service");
+    mesh.signed(&node, "chaos hang db --for 1s").await.fails(2, "db is a tcp service");
     assert_eq!(node.starling("get HTTPRoute -o json").await.json(), json!([]));
 }
 
