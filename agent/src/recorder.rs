@@ -23,8 +23,6 @@ use starling_traffic::{FAULT_KIND, Fault, RouteTable};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
-use crate::routes::running_faults;
-
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
 /// Interval of writes to the disk, in seconds. A crash loses up to twice as much.
@@ -300,7 +298,7 @@ impl MeshWatcher {
     }
 
     fn record_faults(&mut self, table: &RouteTable, recorder: &Recorder) {
-        let before = std::mem::replace(&mut self.faults, running_faults(table).cloned().collect());
+        let before = std::mem::replace(&mut self.faults, table.running_faults().cloned().collect());
         for (these, others, change) in [(&before, &self.faults, "ends"), (&self.faults, &before, "is injected")] {
             let changed = these.iter().filter(|fault| others.iter().all(|other| other.name != fault.name));
             for fault in changed.take(MAX_DOCUMENT_EVENTS) {

@@ -1,7 +1,6 @@
 //! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 use metrics::{counter, gauge};
@@ -71,19 +70,14 @@ pub(crate) fn publish_metrics(table: &RouteTable) {
     for (fault, _) in table.faults() {
         counter!("starling_fault_hits_total", "fault" => Fault::label(&fault.name)).absolute(fault.hits());
     }
-    gauge!("starling_faults_running").set(running_faults(table).count() as f64);
-}
-
-/// The faults that end by themselves, and have not yet.
-pub(crate) fn running_faults(table: &RouteTable) -> impl Iterator<Item = &Arc<Fault>> {
-    table.faults().filter(|(fault, is_running)| *is_running && fault.duration.is_some()).map(|(fault, _)| fault)
+    gauge!("starling_faults_running").set(table.running_faults().count() as f64);
 }
 
 /// Warns of unreadable documents, running faults, and settings of `[[route]]` that hide those of a rule.
 pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>) -> Vec<CheckReport> {
     let unreadable: Vec<_> = table.unreadable().map(|(name, problem)| format!("{name} ({problem})")).collect();
     let running: Vec<_> =
-        running_faults(table).map(|fault| format!("{} ({fault})", Fault::label(&fault.name))).collect();
+        table.running_faults().map(|fault| format!("{} ({fault})", Fault::label(&fault.name))).collect();
     let mut hidden = Vec::new();
     for (parent, routes) in table.services() {
         for (route, _, rule) in routes.rules() {

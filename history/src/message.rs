@@ -24,6 +24,8 @@ const MAX_REPORT_BYTES: usize = 6 << 20;
 const MAX_REPORT_FIELDS: usize = 16_384;
 /// Maximum number of pairs in a query.
 pub(crate) const MAX_PAIRS: usize = 400;
+/// Maximum number of seconds of all services in the timeline of one node. A longer period is cut at its start.
+pub(crate) const MAX_NODE_POINTS: u64 = 20_000;
 const MAX_QUERY_BYTES: usize = 128 << 10;
 /// Maximum number of keys in a query of quotas. Each is compared with all counters.
 const MAX_QUOTA_KEYS: usize = 64;

@@ -7,11 +7,10 @@ use starling_proto::{ErrorCode, Protocol};
 
 use crate::Counts;
 use crate::message::{
-    ALL, Event, FailedAttempts, Frame, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport, Run, Series,
-    SeriesQuery, TimelineQuery, TimelineRange, UNKNOWN,
+    ALL, Event, FailedAttempts, Frame, MAX_NODE_POINTS, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport,
+    Run, Series, SeriesQuery, TimelineQuery, TimelineRange, UNKNOWN,
 };
 use crate::periods::Periods;
-use crate::timeline::MAX_NODE_POINTS;
 
 /// Length of the history, in seconds.
 pub const HOUR: u64 = 3_600;

@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::{EventReport, Missing, Response};
+use crate::message::MAX_NODE_POINTS;
 use crate::periods::decode;
 use crate::{Counts, TimelineRange};
 
-/// Maximum number of seconds of all services in the timeline of one node. A longer period is cut at its start.
-pub(crate) const MAX_NODE_POINTS: u64 = 20_000;
-/// The same for all nodes of a report together.
+/// Maximum number of seconds of all services and nodes of a report together.
 const MAX_POINTS: usize = 200_000;
 
 /// The response of `GET /v1/mesh/timeline`.

@@ -119,6 +119,11 @@ impl RouteTable {
         self.faults.values().map(|fault| (fault, !self.ended.contains(&fault.name)))
     }
 
+    /// The faults that end by themselves, and have not yet.
+    pub fn running_faults(&self) -> impl Iterator<Item = &Arc<Fault>> {
+        self.faults().filter(|(fault, is_running)| *is_running && fault.duration.is_some()).map(|(fault, _)| fault)
+    }
+
     /// The fault with this name, unless its time is over.
     #[must_use]
     pub fn fault(&self, namespace: &str, name: &str) -> Option<&Arc<Fault>> {
