@@ -111,8 +111,10 @@ impl NamespaceId {
 
     /// Waits until a child of [`Self::command`] is in the namespaces, or has exited. Before that, the holder would not find it.
     pub fn wait_for_entry(&self, pid: u32) {
+        // The program may go on into a namespace of its own, and this process may be on the same host.
+        let own = namespace_of(std::process::id(), "net");
         wait_until(ENTRY_TIMEOUT, "the program enters its namespaces", || {
-            namespace_of(pid, "net").is_none_or(|network| network == self.network)
+            namespace_of(pid, "net").is_none_or(|network| network == self.network || Some(network) != own)
         });
     }
 
