@@ -156,13 +156,8 @@ struct RunArguments {
     /// Time for which the calls are watched after the fault
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
     after: Duration,
-    /// Allow more than 5 minutes, and more than half of a service
-    #[arg(long)]
-    force: bool,
     #[command(flatten)]
-    reports: Reports,
-    #[command(flatten)]
-    signer: SignerArguments,
+    experiment: ExperimentArguments,
 }
 
 #[derive(Debug, Args)]
@@ -182,6 +177,13 @@ pub(super) struct ScenarioArguments {
     /// Scenario in YAML or JSON
     #[arg(value_parser = path())]
     file: PathBuf,
+    #[command(flatten)]
+    experiment: ExperimentArguments,
+}
+
+/// Options that a single fault and a scenario share.
+#[derive(Debug, Args)]
+struct ExperimentArguments {
     /// Allow faults of more than 5 minutes, and of more than half of a service
     #[arg(long)]
     force: bool,
@@ -260,13 +262,13 @@ impl RequestArguments {
             "percent": self.percent,
             "first": self.first,
         });
-        self.run.inject(&Target::find(global, Some(&self.run.signer))?, spec).await
+        self.run.inject(&Target::find(global, Some(&self.run.experiment.signer))?, spec).await
     }
 }
 
 impl LinkArguments {
     async fn inject(&self, global: &Global, kind: &str, effect: Value) -> Result<(), Failure> {
-        let (target, mut between) = (Target::find(global, Some(&self.run.signer))?, self.between.clone());
+        let (target, mut between) = (Target::find(global, Some(&self.run.experiment.signer))?, self.between.clone());
         between.extend((!self.nodes.is_empty()).then(|| json!({ "nodes": self.nodes })));
         if !self.services.is_empty() {
             let mut nodes = std::collections::BTreeSet::new();
@@ -283,11 +285,11 @@ impl RunArguments {
     /// `spec`: that of the fault, without its time.
     async fn inject(&self, target: &Target, mut spec: Value) -> Result<(), Failure> {
         spec["for"] = json!(format_duration(self.time));
-        let injector = Injector::new(target, self.force);
+        let injector = Injector::new(target, self.experiment.force);
         if !self.detach {
             let name = faults::validate(&spec)?.to_string();
             return Player::new(&Scenario::of_fault(name, spec, self.after), injector, Path::new("."))?
-                .watch_fault(&self.reports)
+                .watch_fault(&self.experiment.reports)
                 .await;
         }
         injector.check(&spec).await?;
@@ -305,13 +307,13 @@ impl RunArguments {
 }
 
 async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<(), Failure> {
-    let (file, target) = (&arguments.file, Target::find(global, Some(&arguments.signer))?);
+    let (file, target) = (&arguments.file, Target::find(global, Some(&arguments.experiment.signer))?);
     if let Some(hosts) = target.hosts.as_ref().filter(|hosts| hosts.current().is_none()) {
         // Probes need the network of the hosts, and without root only their own processes can enter it.
         let this = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
         return hosts::replace_process(hosts, &hosts.all()[0], this);
     }
-    arguments.reports.remove_old(file)?;
+    arguments.experiment.reports.remove_old(file)?;
     let (document, name) = (read_one(file)?, file.file_stem().unwrap_or_default().to_string_lossy());
     let refuse = |exit, problems| refuse_file(file, &document, exit, problems);
     let scenario = Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(Exit::Usage, problems))?;
@@ -320,8 +322,8 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
     if !unknown.is_empty() {
         return Err(refuse(Exit::NotFound, unknown));
     }
-    let injector = Injector::new(&target, arguments.force);
-    Player::new(&scenario, injector, &hosts::directory_of(file)?)?.run_scenario(&arguments.reports).await
+    let injector = Injector::new(&target, arguments.experiment.force);
+    Player::new(&scenario, injector, &hosts::directory_of(file)?)?.run_scenario(&arguments.experiment.reports).await
 }
 
 async fn serve_toxiproxy(listen: SocketAddr, config: Option<&Path>) -> Result<(), Failure> {
