@@ -373,6 +373,11 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
 /// Names the members that ignore routes and faults.
 pub(super) async fn warn_of_older_members(global: &Global) {
     let unsupported = global.client().mesh_faults().await.map(|report| report.unsupported).unwrap_or_default();
+    warn_of_unsupported(&unsupported);
+}
+
+/// Names the members of [`FaultsReport::unsupported`](starling_history::FaultsReport::unsupported).
+pub(super) fn warn_of_unsupported(unsupported: &[String]) {
     if !unsupported.is_empty() {
         eprintln!(
             "warning: {} run a version that ignores routes and faults\n  hint: upgrade them; until then their programs call \

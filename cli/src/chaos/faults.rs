@@ -23,7 +23,7 @@ use crate::failure::{Exit, Failure};
 use crate::manifest::{API_VERSION, Manifest, to_manifest};
 use crate::output::{Listing, column, joined, print_result, sanitize, time_and_remaining};
 use crate::policy::known_name;
-use crate::routes::{review, table_of, warn_of_older_members};
+use crate::routes::{review, table_of, warn_of_unsupported};
 use crate::traffic::warn_of_missing;
 
 /// Maximum time of a fault without `--force`.
@@ -190,9 +190,7 @@ impl<'t> Injector<'t> {
             return Ok(());
         }
         let report = global.client().mesh_faults().await?;
-        if !report.unsupported.is_empty() {
-            warn_of_older_members(global).await;
-        }
+        warn_of_unsupported(&report.unsupported);
         warn_of_missing(&report.missing);
         if !report.clocks_ahead.is_empty() {
             let clocks = joined(report.clocks_ahead.iter().map(|(node, seconds)| format!("{node} ({seconds}s)")));
