@@ -3,7 +3,7 @@
 //!
 //! A crate of its own, so that it is optimized for size while the program is linked for speed.
 
-/// Unlike that of the standard library, it does not panic if stderr is closed: a command must still undo its work.
+/// Replaces `std::eprintln!`, which panics if stderr is closed: a command must still undo its work.
 macro_rules! eprintln {
     () => { eprintln!("") };
     ($($argument:tt)*) => {{

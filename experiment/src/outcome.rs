@@ -64,7 +64,7 @@ pub struct FaultRun {
     pub period: Range<u64>,
 }
 
-/// One test case of the reports.
+/// A test case of the reports.
 #[derive(Debug, Clone, Serialize)]
 pub struct Check {
     /// The step and the requirement, such as `split: probe page: success at least 99%`.
@@ -210,7 +210,7 @@ impl Check {
     }
 }
 
-/// One limit of an expectation, with the time at the start of the period that it leaves out.
+/// A limit of an expectation, with the time at the start of the period that it leaves out.
 #[derive(Debug, Clone, Copy)]
 enum Requirement {
     Success(f64, Option<Duration>),

@@ -95,7 +95,7 @@ impl Prober {
         &self.shared.probe
     }
 
-    /// One attempt, which the series does not record. The error is the cause.
+    /// Runs the probe once, without recording it in the series. The error is the cause.
     pub async fn attempt(&self) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let attempt = AbortOnDropHandle::new(self.runtime.spawn(async move { shared.attempt().await }));

@@ -20,7 +20,7 @@ impl<T: fmt::Display> fmt::Display for Text<T> {
     }
 }
 
-/// One test suite, with a test case for each check.
+/// Renders a test suite with a test case for each check.
 pub fn junit(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let count = |result| outcome.checks.iter().filter(|check| check.result == result).count();

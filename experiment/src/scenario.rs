@@ -101,7 +101,7 @@ pub(crate) struct MeshProbe {
     pub(crate) success: Option<f64>,
 }
 
-/// One action, with the expectations on its time.
+/// An action, with the expectations on its time.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Step {
@@ -152,7 +152,7 @@ pub enum StepAction<'s> {
 }
 
 impl StepAction<'_> {
-    /// Its key in a step.
+    /// The key in a step.
     fn key(&self) -> &'static str {
         match self {
             Self::Wait(_) => "wait",
@@ -418,7 +418,7 @@ impl HttpProbe {
 }
 
 impl Step {
-    /// Its one action.
+    /// The action; a valid step has exactly one.
     pub fn action(&self) -> StepAction<'_> {
         self.actions().next().expect("a valid step has an action")
     }

@@ -105,7 +105,7 @@ pub enum ProcessChange {
 }
 
 impl ProcessChange {
-    /// Its key in a step.
+    /// The key in a step.
     pub(crate) fn key(self) -> &'static str {
         ["kill", "stop", "start", "restart", "pause", "resume"][self as usize]
     }
@@ -239,7 +239,8 @@ impl VirtualHosts {
         }
     }
 
-    /// One for each user and working directory. `down` removes it, so a variable of that name alone does not count.
+    /// The directory of the hosts: one for each user and working directory.
+    /// `down` removes it, so a variable of that name alone does not count.
     fn directory() -> io::Result<PathBuf> {
         let is_of_hosts = |path: &PathBuf| {
             let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));

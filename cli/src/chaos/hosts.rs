@@ -22,6 +22,8 @@ use crate::output::{Listing, column, joined};
 
 /// Time that the command of `--exec` has to write its report after a signal.
 const EXEC_STOP_TIMEOUT: Duration = Duration::from_secs(40);
+/// Interval of checking whether its processes have ended. They are no children of this one, so it cannot wait for them.
+const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub(crate) struct UpArguments {
@@ -143,7 +145,7 @@ async fn execute(
     let ended = async {
         let _ = child.wait().await;
         while hosts.all()[0].has_process_group(group) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(EXEC_POLL_INTERVAL).await;
         }
     };
     let _ = tokio::time::timeout(EXEC_STOP_TIMEOUT, ended).await;

@@ -62,7 +62,7 @@ impl Reports {
     }
 }
 
-/// One run of a scenario.
+/// Plays a scenario once, and records the result.
 pub(super) struct Player<'r> {
     scenario: &'r Scenario,
     injector: Injector<'r>,
