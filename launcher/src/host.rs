@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fmt, fs};
 
+use nix::sched::{CloneFlags, setns};
+
 use crate::namespaces::{HostsError, NamespaceId, Namespaces};
 use crate::net::{Switch, hardware_address};
 use crate::{Process, wait_until};
@@ -101,6 +103,16 @@ impl Host {
         program.append_to(&mut command, self.is_rootless());
         let output = command.stdin(std::process::Stdio::null()).output();
         output.map_or_else(|error| panic!("{program} did not run on {self}: {error}"), Output::from)
+    }
+
+    /// Runs a function on a thread in the network of this host. Its sockets stay there, whichever thread uses them. Needs root.
+    pub fn in_network<T: Send>(&self, run: impl FnOnce() -> T + Send) -> T {
+        let entered = || {
+            let network = fs::File::open(self.namespaces.id.proc_directory().join("ns/net")).expect("the host exists");
+            setns(network, CloneFlags::CLONE_NEWNET).expect("root enters the network of a host");
+            run()
+        };
+        std::thread::scope(|scope| scope.spawn(entered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Starts a program in the background, in a process group of its own.

@@ -31,6 +31,7 @@ mod register;
 mod reload;
 mod resolvers;
 mod restart;
+mod route_cases;
 mod serf;
 mod shut_ports;
 mod sim;

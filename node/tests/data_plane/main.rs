@@ -26,7 +26,6 @@ mod invalid_requests;
 mod peers;
 mod quotas;
 mod retries;
-mod route_cases;
 mod routes;
 mod routing;
 mod shutdown;

@@ -1,4 +1,4 @@
-//! Matching and rewriting of unusual requests. `node/tests/data_plane/route_cases.yaml` has the ordinary ones.
+//! Matching and rewriting of unusual requests. `chaos/tests/suite/route_cases.yaml` has the ordinary ones.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Plays a file of routes and requests on a mesh, over HTTP/1.1, HTTP/2, and an ingress. `STARLING_ROUTE_CASES` names
+//! Plays a file of routes and requests on hosts, over HTTP/1.1, HTTP/2, and an ingress. `STARLING_ROUTE_CASES` names
 //! another file than `route_cases.yaml`, such as one made from the conformance tests of Gateway API.
 //!
 //! Three hosts each have one instance of `echo`, with the version `v1`, `v2` or `v3`. A group has `routes`, or the `rules`
@@ -7,23 +7,26 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, TcpListener};
+use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, Uri};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use starling_chaos::{MeshOfHosts, MeshPlan, wait_until};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
 
-use crate::backend::Backend;
-use crate::client::call;
-use crate::http2::{connect, fetch};
-use crate::nodes::{TestMesh, TestNode, eventually};
-
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+/// Address of the program on its host.
+const PROGRAM: &str = "127.0.0.1:8080";
 const VERSIONS: [&str; 3] = ["v1", "v2", "v3"];
 const CALLERS: [&str; 3] = ["web", "web.consumer", "web.other"];
 const SERVICES: [&str; 4] = ["echo", "echo-v1", "echo-v2", "echo-v3"];
@@ -47,7 +50,7 @@ struct Programs {
     seen: Vec<(String, Parts)>,
 }
 
-async fn echo(version: &'static str, programs: Arc<Mutex<Programs>>) -> Backend {
+async fn echo(listener: TcpListener, version: &'static str, programs: Arc<Mutex<Programs>>) {
     let respond = move |request: Request<Incoming>| {
         let (head, mut programs) = (request.into_parts().0, programs.lock());
         let delay = head.uri.query().and_then(|query| starling::config::parse_duration(query.strip_prefix("delay=")?));
@@ -67,11 +70,30 @@ async fn echo(version: &'static str, programs: Arc<Mutex<Programs>>) -> Backend 
             Ok::<_, Infallible>(response.body(Full::<Bytes>::default()).unwrap())
         }
     };
-    Backend::raw(move |stream| {
+    listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+    while let Ok((stream, _)) = listener.accept().await {
         let service = hyper::service::service_fn(respond.clone());
-        async { drop(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await) }
-    })
-    .await
+        tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    }
+}
+
+/// Sends a request on a new connection to a port of this host, and returns status and headers of the response.
+async fn fetch(port: u16, request: Request<()>, is_http2: bool) -> (u16, HeaderMap) {
+    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    let head = if is_http2 {
+        let (sender, connection) = h2::client::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        sender.ready().await.unwrap().send_request(request, true).unwrap().0.await.unwrap().into_parts().0
+    } else {
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+        tokio::spawn(connection);
+        let (head, body) = sender.send_request(request.map(|()| Full::<Bytes>::default())).await.unwrap().into_parts();
+        body.collect().await.unwrap();
+        head
+    };
+    (head.status.as_u16(), head.headers)
 }
 
 fn pairs(object: &Value) -> impl Iterator<Item = (&str, &str)> {
@@ -101,59 +123,67 @@ fn port(way: Way, from: &str, to: &str) -> u16 {
     9_000 + 100 * u16::from(way == Way::Ingress) + 10 * at(&CALLERS, from) + at(&SERVICES, to)
 }
 
-struct Stage {
-    mesh: TestMesh,
-    servers: Vec<(TestNode, SocketAddr)>,
-    caller: TestNode,
+/// Host 0 calls, and each of the others has one version.
+struct Testbed {
+    /// Runs the programs.
+    runtime: Runtime,
+    mesh: MeshOfHosts,
     programs: Arc<Mutex<Programs>>,
     /// Each instance is also a service of its own, as in Kubernetes.
     has_services: bool,
 }
 
-impl Stage {
-    async fn new(has_services: bool) -> Self {
-        let (mesh, programs, mut servers) = (TestMesh::new(), Arc::<Mutex<Programs>>::default(), Vec::new());
-        for (version, name) in VERSIONS.into_iter().zip(&SERVICES[1..]) {
-            let address = echo(version, Arc::clone(&programs)).await.address;
-            servers.push((mesh.node(name).may_run("echo").may_run(name).start(), address));
-        }
-        let mut caller = mesh.node("web-1");
-        for from in CALLERS {
-            caller = caller.may_run(from);
-            for to in SERVICES {
-                let [listener, ingress] = [Way::Http1, Way::Ingress].map(|way| port(way, from, to));
-                caller = caller.with(&format!(
-                    "[[listener]]\naddress = \"<ip>:{listener}\"\nservice = {to:?}\nsource = {from:?}\n\
-                     [[ingress]]\naddress = \"<ip>:{ingress}\"\nsource = {from:?}\n[[ingress.route]]\nservice = {to:?}\n"
-                ));
+impl Testbed {
+    fn new(has_services: bool) -> Self {
+        let mesh = MeshPlan::new("cases", SERVICES.len()).start(|number, node| {
+            if number > 0 {
+                node.may_run("echo").may_run(SERVICES[number]);
+                return;
             }
+            let mut config = Vec::new();
+            for from in CALLERS {
+                node.may_run(from);
+                config.extend(SERVICES.map(|to| {
+                    let [listener, ingress] = [Way::Http1, Way::Ingress].map(|way| port(way, from, to));
+                    format!(
+                        "[[listener]]\naddress = \"127.0.0.1:{listener}\"\nservice = {to:?}\nsource = {from:?}\n\
+                         [[ingress]]\naddress = \"127.0.0.1:{ingress}\"\nsource = {from:?}\n[[ingress.route]]\nservice = {to:?}\n"
+                    )
+                }));
+            }
+            // The failures of one case must not affect the next.
+            config.extend(SERVICES.map(|to| format!("[[route]]\nservice = {to:?}\nbreaker = \"off\"\nretry_budget = 100\n")));
+            node.merge(&config.concat()).unwrap();
+        });
+        mesh.wait_until_converged(WAIT_TIMEOUT);
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let testbed = Self { runtime, mesh, programs: Arc::default(), has_services };
+        for (at, version) in VERSIONS.into_iter().enumerate() {
+            let listener = testbed.mesh.host(at + 1).in_network(|| TcpListener::bind(PROGRAM).unwrap());
+            testbed.runtime.spawn(echo(listener, version, Arc::clone(&testbed.programs)));
+            testbed.set_instance(at, true);
         }
-        // The failures of one case must not affect the next.
-        for service in SERVICES {
-            caller = caller.with(&format!("[[route]]\nservice = {service:?}\nbreaker = \"off\"\nretry_budget = 100\n"));
-        }
-        let stage = Self { caller: caller.start(), mesh, servers, programs, has_services };
-        for at in 0..VERSIONS.len() {
-            stage.set_instance(at, true).await;
-        }
-        stage
+        testbed
     }
 
-    async fn set_instance(&self, at: usize, is_up: bool) {
-        let (node, address) = &self.servers[at];
+    fn starling(&self, host: usize, command: &str) {
+        self.mesh.starling(host, &command.split(' ').collect::<Vec<_>>()).expect_success(command);
+    }
+
+    fn set_instance(&self, at: usize, is_up: bool) {
         for service in ["echo"].into_iter().chain(self.has_services.then_some(SERVICES[at + 1])) {
-            let register = format!("register {service} --address {address} --port 80 --label version={}", VERSIONS[at]);
-            node.starling(&if is_up { register } else { format!("deregister {service}") }).await.succeeds();
-            let is_known = || self.caller.endpoints(service).iter().any(|one| one.node == SERVICES[at + 1]);
-            eventually("the caller knows of it", || is_known() == is_up).await;
+            let register = format!("register {service} --address {PROGRAM} --port 80 --label version={}", VERSIONS[at]);
+            self.starling(at + 1, &if is_up { register } else { format!("deregister {service}") });
+            let is_there = |endpoint: &Value| endpoint["node"] == self.mesh.node(at + 1).name;
+            let is_known = || list(&self.mesh.json(0, &["endpoints", service])).iter().any(is_there);
+            wait_until(WAIT_TIMEOUT, "the caller knows of it", || is_known() == is_up);
         }
     }
 
     /// Status and headers of the response.
-    async fn send(&self, way: Way, request: &Value, is_grpc: bool) -> (u16, HeaderMap) {
+    fn send(&self, way: Way, request: &Value, is_grpc: bool) -> (u16, HeaderMap) {
         let text = |key: &str, default| request[key].as_str().unwrap_or(default);
         let (to, path) = (text("to", "echo"), text("path", "/"));
-        let address = SocketAddr::new(self.caller.setup().ip, port(way, text("from", "web"), to));
         let mut headers: HeaderMap =
             pairs(&request["headers"]).map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         let host =
@@ -163,17 +193,15 @@ impl Stage {
         }
         let mut built = Request::builder().method(text("method", "GET"));
         *built.headers_mut().unwrap() = headers;
-        if way == Way::Http2 || is_grpc {
-            let response =
-                fetch(&mut connect(address).await, built.uri(format!("http://{host}{path}")).body(()).unwrap()).await;
-            return (response.status().as_u16(), response.headers().clone());
-        }
-        let response = call(address, built.uri(path).header("host", host).body(Full::default()).unwrap()).await;
-        (response.status.as_u16(), response.headers)
+        let is_http2 = way == Way::Http2 || is_grpc;
+        let built =
+            if is_http2 { built.uri(format!("http://{host}{path}")) } else { built.uri(path).header("host", host) };
+        let response = fetch(port(way, text("from", "web"), to), built.body(()).unwrap(), is_http2);
+        self.runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, response).await }).unwrap()
     }
 
     /// Returns the differences from `expect`.
-    async fn play(&self, way: Way, case: &Value, is_grpc: bool) -> Vec<String> {
+    fn play(&self, way: Way, case: &Value, is_grpc: bool) -> Vec<String> {
         let (expect, mirrors) = (&case["expect"], list(&case["expect"]["mirrored_to"]));
         let is_sampled = expect["share"].is_object() || mirrors.iter().any(|mirror| mirror["percent"].is_number());
         let (requests, tolerance) = match (is_sampled, way) {
@@ -184,13 +212,16 @@ impl Stage {
         // Retries need a budget, which successful requests fill.
         *self.programs.lock() = Programs::default();
         for _ in 0..if case["backend_sends"]["status"].is_null() { 0 } else { 10 } {
-            self.send(way, &case["request"], is_grpc).await;
+            self.send(way, &case["request"], is_grpc);
         }
         *self.programs.lock() = Programs { sends: case["backend_sends"].clone(), seen: Vec::new() };
-        let mirrored = || self.caller.metric("starling_mirrored_total", &[]);
+        let mirrored = || {
+            starling_launcher::metric(&self.mesh.node(0).get("/metrics").unwrap(), "starling_mirrored_total", &[])
+                .unwrap_or(0)
+        };
         let (before, mut last, mut wrong) = (mirrored(), (0, HeaderMap::new()), Vec::new());
         for _ in 0..requests {
-            last = self.send(way, &case["request"], is_grpc).await;
+            last = self.send(way, &case["request"], is_grpc);
         }
         let (status, headers) = last;
         let copies = || {
@@ -200,7 +231,7 @@ impl Stage {
             mirrors.iter().map(|mirror| mirror["percent"].as_f64().map_or(100.0, |percent| percent - tolerance)).sum();
         let has_arrived =
             || copies() as f64 * 100.0 >= least * requests as f64 && mirrored() - before == copies() as u64;
-        eventually(&format!("the copies of {case}"), has_arrived).await;
+        wait_until(WAIT_TIMEOUT, &format!("the copies of {case}"), has_arrived);
         let mut compare = |what: &str, expected: Option<String>, found: Option<String>| {
             wrong.extend((expected != found).then(|| format!("{what} is {found:?}, not {expected:?}")));
         };
@@ -275,52 +306,60 @@ impl Stage {
     }
 }
 
-async fn play_all(has_services: bool) {
+fn play_all(testbed: &Testbed) {
     let other = std::env::var("STARLING_ROUTE_CASES").ok().map(|file| std::fs::read_to_string(file).unwrap());
     let file: Value = serde_saphyr::from_str(other.as_deref().unwrap_or(include_str!("route_cases.yaml"))).unwrap();
-    let (stage, mut failed, mut played) = (Stage::new(has_services).await, BTreeMap::new(), 0);
+    let (ca, routes) = (testbed.mesh.ca(), testbed.mesh.host(0).directory().join("routes.json"));
+    let (mut failed, mut played) = (BTreeMap::new(), 0);
     for group in list(&file["groups"]) {
         let (documents, is_grpc) = (documents(group), group["protocol"] == "grpc");
         let down: Vec<usize> =
             (0..VERSIONS.len()).filter(|at| list(&group["down"]).contains(&json!(SERVICES[at + 1]))).collect();
         if !documents.is_empty() {
-            stage.mesh.apply_text(&stage.caller, &json!(documents).to_string()).await.succeeds();
+            std::fs::write(&routes, json!(documents).to_string()).unwrap();
+            testbed.starling(0, &format!("apply -f {} --dir {ca}", routes.display()));
         }
-        for at in &down {
-            stage.set_instance(*at, false).await;
-        }
-        for (number, case) in list(&group["cases"])
-            .iter()
-            .enumerate()
-            .filter(|(_, case)| has_services || case["request"]["to"].as_str().is_none_or(|to| to == "echo"))
-        {
+        down.iter().for_each(|at| testbed.set_instance(*at, false));
+        let has_destination =
+            |case: &Value| testbed.has_services || case["request"]["to"].as_str().is_none_or(|to| to == "echo");
+        for (number, case) in list(&group["cases"]).iter().enumerate().filter(|(_, case)| has_destination(case)) {
             played += 1;
             for way in [Way::Http1, Way::Http2, Way::Ingress] {
-                let wrong = stage.play(way, case, is_grpc).await;
+                let wrong = testbed.play(way, case, is_grpc);
                 failed
                     .extend((!wrong.is_empty()).then(|| (format!("{} {} {way:?}", group["name"], number + 1), wrong)));
             }
         }
-        for at in down {
-            stage.set_instance(at, true).await;
-        }
+        down.iter().for_each(|at| testbed.set_instance(*at, true));
         for document in &documents {
             let text = |value: &Value| value.as_str().unwrap_or("default").to_owned();
             let [kind, namespace, name] =
                 [&document["kind"], &document["metadata"]["namespace"], &document["metadata"]["name"]].map(text);
-            stage.mesh.signed(&stage.caller, &format!("delete {kind} {namespace}/{name}")).await.succeeds();
+            testbed.starling(0, &format!("delete {kind} {namespace}/{name} --dir {ca}"));
         }
     }
     println!("{played} cases, {} differences", failed.len());
     assert!(played > 0 && failed.is_empty(), "{failed:#?}");
 }
 
-#[tokio::test]
-async fn cases_hold_with_versions_as_labels() {
-    play_all(false).await;
+/// Only root can enter the network of a host. For other users, the test runs again in a user namespace.
+fn play_as_root(test: &str, has_services: bool) {
+    if nix::unistd::geteuid().is_root() {
+        let testbed = Testbed::new(has_services);
+        return testbed.mesh.host(0).in_network(|| play_all(&testbed));
+    }
+    let mut again = Command::new("unshare");
+    again.arg("--map-root-user").arg(std::env::current_exe().unwrap());
+    let output = again.args(["--exact", &format!("route_cases::{test}")]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
 }
 
-#[tokio::test]
-async fn cases_hold_with_a_service_for_each_version() {
-    play_all(true).await;
+#[test]
+fn cases_hold_with_versions_as_labels() {
+    play_as_root("cases_hold_with_versions_as_labels", false);
+}
+
+#[test]
+fn cases_hold_with_a_service_for_each_version() {
+    play_as_root("cases_hold_with_a_service_for_each_version", true);
 }
