@@ -107,6 +107,9 @@ impl Node {
 
     fn respond(&mut self, query: Bytes, is_own: bool) -> Result<Bytes, String> {
         let query = Query::parse(query).ok_or("the query is malformed")?;
+        if query.quotas.is_some() {
+            return Ok(Report { quota_usage: Some(quota_usage()), ..Report::default() }.encode_to_vec().into());
+        }
         self.advance(query.now);
         let mut report = self.history.report(&query, is_own);
         if query.series.is_none() {
@@ -225,9 +228,6 @@ impl Members for SimulatedMesh {
     }
 
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
-        if Query::parse(query.clone()).is_some_and(|query| query.quotas.is_some()) {
-            return Ok(Report { quota_usage: Some(quota_usage()), ..Report::default() }.encode_to_vec().into());
-        }
         let Some(member) = self.nodes.get(node).cloned() else { return std::future::pending().await };
         let (is_own, latency) = (node == self.catalog.node, self.latency);
         if latency.is_zero() {

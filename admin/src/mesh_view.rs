@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling_history::{
-    CallersReport, Catalog, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, QuotaQuery, Report, Response,
+    CallersReport, Catalog, Charts, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, QuotaQuery, Report, Response,
     RuleView, Selection, SeriesQuery, TimelineQuery, TimelineReport, UsageReport, View, add_counts,
 };
 use tokio::sync::OnceCell;
@@ -60,7 +60,7 @@ pub struct MeshView {
     members: Arc<dyn Members>,
     fan_out: FanOut,
     meshes: Cache<u64, Arc<Mesh>>,
-    series: Cache<Vec<u8>, Arc<Responses>>,
+    charts: Cache<Vec<u8>, Arc<Charts>>,
     route_counts: Cache<String, Arc<Responses>>,
     usages: Cache<QuotaQuery, UsageReport>,
     /// With the time of the mesh that each shows.
@@ -76,7 +76,7 @@ impl MeshView {
             members,
             fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT),
             meshes: Cache::default(),
-            series: Cache::default(),
+            charts: Cache::default(),
             route_counts: Cache::default(),
             usages: Cache::default(),
             pages: Cache::default(),
@@ -102,13 +102,11 @@ impl MeshView {
         let mesh = self.meshes.get(LIVE_SECONDS, ttl, self.ask_all(LIVE_SECONDS)).await;
         let build = async {
             let selection = Selection::new(&mesh, &query);
-            let [total, rows] = selection
-                .series_queries()
-                .map(|(query, nodes)| self.series(query, nodes.into_iter().map(str::to_owned).collect()));
+            let [total, rows] = selection.series_queries().map(|query| self.charts(&mesh, query));
             let service = if query.view == View::Service { query.q.clone() } else { String::new() };
             let usage = self.usage(QuotaQuery { service, keys: Vec::new() });
             let (total, rows, rules, usage) = tokio::join!(total, rows, self.rules(&query), usage);
-            let mut page = selection.page(total.0.iter().chain(&rows.0), [&total.1[..], &rows.1].concat());
+            let mut page = selection.page([&total, &rows]);
             (page.rules, page.limits) = (rules, usage.limits);
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
@@ -178,7 +176,7 @@ impl MeshView {
     pub fn sweep(&self) {
         let ttl = *self.page_ttl.lock();
         self.meshes.sweep(ttl);
-        self.series.sweep(SERIES_TTL);
+        self.charts.sweep(SERIES_TTL);
         self.route_counts.sweep(ROUTE_COUNTS_TTL);
         self.usages.sweep(Duration::ZERO);
         self.pages.sweep(ttl);
@@ -201,10 +199,13 @@ impl MeshView {
         (responses, missing)
     }
 
-    async fn series(&self, query: SeriesQuery, nodes: Vec<String>) -> Arc<Responses> {
-        let key = query.encode_to_vec();
-        let query = Query { series: Some(query), ..Query::default() };
-        self.series.get(key, SERIES_TTL, async { Arc::new(self.ask(nodes, query).await) }).await
+    async fn charts(&self, mesh: &Mesh, query: SeriesQuery) -> Arc<Charts> {
+        let ask = async {
+            let nodes = Charts::nodes(mesh, &query).into_iter().map(str::to_owned).collect();
+            let (responses, missing) = self.ask(nodes, Query { series: Some(query.clone()), ..Query::default() }).await;
+            Arc::new(Charts::new(mesh, &query, &responses, missing))
+        };
+        self.charts.get(query.encode_to_vec(), SERIES_TTL, ask).await
     }
 
     async fn ask(&self, nodes: Vec<String>, query: Query) -> Responses {

@@ -4,6 +4,7 @@
 //! [`Report`]s into a [`Mesh`], from which it derives statistics, [`Problem`]s and the [`Page`]s of the dashboard.
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
 
+mod charts;
 mod counts;
 mod diagnosis;
 pub mod latency_histogram;
@@ -20,6 +21,7 @@ mod testing;
 mod timeline;
 mod waterfall;
 
+pub use charts::Charts;
 pub use counts::Counts;
 pub use diagnosis::{Cause, FAILING_SHARE, Problem, Severity, Step};
 pub use mesh::{

@@ -1,17 +1,17 @@
 //! The data of one view of the dashboard. The node filters and sorts, so that a page never loads the whole mesh.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::charts::{Chart, Charts};
 use crate::diagnosis::{Cause, DEGRADED_SHARE, Diagnosis, FAILING_SHARE, Problem, Severity};
-use crate::mesh::{
-    CallStats, Endpoint, EventReport, Member, Mesh, Missing, Response, Traffic, TrafficStats, count_once,
-};
-use crate::message::{ALL, EventKind, Pair, RouteId, SeriesQuery};
+use crate::mesh::{CallStats, Endpoint, EventReport, Member, Mesh, Missing, Traffic, TrafficStats};
+use crate::message::{ALL, EventKind, Pair, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
-use crate::{Counts, LimitView, RuleView, periods};
+use crate::{LimitView, RuleView};
 
 /// Maximum number of services on the map. With more, the page offers filters.
 const MAX_DRAWN: usize = 60;
@@ -34,8 +34,6 @@ const MAX_PROBLEMS: usize = 30;
 const MAX_EVENTS: usize = 30;
 /// Number of points of a series, at most.
 const POINTS: u64 = 60;
-/// Percentiles of a point cover at least this many seconds.
-const MOMENT: u64 = 30;
 
 /// A view of the dashboard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -104,24 +102,26 @@ impl<'m> Selection<'m> {
             choices: Choices::default(),
             max_endpoints: MAX_LISTED_ENDPOINTS,
         };
-        let in_range = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now);
-        let mut calls: Vec<_> = in_range.collect();
-        calls.sort_by_cached_key(|(_, call)| Reverse(urgency(&call.traffic)));
-        let calls: Vec<&Pair> = calls.into_iter().map(|(pair, _)| pair).collect();
+        // The most urgent first.
+        let calls = |is_wanted: &dyn Fn(&Pair) -> bool| {
+            let wanted =
+                mesh.calls.iter().filter(|(pair, call)| call.traffic.last + range >= mesh.now && is_wanted(pair));
+            let mut calls: Vec<_> = wanted.collect();
+            calls.sort_by_cached_key(|(_, call)| Reverse(urgency(&call.traffic)));
+            calls.into_iter().map(|(pair, _)| pair).collect::<Vec<_>>()
+        };
         let text = query.q.trim().to_lowercase();
         match query.view {
             View::Summary => {}
-            View::Map => selection.select_map(calls, &text),
+            View::Map => selection.select_map(calls(&|_| true), &text),
             View::Services => {
                 let matching = mesh.catalog.services.keys().filter(|name| name.contains(&text));
                 selection.set_services(matching.map(|name| &**name).collect(), MAX_SERVICE_ROWS);
             }
             View::Service => {
-                let rows = |end: fn(&Pair) -> &str| {
-                    calls.iter().copied().filter(|pair| end(pair) == text).take(MAX_CALL_ROWS).collect::<Vec<_>>()
-                };
-                selection.calls = rows(|pair| &pair.destination);
-                selection.calls.extend(rows(|pair| &pair.source).into_iter().filter(|pair| pair.destination != text));
+                let rows = |end: fn(&Pair) -> &str| calls(&|pair| end(pair) == text).into_iter().take(MAX_CALL_ROWS);
+                selection.calls.extend(rows(|pair| &pair.destination));
+                selection.calls.extend(rows(|pair| &pair.source).filter(|pair| pair.destination != text));
                 selection.services.extend(mesh.catalog.services.get_key_value(&text).map(|(name, _)| &**name));
                 selection.max_endpoints = MAX_ENDPOINTS;
             }
@@ -140,52 +140,25 @@ impl<'m> Selection<'m> {
         selection
     }
 
-    /// The queries for the charts, each with the nodes that have data for it. All views share the first.
-    pub fn series_queries(&self) -> [(SeriesQuery, BTreeSet<&'m str>); 2] {
+    /// The query for the chart of the whole mesh, which all views share, and that for the other charts.
+    pub fn series_queries(&self) -> [SeriesQuery; 2] {
         let Axis { start, step, points } = self.axis;
-        let query = |mut pairs: Vec<Pair>| {
-            pairs.sort();
-            SeriesQuery { start, step, points, pairs }
-        };
-        let callers = self.mesh.calls.values().flat_map(|call| &call.callers).map(|node| &**node).collect();
-        let of_services = self.services.iter().flat_map(|service| self.mesh.calls_to(service).map(|(_, call)| call));
-        let calls = of_services.chain(self.calls.iter().map(|pair| &self.mesh.calls[*pair]));
-        let nodes = calls.flat_map(|call| {
-            let servers = call.servers.iter().filter(|_| self.mesh.is_partial);
-            call.callers.iter().chain(servers).map(|node| &**node)
-        });
         let services = self.services.iter().map(|service| Pair::new(ALL, service));
-        let pairs = services.chain(self.calls.iter().map(|pair| (*pair).clone())).collect();
-        [(query(vec![Pair::new(ALL, ALL)]), callers), (query(pairs), nodes.collect())]
+        let mut pairs: Vec<Pair> = services.chain(self.calls.iter().map(|pair| (*pair).clone())).collect();
+        pairs.sort();
+        [vec![Pair::new(ALL, ALL)], pairs].map(|pairs| SeriesQuery { start, step, points, pairs })
     }
 
-    /// The page, with the responses to [`Self::series_queries`] and the members that gave none.
-    pub fn page<'r>(self, responses: impl IntoIterator<Item = &'r Response>, mut missing: Vec<Missing>) -> Page {
+    /// The page, with the charts of [`Self::series_queries`].
+    pub fn page(self, charts: [&Charts; 2]) -> Page {
         let mesh = self.mesh;
-        missing.splice(..0, mesh.missing.iter().cloned());
+        let mut missing: Vec<Missing> =
+            mesh.missing.iter().chain(charts.iter().flat_map(|charts| &charts.missing)).cloned().collect();
         missing.sort_by(|a, b| a.node.cmp(&b.node));
         missing.dedup_by(|a, b| a.node == b.node);
-        let mut sums: BTreeMap<&RouteId, Vec<Counts>> = BTreeMap::new();
-        let empty = || (0..self.axis.points).map(|_| Counts::default()).collect::<Vec<_>>();
-        let asked: BTreeSet<Pair> = self.series_queries().into_iter().flat_map(|(query, _)| query.pairs).collect();
-        let all = responses.into_iter().flat_map(|response| &response.report.series);
-        for series in all.filter(|series| asked.contains(&series.id.pair)) {
-            let sum = sums.entry(&series.id).or_insert_with(empty);
-            for (point, counts) in periods::decode(&series.points, 0) {
-                if let Some(sum) = usize::try_from(point).ok().and_then(|point| sum.get_mut(point)) {
-                    sum.add(&counts);
-                }
-            }
-        }
-        let mut series = |pair: Pair| {
-            let mut take = |inbound| sums.remove(&RouteId { pair: pair.clone(), inbound });
-            let mut points = take(false).unwrap_or_else(empty);
-            for (sent, received) in points.iter_mut().zip(take(true).filter(|_| mesh.is_partial).unwrap_or_default()) {
-                *sent = count_once(sent, &received);
-            }
-            Chart::new(&points, self.axis.step)
-        };
-        let diagnosis = Diagnosis::new(mesh);
+        let series =
+            |pair: Pair| charts.iter().find_map(|charts| charts.by_pair.get(&pair)).cloned().unwrap_or_default();
+        let diagnosis = LazyCell::new(|| Diagnosis::new(mesh));
         let mut total = Traffic::default();
         mesh.traffic.values().for_each(|traffic| total.window.add(&traffic.window));
         let call = |pair: &&Pair| {
@@ -478,41 +451,6 @@ struct Axis {
     points: u64,
 }
 
-/// Values for each point of the axis; rates per second.
-#[derive(Debug, Default, Serialize)]
-struct Chart {
-    rate: Vec<f32>,
-    failed: Vec<f32>,
-    refused: Vec<f32>,
-    retries: Vec<f32>,
-    bytes: Vec<f32>,
-    /// From the merged histogram of the [`MOMENT`] that ends with the point; 0 without requests.
-    p50: Vec<f32>,
-    p95: Vec<f32>,
-    p99: Vec<f32>,
-}
-
-impl Chart {
-    #[allow(clippy::cast_possible_truncation, reason = "charts need few digits")]
-    fn new(points: &[Counts], step: u64) -> Self {
-        let mut chart = Self::default();
-        let rate = |count: u64| count as f32 / step as f32;
-        for (index, counts) in points.iter().enumerate() {
-            chart.rate.push(rate(counts.calls()));
-            chart.failed.push(rate(counts.failures()));
-            chart.refused.push(rate(counts.refused()));
-            chart.retries.push(rate(counts.retries));
-            chart.bytes.push(rate(counts.bytes_in.saturating_add(counts.bytes_out)));
-            let mut moment = Counts::default();
-            points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize).for_each(|one| moment.add_latency(one));
-            for (q, values) in [(0.5, &mut chart.p50), (0.95, &mut chart.p95), (0.99, &mut chart.p99)] {
-                values.push(moment.quantile(q).unwrap_or_default().as_secs_f32());
-            }
-        }
-        chart
-    }
-}
-
 #[derive(Debug, Serialize)]
 struct Total {
     #[serde(flatten)]
@@ -591,11 +529,12 @@ mod tests {
     fn page(simulation: &Simulation, view: View, q: &str) -> Page {
         let mesh = simulation.merged();
         let selection = Selection::new(&mesh, &PageQuery { view, q: q.to_owned(), range: 600 });
-        let responses = selection.series_queries().map(|(query, nodes)| {
-            simulation.ask(Some(query)).into_iter().filter(move |response| nodes.contains(&*response.node))
+        let charts = selection.series_queries().map(|query| {
+            let mut responses = simulation.ask(Some(query.clone()));
+            responses.retain(|response| Charts::nodes(&mesh, &query).contains(&*response.node));
+            Charts::new(&mesh, &query, &responses, Vec::new())
         });
-        let responses: Vec<_> = responses.into_iter().flatten().collect();
-        selection.page(&responses, Vec::new())
+        selection.page(charts.each_ref())
     }
 
     fn names(page: &Page) -> Vec<&str> {
