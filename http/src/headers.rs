@@ -31,7 +31,6 @@ pub const STARLING_MIRRORED: HeaderName = HeaderName::from_static("starling-mirr
 pub const GRPC_STATUS: &str = "grpc-status";
 
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 /// `Connection` for a proxy. No standard, but old clients send it.
 pub const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 /// Original `Host` of a request that a proxy forwarded.
@@ -40,8 +39,7 @@ pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host
 pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1). `Connection` can name more.
-static HOP_BY_HOP: [HeaderName; 6] =
-    [header::CONNECTION, KEEP_ALIVE, PROXY_CONNECTION, header::TE, header::TRANSFER_ENCODING, header::UPGRADE];
+const HOP_BY_HOP: [&str; 6] = ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 
 /// Maximum number of `Cookie` fields in one request. Browsers send each cookie in a field of its own, and keep up to 180
 /// cookies for a site.
@@ -178,7 +176,7 @@ pub fn from_wire(fields: Vec<v1::Header>, additional: usize) -> Result<HeaderMap
         let name = HeaderName::from_bytes(&field.name)
             .map_err(|_| InvalidHeader { index, reason: "its name is not a token" })?;
         let accepts_trailers = name == header::TE && field.value == TRAILERS.as_bytes();
-        if name == header::CONTENT_LENGTH || (HOP_BY_HOP.contains(&name) && !accepts_trailers) {
+        if name == header::CONTENT_LENGTH || (is_hop_by_hop_name(&name) && !accepts_trailers) {
             continue;
         }
         let value = HeaderValue::from_maybe_shared(field.value)
@@ -205,7 +203,14 @@ pub fn error_code(fields: &[v1::Header]) -> Option<ErrorCode> {
 /// Whether this is a hop-by-hop header.
 #[must_use]
 pub fn is_hop_by_hop(name: &[u8]) -> bool {
-    HOP_BY_HOP.iter().any(|field| name.eq_ignore_ascii_case(field.as_str().as_bytes()))
+    HOP_BY_HOP.iter().any(|field| name.eq_ignore_ascii_case(field.as_bytes()))
+}
+
+/// The same for a parsed name. The comparisons with constants compile to a switch on the length.
+#[inline]
+fn is_hop_by_hop_name(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    HOP_BY_HOP.into_iter().any(|field| field == name)
 }
 
 /// Whether this header controls the mesh, such as `starling-timeout`.
@@ -243,8 +248,9 @@ impl<'m> ForwardedHeaders<'m> {
     }
 
     /// Whether this header is forwarded unchanged.
+    #[inline]
     pub fn is_forwarded(&self, name: &HeaderName) -> bool {
-        !HOP_BY_HOP.contains(name) && !self.connection_specific.contains(name)
+        !is_hop_by_hop_name(name) && (self.connection_specific.is_empty() || !self.connection_specific.contains(name))
     }
 
     /// Names and values, without the headers that the hop carries in fields of their own.

@@ -22,6 +22,6 @@ mod service_policy;
 pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, Problem, key_hint, read_selector};
 pub use conditions::{Caller, Match, Request, RequestSelector};
 pub use decision::{Action, Decision, Mode, Reason};
-pub use path::{ComparablePath, PathPattern, comparable, folded};
+pub use path::{ComparablePath, PathPattern, comparable, folded, plain_path};
 pub use policies::{Policies, TestFailure, run_tests};
 pub use service_policy::ServicePolicy;

@@ -15,14 +15,8 @@ pub type ComparablePath<'p> = Option<Cow<'p, str>>;
 /// they use it, so a rule for `/@admin` must also match `/%40admin`.
 #[must_use]
 pub fn comparable(target: &[u8]) -> ComparablePath<'_> {
-    // Most paths are plain, and have neither a dot nor a slash after a slash.
-    let mut previous = 0;
-    let is_usual = |byte: &&u8| {
-        is_plain(**byte) && !(std::mem::replace(&mut previous, **byte) == b'/' && matches!(byte, b'/' | b'.'))
-    };
-    let usual = target.iter().take_while(is_usual).count();
-    if target.starts_with(b"/") && target.get(usual).is_none_or(|byte| *byte == b'?') {
-        return std::str::from_utf8(&target[..usual]).ok().map(Cow::Borrowed);
+    if let Some(path) = plain_path(target) {
+        return std::str::from_utf8(path).ok().map(Cow::Borrowed);
     }
     let end = target.iter().position(|byte| matches!(byte, b'?' | b'#')).unwrap_or(target.len());
     let path = std::str::from_utf8(&target[..end]).ok()?;
@@ -30,6 +24,21 @@ pub fn comparable(target: &[u8]) -> ComparablePath<'_> {
     let path = if path.bytes().all(is_plain) { Cow::Borrowed(path) } else { Cow::Owned(normalize(path)?) };
     let is_ambiguous = path.contains("//") || path.split('/').any(|segment| matches!(segment, "." | ".."));
     if is_ambiguous { None } else { Some(path) }
+}
+
+/// The path of a target if it is [comparable] as it is. Most are: they have only plain bytes, and neither a dot nor a slash
+/// after a slash.
+#[inline]
+#[must_use]
+pub fn plain_path(target: &[u8]) -> Option<&[u8]> {
+    let mut previous = *target.first().filter(|first| **first == b'/')?;
+    for (index, &byte) in target.iter().enumerate().skip(1) {
+        if !is_plain(byte) || (previous == b'/' && matches!(byte, b'/' | b'.')) {
+            return (byte == b'?').then(|| &target[..index]);
+        }
+        previous = byte;
+    }
+    Some(target)
 }
 
 /// The bytes that stand for themselves in a comparable path. `;` begins parameters, and `*` is special in patterns.

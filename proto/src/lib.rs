@@ -39,6 +39,9 @@ pub use route::{
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
 pub use spiffe::{POD_SUFFIX, SpiffeId, SpiffeIdError, TrustDomain};
 
+/// A hash map for the lookups of requests. It iterates in the order of insertion, so a simulation can be replayed.
+pub type IndexMap<K, V> = indexmap::IndexMap<K, V, foldhash::fast::RandomState>;
+
 /// Mark of a node's own TCP connections (`SO_MARK`), which traffic capture excludes. In the low byte, which Kubernetes,
 /// Calico, Cilium and Tailscale do not use.
 pub const SOCKET_MARK: u32 = 0x77;

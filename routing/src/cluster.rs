@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use starling_proto::{
-    Endpoint, EndpointKey, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy, VERSION_LABEL,
+    Endpoint, EndpointKey, IndexMap, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy, VERSION_LABEL,
 };
 
 use crate::endpoint_stats::stall_timeout;
@@ -88,7 +88,7 @@ pub struct Cluster {
     /// Set if it has only the endpoints with this label `version`.
     version: Option<Box<str>>,
     /// One cluster for each version. Built when a route first needs them.
-    versions: OnceLock<BTreeMap<Box<str>, Arc<Self>>>,
+    versions: OnceLock<IndexMap<Box<str>, Arc<Self>>>,
 }
 
 /// Ability of a cluster to take a request.
@@ -224,6 +224,7 @@ impl Cluster {
 
     /// Does an endpoint have this port?
     #[must_use]
+    #[inline]
     pub fn has_port(&self, port: u16) -> bool {
         self.entries.iter().any(|entry| entry.endpoint().port == port)
     }

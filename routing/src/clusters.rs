@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use starling_proto::{Endpoint, EndpointKey, Route, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, IndexMap, Route, ServiceName};
 
 use crate::sync::{AtomicBool, Ordering::SeqCst};
 use crate::{Cluster, Timeline, Trip};
@@ -15,7 +15,8 @@ pub struct Clusters {
     zone: Arc<str>,
     /// Route settings of this node's configuration.
     local_routes: Arc<BTreeMap<ServiceName, Route>>,
-    by_service: BTreeMap<ServiceName, Arc<Cluster>>,
+    /// Sorted by name.
+    by_service: IndexMap<ServiceName, Arc<Cluster>>,
     /// Services with routes or faults.
     routed: Arc<BTreeSet<ServiceName>>,
     /// A circuit breaker opened since [`Self::take_trips`].
@@ -30,7 +31,7 @@ impl Clusters {
             timeline: Timeline::starting(now),
             zone: "".into(),
             local_routes: Arc::default(),
-            by_service: BTreeMap::new(),
+            by_service: IndexMap::default(),
             routed: Arc::default(),
             tripped: Arc::default(),
         }
@@ -123,6 +124,7 @@ impl Clusters {
 
     /// The cluster of a service; `None` if nobody offers it
     /// ([`NoSuchService`](starling_proto::ErrorCode::NoSuchService)).
+    #[inline]
     #[must_use]
     pub fn cluster(&self, service: &ServiceName) -> Option<&Arc<Cluster>> {
         self.by_service.get(service)

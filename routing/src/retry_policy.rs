@@ -245,6 +245,7 @@ fn backoff(before: Duration, rng: &mut impl Rng) -> Duration {
 
 /// Is the method idempotent (RFC 9110, section 9.2.2), so that the request may be sent twice? Case-sensitive; unknown
 /// methods are not idempotent.
+#[inline]
 #[must_use]
 pub fn is_idempotent(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE")

@@ -10,7 +10,7 @@ use regex_automata::meta::Regex;
 use regex_syntax::hir::{Hir, Look};
 use serde::Deserialize;
 use starling_documents::shown;
-use starling_policy::comparable;
+use starling_policy::{comparable, plain_path};
 use starling_proto::ServiceName;
 
 use crate::baggage::{self, BAGGAGE};
@@ -24,6 +24,8 @@ const MAX_REGEX_MEMORY: usize = 64 << 10;
 const MAX_ROUTE_REGEX_MEMORY: usize = 1 << 20;
 /// Maximum number of headers, and of query parameters, in one match.
 const MAX_CONDITIONS: usize = 16;
+/// Up to this number of headers, comparing all names takes fewer instructions than the hash of one.
+const MAX_SCANNED_HEADERS: usize = 16;
 const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 /// The parts of a request that rules read.
@@ -50,9 +52,14 @@ impl Request<'_> {
     }
 
     /// All fields of a name as one value (RFC 9110, section 5.3).
+    #[inline]
     fn header(&self, name: &HeaderName) -> Option<Cow<'_, [u8]>> {
         if *name == HOST {
             return Some(self.host().into());
+        }
+        // Most requests lack the headers that rules look for.
+        if self.headers.keys_len() <= MAX_SCANNED_HEADERS && !self.headers.keys().any(|one| one == name) {
+            return None;
         }
         let mut fields = self.headers.get_all(name).into_iter();
         let mut value = Cow::Borrowed(fields.next()?.as_bytes());
@@ -352,6 +359,7 @@ impl Match {
     }
 
     /// Checks all conditions but an exact path or a prefix, which the index has compared.
+    #[inline]
     fn matches(&self, request: &Request<'_>, path: &[u8]) -> bool {
         let grpc_part = |index| path.split(|byte| *byte == b'/').nth(index).unwrap_or_default();
         let header_matches = |(name, pattern): &(HeaderName, Pattern)| {
@@ -406,14 +414,16 @@ pub(crate) struct MatchIndex<T> {
     exact: ByPath<T>,
     regexes: Candidates<T>,
     prefixes: ByPath<T>,
-    longest_prefix: usize,
+    /// The lengths that prefixes have, in ascending order.
+    prefix_lengths: Vec<usize>,
     /// Matches of all paths.
     rest: Candidates<T>,
 }
 
 impl<T> Default for MatchIndex<T> {
     fn default() -> Self {
-        Self { exact: ByPath::default(), regexes: vec![], prefixes: ByPath::default(), longest_prefix: 0, rest: vec![] }
+        let (exact, prefixes) = (ByPath::default(), ByPath::default());
+        Self { exact, regexes: vec![], prefixes, prefix_lengths: vec![], rest: vec![] }
     }
 }
 
@@ -424,7 +434,9 @@ impl<T> MatchIndex<T> {
             PathMatch::Regex(_) => &mut self.regexes,
             PathMatch::Prefix(prefix) if prefix.is_empty() => &mut self.rest,
             PathMatch::Prefix(prefix) => {
-                self.longest_prefix = self.longest_prefix.max(prefix.len());
+                if let Err(at) = self.prefix_lengths.binary_search(&prefix.len()) {
+                    self.prefix_lengths.insert(at, prefix.len());
+                }
                 self.prefixes.entry(prefix.as_bytes().into()).or_default()
             }
         };
@@ -435,17 +447,22 @@ impl<T> MatchIndex<T> {
     /// The value of the best match among those that `accept` takes.
     pub(crate) fn find<'i>(&'i self, request: &Request<'_>, mut accept: impl FnMut(&T) -> bool) -> Option<&'i T> {
         let reads_paths = !(self.exact.is_empty() && self.regexes.is_empty() && self.prefixes.is_empty());
-        let normal = if reads_paths { comparable(request.target) } else { None };
-        let path = normal.as_ref().map_or_else(|| split_target(request.target).0, |path| path.as_bytes());
-        let mut first = |candidates: Option<&'i Candidates<T>>| {
-            let found = candidates?.iter().find(|(one, value)| one.matches(request, path) && accept(value));
+        let plain = plain_path(request.target);
+        let normal = if reads_paths && plain.is_none() { comparable(request.target) } else { None };
+        let path = plain.or(normal.as_deref().map(str::as_bytes)).unwrap_or_else(|| split_target(request.target).0);
+        let mut first = |candidates: &'i Candidates<T>| {
+            let found = candidates.iter().find(|(one, value)| one.matches(request, path) && accept(value));
             found.map(|(_, value)| value)
         };
-        let is_boundary = |end: &usize| path.get(*end).is_none_or(|byte| *byte == b'/');
-        let mut ends = (1..=path.len().min(self.longest_prefix)).rev().filter(is_boundary);
-        first(self.exact.get(path))
-            .or_else(|| first(Some(&self.regexes)))
-            .or_else(|| ends.find_map(|end| first(self.prefixes.get(&path[..end]))))
-            .or_else(|| first(Some(&self.rest)))
+        let mut found = self.exact.get(path).and_then(&mut first);
+        if found.is_none() && !self.regexes.is_empty() {
+            found = first(&self.regexes);
+        }
+        for &length in self.prefix_lengths.iter().rev() {
+            if found.is_none() && (length == path.len() || path.get(length) == Some(&b'/')) {
+                found = self.prefixes.get(&path[..length]).and_then(&mut first);
+            }
+        }
+        found.or_else(|| first(&self.rest))
     }
 }

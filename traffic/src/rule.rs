@@ -125,12 +125,15 @@ impl RuleReader<'_> {
                 backend.is_standby = backend.service == standby;
             }
         }
+        let settings = read_settings(validation, &spec.timeouts, spec.retry);
         let rule = Rule {
             name: spec.name,
             matches: matches.into_iter().map(Arc::new).collect(),
             filters,
+            common_candidates: backends.iter().all(|one| one.only_for.is_none()).then(|| candidates(&backends, None)),
             backends,
-            settings: read_settings(validation, &spec.timeouts, spec.retry),
+            has_settings: !settings.is_empty(),
+            settings,
             counts: self.counts(String::new(), false),
             has_failover: self.has_failover,
         };
@@ -235,8 +238,12 @@ pub struct Rule {
     pub filters: Vec<Filter<Backend>>,
     /// In the order of the document.
     pub backends: Vec<Backend>,
+    /// The [`candidates`], if they are the same for all callers.
+    common_candidates: Option<(BackendSet, Option<usize>)>,
     /// Timeouts and retries. `try_timeout` ends an attempt.
     pub settings: Settings,
+    /// At least one of the settings is set.
+    pub has_settings: bool,
     /// Counts the responses that no backend gives.
     pub counts: Arc<BackendCounts>,
     /// Other backends take the share of one that cannot serve.
@@ -319,6 +326,7 @@ impl Rule {
     }
 
     /// The redirect filter, if the rule has one.
+    #[inline]
     #[must_use]
     pub fn redirect(&self) -> Option<&Redirect> {
         self.filters.iter().find_map(|filter| if let Filter::Redirect(one) = filter { Some(one) } else { None })
@@ -342,14 +350,7 @@ impl Rule {
     /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
     /// whose endpoints all fail.
     pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
-        let (mut left, mut standby) = (BackendSet::default(), None);
-        for (index, backend) in self.backends.iter().enumerate() {
-            match backend.weight > 0 && backend.is_for(options.caller) {
-                true if backend.is_standby => standby = Some(index),
-                true => left.insert(index),
-                false => {}
-            }
-        }
+        let (mut left, standby) = self.common_candidates.unwrap_or_else(|| candidates(&self.backends, options.caller));
         let Some(first) = self.draw(left, options, rng) else {
             return Err(if self.total_weight() == 0 { ChoiceError::NoBackend } else { ChoiceError::Forbidden });
         };
@@ -441,6 +442,19 @@ impl Rule {
     }
 }
 
+/// The backends that share the requests of a caller, and its standby.
+fn candidates(backends: &[Backend], caller: Option<&ServiceName>) -> (BackendSet, Option<usize>) {
+    let (mut weighted, mut standby) = (BackendSet::default(), None);
+    for (index, backend) in backends.iter().enumerate().filter(|(_, one)| one.weight > 0 && one.is_for(caller)) {
+        if backend.is_standby {
+            standby = Some(index);
+        } else {
+            weighted.insert(index);
+        }
+    }
+    (weighted, standby)
+}
+
 /// Indexes of backends.
 #[derive(Debug, Default, Clone, Copy)]
 struct BackendSet(u32);
@@ -526,6 +540,7 @@ impl Backend {
     }
 
     /// Endpoints of the backend: those of the service with its name, or else those of the parent with its version.
+    #[inline]
     #[must_use]
     pub fn cluster<'c>(&self, parent: &ServiceName, clusters: &'c Clusters, now: Instant) -> Option<&'c Arc<Cluster>> {
         let of_version = || clusters.cluster(parent)?.of_version(self.version_label(parent)?, now);
@@ -534,6 +549,7 @@ impl Backend {
     }
 
     /// Endpoints of the backend if it can take a request now, and whether that is a probe.
+    #[inline]
     fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
         let now = options.now;
         let cluster = self.cluster(options.parent, options.clusters, now);
@@ -541,17 +557,23 @@ impl Backend {
         if availability == Availability::Usable {
             return Some((Arc::clone(cluster?), false));
         }
-        let mut outage = self.outage.lock();
+        Some((self.on_outage(cluster.filter(|_| availability == Availability::HalfOpen), options)?, true))
+    }
+
+    /// Records that the backend cannot serve. Returns the endpoints that are half open, if a probe is due.
+    #[cold]
+    fn on_outage(&self, half_open: Option<&Arc<Cluster>>, options: &ChoiceOptions<'_>) -> Option<Arc<Cluster>> {
+        let (mut outage, now) = (self.outage.lock(), options.now);
         self.has_outage.store(true, Relaxed);
         let outage = outage.get_or_insert(Outage { since: now, until: now, probed: now });
         outage.until = now;
-        let cluster = cluster.filter(|_| availability == Availability::HalfOpen)?;
+        let cluster = half_open?;
         let is_repeatable = options.is_idempotent || cluster.policy().retry.repeatable;
         if now < outage.probed + if is_repeatable { PROBE_INTERVAL } else { UNREPEATABLE_PROBE_INTERVAL } {
             return None;
         }
         outage.probed = now;
-        Some((Arc::clone(cluster), true))
+        Some(Arc::clone(cluster))
     }
 
     /// Fraction of its share that it gets after an outage. The return takes no longer than the outage did.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use starling_documents::{Document, DocumentName, Hash, Problem, Store};
-use starling_proto::ServiceName;
+use starling_proto::{IndexMap, ServiceName};
 
 use crate::baggage;
 use crate::fault::{FAULT_KIND, Fault};
@@ -29,7 +29,8 @@ pub struct RouteTable {
     /// The documents that were read, and the `Mesh` document with the rights of their signers.
     hashes: BTreeMap<DocumentName, Hash>,
     mesh: Option<Hash>,
-    services: BTreeMap<ServiceName, ServiceRoutes>,
+    /// Sorted by name.
+    services: IndexMap<ServiceName, ServiceRoutes>,
     /// With the rights of the signers of their routes.
     affinities: BTreeMap<Vec<u8>, Vec<Rights>>,
 }
@@ -90,10 +91,12 @@ impl RouteTable {
                 self.services.entry(service.clone()).or_default().faults.push(Arc::clone(fault));
             }
         }
+        self.services.sort_unstable_keys();
         self
     }
 
     /// The routes and faults of a called service.
+    #[inline]
     #[must_use]
     pub fn service(&self, service: &ServiceName) -> Option<&ServiceRoutes> {
         self.services.get(service)
@@ -142,7 +145,7 @@ impl RouteTable {
         !self.affinities.is_empty()
     }
 
-    /// Is town key of `baggage` an affinity for requests to a service? Routes of an editor count only in own namespaces.
+    /// Is this key of `baggage` an affinity for requests to a service? Routes of an editor count only in its namespaces.
     #[must_use]
     pub fn is_affinity(&self, key: &[u8], service: &ServiceName) -> bool {
         self.affinities.get(key).is_some_and(|signers| signers.iter().any(|rights| rights.covers(service.namespace())))
@@ -184,11 +187,24 @@ struct RouteGroup {
     grpc: Rules,
 }
 
+impl RouteGroup {
+    /// The rules for a request: those of gRPC routes take precedence for a gRPC call.
+    #[inline]
+    fn rules(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Option<&Rules> {
+        let applies = |rules: &Rules| rules.ports.iter().any(|port| port.is_none_or(&has_port));
+        if request.is_grpc && applies(&self.grpc) {
+            Some(&self.grpc)
+        } else {
+            applies(&self.http).then_some(&self.http)
+        }
+    }
+}
+
 /// Rules of the routes of one kind.
 #[derive(Debug, Default)]
 struct Rules {
     /// The ports of the parents; `None`: any.
-    ports: BTreeSet<Option<u16>>,
+    ports: Vec<Option<u16>>,
     index: MatchIndex<IndexedRule>,
 }
 
@@ -218,7 +234,9 @@ impl ServiceRoutes {
             self.consumers.entry(route.name.namespace.clone()).or_default()
         };
         let rules = if route.name.kind == GRPC_ROUTE { &mut group.grpc } else { &mut group.http };
-        rules.ports.insert(port);
+        if !rules.ports.contains(&port) {
+            rules.ports.push(port);
+        }
         for (rule, one) in route.rules.iter().enumerate() {
             for matched in &one.matches {
                 rules.index.add(matched, IndexedRule { route: Arc::clone(route), rule, port });
@@ -262,12 +280,9 @@ impl ServiceRoutes {
 
     /// Finds the rule for a request. `has_port`: whether the service has a port.
     pub fn select(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Selection<'_> {
-        let applies = |rules: &&Rules| rules.ports.iter().any(|port| port.is_none_or(&has_port));
-        let consumer = request.caller.and_then(|caller| self.consumers.get(caller.namespace()));
-        let groups = consumer.into_iter().chain([&self.own]);
-        let mut kinds =
-            groups.flat_map(|group| request.is_grpc.then_some(&group.grpc).into_iter().chain([&group.http]));
-        let Some(rules) = kinds.find(applies) else { return Selection::Service };
+        let consumer = request.caller.filter(|_| !self.consumers.is_empty());
+        let consumer = consumer.and_then(|caller| self.consumers.get(caller.namespace())?.rules(request, &has_port));
+        let Some(rules) = consumer.or_else(|| self.own.rules(request, &has_port)) else { return Selection::Service };
         let mut unmatched = Selection::NoMatch;
         let found = rules.index.find(request, |IndexedRule { route, rule, port }| {
             if !port.is_none_or(&has_port) {

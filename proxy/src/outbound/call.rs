@@ -38,7 +38,7 @@ pub(super) struct Call<'c> {
     pub(super) hop: Hop,
     pub(super) error_format: ErrorFormat,
     interim_responses: &'c InterimResponses,
-    started: Instant,
+    pub(super) started: Instant,
     inherited: Option<InheritedContext>,
     /// Time for which faults have delayed it, in milliseconds.
     pub(super) delayed: AtomicU32,
@@ -190,7 +190,7 @@ impl<'c> Call<'c> {
         };
         let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
         let head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options);
-        if head.size() > headers::MAX_HEADER_BYTES {
+        if head.is_too_large() {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
         }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, EXPECT, HOST, HeaderName};
+use http::header::{EXPECT, HOST, HeaderName};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, StatusCode, Version};
@@ -13,7 +13,7 @@ use starling_http::http1::RawTarget;
 use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
-use starling_telemetry::{Hop, TRACEPARENT, TRACESTATE, TraceContext};
+use starling_telemetry::{Hop, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::ingress::ExternalRequest;
@@ -110,9 +110,12 @@ impl<'r> RequestHeadBuilder<'r> {
         self.parts.extensions.get::<SwitchTo>().map_or_else(Bytes::new, |switch| switch.body.clone())
     }
 
-    /// Size of the target and the headers in bytes, as encoded in HTTP/1.1.
-    pub(super) fn size(&self) -> usize {
-        self.target.len() + headers::encoded_len(self.header_lines())
+    /// Do the target and the forwarded headers exceed [`headers::MAX_HEADER_BYTES`], as encoded in HTTP/1.1?
+    pub(super) fn is_too_large(&self) -> bool {
+        let exceeds = |lines: usize| self.target.len() + lines > headers::MAX_HEADER_BYTES;
+        // Counting all headers is faster than selecting the forwarded ones.
+        let all = self.parts.headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
+        exceeds(headers::encoded_len(all)) && exceeds(headers::encoded_len(self.header_lines()))
     }
 
     pub(super) const fn priority(&self) -> Priority {
@@ -188,8 +191,7 @@ pub(super) fn is_external(parts: &Parts) -> bool {
 
 /// Headers that are not forwarded: the hop protocol has separate fields for them, or only the mesh may set them.
 fn is_excluded(name: &HeaderName) -> bool {
-    static EXCLUDED: [HeaderName; 4] = [HOST, CONTENT_LENGTH, TRACEPARENT, headers::STARLING_SOURCE];
-    EXCLUDED.contains(name)
+    matches!(name.as_str(), "host" | "content-length" | "traceparent" | "starling-source")
 }
 
 /// Path and query. A target in absolute form may lack the path (RFC 9112, section 3.2.1).

@@ -32,8 +32,8 @@ const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn send(
     call: &Call<'_>,
     parts: &mut Parts,
-    mut body: RequestBody,
-    mut observer: RequestObserver,
+    body: RequestBody,
+    observer: RequestObserver,
 ) -> ProxyResponse {
     let (state, service) = (&call.context.state, &call.to.service);
     let table = state.routes.load_full();
@@ -52,24 +52,11 @@ pub(super) async fn send(
         Selection::Service => return Box::pin(send_without_rule(call, faults, parts, body, observer)).await,
     };
     let request = RoutedRequest { call, table: &table, route, rule };
-    let mut flow = Continue(());
-    if !rule.filters.is_empty() {
-        flow = Box::pin(request.apply(&rule.filters, parts, Some(&mut body))).await;
+    if rule.filters.is_empty() && faults.is_empty() {
+        request.forward(parts, body, observer, call.started).await
+    } else {
+        Box::pin(request.filter_and_forward(faults, parts, body, observer)).await
     }
-    for fault in faults {
-        if flow.is_continue() {
-            flow = Box::pin(inject(call, fault, || request.deadline(parts))).await;
-        }
-    }
-    let mut response = match flow {
-        Continue(()) => request.forward(parts, body, observer).await,
-        Break(end) => {
-            observer.on_backend(&rule.counts, service);
-            end.respond(call, observer)
-        }
-    };
-    modify_response(&rule.filters, &mut response);
-    response
 }
 
 async fn send_without_rule(
@@ -152,6 +139,31 @@ struct RoutedRequest<'r> {
 }
 
 impl RoutedRequest<'_> {
+    /// Applies the filters of the rule and the faults of the service, and then forwards the request.
+    async fn filter_and_forward(
+        &self,
+        faults: &[Arc<Fault>],
+        parts: &mut Parts,
+        mut body: RequestBody,
+        mut observer: RequestObserver,
+    ) -> ProxyResponse {
+        let mut flow = self.apply(&self.rule.filters, parts, Some(&mut body)).await;
+        for fault in faults {
+            if flow.is_continue() {
+                flow = inject(self.call, fault, || self.deadline(parts)).await;
+            }
+        }
+        let mut response = match flow {
+            Continue(()) => self.forward(parts, body, observer, Instant::now()).await,
+            Break(end) => {
+                observer.on_backend(&self.rule.counts, &self.call.to.service);
+                end.respond(self.call, observer)
+            }
+        };
+        modify_response(&self.rule.filters, &mut response);
+        response
+    }
+
     /// Applies the filters of the rule or of a backend to the request. `body`: `None` after a failover.
     async fn apply(
         &self,
@@ -202,7 +214,7 @@ impl RoutedRequest<'_> {
         self.call.deadline(cluster, Some(&self.rule.settings), parts)
     }
 
-    fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
+    fn choose(&self, parts: &Parts, failed: Option<usize>, now: Instant) -> Result<Choice, ChoiceError> {
         let Call { context, caller, to, hop, .. } = *self.call;
         let keys = self.route.split_by.as_ref().map_or(&[][..], |split_by| split_by.keys());
         let user = keys
@@ -211,7 +223,6 @@ impl RoutedRequest<'_> {
         let affinity = self.route.affinity.as_ref();
         // Several calls that an entry service makes for one request get the same version.
         let trace = affinity.and(hop.parent).map(|_| hop.context.trace_id().text());
-        let now = Instant::now();
         let options = ChoiceOptions {
             parent: &to.service,
             caller: caller.source.as_ref(),
@@ -245,7 +256,7 @@ impl RoutedRequest<'_> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
-        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
+        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed, Instant::now()).ok(), until).await {
             return Ok(choice);
         }
         let parent = &self.call.to.service;
@@ -255,11 +266,17 @@ impl RoutedRequest<'_> {
     }
 
     /// Sends the request to a backend, and to a second one if the first cannot be reached.
-    async fn forward(&self, parts: &Parts, body: RequestBody, mut observer: RequestObserver) -> ProxyResponse {
+    async fn forward(
+        &self,
+        parts: &Parts,
+        body: RequestBody,
+        mut observer: RequestObserver,
+        mut now: Instant,
+    ) -> ProxyResponse {
         let (call, rule) = (self.call, self.rule);
         let (mut unread, mut body, mut failed) = (Some(body), None, None);
         loop {
-            let choice = match self.choose(parts, failed) {
+            let choice = match self.choose(parts, failed, now) {
                 Ok(choice) => choice,
                 Err(error) => match Box::pin(self.wait_for_backend(error, parts, failed)).await {
                     Ok(choice) => choice,
@@ -295,20 +312,21 @@ impl RoutedRequest<'_> {
                 (true, false) => Failover::IfUnreached,
                 (true, true) => Failover::OnFailure,
             };
-            let has_settings = !rule.settings.is_empty() || to.service != call.to.service;
-            let settings = has_settings.then_some(&rule.settings);
+            let is_parent = cluster.version().is_some() || to.service == call.to.service;
+            let settings = (rule.has_settings || !is_parent).then_some(&rule.settings);
             let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     modify_response(&backend.filters, &mut response);
                     return response;
                 }
-                Forwarded::FailOver(returned) => (observer, failed) = (returned, Some(index)),
+                Forwarded::FailOver(returned) => (observer, failed, now) = (returned, Some(index), Instant::now()),
             }
         }
     }
 
     /// The request with the version of this backend in its `baggage`, if this is the first split of its release.
+    #[inline]
     fn with_version(&self, backend: &Backend, parts: &Parts) -> Option<Box<Parts>> {
         let name =
             self.route.affinity.as_ref().filter(|name| baggage::get(&parts.headers, name.as_bytes()).is_none())?;

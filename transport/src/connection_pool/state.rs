@@ -1,10 +1,10 @@
 //! State machine of a connection pool: decides which peers to dial. No I/O, no clock, no randomness.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use starling_proto::SpiffeId;
+use starling_proto::{IndexMap, SpiffeId};
 
 /// Backoff after the first failed dial; doubles with each failure,
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const MIN_ALTERNATIVE_AGE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct PoolState<L, E> {
     max_dials: usize,
-    peers: BTreeMap<SpiffeId, Peer<L, E>>,
+    peers: IndexMap<SpiffeId, Peer<L, E>>,
     dialing: usize,
     next: u64,
     retired: Vec<u64>,
@@ -36,7 +36,7 @@ pub(crate) struct PoolState<L, E> {
 
 impl<L: PooledConnection, E: Clone> PoolState<L, E> {
     pub(crate) fn new(max_dials: usize) -> Self {
-        Self { max_dials, peers: BTreeMap::new(), dialing: 0, next: 0, retired: Vec::new() }
+        Self { max_dials, peers: IndexMap::default(), dialing: 0, next: 0, retired: Vec::new() }
     }
 
     /// Keeps connections to exactly these peers open. New ones are dialed immediately, regardless of earlier failures.
@@ -213,12 +213,12 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
 
     /// Would a request to this peer have to wait, because no connection works and a dial is in progress or has failed?
     pub(crate) fn is_unusable(&self, spiffe: &SpiffeId) -> bool {
-        self.peers.get(spiffe).is_some_and(|peer| peer.usable().is_none())
+        self.peers.get(spiffe).is_some_and(|peer| !peer.is_usable())
     }
 
     /// Is the peer silent, or has the last dial failed? Unlike [`Self::is_unusable`], false during the first dial.
     pub(crate) fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
-        self.peers.get(spiffe).filter(|peer| peer.usable().is_none()).is_some_and(|peer| match peer.dial {
+        self.peers.get(spiffe).filter(|peer| !peer.is_usable()).is_some_and(|peer| match peer.dial {
             _ if peer.is_silent() => true,
             Dial::Idle => false,
             Dial::Dialing { .. } => peer.failures > 0,
@@ -343,13 +343,18 @@ impl<L: PooledConnection, E> Peer<L, E> {
         self.best().map(|held| &held.link)
     }
 
-    /// The newest working connection to the current address; a TCP fallback only if there is no other.
+    fn is_usable(&self) -> bool {
+        self.working().next().is_some()
+    }
+
+    /// The newest working connection; a TCP fallback only if there is no other.
     fn best(&self) -> Option<&PeerConnection<L>> {
-        let newest = |may_stand_in: bool| {
-            let serves = |held: &&PeerConnection<L>| held.works() && held.address == self.address;
-            self.connections.iter().rev().find(|held| serves(held) && (may_stand_in || !held.link.is_tcp_fallback()))
-        };
-        newest(false).or_else(|| newest(true))
+        self.working().find(|held| !held.link.is_tcp_fallback()).or_else(|| self.working().next())
+    }
+
+    /// The working connections to the current address, newest first.
+    fn working(&self) -> impl Iterator<Item = &PeerConnection<L>> {
+        self.connections.iter().rev().filter(|held| held.works() && held.address == self.address)
     }
 
     /// Schedules a dial over QUIC while a TCP fallback is in use.
