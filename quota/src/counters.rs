@@ -1,13 +1,13 @@
 //! The counters of one limit on one node: one for each key, with the counts of all nodes in the current window.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::quality::FixedState;
 use starling_proto::mesh::v1::{CounterReport, CounterUsage, LimitUsage, NodeUsage, QuotaCount};
-use starling_proto::{NodeId, labels};
+use starling_proto::{IndexMap, NodeId, ServiceName, labels};
 
 use crate::document::Limit;
 use crate::key::{self, ALL, MISSING, OTHER};
@@ -181,11 +181,17 @@ impl Terms {
     }
 }
 
+/// The position of a counter in its limit. Valid until the next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Slot(usize);
+
 /// A limit with its counters.
 #[derive(Debug)]
 pub(crate) struct Counters {
     terms: Terms,
-    by_key: HashMap<u64, Counter, foldhash::fast::RandomState>,
+    by_key: IndexMap<u64, Counter>,
+    /// The counters of calling services, if the limit counts by caller alone. Spares their requests the hash of the key.
+    by_service: IndexMap<ServiceName, Slot>,
     /// The keys that have a meter.
     active: Vec<u64>,
     /// Number of entries in all `Counter::counts`, about.
@@ -199,7 +205,8 @@ impl Counters {
     pub(crate) fn new(limit: Arc<Limit>, group: &Group) -> Self {
         let window_end = if limit.is_amount() { limit.per.window_end(group.time) } else { 0 };
         let terms = Terms { part: limit.partition.part(group.reachable, group.all), limit, window_end };
-        Self { terms, by_key: HashMap::default(), active: Vec::new(), counts: 0, last_sweep: 0, results: [0; 3] }
+        let (by_key, by_service) = (IndexMap::default(), IndexMap::default());
+        Self { terms, by_key, by_service, active: Vec::new(), counts: 0, last_sweep: 0, results: [0; 3] }
     }
 
     pub(crate) const fn limit(&self) -> &Arc<Limit> {
@@ -213,50 +220,76 @@ impl Counters {
     }
 
     /// Finds or adds a counter; `None` if there is no room.
-    fn entry(&mut self, key: u64, caller: impl FnOnce() -> String, group: &Group) -> Option<&mut Counter> {
-        if self.by_key.len() >= MAX_COUNTERS && key > MISSING && !self.by_key.contains_key(&key) {
-            return None;
+    fn entry(&mut self, key: u64, caller: impl FnOnce() -> String, group: &Group) -> Option<Slot> {
+        if let Some(index) = self.by_key.get_index_of(&key) {
+            return Some(Slot(index));
         }
+        (self.by_key.len() < MAX_COUNTERS || key <= MISSING).then(|| self.add(key, caller(), group))
+    }
+
+    #[cold]
+    fn add(&mut self, key: u64, caller: String, group: &Group) -> Slot {
         let (first_seen, last_seen) = (group.time, group.time);
-        let new = || Counter { caller: caller().into(), first_seen, last_seen, ..Counter::default() };
-        Some(self.by_key.entry(key).or_insert_with(new))
+        let new = Counter { caller: caller.into(), first_seen, last_seen, ..Counter::default() };
+        Slot(self.by_key.insert_full(key, new).0)
+    }
+
+    /// The counter of a key, or the shared one if there is no room. `caller`: the name of the caller.
+    #[inline]
+    pub(crate) fn slot(&mut self, key: u64, caller: impl FnOnce() -> String, group: &Group) -> Slot {
+        let is_by_caller = self.terms.limit.is_by_caller();
+        let own = self.entry(key, || if is_by_caller { caller() } else { String::new() }, group);
+        own.or_else(|| self.entry(OTHER, String::new, group)).expect("the shared counter always has room")
+    }
+
+    /// The same for a calling service, in a limit that counts by caller alone.
+    #[inline]
+    pub(crate) fn slot_of_service(&mut self, service: &ServiceName, group: &Group) -> Slot {
+        self.by_service.get(service).copied().unwrap_or_else(|| self.add_service(service, group))
+    }
+
+    #[cold]
+    fn add_service(&mut self, service: &ServiceName, group: &Group) -> Slot {
+        let key = self.terms.limit.key(|_| service.path().as_bytes());
+        let slot = self.slot(key, || service.to_string(), group);
+        if self.by_key.contains_key(&key) {
+            self.by_service.insert(service.clone(), slot);
+        }
+        slot
     }
 
     /// Gives a counter its meter.
-    fn activate(&mut self, key: u64, group: &Group) {
-        if let Some(counter) = self.by_key.get_mut(&key).filter(|counter| counter.meter.is_none()) {
-            counter.meter = Some(Box::new(Meter::new(group.random(key), group.step)));
+    #[cold]
+    fn activate(&mut self, slot: Slot, group: &Group) {
+        if let Some((key, counter)) = self.by_key.get_index_mut(slot.0).filter(|(_, counter)| counter.meter.is_none()) {
+            counter.meter = Some(Box::new(Meter::new(group.random(*key), group.step)));
             self.terms.plan(counter, group);
-            self.active.push(key);
+            self.active.push(*key);
         }
     }
 
-    /// Counts a request as demand. Returns the key of its counter, and whether this limit admits it.
-    pub(crate) fn offer(&mut self, key: u64, hits: u64, caller: impl FnOnce() -> String, group: &Group) -> (u64, bool) {
-        if let Some(is_admitted) = self.offer_to_active(key, hits) {
-            return (key, is_admitted);
+    /// Counts a request as demand. Returns true if this limit admits it.
+    #[inline]
+    pub(crate) fn offer(&mut self, slot: Slot, hits: u64, group: &Group) -> bool {
+        if self.by_key[slot.0].meter.is_none() {
+            self.activate(slot, group);
         }
-        let key = if self.entry(key, caller, group).is_some() { key } else { OTHER };
-        self.entry(key, String::new, group);
-        self.activate(key, group);
-        (key, self.offer_to_active(key, hits).unwrap_or_default())
-    }
-
-    fn offer_to_active(&mut self, key: u64, hits: u64) -> Option<bool> {
-        let counter = self.by_key.get_mut(&key)?;
+        let counter = &mut self.by_key[slot.0];
+        let Some(meter) = &mut counter.meter else { return false };
         let has_room = hits <= self.terms.limit.requests.saturating_sub(counter.used);
         // A request that can never pass must not lower the odds of others by its weight.
-        let (meter, hits) = (counter.meter.as_mut()?, if has_room { hits } else { 1 });
+        let hits = if has_room { hits } else { 1 };
         let is_admitted = meter.offer(hits) && has_room;
         if !is_admitted {
             meter.on_refused(hits);
         }
-        Some(is_admitted)
+        is_admitted
     }
 
     /// Counts a request that all limits have admitted.
-    pub(crate) fn commit(&mut self, key: u64, hits: u64) {
-        let Some(counter) = self.by_key.get_mut(&key) else { return };
+    #[inline]
+    pub(crate) fn commit(&mut self, slot: Slot, hits: u64) {
+        let counter = &mut self.by_key[slot.0];
         if let Some(meter) = &mut counter.meter {
             meter.on_admitted(hits);
         }
@@ -276,10 +309,10 @@ impl Counters {
         self.results[result as usize]
     }
 
-    /// Requests that a key has left, in this second or window.
+    /// Requests that a counter has left, in this second or window.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds down")]
-    pub(crate) fn remaining(&self, key: u64) -> u64 {
-        self.terms.limit.requests.saturating_sub(self.by_key.get(&key).map_or(0.0, |one| self.use_of(one)) as u64)
+    pub(crate) fn remaining(&self, slot: Slot) -> u64 {
+        self.terms.limit.requests.saturating_sub(self.use_of(&self.by_key[slot.0]) as u64)
     }
 
     fn use_of(&self, counter: &Counter) -> f64 {
@@ -364,6 +397,7 @@ impl Counters {
             let ttl = if is_regular || has_room { regular_ttl } else { ONE_TIME_TTL };
             counter.meter.is_some() || !counter.counts.is_empty() || time < counter.last_seen + ttl
         });
+        self.by_service.clear();
         self.counts = self.by_key.values().map(|counter| counter.counts.len()).sum();
     }
 
@@ -448,7 +482,8 @@ impl Counters {
         }
         let mut room = MAX_COUNTS.saturating_sub(self.counts);
         let caller = || if caller.len() <= MAX_CALLER_BYTES { caller } else { String::new() };
-        let Some(counter) = self.entry(key, caller, group) else { return false };
+        let Some(slot) = self.entry(key, caller, group) else { return false };
+        let counter = &mut self.by_key[slot.0];
         let (before, mut is_complete) = (counter.counts.len(), true);
         for QuotaCount { node, window_end, used } in counts {
             let Ok(node) = (if node.is_empty() { Ok(from) } else { NodeId::try_from(&node[..]) }) else { continue };
@@ -465,8 +500,8 @@ impl Counters {
         }
         self.counts += counter.counts.len() - before;
         if let Some(remote) = remote {
-            self.activate(key, group);
-            if let Some(meter) = self.by_key.get_mut(&key).and_then(|counter| counter.meter.as_mut()) {
+            self.activate(slot, group);
+            if let Some(meter) = &mut self.by_key[slot.0].meter {
                 meter.on_report(remote);
             }
         }

@@ -174,6 +174,11 @@ impl Limit {
         self.per != Per::Second
     }
 
+    /// Does it count by the caller alone?
+    pub(crate) fn is_by_caller(&self) -> bool {
+        matches!(self.by[..], [Attribute::Caller])
+    }
+
     /// Does it count by something that only gateways send?
     pub fn is_for_gateways(&self) -> bool {
         self.by.iter().any(|attribute| matches!(attribute, Attribute::Descriptor(_)))

@@ -8,10 +8,13 @@ use starling_proto::NodeId;
 pub const STEP: Duration = Duration::from_millis(50);
 pub(crate) const STEPS_PER_SECOND: u64 = 20;
 const STEP_SECONDS: f64 = 0.05;
-/// Time over which admitted and refused requests are averaged, in seconds. Demand is averaged over one.
-const AVERAGE_SECONDS: f64 = 2.0;
-/// Steps in which a rise of the demand is detected: 0.2 s.
+/// Time over which admitted and refused requests are averaged, in seconds. Demand is averaged over one. The longer it
+/// is, the more a rush gets for the idle time before it.
+const AVERAGE_SECONDS: f64 = 1.5;
+/// Steps in which a jump of the demand is detected: 0.2 s.
 const JUMP_STEPS: usize = 4;
+/// A demand that falls below this part of the usual one is reported at once, so that the others can use its share.
+const DROP_PART: f64 = 0.25;
 /// Steps in half a second.
 const HALF_SECOND: usize = 10;
 /// Weight of the difference between the limit and the admitted rate in the odds. It makes up for what the guard of some
@@ -75,7 +78,7 @@ pub(crate) struct Meter {
     credit: f64,
     /// Requests that may still be admitted in this step.
     allowance: u64,
-    /// The demand has risen suddenly, and the others do not know it.
+    /// The demand has risen or fallen suddenly, and the others do not know it.
     has_jumped: bool,
     reported_demand: f64,
     reported_step: u64,
@@ -127,7 +130,10 @@ impl Meter {
             push(&mut self.past_arrived, arrived as f32);
             push(&mut self.past_admitted, admitted as f32);
             // Requests that catch up after a pause fill the short period, but not the long one.
-            if self.exceeds_usual(JUMP_STEPS) && self.exceeds_usual(HALF_SECOND) {
+            let periods = [JUMP_STEPS, HALF_SECOND];
+            if periods.iter().all(|steps| self.exceeds_usual(*steps))
+                || periods.iter().all(|steps| self.falls_short_of_usual(*steps))
+            {
                 self.demand = sum(&self.past_arrived[..JUMP_STEPS]) / (JUMP_STEPS as f64 * STEP_SECONDS);
                 self.has_jumped = true;
             }
@@ -147,13 +153,21 @@ impl Meter {
         sum(&self.past_arrived[..steps]) > usual + 4.0 * usual.sqrt() + 3.0
     }
 
+    /// Had the last steps a small part of the usual requests, and fewer than chance explains?
+    fn falls_short_of_usual(&self, steps: usize) -> bool {
+        let usual = self.demand * steps as f64 * STEP_SECONDS;
+        sum(&self.past_arrived[..steps]) < (usual - 4.0 * usual.sqrt() - 3.0).min(usual * DROP_PART)
+    }
+
     /// Computes odds and allowance of the current step. `nodes`: the number of nodes that share the budget.
     /// `report_delay`: the time until they have an urgent report, in seconds.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds down, and to zero")]
     pub(crate) fn plan(&mut self, budget: Budget, nodes: usize, report_delay: f64) {
         let nodes = nodes as f64;
         let (remote_demand, remote_admitted) = self.remote_rates();
-        let known = f64::from(self.past_reported[((report_delay / STEP_SECONDS) as usize).min(MAX_NEWS_STEPS - 1)]);
+        // Each of the others has one of these reports.
+        let reports = &self.past_reported[..=((report_delay / STEP_SECONDS) as usize).min(MAX_NEWS_STEPS - 1)];
+        let known = f64::from(reports.iter().copied().fold(f32::MAX, f32::min));
         let (wanted, demand, allowance) = match budget {
             Budget::Rate(limit) => {
                 let known = known.max(self.demand.min(min_reported(limit, nodes)));

@@ -10,7 +10,7 @@ use starling_policy::{Caller, comparable};
 use starling_proto::mesh::v1::{Header, LimitReport, QuotaUsage};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId};
 
-use crate::counters::{Counters, Group};
+use crate::counters::{Counters, Group, Slot};
 use crate::document::Limit;
 use crate::key::{self, Attribute};
 use crate::meter::{STEP, STEPS_PER_SECOND};
@@ -123,7 +123,7 @@ pub(crate) struct State {
 struct Charge {
     /// Index in `State::limits`.
     limit: usize,
-    key: u64,
+    slot: Slot,
     hits: u64,
 }
 
@@ -212,15 +212,13 @@ impl ServiceQuota {
         state.busy_until = state.group.step + REQUEST_STEPS;
         let limits = if request.is_mirrored && state.is_mirror { 0 } else { state.limits.len() };
         for index in 0..limits {
-            let limit = state.limits[index].limit();
-            if !request.is_selected(limit) {
+            let counters = &mut state.limits[index];
+            if !request.is_selected(counters.limit()) {
                 continue;
             }
-            let refusal = match request.key(limit) {
-                Ok(key) => match state.offer(index, key, 1, || request.caller_name()) {
-                    Ok(_) => continue,
-                    Err(status) => Refusal::OverLimit(status),
-                },
+            let refusal = match request.slot(counters, &state.group) {
+                Ok(slot) if state.offer(index, slot, 1) => continue,
+                Ok(slot) => Refusal::OverLimit(state.refusal(index, slot, 1)),
                 Err(name) => Refusal::RepeatedHeader(name),
             };
             let audited = state.on_refused(index).ok_or(refusal)?;
@@ -240,23 +238,24 @@ impl ServiceQuota {
         'limits: for index in 0..state.limits.len() {
             let limit = Arc::clone(state.limits[index].limit());
             for GatewayKey { key, hits, caller, positions } in gateway_keys(&limit, descriptors) {
-                match state.offer(index, key, hits, || caller) {
-                    Ok(_) if limit.is_audited => {}
-                    Ok(key) => charged.push((index, key, positions)),
-                    Err(_) if state.on_refused(index).is_some() => break 'limits,
-                    Err(status) => {
-                        for position in positions {
-                            statuses[position] = Some(status.clone());
-                        }
-                        state.charges.clear();
-                        break 'limits;
-                    }
+                let slot = state.limits[index].slot(key, || caller, &state.group);
+                if state.offer(index, slot, hits) {
+                    charged.extend((!limit.is_audited).then_some((index, slot, positions)));
+                    continue;
                 }
+                if state.on_refused(index).is_none() {
+                    let status = state.refusal(index, slot, hits);
+                    for position in positions {
+                        statuses[position] = Some(status.clone());
+                    }
+                    state.charges.clear();
+                }
+                break 'limits;
             }
         }
         state.commit();
-        for (index, key, positions) in charged {
-            let status = state.status(index, key);
+        for (index, slot, positions) in charged {
+            let status = state.status(index, slot);
             let has_more_room = |known: &Status| known.retry_after.is_none() && known.remaining > status.remaining;
             for position in positions {
                 if statuses[position].as_ref().is_none_or(has_more_room) {
@@ -289,21 +288,18 @@ impl State {
         }
     }
 
-    /// Offers the current request to one limit. Returns the key of its counter.
-    fn offer(&mut self, index: usize, key: u64, hits: u64, caller: impl FnOnce() -> String) -> Result<u64, Status> {
-        let counters = &mut self.limits[index];
-        let is_by_caller = matches!(counters.limit().by[..], [Attribute::Caller]);
-        let (key, is_admitted) =
-            counters.offer(key, hits, || if is_by_caller { caller() } else { String::new() }, &self.group);
-        if !is_admitted {
-            return Err(self.refusal(index, key, hits));
+    /// Offers the current request to one limit. Returns true if that admits it.
+    #[inline]
+    fn offer(&mut self, index: usize, slot: Slot, hits: u64) -> bool {
+        if !self.limits[index].offer(slot, hits, &self.group) {
+            return false;
         }
         // Keys without a counter of their own share one, which is checked only once.
-        match self.charges.last_mut().filter(|last| (last.limit, last.key) == (index, key)) {
+        match self.charges.last_mut().filter(|last| (last.limit, last.slot) == (index, slot)) {
             Some(last) => last.hits = last.hits.max(hits),
-            None => self.charges.push(Charge { limit: index, key, hits }),
+            None => self.charges.push(Charge { limit: index, slot, hits }),
         }
-        Ok(key)
+        true
     }
 
     /// Counts a refusal. If its limit is audited, returns it; the request then costs nothing in any audited limit.
@@ -314,26 +310,26 @@ impl State {
     }
 
     fn commit(&mut self) {
-        for Charge { limit, key, hits } in &self.charges {
-            self.limits[*limit].commit(*key, *hits);
+        for Charge { limit, slot, hits } in &self.charges {
+            self.limits[*limit].commit(*slot, *hits);
         }
     }
 
-    fn status(&self, index: usize, key: u64) -> Status {
+    fn status(&self, index: usize, slot: Slot) -> Status {
         let counters = &self.limits[index];
-        let (remaining, resets_in) = (counters.remaining(key), counters.resets_in(&self.group));
+        let (remaining, resets_in) = (counters.remaining(slot), counters.resets_in(&self.group));
         Status { limit: Arc::clone(counters.limit()), remaining, resets_in, retry_after: None }
     }
 
     #[cold]
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "less than a minute")]
-    fn refusal(&self, index: usize, key: u64, hits: u64) -> Status {
-        let status = self.status(index, key);
+    fn refusal(&self, index: usize, slot: Slot, hits: u64) -> Status {
+        let status = self.status(index, slot);
         if !status.limit.is_amount() {
             return Status { remaining: 0, retry_after: Some(1), ..status };
         }
         let spread = (status.limit.per.seconds() / SPREAD_PART).min(MAX_SPREAD_SECONDS) + 1;
-        let random = self.group.random(key ^ self.limits[index].result(crate::QuotaResult::Refused));
+        let random = self.group.random(self.limits[index].result(crate::QuotaResult::Refused));
         // With a rest, only the share of this node is used up, for a moment.
         let is_used_up = status.remaining < hits.max(1);
         Status {
@@ -367,7 +363,18 @@ impl Request<'_> {
             })
     }
 
-    /// The error is the name of a repeated header.
+    /// The counter of the request in a limit. The error is the name of a repeated header.
+    fn slot(&self, counters: &mut Counters, group: &Group) -> Result<Slot, String> {
+        let key = match self.caller {
+            _ if counters.limit().by.is_empty() => key::ALL,
+            Caller::Service(service) if counters.limit().is_by_caller() => {
+                return Ok(counters.slot_of_service(service, group));
+            }
+            _ => self.key(counters.limit())?,
+        };
+        Ok(counters.slot(key, || self.caller_name(), group))
+    }
+
     fn key(&self, limit: &Limit) -> Result<u64, String> {
         let mut repeated = None;
         let key = limit.key(|attribute| match (attribute, self.caller) {
