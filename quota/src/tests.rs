@@ -145,6 +145,14 @@ fn requests_that_catch_up_after_a_pause_are_no_rush() {
 }
 
 #[test]
+fn share_of_a_node_is_free_soon_after_its_requests_stop() {
+    let mut mesh = Mesh::new(2, &json!([{ "requests": 1_000, "per": "second" }]));
+    mesh.load(10, |_, node| [8_000.0, 2_000.0][node]);
+    let [_, second] = [(); 2].map(|()| mesh.load(1, |_, node| [0.0, 2_000.0][node]).admitted());
+    assert!(second > 900, "{second}");
+}
+
+#[test]
 fn greedy_caller_takes_nothing_from_another() {
     let limits = json!([{ "requests": 500, "per": "second" }, { "requests": 200, "per": "second", "by": "caller" }]);
     let (mut mesh, [greedy, modest]) = (Mesh::new(5, &limits), ["jobs.batch", "web.shop"].map(service));
@@ -191,6 +199,19 @@ fn flood_of_values_neither_resets_a_counter_nor_displaces_a_customer() {
         assert!(mesh.largest_message < 64 << 10, "{}", mesh.largest_message);
         assert_eq!(mesh.nodes[0].quotas.metrics()[0].counters < 10, per == "second", "one-time keys are forgotten");
     }
+}
+
+#[test]
+fn caller_keeps_its_counter_when_others_are_forgotten() {
+    let mut mesh = Mesh::new(1, &json!([{ "requests": 3, "per": "second", "by": "caller" }]));
+    let passed =
+        |mesh: &Mesh, caller: &str| (0..5).filter(|_| mesh.send(0, &request(&service(caller))).is_ok()).count();
+    assert!((0..MAX_COUNTERS / 2).all(|number| passed(&mesh, &format!("job-{number}")) == 3));
+    for _ in 0..20 {
+        assert_eq!([passed(&mesh, "web"), passed(&mesh, "cart"), passed(&mesh, "web")], [3, 3, 0]);
+        mesh.wait(5.0);
+    }
+    assert_eq!(mesh.nodes[0].quotas.metrics()[0].counters, 2);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Plays a file of routes and requests on hosts, over HTTP/1.1, HTTP/2, and an ingress. `STARLING_ROUTE_CASES` names
+//! Plays a file of routes and requests on hosts, over HTTP/1.1, HTTP/2, and an ingress. `ROUTE_CASES` names
 //! another file than `route_cases.yaml`, such as one made from the conformance tests of Gateway API.
 //!
 //! Three hosts each have one instance of `echo`, with the version `v1`, `v2` or `v3`. A group has `routes`, or the `rules`
@@ -307,7 +307,7 @@ impl Testbed {
 }
 
 fn play_all(testbed: &Testbed) {
-    let other = std::env::var("STARLING_ROUTE_CASES").ok().map(|file| std::fs::read_to_string(file).unwrap());
+    let other = std::env::var("ROUTE_CASES").ok().map(|file| std::fs::read_to_string(file).unwrap());
     let file: Value = serde_saphyr::from_str(other.as_deref().unwrap_or(include_str!("route_cases.yaml"))).unwrap();
     let (ca, routes) = (testbed.mesh.ca(), testbed.mesh.host(0).directory().join("routes.json"));
     let (mut failed, mut played) = (BTreeMap::new(), 0);
