@@ -292,7 +292,10 @@ fn caller(service: usize) -> Option<usize> {
 
 /// A view that frees its old results, as that of an agent does.
 fn mesh_view(options: Options, members: &Handle) -> Arc<MeshView> {
-    let view = Arc::new(MeshView::new(Arc::new(SimulatedMesh::new(options, members.clone()))));
+    // Each thread has its own heap, so the histories of the members do not fragment that of the asking side.
+    let members = members.clone();
+    let mesh = std::thread::spawn(move || SimulatedMesh::new(options, members)).join().expect("it does not panic");
+    let view = Arc::new(MeshView::new(Arc::new(mesh)));
     let weak = Arc::downgrade(&view);
     tokio::spawn(async move {
         while weak.upgrade().map(|view| view.sweep()).is_some() {
@@ -302,8 +305,7 @@ fn mesh_view(options: Options, members: &Handle) -> Arc<MeshView> {
     view
 }
 
-async fn measure(options: Options, members: &Handle) {
-    let options = Options { latency: Duration::from_millis(20), ..options };
+async fn measure_stat(options: Options, members: &Handle) {
     for hanging in [0, 20] {
         let view = mesh_view(Options { hanging, ..options }, members);
         for query in ["first", "second"] {
@@ -318,6 +320,9 @@ async fn measure(options: Options, members: &Handle) {
             );
         }
     }
+}
+
+async fn measure_dashboards(options: Options, members: &Handle) {
     let view = mesh_view(options, members);
     let dashboards = [
         (View::Summary, ""),
@@ -371,7 +376,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let members = runtime.handle().clone();
     std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
     if measures {
-        measure(options, &members).await;
+        let options = Options { latency: Duration::from_millis(20), ..options };
+        // First, or the CPU time would include freeing an earlier mesh.
+        measure_dashboards(options, &members).await;
+        measure_stat(options, &members).await;
         return Ok(());
     }
     let view = mesh_view(options, &members);

@@ -45,12 +45,7 @@ impl Charts {
         // Received calls only stand in for callers that have not reported.
         for series in all.filter(|series| mesh.is_partial || !series.id.inbound) {
             let Some(sums) = sums.get_mut(&series.id.pair) else { continue };
-            let sum = &mut sums[usize::from(series.id.inbound)];
-            for (point, counts) in periods::decode(&series.points, 0) {
-                if let Some(sum) = usize::try_from(point).ok().and_then(|point| sum.get_mut(point)) {
-                    sum.add(&counts);
-                }
-            }
+            periods::add_to(&mut sums[usize::from(series.id.inbound)], &series.points);
         }
         let chart = |(pair, [mut points, received]): (&Pair, [Vec<Counts>; 2])| {
             for (sent, received) in points.iter_mut().zip(&received).filter(|(_, received)| !received.is_empty()) {

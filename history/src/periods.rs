@@ -68,6 +68,20 @@ impl Periods {
     }
 }
 
+/// Adds the periods in the bytes of [`Periods`] to the sums with their numbers. Malformed ones are left out.
+pub(crate) fn add_to(sums: &mut [Counts], bytes: &[u8]) {
+    // One value for all periods keeps its memory.
+    let mut counts = Counts::default();
+    for (number, encoded) in entries(bytes) {
+        counts.clear();
+        if let Some(sum) = usize::try_from(number).ok().and_then(|number| sums.get_mut(number))
+            && counts.merge(encoded).is_ok()
+        {
+            sum.add(&counts);
+        }
+    }
+}
+
 /// The periods from `first` on in the bytes of [`Periods`]. Malformed ones are left out.
 pub(crate) fn decode(bytes: &[u8], first: u64) -> impl Iterator<Item = (u64, Counts)> {
     let wanted = entries(bytes).filter(move |(number, _)| *number >= first);
