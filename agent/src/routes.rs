@@ -157,7 +157,7 @@ pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
     let (table, clusters, now) = (proxy.routes.load(), proxy.clusters.load(), Instant::now());
     let Ok(parent) = service.parse() else { return Vec::new() };
     let backend = |(id, backend, role, share): (String, &Backend, _, _)| {
-        let cluster = backend.cluster(&parent, &clusters, now);
+        let cluster = backend.cluster(clusters.cluster(&parent), &clusters, now);
         let (endpoints, usable) = cluster.map_or((0, 0), |cluster| (cluster.len(), cluster.usable_endpoints()));
         BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() }
     };

@@ -90,6 +90,7 @@ impl Routes {
             parent: &self.service,
             caller: None,
             clusters: &self.clusters,
+            parent_cluster: self.clusters.cluster(&self.service),
             is_unreachable: &|_| false,
             key: Some(StickyKey::User(b"alice")),
             version: None,

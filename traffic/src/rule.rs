@@ -268,6 +268,8 @@ pub struct ChoiceOptions<'o> {
     pub caller: Option<&'o ServiceName>,
     /// The services of the mesh.
     pub clusters: &'o Clusters,
+    /// The called service among them; `None` if no node offers it.
+    pub parent_cluster: Option<&'o Arc<Cluster>>,
     /// Returns true if the node of an endpoint is unreachable.
     pub is_unreachable: &'o dyn Fn(&Endpoint) -> bool,
     /// `None`: the choice is random.
@@ -392,7 +394,7 @@ impl Rule {
         let mut error = ChoiceError::NoBackend;
         for index in indexes {
             let backend = &self.backends[index];
-            if let Some(cluster) = backend.cluster(options.parent, options.clusters, options.now) {
+            if let Some(cluster) = backend.cluster(options.parent_cluster, options.clusters, options.now) {
                 return Ok(Choice { index, cluster: Arc::clone(cluster), is_probe: false, may_fail_over: false });
             }
             if error == ChoiceError::NoBackend {
@@ -542,8 +544,13 @@ impl Backend {
     /// Endpoints of the backend: those of the service with its name, or else those of the parent with its version.
     #[inline]
     #[must_use]
-    pub fn cluster<'c>(&self, parent: &ServiceName, clusters: &'c Clusters, now: Instant) -> Option<&'c Arc<Cluster>> {
-        let of_version = || clusters.cluster(parent)?.of_version(self.version_label(parent)?, now);
+    pub fn cluster<'c>(
+        &self,
+        parent: Option<&'c Arc<Cluster>>,
+        clusters: &'c Clusters,
+        now: Instant,
+    ) -> Option<&'c Arc<Cluster>> {
+        let of_version = || parent?.of_version(self.version_label(parent?.service())?, now);
         let cluster = clusters.cluster(&self.service).or_else(of_version)?;
         (self.is_service && self.port.is_none_or(|port| cluster.has_port(port))).then_some(cluster)
     }
@@ -552,7 +559,7 @@ impl Backend {
     #[inline]
     fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
         let now = options.now;
-        let cluster = self.cluster(options.parent, options.clusters, now);
+        let cluster = self.cluster(options.parent_cluster, options.clusters, now);
         let availability = cluster.map_or(Availability::None, |one| one.availability(options.is_unreachable, now));
         if availability == Availability::Usable {
             return Some((Arc::clone(cluster?), false));

@@ -15,6 +15,7 @@ use crate::ingress::ExternalRequest;
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::routed::Decision;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, tcp};
 
 /// Sends a request to the destination that the route of its listener selects, and returns the response.
@@ -115,10 +116,20 @@ async fn send(
 ) -> ProxyResponse {
     let (mut parts, body) = request.into_parts();
     let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
-    let cluster = context.state.clusters.load().cluster(&to.service).filter(|one| !one.is_routed()).cloned();
-    let Some(cluster) = cluster else {
-        return routed::send(&call, &mut parts, body, observer).await;
+    let clusters = context.state.clusters.load();
+    let cluster = match clusters.cluster(&to.service) {
+        Some(cluster) if !cluster.is_routed() => Arc::clone(cluster),
+        parent => {
+            let table = context.state.routes.load_full();
+            let decision = routed::decide(&call, &table, (&clusters, parent), &parts);
+            drop(clusters);
+            return match decision {
+                Decision::Backend(request, choice) => request.forward(&parts, body, observer, choice).await,
+                Decision::Steps(steps) => Box::pin(steps.run(&mut parts, body, observer)).await,
+            };
+        }
     };
+    drop(clusters);
     let body = replayable(body, &mut observer);
     call.forward(Target::service(to, cluster), &parts, body, observer).await.into_response()
 }

@@ -25,7 +25,8 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
         return;
     }
     let (context, counts) = (Arc::clone(call.context), Arc::clone(&backend.counts));
-    let cluster = backend.cluster(&call.to.service, &context.state.clusters.load(), Instant::now()).cloned();
+    let clusters = context.state.clusters.load_full();
+    let cluster = backend.cluster(clusters.cluster(&call.to.service), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
     let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());
     let (Some(body), Ok(permit)) = (body, Arc::clone(&context.mirrors).try_acquire_owned()) else {

@@ -12,7 +12,7 @@ use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::RawTarget;
 use starling_proto::{Endpoint, ErrorCode};
-use starling_routing::is_idempotent;
+use starling_routing::{Cluster, Clusters, is_idempotent};
 use starling_telemetry::RequestObserver;
 use starling_traffic::{
     Backend, Choice, ChoiceError, ChoiceOptions, Fault, FaultAction, Filter, Mirror, Redirect, Request, Rewrite, Route,
@@ -24,38 +24,66 @@ use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::{ProxyResponse, ResponseBody};
 use crate::outbound::{Destination, mirror, request_head, select, session};
+use crate::state::RoutesInEffect;
 
 /// Interval at which a delayed request checks whether its fault has ended.
 const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends a request for a service that has routes or faults, or that no node offers.
-pub(super) async fn send(
-    call: &Call<'_>,
-    parts: &mut Parts,
-    body: RequestBody,
-    observer: RequestObserver,
-) -> ProxyResponse {
-    let (state, service) = (&call.context.state, &call.to.service);
-    let table = state.routes.load_full();
-    table.count_for_trials(service);
-    let routes = table.service(service);
-    let has_port = |port| state.clusters.load().cluster(service).is_none_or(|cluster| cluster.has_port(port));
+/// The services of the mesh, and the called one among them.
+type Services<'c> = (&'c Clusters, Option<&'c Arc<Cluster>>);
+
+/// The decision of the routes on a request.
+pub(super) enum Decision<'r> {
+    /// Its rule has no filters, and its service no faults: the backend is chosen at once.
+    Backend(RoutedRequest<'r>, Result<Choice, ChoiceError>),
+    Steps(Steps<'r>),
+}
+
+/// The way of a request that has filters or faults, or no rule.
+pub(super) struct Steps<'r> {
+    call: &'r Call<'r>,
+    table: &'r RouteTable,
+    selection: Selection<'r>,
+    faults: &'r [Arc<Fault>],
+}
+
+/// Decides on a request for a service that has routes or faults, or that no node offers.
+pub(super) fn decide<'r>(
+    call: &'r Call<'r>,
+    table: &'r RoutesInEffect,
+    services: Services<'_>,
+    parts: &Parts,
+) -> Decision<'r> {
+    table.count_for_trials(&call.to.service);
+    let routes = table.service(&call.to.service);
+    let has_port = |port| services.1.is_none_or(|cluster| cluster.has_port(port));
     let select = |routes| with_request(call, parts, |request| ServiceRoutes::select(routes, request, has_port));
-    let selection = routes.map_or(Selection::Service, select);
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    let (route, rule) = match selection {
-        Selection::Rule(route, index) => (route, &route.rules[index]),
-        Selection::NoMatch => {
-            let detail = format!("no rule of the routes of {service} matches the request");
-            return call.fail(observer, &Failure::new(ErrorCode::NoRoute, detail));
+    match routes.map_or(Selection::Service, select) {
+        Selection::Rule(route, index) if route.rules[index].filters.is_empty() && faults.is_empty() => {
+            let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
+            let choice = request.choose_among(services, parts, None, call.started);
+            Decision::Backend(request, choice)
         }
-        Selection::Service => return Box::pin(send_without_rule(call, faults, parts, body, observer)).await,
-    };
-    let request = RoutedRequest { call, table: &table, route, rule };
-    if rule.filters.is_empty() && faults.is_empty() {
-        request.forward(parts, body, observer, call.started).await
-    } else {
-        Box::pin(request.filter_and_forward(faults, parts, body, observer)).await
+        selection => Decision::Steps(Steps { call, table, selection, faults }),
+    }
+}
+
+impl Steps<'_> {
+    /// Sends the request, unless a filter or a fault responds.
+    pub(super) async fn run(self, parts: &mut Parts, body: RequestBody, observer: RequestObserver) -> ProxyResponse {
+        let Self { call, table, selection, faults } = self;
+        match selection {
+            Selection::Rule(route, index) => {
+                let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
+                request.filter_and_forward(faults, parts, body, observer).await
+            }
+            Selection::NoMatch => {
+                let detail = format!("no rule of the routes of {} matches the request", call.to.service);
+                call.fail(observer, &Failure::new(ErrorCode::NoRoute, detail))
+            }
+            Selection::Service => send_without_rule(call, faults, parts, body, observer).await,
+        }
     }
 }
 
@@ -131,7 +159,7 @@ impl OwnResponse {
 }
 
 /// A request with its rule.
-struct RoutedRequest<'r> {
+pub(super) struct RoutedRequest<'r> {
     call: &'r Call<'r>,
     table: &'r RouteTable,
     route: &'r Route,
@@ -154,7 +182,7 @@ impl RoutedRequest<'_> {
             }
         }
         let mut response = match flow {
-            Continue(()) => self.forward(parts, body, observer, Instant::now()).await,
+            Continue(()) => self.forward(parts, body, observer, self.choose(parts, None)).await,
             Break(end) => {
                 observer.on_backend(&self.rule.counts, &self.call.to.service);
                 end.respond(self.call, observer)
@@ -210,11 +238,23 @@ impl RoutedRequest<'_> {
     /// The deadline, by the first backend that has instances.
     fn deadline(&self, parts: &Parts) -> Option<Instant> {
         let (clusters, now) = (self.call.context.state.clusters.load(), Instant::now());
-        let cluster = self.rule.backends.iter().find_map(|one| one.cluster(&self.call.to.service, &clusters, now))?;
+        let parent = clusters.cluster(&self.call.to.service);
+        let cluster = self.rule.backends.iter().find_map(|one| one.cluster(parent, &clusters, now))?;
         self.call.deadline(cluster, Some(&self.rule.settings), parts)
     }
 
-    fn choose(&self, parts: &Parts, failed: Option<usize>, now: Instant) -> Result<Choice, ChoiceError> {
+    fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
+        let clusters = self.call.context.state.clusters.load();
+        self.choose_among((&clusters, clusters.cluster(&self.call.to.service)), parts, failed, Instant::now())
+    }
+
+    fn choose_among(
+        &self,
+        (clusters, parent_cluster): Services<'_>,
+        parts: &Parts,
+        failed: Option<usize>,
+        now: Instant,
+    ) -> Result<Choice, ChoiceError> {
         let Call { context, caller, to, hop, .. } = *self.call;
         let keys = self.route.split_by.as_ref().map_or(&[][..], |split_by| split_by.keys());
         let user = keys
@@ -226,7 +266,8 @@ impl RoutedRequest<'_> {
         let options = ChoiceOptions {
             parent: &to.service,
             caller: caller.source.as_ref(),
-            clusters: &context.state.clusters.load(),
+            clusters,
+            parent_cluster,
             is_unreachable: &|endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now),
             key: user.as_deref().map(StickyKey::User).or(trace.as_ref().map(|trace| StickyKey::Trace(trace))),
             version: affinity.and_then(|name| baggage::get(&parts.headers, name.as_bytes())),
@@ -256,7 +297,7 @@ impl RoutedRequest<'_> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
-        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed, Instant::now()).ok(), until).await {
+        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
             return Ok(choice);
         }
         let parent = &self.call.to.service;
@@ -265,18 +306,18 @@ impl RoutedRequest<'_> {
         Err(Failure::new(code, format!("{name} leads to {backend}, which has no instance on that port")))
     }
 
-    /// Sends the request to a backend, and to a second one if the first cannot be reached.
-    async fn forward(
+    /// Sends the request to the chosen backend, and to a second one if that cannot be reached.
+    pub(super) async fn forward(
         &self,
         parts: &Parts,
         body: RequestBody,
         mut observer: RequestObserver,
-        mut now: Instant,
+        mut chosen: Result<Choice, ChoiceError>,
     ) -> ProxyResponse {
         let (call, rule) = (self.call, self.rule);
         let (mut unread, mut body, mut failed) = (Some(body), None, None);
         loop {
-            let choice = match self.choose(parts, failed, now) {
+            let choice = match chosen {
                 Ok(choice) => choice,
                 Err(error) => match Box::pin(self.wait_for_backend(error, parts, failed)).await {
                     Ok(choice) => choice,
@@ -292,7 +333,10 @@ impl RoutedRequest<'_> {
             if let Some(failed) = failed.filter(|failed| *failed != index) {
                 rule.backends[failed].counts.add(RouteResult::Failover);
             }
-            observer.on_backend(&backend.counts, cluster.service());
+            // A version has the name of its parent. The copy in the call compares faster.
+            let service = if cluster.version().is_some() { &call.to.service } else { cluster.service() };
+            let to = Destination { service: service.clone(), port: backend.port.unwrap_or(call.to.port) };
+            observer.on_backend(&backend.counts, &to.service);
             // The original stays as it is, for a failover.
             let mut changed = self.with_version(backend, parts);
             if !backend.filters.is_empty() {
@@ -306,22 +350,21 @@ impl RoutedRequest<'_> {
             if let Some(unread) = unread.take() {
                 body = replayable(unread, &mut observer);
             }
-            let to = Destination { service: cluster.service().clone(), port: backend.port.unwrap_or(call.to.port) };
             let failover = match (may_fail_over, is_probe) {
                 (false, _) => Failover::Never,
                 (true, false) => Failover::IfUnreached,
                 (true, true) => Failover::OnFailure,
             };
-            let is_parent = cluster.version().is_some() || to.service == call.to.service;
-            let settings = (rule.has_settings || !is_parent).then_some(&rule.settings);
+            let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
             let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     modify_response(&backend.filters, &mut response);
                     return response;
                 }
-                Forwarded::FailOver(returned) => (observer, failed, now) = (returned, Some(index), Instant::now()),
+                Forwarded::FailOver(returned) => (observer, failed) = (returned, Some(index)),
             }
+            chosen = self.choose(parts, failed);
         }
     }
 

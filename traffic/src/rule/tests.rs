@@ -35,6 +35,7 @@ impl Mesh {
             parent: &service("orders"),
             caller: None,
             clusters: &self.clusters,
+            parent_cluster: self.clusters.cluster(&service("orders")),
             is_unreachable: &|_| false,
             key: None,
             version: None,
