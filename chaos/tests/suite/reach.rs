@@ -30,6 +30,7 @@ fn new_service_is_found_by_name() {
 
 #[test]
 fn backend_crash_under_load_fails_at_most_three_requests() {
+    let _cpu = crate::CPU.read();
     let crash = reach::backend_crash(RATE);
     assert!(crash.report.failed <= MAX_FAILED_REQUESTS, "{}", crash.report);
     assert!(crash.avoided.is_some(), "nothing was sent to the program that died");
@@ -43,11 +44,13 @@ fn check(result: &FailoverReport) {
 
 #[test]
 fn link_failure_under_load_fails_at_most_three_requests() {
+    let _cpu = crate::CPU.read();
     check(&reach::under_load(Fault::Cut, RATE));
 }
 
 #[test]
 fn host_crash_under_load_fails_at_most_three_requests() {
+    let _cpu = crate::CPU.read();
     check(&reach::under_load(Fault::Kill, RATE));
 }
 
