@@ -340,7 +340,7 @@ async fn measure_dashboards(options: Options, members: &Handle) {
     let polls = dashboards.map(|(kind, q)| {
         let (view, query) = (Arc::clone(&view), PageQuery { view: kind, q: q.to_owned(), range: 600 });
         tokio::spawn(async move {
-            while began.elapsed() < Duration::from_secs(30) {
+            while began.elapsed() < Duration::from_mins(1) {
                 view.page(query.clone()).await;
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
