@@ -319,7 +319,9 @@ fn play_all(testbed: &Testbed) {
             std::fs::write(&routes, json!(documents).to_string()).unwrap();
             testbed.starling(0, &format!("apply -f {} --dir {ca}", routes.display()));
         }
-        down.iter().for_each(|at| testbed.set_instance(*at, false));
+        for at in &down {
+            testbed.set_instance(*at, false);
+        }
         let has_destination =
             |case: &Value| testbed.has_services || case["request"]["to"].as_str().is_none_or(|to| to == "echo");
         for (number, case) in list(&group["cases"]).iter().enumerate().filter(|(_, case)| has_destination(case)) {
@@ -330,7 +332,9 @@ fn play_all(testbed: &Testbed) {
                     .extend((!wrong.is_empty()).then(|| (format!("{} {} {way:?}", group["name"], number + 1), wrong)));
             }
         }
-        down.iter().for_each(|at| testbed.set_instance(*at, true));
+        for at in &down {
+            testbed.set_instance(*at, true);
+        }
         for document in &documents {
             let text = |value: &Value| value.as_str().unwrap_or("default").to_owned();
             let [kind, namespace, name] =
