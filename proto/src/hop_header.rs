@@ -329,19 +329,7 @@ impl FieldReader {
         Ok(Some((tag, part)))
     }
 
-    /// Most numbers have one byte.
-    #[inline]
     fn varint(&mut self) -> Result<u64, DecodeError> {
-        match self.bytes.get(self.at) {
-            Some(&byte) if byte < 0x80 && self.at < self.end => {
-                self.at += 1;
-                Ok(byte.into())
-            }
-            _ => self.long_varint(),
-        }
-    }
-
-    fn long_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let Some(byte) = self.bytes[..self.end].get(self.at) else { break };
