@@ -121,11 +121,11 @@ async fn send(
         Some(cluster) if !cluster.is_routed() => Arc::clone(cluster),
         parent => {
             let table = context.state.routes.load_full();
-            let decision = routed::decide(&call, &table, (&clusters, parent), &parts);
+            let decision = routed::decide(&call, &table, &clusters, parent, &parts);
             drop(clusters);
             return match decision {
-                Decision::Backend(request, choice) => request.forward(&parts, body, observer, choice).await,
-                Decision::Steps(steps) => Box::pin(steps.run(&mut parts, body, observer)).await,
+                Decision::FastPath(request, choice) => request.forward(&parts, body, observer, choice).await,
+                Decision::SlowPath(request) => Box::pin(request.run(&mut parts, body, observer)).await,
             };
         }
     };

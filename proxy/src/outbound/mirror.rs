@@ -25,7 +25,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
         return;
     }
     let (context, counts) = (Arc::clone(call.context), Arc::clone(&backend.counts));
-    let clusters = context.state.clusters.load_full();
+    let clusters = context.state.clusters.load();
     let cluster = backend.cluster(clusters.cluster(&call.to.service), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
     let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());

@@ -29,47 +29,45 @@ use crate::state::RoutesInEffect;
 /// Interval at which a delayed request checks whether its fault has ended.
 const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The services of the mesh, and the called one among them.
-type Services<'c> = (&'c Clusters, Option<&'c Arc<Cluster>>);
-
 /// The decision of the routes on a request.
 pub(super) enum Decision<'r> {
-    /// Its rule has no filters, and its service no faults: the backend is chosen at once.
-    Backend(RoutedRequest<'r>, Result<Choice, ChoiceError>),
-    Steps(Steps<'r>),
+    /// The rule has no filters and the service no faults, so the backend is already chosen.
+    FastPath(RoutedRequest<'r>, Result<Choice, ChoiceError>),
+    SlowPath(SlowPath<'r>),
 }
 
-/// The way of a request that has filters or faults, or no rule.
-pub(super) struct Steps<'r> {
+/// A request that has filters or faults, or no rule.
+pub(super) struct SlowPath<'r> {
     call: &'r Call<'r>,
     table: &'r RouteTable,
     selection: Selection<'r>,
     faults: &'r [Arc<Fault>],
 }
 
-/// Decides on a request for a service that has routes or faults, or that no node offers.
+/// Decides on a request for a service that has routes or faults, or that no node offers. `parent`: its cluster.
 pub(super) fn decide<'r>(
     call: &'r Call<'r>,
     table: &'r RoutesInEffect,
-    services: Services<'_>,
+    clusters: &Clusters,
+    parent: Option<&Arc<Cluster>>,
     parts: &Parts,
 ) -> Decision<'r> {
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
-    let has_port = |port| services.1.is_none_or(|cluster| cluster.has_port(port));
+    let has_port = |port| parent.is_none_or(|cluster| cluster.has_port(port));
     let select = |routes| with_request(call, parts, |request| ServiceRoutes::select(routes, request, has_port));
     let faults = routes.map_or(&[][..], |routes| routes.faults());
     match routes.map_or(Selection::Service, select) {
         Selection::Rule(route, index) if route.rules[index].filters.is_empty() && faults.is_empty() => {
             let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
-            let choice = request.choose_among(services, parts, None, call.started);
-            Decision::Backend(request, choice)
+            let choice = request.choose_among(clusters, parent, parts, None, call.started);
+            Decision::FastPath(request, choice)
         }
-        selection => Decision::Steps(Steps { call, table, selection, faults }),
+        selection => Decision::SlowPath(SlowPath { call, table, selection, faults }),
     }
 }
 
-impl Steps<'_> {
+impl SlowPath<'_> {
     /// Sends the request, unless a filter or a fault responds.
     pub(super) async fn run(self, parts: &mut Parts, body: RequestBody, observer: RequestObserver) -> ProxyResponse {
         let Self { call, table, selection, faults } = self;
@@ -245,12 +243,13 @@ impl RoutedRequest<'_> {
 
     fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
         let clusters = self.call.context.state.clusters.load();
-        self.choose_among((&clusters, clusters.cluster(&self.call.to.service)), parts, failed, Instant::now())
+        self.choose_among(&clusters, clusters.cluster(&self.call.to.service), parts, failed, Instant::now())
     }
 
     fn choose_among(
         &self,
-        (clusters, parent_cluster): Services<'_>,
+        clusters: &Clusters,
+        parent_cluster: Option<&Arc<Cluster>>,
         parts: &Parts,
         failed: Option<usize>,
         now: Instant,
