@@ -70,7 +70,7 @@ impl Periods {
 
 /// Adds the periods in the bytes of [`Periods`] to the sums with their numbers. Malformed ones are left out.
 pub(crate) fn add_to(sums: &mut [Counts], bytes: &[u8]) {
-    // One value for all periods keeps its memory.
+    // The buffer is reused, so a period needs no allocation.
     let mut counts = Counts::default();
     for (number, encoded) in entries(bytes) {
         counts.clear();

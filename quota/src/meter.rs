@@ -8,8 +8,8 @@ use starling_proto::NodeId;
 pub const STEP: Duration = Duration::from_millis(50);
 pub(crate) const STEPS_PER_SECOND: u64 = 20;
 const STEP_SECONDS: f64 = 0.05;
-/// Time over which admitted and refused requests are averaged, in seconds. Demand is averaged over one. The longer it
-/// is, the more a rush gets for the idle time before it.
+/// Time over which admitted and refused requests are averaged, in seconds. A longer time admits more of a rush after an
+/// idle period. Demand is averaged over one second.
 const AVERAGE_SECONDS: f64 = 1.5;
 /// Steps in which a jump of the demand is detected: 0.2 s.
 const JUMP_STEPS: usize = 4;

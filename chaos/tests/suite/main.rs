@@ -39,5 +39,5 @@ mod socks5;
 mod trial;
 mod virtual_hosts;
 
-/// Tests that count failed requests under load share this lock. One that needs all CPU time of two cores takes it alone.
+/// Tests that count failed requests under load share this lock. A test that needs two whole cores takes it alone.
 static CPU: parking_lot::RwLock<()> = parking_lot::RwLock::new(());
