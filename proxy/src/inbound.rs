@@ -14,6 +14,7 @@ mod request;
 mod request_body;
 pub(crate) mod udp;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -77,7 +78,8 @@ async fn serve_streams(context: Arc<Context>, first: IncomingStream) {
     let slot = context.stream_tasks.new_slot();
     let mut next = Some(first);
     while let Some(stream) = next {
-        slot.serve(serve_stream(&context, &slot, stream)).await;
+        // Pinned here: an async function would hold, and copy, a future that it takes by value twice.
+        slot.serve(pin!(serve_stream(&context, &slot, stream))).await;
         next = context.stream_tasks.next(&slot).await;
     }
 }

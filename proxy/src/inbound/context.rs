@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Poll, Waker};
@@ -202,8 +202,7 @@ impl Slot {
     }
 
     /// Serves a stream until `serving` ends or the permit is revoked.
-    pub(super) async fn serve(&self, serving: impl Future<Output = ()>) {
-        let mut serving = pin!(serving);
+    pub(super) async fn serve(&self, mut serving: Pin<&mut impl Future<Output = ()>>) {
         poll_fn(|cx| {
             self.waker.get_or_init(|| cx.waker().clone());
             if self.is_revoked.load(Ordering::Relaxed) { Poll::Ready(()) } else { serving.as_mut().poll(cx) }
@@ -231,6 +230,7 @@ impl Slot {
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+    use std::pin::pin;
 
     use starling_policy::authorize::check_identity;
     use starling_proto::mesh::v1::StreamHeader;
@@ -279,7 +279,7 @@ mod tests {
                     admitted.send(()).unwrap();
                     pending::<()>().await;
                 };
-                slot.serve(serving).await;
+                slot.serve(pin!(serving)).await;
             });
             (task, is_admitted)
         };

@@ -56,7 +56,7 @@ pub(super) async fn exchange(
         Ok(head) => head,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
-    if is_repeatable(inbound) && exchange.may_precede_request(&head, inbound.started.elapsed()) {
+    if is_repeatable(inbound) && exchange.may_precede_request(&head, inbound.started) {
         let detail = format!("{} closed an idle connection when the request arrived", inbound.instance.application);
         return Err(before_response(limit_permit, Failure::new(ErrorCode::UpstreamRefused, detail)));
     }

@@ -258,16 +258,16 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
         Self { is_pooled: true, ..self }
     }
 
-    /// Whether the application may have sent this response before it read the request, which was sent `elapsed` ago.
+    /// Whether the application may have sent this response before it read the request, which arrived at `started`.
     /// Some servers close an idle connection with status 408 (RFC 9110, section 15.5.9).
-    pub(crate) fn may_precede_request(&self, head: &ResponseHead, elapsed: Duration) -> bool {
+    pub(crate) fn may_precede_request(&self, head: &ResponseHead, started: Instant) -> bool {
         let closes_idle_connection = head.status == StatusCode::REQUEST_TIMEOUT && !head.keeps_alive;
         // Requests with larger bodies cannot be replayed.
         closes_idle_connection
             && self.is_pooled
             && self.request.is_done()
             && self.request.written() <= MAX_REPLAY_BYTES as u64
-            && elapsed < MAX_CROSSING_TIME
+            && started.elapsed() < MAX_CROSSING_TIME
     }
 
     /// Waits for the head of the response. After an interim response (1xx) another head follows.

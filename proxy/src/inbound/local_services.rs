@@ -378,8 +378,8 @@ impl LocalInstance {
 
 impl InFlight {
     /// Records the latency of a response. Do not call it for failures: failing fast is not low latency.
-    pub fn on_response(&self, latency: Duration) {
-        self.instance.meter.on_response(self.concurrent, latency, Instant::now());
+    pub fn on_response(&self, latency: Duration, now: Instant) {
+        self.instance.meter.on_response(self.concurrent, latency, now);
     }
 }
 
@@ -463,7 +463,7 @@ mod tests {
         let orders = instances.find(&"orders".parse().unwrap(), 0).unwrap();
         let in_flight = orders.begin_request();
         assert_eq!((instances.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));
-        in_flight.on_response(Duration::from_micros(800));
+        in_flight.on_response(Duration::from_micros(800), Instant::now());
         drop(in_flight);
         let load = orders.load(7, DownstreamRetryRate::default());
         assert_eq!((load.in_flight, load.latency_us, load.epoch), (0, 800, 7));

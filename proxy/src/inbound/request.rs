@@ -93,9 +93,10 @@ impl InboundRequest {
 
     /// Call it when the response has begun.
     pub(crate) fn on_response(&self, limit_permit: ConcurrencyPermit, in_flight: &InFlight, outcome: Outcome) {
-        limit_permit.on_response(Instant::now());
+        let now = Instant::now();
+        limit_permit.on_response(now);
         if outcome == Outcome::Success {
-            in_flight.on_response(self.started.elapsed());
+            in_flight.on_response(now - self.started, now);
         }
         if let Some(served) = &self.served {
             served.on_response();
