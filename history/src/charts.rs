@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message as _;
 use serde::Serialize;
 
-use crate::mesh::{Mesh, Missing, Response, count_once};
-use crate::message::{ALL, Pair, SeriesQuery};
+use crate::mesh::{Mesh, Missing, Response, add_unreported};
+use crate::message::{ALL, Pair, Series, SeriesQuery};
 use crate::{Counts, periods};
 
 /// Percentiles of a point cover at least this many seconds.
@@ -38,22 +39,26 @@ impl Charts {
 
     /// Sums the responses of [`Self::nodes`].
     pub fn new(mesh: &Mesh, query: &SeriesQuery, responses: &[Response], missing: Vec<Missing>) -> Self {
-        let empty = || (0..query.points).map(|_| Counts::default()).collect::<Vec<_>>();
-        let mut sums: BTreeMap<&Pair, [Vec<Counts>; 2]> =
-            query.pairs.iter().map(|pair| (pair, [empty(), empty()])).collect();
+        let mut by_pair: BTreeMap<&Pair, Vec<_>> = query.pairs.iter().map(|pair| (pair, Vec::new())).collect();
         let all = responses.iter().flat_map(|response| &response.report.series);
         // Received calls only stand in for callers that have not reported.
         for series in all.filter(|series| mesh.is_partial || !series.id.inbound) {
-            let Some(sums) = sums.get_mut(&series.id.pair) else { continue };
-            periods::add_to(&mut sums[usize::from(series.id.inbound)], &series.points);
+            by_pair.entry(&series.id.pair).and_modify(|of_pair| of_pair.push(series));
         }
-        let chart = |(pair, [mut points, received]): (&Pair, [Vec<Counts>; 2])| {
-            for (sent, received) in points.iter_mut().zip(&received).filter(|(_, received)| !received.is_empty()) {
-                *sent = count_once(sent, received);
+        // All pairs are summed in the same memory, one after the other.
+        let mut sums = [(); 2].map(|()| (0..query.points).map(|_| Counts::default()).collect::<Vec<_>>());
+        let chart = |(pair, all): (&Pair, Vec<&Series>)| {
+            sums.iter_mut().flatten().for_each(Counts::clear);
+            for series in all {
+                periods::add_to(&mut sums[usize::from(series.id.inbound)], &series.points);
             }
-            (pair.clone(), Chart::new(&points, query.step))
+            let [points, received] = &mut sums;
+            for (sent, received) in points.iter_mut().zip(&*received).filter(|(_, received)| !received.is_empty()) {
+                add_unreported(sent, received);
+            }
+            (pair.clone(), Chart::new(points, query.step))
         };
-        Self { by_pair: sums.into_iter().map(chart).collect(), missing }
+        Self { by_pair: by_pair.into_iter().map(chart).collect(), missing }
     }
 }
 
@@ -74,15 +79,20 @@ pub(crate) struct Chart {
 impl Chart {
     #[allow(clippy::cast_possible_truncation, reason = "charts need few digits")]
     fn new(points: &[Counts], step: u64) -> Self {
-        let mut chart = Self::default();
-        let rate = |count: u64| count as f32 / step as f32;
-        for (index, counts) in points.iter().enumerate() {
-            chart.rate.push(rate(counts.calls()));
-            chart.failed.push(rate(counts.failures()));
-            chart.refused.push(rate(counts.refused()));
-            chart.retries.push(rate(counts.retries));
-            chart.bytes.push(rate(counts.bytes_in.saturating_add(counts.bytes_out)));
-            let mut moment = Counts::default();
+        let rates = |count: fn(&Counts) -> u64| points.iter().map(|one| count(one) as f32 / step as f32).collect();
+        let mut chart = Self {
+            rate: rates(Counts::calls),
+            failed: rates(Counts::failures),
+            refused: rates(Counts::refused),
+            retries: rates(|counts| counts.retries),
+            bytes: rates(|counts| counts.bytes_in.saturating_add(counts.bytes_out)),
+            p50: Vec::with_capacity(points.len()),
+            p95: Vec::with_capacity(points.len()),
+            p99: Vec::with_capacity(points.len()),
+        };
+        let mut moment = Counts::default();
+        for index in 0..points.len() {
+            moment.clear();
             points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize).for_each(|one| moment.add_latency(one));
             for (q, values) in [(0.5, &mut chart.p50), (0.95, &mut chart.p95), (0.99, &mut chart.p99)] {
                 values.push(moment.quantile(q).unwrap_or_default().as_secs_f32());

@@ -70,12 +70,12 @@ impl Counts {
         for (own, other) in self.numbers_mut().into_iter().zip(other.numbers()) {
             *own = own.saturating_add(other);
         }
-        pairs(&other.errors).for_each(|(key, count)| add_pair(&mut self.errors, key, count));
+        add_pairs(&mut self.errors, &other.errors);
         self.add_latency(other);
     }
 
     pub(crate) fn add_latency(&mut self, other: &Self) {
-        pairs(&other.latency).for_each(|(key, count)| add_pair(&mut self.latency, key, count));
+        add_pairs(&mut self.latency, &other.latency);
     }
 
     /// The increase of running totals.
@@ -203,6 +203,19 @@ fn count_of(pairs: &[u64], key: u64) -> u64 {
     pairs.binary_search_by_key(&key, |pair| pair[0]).map_or(0, |at| pairs[at][1])
 }
 
+fn add_pairs(sum: &mut Vec<u64>, other: &[u64]) {
+    // One allocation is enough for most sums.
+    if sum.capacity() == 0 {
+        sum.reserve_exact(2 * pairs(other).count());
+    }
+    for (at, (key, count)) in pairs(other).enumerate() {
+        match sum.as_chunks_mut().0.get_mut(at) {
+            Some([own, total]) if *own == key => *total = total.saturating_add(count),
+            _ => add_pair(sum, key, count),
+        }
+    }
+}
+
 fn add_pair(pairs: &mut Vec<u64>, key: u64, count: u64) {
     if count == 0 {
         return;
@@ -210,8 +223,8 @@ fn add_pair(pairs: &mut Vec<u64>, key: u64, count: u64) {
     match pairs.as_chunks::<2>().0.binary_search_by_key(&key, |pair| pair[0]) {
         Ok(at) => pairs[2 * at + 1] = pairs[2 * at + 1].saturating_add(count),
         Err(at) => {
-            pairs.insert(2 * at, count);
-            pairs.insert(2 * at, key);
+            pairs.extend([key, count]);
+            pairs[2 * at..].rotate_right(2);
         }
     }
 }

@@ -116,6 +116,8 @@ pub struct Mesh {
     pub(crate) calls: BTreeMap<Pair, Call>,
     /// All calls of each service.
     pub(crate) traffic: BTreeMap<String, Traffic>,
+    /// All calls of the mesh in the window.
+    pub(crate) total: Traffic,
     pub(crate) nodes: BTreeMap<String, NodeState>,
     /// Oldest first.
     pub(crate) events: Vec<Event>,
@@ -192,6 +194,7 @@ impl Mesh {
             seconds: window.min(recorded).max(1),
             calls: BTreeMap::new(),
             traffic: BTreeMap::new(),
+            total: Traffic::default(),
             nodes: BTreeMap::new(),
             events: Vec::new(),
             missing,
@@ -210,9 +213,10 @@ impl Mesh {
         }
         for (pair, call) in &mut mesh.calls {
             if let Some(received) = received.remove(pair).filter(|_| mesh.is_partial) {
-                call.traffic.complete(received, call.callers.is_empty());
+                call.traffic.complete(&received, call.callers.is_empty());
             }
             mesh.traffic.entry(pair.destination.clone()).or_default().add(&call.traffic);
+            mesh.total.window.add(&call.traffic.window);
         }
         mesh.order_events();
         mesh.add_lost_endpoints();
@@ -379,11 +383,14 @@ impl Traffic {
     }
 
     /// Adds the calls of nodes that did not report, from what the called nodes have received.
-    fn complete(&mut self, received: Self, has_no_caller: bool) {
-        let (recent, window) = (count_once(&self.recent, &received.recent), count_once(&self.window, &received.window));
-        let (open, last) = (self.open.max(received.open), self.last.max(received.last));
-        let symptoms = if has_no_caller { received } else { std::mem::take(self) };
-        *self = Self { recent, window, open, last, ..symptoms };
+    fn complete(&mut self, received: &Self, has_no_caller: bool) {
+        add_unreported(&mut self.recent, &received.recent);
+        add_unreported(&mut self.window, &received.window);
+        (self.open, self.last) = (self.open.max(received.open), self.last.max(received.last));
+        if has_no_caller {
+            let Self { failing, refused, slow, usual_p95, .. } = *received;
+            (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
+        }
     }
 
     pub(crate) fn stats(&self, seconds: u64) -> TrafficStats {
@@ -407,24 +414,20 @@ impl Traffic {
     }
 }
 
-/// The calls of a pair if some callers may be missing. Callers know the result after retries, so their figures count.
-/// The called nodes only add the first attempts that no caller has reported.
-pub(crate) fn count_once(sent: &Counts, received: &Counts) -> Counts {
+/// Completes the calls of a pair if some callers may be missing. Callers know the result after retries, so their figures
+/// count. The called nodes only add the first attempts that no caller has reported.
+pub(crate) fn add_unreported(sent: &mut Counts, received: &Counts) {
     let first = |attempts: u64| attempts.saturating_sub(received.retries);
     let (requests, connections) = (first(received.requests), first(received.connections));
     if sent.is_empty() {
         let (failed, failed_connections) = (first(received.failed), first(received.failed_connections));
-        return Counts { requests, failed, connections, failed_connections, ..received.clone() };
+        *sent = Counts { requests, failed, connections, failed_connections, ..received.clone() };
+        return;
     }
-    let mut all = Counts {
-        requests: requests.max(sent.requests),
-        connections: connections.max(sent.connections),
-        ..sent.clone()
-    };
+    (sent.requests, sent.connections) = (requests.max(sent.requests), connections.max(sent.connections));
     // A denied call is not retried, so the called nodes know its result.
     let denied = received.error(ErrorCode::Denied).saturating_sub(sent.error(ErrorCode::Denied));
-    all.add(&Counts { errors: Counts::pairs([(ErrorCode::Denied.number().into(), denied)]), ..Counts::default() });
-    all
+    sent.add(&Counts { errors: Counts::pairs([(ErrorCode::Denied.number().into(), denied)]), ..Counts::default() });
 }
 
 /// `starling stat --mesh`, `top` and `edges`.

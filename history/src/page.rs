@@ -159,8 +159,6 @@ impl<'m> Selection<'m> {
         let series =
             |pair: Pair| charts.iter().find_map(|charts| charts.by_pair.get(&pair)).cloned().unwrap_or_default();
         let diagnosis = LazyCell::new(|| Diagnosis::new(mesh));
-        let mut total = Traffic::default();
-        mesh.traffic.values().for_each(|traffic| total.window.add(&traffic.window));
         let call = |pair: &&Pair| {
             let call = &mesh.calls[*pair];
             let refusals = call.traffic.refused.map(|run| Refusals { count: run.calls, since: run.first });
@@ -190,7 +188,7 @@ impl<'m> Selection<'m> {
             axis: self.axis,
             problems: mesh.problems.iter().take(MAX_PROBLEMS).cloned().collect(),
             events: events.map(EventReport::from).collect(),
-            total: Total { stats: total.stats(mesh.seconds), series: series(Pair::new(ALL, ALL)) },
+            total: Total { stats: mesh.total.stats(mesh.seconds), series: series(Pair::new(ALL, ALL)) },
             services,
             calls,
             members: self.members(),
