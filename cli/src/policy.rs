@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use serde_json::{Value, json};
-use similar::TextDiff;
+use similar::algorithms::{Capture, Replace, myers};
 use starling_documents::{DefaultAction, Document, DocumentName, Hash, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 use starling_policy::{KIND, Policies};
@@ -391,8 +391,12 @@ fn compared_part(name: &DocumentName, body: &Value) -> Value {
 
 /// The lines of both texts, with `-` for removed and `+` for added ones.
 pub(super) fn changed_lines(before: &str, after: &str) -> String {
+    let [before, after] = [before, after].map(|text| text.split_inclusive('\n').collect::<Vec<_>>());
+    // `TextDiff` would link all algorithms of the crate: 0.5 MB.
+    let mut edits = Replace::new(Capture::new());
+    let Ok(()) = myers::diff(&mut edits, &before, 0..before.len(), &after, 0..after.len());
     let mut text = String::new();
-    for change in TextDiff::from_lines(before, after).iter_all_changes() {
+    for change in edits.into_inner().ops().iter().flat_map(|edit| edit.iter_changes(&before, &after)) {
         text.extend([&change.tag().to_string(), " ", change.value()]);
     }
     text
