@@ -14,11 +14,11 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::error::Error;
-use crate::json::parse;
 use crate::listener::Listener;
 use crate::proxy::Proxies;
 
@@ -132,4 +132,23 @@ async fn route(proxies: &Mutex<Proxies>, request: Request<Incoming>) -> Result<(
 /// The API has no login, so any web page could otherwise open a proxy into the user's network.
 fn is_from_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(ORIGIN) || headers.get(USER_AGENT).is_some_and(|name| name.as_bytes().starts_with(b"Mozilla/"))
+}
+
+/// Parses `body` by the rules of Go's decoder, which Toxiproxy's clients rely on: keys match in any case, and `null` is
+/// the same as an absent key.
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    Ok(serde_json::from_value(normalize(serde_json::from_slice(body)?))?)
+}
+
+/// The parser limits the depth of `value` to 128.
+fn normalize(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(normalize).collect(),
+        Value::Object(fields) => fields
+            .into_iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key.to_ascii_lowercase(), normalize(value)))
+            .collect(),
+        scalar => scalar,
+    }
 }

@@ -9,7 +9,6 @@
 
 mod api;
 mod error;
-mod json;
 mod link;
 mod listener;
 mod proxy;

@@ -1,6 +1,7 @@
 //! The document `Fault`: delays and failures that calling nodes inject into requests, or faults of the links between hosts.
 
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,10 +11,9 @@ use http::StatusCode;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec};
-use starling_proto::{ServiceName, ServicePattern};
+use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, shown};
+use starling_proto::{LinkEffect, ServiceName, ServicePattern};
 
-use crate::link::{LinkSpec, Links, Side};
 use crate::validation::{Validation, format_duration};
 
 /// Kind of the document.
@@ -314,8 +314,127 @@ impl fmt::Display for Fault {
     }
 }
 
+/// Units of a bandwidth, in bits per second.
+const UNITS: [(&str, u64); 3] = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
+
+/// Some hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Side {
+    /// Hosts of a zone.
+    Zone(String),
+    /// Hosts with these names.
+    Nodes(Vec<String>),
+}
+
+impl Side {
+    /// Does it include the host with this name and zone?
+    #[must_use]
+    pub fn contains(&self, (name, zone): (&str, &str)) -> bool {
+        match self {
+            Self::Zone(own) => own == zone,
+            Self::Nodes(names) => names.iter().any(|one| one == name),
+        }
+    }
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Zone(zone) => write!(f, "zone={zone}"),
+            Self::Nodes(names) => write!(f, "nodes={}", names.join(",")),
+        }
+    }
+}
+
+/// The keys of a `Fault` that concern links.
+struct LinkSpec {
+    between: Vec<Side>,
+    is_one_way: bool,
+    is_partition: bool,
+    loss: Option<f64>,
+    bandwidth: Option<String>,
+}
+
+/// A fault of the links between two groups of hosts.
+#[derive(Debug)]
+pub struct Links {
+    /// One or two. Without a second one, all other hosts are the second side.
+    pub sides: Vec<Side>,
+    /// Only packets from the first side to the second are affected.
+    is_one_way: bool,
+    effect: LinkEffect,
+}
+
+impl Links {
+    fn read(validation: &mut Validation, spec: LinkSpec) -> Option<Self> {
+        let is_empty =
+            |side: &Side| matches!(side, Side::Zone(zone) if zone.is_empty()) || *side == Side::Nodes(vec![]);
+        if !(1..=2).contains(&spec.between.len()) || spec.between.iter().any(is_empty) {
+            validation.error(
+                "between",
+                "it names one or two groups of hosts",
+                "write [{ zone: a }, { nodes: [b-1, b-2] }]",
+            );
+        }
+        let effect = match (spec.is_partition, spec.loss, spec.bandwidth) {
+            (true, None, None) => LinkEffect::Partition,
+            (false, Some(percent), None) if percent > 0.0 && percent < 100.0 => LinkEffect::Loss(percent / 100.0),
+            (false, Some(_), None) => return validation.check("loss", Err("it is a percentage above 0 and below 100")),
+            (false, None, Some(text)) => {
+                let invalid = || format!("{} is no bandwidth: write it as 500kbit, 10mbit or 1gbit", shown(&text));
+                LinkEffect::Bandwidth(validation.check("bandwidth", parse_bandwidth(&text).ok_or_else(invalid))?)
+            }
+            _ => return validation.check("", Err("a fault with between has one of partition, loss and bandwidth")),
+        };
+        Some(Self { sides: spec.between, is_one_way: spec.is_one_way, effect })
+    }
+
+    /// Index of the side of a host, by its name and zone. A host that both sides include is on the first.
+    #[must_use]
+    pub fn side_of(&self, host: (&str, &str)) -> Option<usize> {
+        self.sides.iter().position(|side| side.contains(host)).or((self.sides.len() == 1).then_some(1))
+    }
+
+    /// The effect on what one host sends to another.
+    #[must_use]
+    pub fn effect(&self, from: (&str, &str), to: (&str, &str)) -> Option<LinkEffect> {
+        match (self.side_of(from)?, self.side_of(to)?) {
+            (0, 1) => Some(self.effect),
+            (1, 0) if !self.is_one_way => Some(self.effect),
+            (1, 0) if self.effect == LinkEffect::Partition => Some(LinkEffect::NoTcpHandshake),
+            _ => None,
+        }
+    }
+}
+
+/// In bytes per second.
+fn parse_bandwidth(text: &str) -> Option<NonZeroU64> {
+    let lower = text.to_ascii_lowercase();
+    let (number, unit) = UNITS.iter().find_map(|(name, unit)| Some((lower.strip_suffix(name)?, unit)))?;
+    NonZeroU64::new(number.parse::<u64>().ok()?.checked_mul(*unit)? / 8)
+}
+
+impl fmt::Display for Links {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.effect {
+            LinkEffect::Partition | LinkEffect::NoTcpHandshake => f.write_str("partition")?,
+            LinkEffect::Loss(share) => write!(f, "loss {} %", (share * 1e4).round() / 1e2)?,
+            LinkEffect::Bandwidth(rate) => write!(f, "bandwidth {}kbit", rate.get() / 125)?,
+        }
+        let [first, second] =
+            [0, 1].map(|at| self.sides.get(at).map_or_else(|| "all others".to_owned(), ToString::to_string));
+        if self.is_one_way {
+            write!(f, " from {first} to {second}")
+        } else {
+            write!(f, " between {first} and {second}")
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+
     use serde_json::json;
 
     use super::*;
@@ -366,5 +485,28 @@ mod tests {
             let error = read(spec).unwrap_err();
             assert!(error.starts_with(expected), "{error}");
         }
+    }
+
+    fn partition(between: Vec<Side>, is_one_way: bool) -> Links {
+        let spec = LinkSpec { between, is_one_way, is_partition: true, loss: None, bandwidth: None };
+        Links::read(&mut Validation::default(), spec).unwrap()
+    }
+
+    #[test]
+    fn host_of_neither_side_keeps_its_links_unless_there_is_one_side() {
+        let ([a, b, c], zone) = ([("a-1", "a"), ("b-1", "b"), ("c-1", "c")], |name: &str| Side::Zone(name.to_owned()));
+        let cut = |links: &Links| [(a, b), (b, a), (a, c), (c, b), (a, a)].map(|(from, to)| links.effect(from, to));
+        let (both, back) = (Some(LinkEffect::Partition), Some(LinkEffect::NoTcpHandshake));
+        assert_eq!(cut(&partition(vec![zone("a"), zone("b")], false)), [both, both, None, None, None]);
+        assert_eq!(cut(&partition(vec![zone("a"), zone("b")], true)), [both, back, None, None, None]);
+        assert_eq!(cut(&partition(vec![Side::Nodes(vec!["a-1".to_owned()])], false)), [both, both, both, None, None]);
+    }
+
+    #[test]
+    fn bandwidth_is_in_bits() {
+        assert_eq!(
+            ["8kbit", "1Mbit", "0kbit", "1MB", "1"].map(|text| parse_bandwidth(text).map(NonZeroU64::get)),
+            [Some(1_000), Some(125_000), None, None, None]
+        );
     }
 }

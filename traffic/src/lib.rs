@@ -12,7 +12,6 @@ pub mod baggage;
 mod counts;
 mod fault;
 mod filter;
-mod link;
 mod matching;
 mod rights;
 mod route;
@@ -23,9 +22,8 @@ mod testing;
 mod validation;
 
 pub use counts::{BackendCounts, RouteResult};
-pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME};
+pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
-pub use link::{Links, Side};
 pub use matching::Request;
 pub use rights::Rights;
 pub use route::{
