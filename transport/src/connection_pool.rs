@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
 use crate::certificate_backoff::DialBackoff;
-use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer};
+use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget};
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
@@ -493,13 +493,4 @@ async fn keep_bulk_connection(shared: Arc<Shared>, target: PoolTarget) {
         }
     }
     bulk.0.lock().remove(&target);
-}
-
-/// A peer to connect to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PoolTarget {
-    /// Name that its certificate must carry.
-    pub spiffe: SpiffeId,
-    /// Address where it accepts connections.
-    pub address: SocketAddr,
 }

@@ -2,7 +2,7 @@
 
 use starling_proto::ServicePattern;
 
-use super::Source;
+use super::spec::Source;
 
 /// Service accounts; each part may have one `*` at its beginning or end.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::account::Accounts;
 use super::manifest::{Gap, Resource, alternatives, filled, list, only, selected_services, service_name, text};
-use super::{Operation, PolicySpec, Rule, Source};
+use super::spec::{Operation, PolicySpec, Rule, Source};
 use crate::decision::{Action, Mode};
 use crate::path::PathPattern;
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::account::Accounts;
 use super::manifest::{Gap, Resource, alternatives, fields, list, only, selected_services, text, text_or};
-use super::{Operation, PolicySpec, Rule, Source};
+use super::spec::{Operation, PolicySpec, Rule, Source};
 use crate::decision::{Action, Mode};
 use crate::path::PathPattern;
 
