@@ -27,6 +27,8 @@ const RESULT_TTL: Duration = Duration::from_secs(2);
 const PAGE_TTL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// Series have whole buckets only, and do not change.
 const SERIES_TTL: Duration = Duration::from_secs(10);
+/// Time for which the charts of a view are kept, so that its next refresh asks only for the latest points.
+const SHOWN_CHARTS_TTL: Duration = Duration::from_secs(30);
 /// Only a running query is shared: commands poll until a fault has begun or ended.
 const ROUTE_COUNTS_TTL: Duration = Duration::ZERO;
 /// Maximum number of results of each kind that are kept.
@@ -61,6 +63,7 @@ pub struct MeshView {
     fan_out: FanOut,
     meshes: Cache<u64, Arc<Mesh>>,
     charts: Cache<Vec<u8>, Arc<Charts>>,
+    shown_charts: Cache<PageQuery, [Arc<Charts>; 2]>,
     route_counts: Cache<String, Arc<Responses>>,
     usages: Cache<QuotaQuery, UsageReport>,
     /// With the time of the mesh that each shows.
@@ -77,6 +80,7 @@ impl MeshView {
             fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT),
             meshes: Cache::default(),
             charts: Cache::default(),
+            shown_charts: Cache::default(),
             route_counts: Cache::default(),
             usages: Cache::default(),
             pages: Cache::default(),
@@ -102,11 +106,14 @@ impl MeshView {
         let mesh = self.meshes.get(LIVE_SECONDS, ttl, self.ask_all(LIVE_SECONDS)).await;
         let build = async {
             let selection = Selection::new(&mesh, &query);
-            let [total, rows] = selection.series_queries().map(|query| self.charts(&mesh, query));
+            let (queries, shown) = (selection.series_queries(), self.shown_charts.last(&query));
+            let [total, rows] =
+                [0, 1].map(|at| self.charts(&mesh, &queries[at], shown.as_ref().map(|shown| &*shown[at])));
             let service = if query.view == View::Service { query.q.clone() } else { String::new() };
             let usage = self.usage(QuotaQuery { service, keys: Vec::new() });
             let (total, rows, rules, usage) = tokio::join!(total, rows, self.rules(&query), usage);
             let mut page = selection.page([&total, &rows]);
+            self.shown_charts.get(query.clone(), Duration::ZERO, async { [total, rows] }).await;
             (page.rules, page.limits) = (rules, usage.limits);
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
@@ -177,6 +184,7 @@ impl MeshView {
         let ttl = *self.page_ttl.lock();
         self.meshes.sweep(ttl);
         self.charts.sweep(SERIES_TTL);
+        self.shown_charts.sweep(SHOWN_CHARTS_TTL);
         self.route_counts.sweep(ROUTE_COUNTS_TTL);
         self.usages.sweep(Duration::ZERO);
         self.pages.sweep(ttl);
@@ -199,13 +207,20 @@ impl MeshView {
         (responses, missing)
     }
 
-    async fn charts(&self, mesh: &Mesh, query: SeriesQuery) -> Arc<Charts> {
+    async fn charts(&self, mesh: &Mesh, query: &SeriesQuery, shown: Option<&Charts>) -> Arc<Charts> {
         let ask = async {
-            let nodes = Charts::nodes(mesh, &query).into_iter().map(str::to_owned).collect();
-            let (responses, missing) = self.ask(nodes, Query { series: Some(query.clone()), ..Query::default() }).await;
-            Arc::new(Charts::new(mesh, &query, &responses, missing))
+            let Some((shown, [new, latest])) = shown.and_then(|shown| Some((shown, shown.split(mesh, query)?))) else {
+                return Arc::new(self.ask_charts(mesh, query).await);
+            };
+            Arc::new(shown.join(tokio::join!(self.ask_charts(mesh, &new), self.ask_charts(mesh, &latest)).into()))
         };
         self.charts.get(query.encode_to_vec(), SERIES_TTL, ask).await
+    }
+
+    async fn ask_charts(&self, mesh: &Mesh, query: &SeriesQuery) -> Charts {
+        let nodes = Charts::nodes(mesh, query).into_iter().map(str::to_owned).collect();
+        let (responses, missing) = self.ask(nodes, Query { series: Some(query.clone()), ..Query::default() }).await;
+        Charts::new(mesh, query, &responses, missing)
     }
 
     async fn ask(&self, nodes: Vec<String>, query: Query) -> Responses {
@@ -251,6 +266,11 @@ impl<K: Ord, V: Clone> Cache<K, V> {
             (Instant::now(), value)
         };
         slot.get_or_init(timed).await.1.clone()
+    }
+
+    /// The last result, however old.
+    fn last(&self, key: &K) -> Option<V> {
+        Some(self.0.lock().get(key)?.get()?.1.clone())
     }
 
     fn sweep(&self, ttl: Duration) {

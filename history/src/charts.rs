@@ -12,12 +12,23 @@ use crate::{Counts, periods};
 /// Percentiles of a point cover at least this many seconds.
 const MOMENT: u64 = 30;
 
+/// The time axis of all series: point `n` begins at `start + n * step`.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Axis {
+    pub(crate) start: u64,
+    pub(crate) step: u64,
+    pub(crate) points: u64,
+}
+
 /// The result of a [`SeriesQuery`]. Views with the same query share it.
 #[derive(Debug)]
 pub struct Charts {
     pub(crate) by_pair: BTreeMap<Pair, Chart>,
     /// Members that gave no series.
     pub(crate) missing: Vec<Missing>,
+    axis: Axis,
+    /// [`Mesh::reporters`] at the time of the query.
+    reporters: u64,
 }
 
 impl Charts {
@@ -58,7 +69,39 @@ impl Charts {
             }
             (pair.clone(), Chart::new(points, query.step))
         };
-        Self { by_pair: by_pair.into_iter().map(chart).collect(), missing }
+        let axis = Axis { start: query.start, step: query.step, points: query.points };
+        Self { by_pair: by_pair.into_iter().map(chart).collect(), missing, axis, reporters: mesh.reporters }
+    }
+
+    /// Splits a later query: all points of the pairs that these charts lack, and the latest points of the others. `None` if
+    /// no point of these charts can be kept.
+    pub fn split(&self, mesh: &Mesh, query: &SeriesQuery) -> Option<[SeriesQuery; 2]> {
+        let Axis { start, step, points } = self.axis;
+        let shift = query.start.checked_sub(start).filter(|shift| shift.is_multiple_of(step))? / step;
+        // The last point may have been incomplete, and the percentiles of a point need those before it.
+        let latest = shift + MOMENT.div_ceil(step);
+        let is_complete = self.missing.is_empty() && self.reporters == mesh.reporters;
+        (is_complete && (query.step, query.points) == (step, points) && latest < points).then(|| {
+            let (known, new) = query.pairs.iter().cloned().partition(|pair| self.by_pair.contains_key(pair));
+            [
+                SeriesQuery { pairs: new, ..*query },
+                SeriesQuery { start: query.start + (points - latest) * step, points: latest, pairs: known, step },
+            ]
+        })
+    }
+
+    /// Joins the results of the queries of [`Self::split`] with the points that are kept.
+    #[must_use]
+    #[allow(clippy::cast_possible_truncation, reason = "a chart has few points")]
+    pub fn join(&self, [mut charts, latest]: [Self; 2]) -> Self {
+        let shift = ((charts.axis.start - self.axis.start) / self.axis.step) as usize;
+        for (pair, latest) in latest.by_pair {
+            let mut chart = self.by_pair[&pair].clone();
+            chart.advance(shift, latest);
+            charts.by_pair.insert(pair, chart);
+        }
+        charts.missing.extend(latest.missing);
+        charts
     }
 }
 
@@ -99,5 +142,81 @@ impl Chart {
             }
         }
         chart
+    }
+
+    /// Moves on by `shift` points. These and the one before them are the last points of `latest`.
+    fn advance(&mut self, shift: usize, mut latest: Self) {
+        for (values, latest) in self.columns().into_iter().zip(latest.columns()) {
+            values.drain(..shift);
+            values.pop();
+            values.extend(&latest[latest.len() - shift - 1..]);
+        }
+    }
+
+    const fn columns(&mut self) -> [&mut Vec<f32>; 8] {
+        let Self { rate, failed, refused, retries, bytes, p50, p95, p99 } = self;
+        [rate, failed, refused, retries, bytes, p50, p95, p99]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::ErrorCode;
+
+    use super::*;
+    use crate::testing::{Simulation, errors, requests};
+
+    /// Traffic that differs in each second.
+    fn run(mesh: &mut Simulation, seconds: u64) {
+        mesh.run(seconds, |mesh| {
+            mesh.call("b", "web", "a", "db", &requests(1 + mesh.now % 17, 1 + mesh.now % 97));
+            mesh.call("b", "jobs", "a", "db", &errors(mesh.now % 13, ErrorCode::Overloaded));
+        });
+    }
+
+    fn query(mesh: &Simulation, sources: &[&str]) -> SeriesQuery {
+        let pairs = sources.iter().map(|source| Pair::new(source, "db")).collect();
+        SeriesQuery { start: mesh.now - 300, step: 10, points: 30, pairs }
+    }
+
+    #[test]
+    fn kept_points_and_the_latest_ones_equal_a_whole_query() {
+        let mut mesh = Simulation::new(&[("a", &["db"]), ("b", &["web"])]);
+        run(&mut mesh, 300);
+        let mut charts = mesh.charts(&query(&mesh, &["web"]));
+        for seconds in [10, 0, 40] {
+            run(&mut mesh, seconds);
+            let query = query(&mesh, &["web", "jobs"]);
+            let parts = charts.split(&mesh.merged(), &query).unwrap();
+            assert_eq!(parts[1].points, seconds / 10 + 3);
+            charts = charts.join(parts.map(|part| mesh.charts(&part)));
+            for (pair, whole) in &mut mesh.charts(&query).by_pair {
+                for (joined, whole) in charts.by_pair[pair].clone().columns().into_iter().zip(whole.columns()) {
+                    // The first percentiles of a whole query cover less time.
+                    assert_eq!(joined[2..], whole[2..], "{pair:?} after {seconds} s");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn no_point_is_kept_from_an_incomplete_result_or_another_axis() {
+        let mut mesh = Simulation::new(&[("a", &["db"]), ("b", &["web"])]);
+        run(&mut mesh, 300);
+        let query = query(&mesh, &["web"]);
+        let mut charts = mesh.charts(&query);
+        let keeps =
+            |charts: &Charts, mesh: &Simulation, query: &SeriesQuery| charts.split(&mesh.merged(), query).is_some();
+        assert!(keeps(&charts, &mesh, &query));
+        for (start, step) in [(query.start - 10, 10), (query.start + 270, 10), (query.start, 20)] {
+            assert!(!keeps(&charts, &mesh, &SeriesQuery { start, step, ..query.clone() }));
+        }
+        charts.missing.push(Missing { node: "b".to_owned(), reason: "no response in time".to_owned() });
+        assert!(!keeps(&charts, &mesh, &query));
+
+        mesh.set_down("b");
+        let charts = mesh.charts(&query);
+        mesh.set_alive("b", &["web"]);
+        assert!(!keeps(&charts, &mesh, &query), "the member that is back has calls of its own");
     }
 }

@@ -4,7 +4,8 @@
 //! Each service has at most one problem: its effect, with the fault that fits the errors. A service that fails because one
 //! that it calls fails ranks below that one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -171,7 +172,7 @@ pub(crate) fn diagnose(mesh: &Mesh) -> Vec<Problem> {
 pub(crate) struct Diagnosis<'m> {
     mesh: &'m Mesh,
     /// The calls of each service to others.
-    calls_from: BTreeMap<&'m str, Vec<(&'m str, &'m Call)>>,
+    calls_from: OnceCell<HashMap<&'m str, Vec<(&'m str, &'m Call)>>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
     /// Time of the last event, by kind, service and node.
@@ -182,10 +183,7 @@ pub(crate) struct Diagnosis<'m> {
 
 impl<'m> Diagnosis<'m> {
     pub(crate) fn new(mesh: &'m Mesh) -> Self {
-        let (mut calls_from, mut attempts) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-        for (pair, call) in &mesh.calls {
-            calls_from.entry(&*pair.source).or_default().push((&*pair.destination, call));
-        }
+        let mut attempts = BTreeMap::<_, Vec<_>>::new();
         for (caller, state) in &mesh.nodes {
             for failed in &state.attempts {
                 attempts.entry((&*failed.service, &*failed.node)).or_default().push((&**caller, failed));
@@ -195,7 +193,18 @@ impl<'m> Diagnosis<'m> {
         let last_events = timed.collect();
         let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
         let outages = down.iter().map(|(node, member)| (&***node, outage(mesh, node, member, &down))).collect();
-        Self { mesh, calls_from, attempts, last_events, outages }
+        Self { mesh, calls_from: OnceCell::new(), attempts, last_events, outages }
+    }
+
+    fn calls_from(&self, service: &str) -> Option<&[(&'m str, &'m Call)]> {
+        let index = || {
+            let mut by_source = HashMap::<_, Vec<_>>::new();
+            for (pair, call) in &self.mesh.calls {
+                by_source.entry(&*pair.source).or_default().push((&*pair.destination, call));
+            }
+            by_source
+        };
+        self.calls_from.get_or_init(index).get(service).map(Vec::as_slice)
     }
 
     /// The fault of an endpoint, if any.
@@ -409,7 +418,7 @@ impl<'m> Diagnosis<'m> {
             let fault = Fault::new(Cause::Dependency, at, format!("it calls {called}, {text}"), service_link(called));
             Some((rank, at.abs_diff(since), Fault { dependency: Some((*called).to_owned()), ..fault }))
         };
-        let others = self.calls_from.get(name)?.iter().filter(|(called, _)| *called != name);
+        let others = self.calls_from(name)?.iter().filter(|(called, _)| *called != name);
         others.filter_map(trouble).min_by_key(|(rank, distance, _)| (*rank, *distance)).map(|(.., fault)| fault)
     }
 

@@ -1,6 +1,7 @@
 //! The reports of all members, merged: calls by pair of services, endpoints and events.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_proto::ErrorCode;
 
 use crate::Counts;
-use crate::diagnosis::{Problem, diagnose};
+use crate::diagnosis::{DEGRADED_SHARE, FAILING_SHARE, Problem, Severity, diagnose};
 use crate::message::{Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, UNKNOWN};
 
 /// Maximum number of events of the mesh: the newest.
@@ -118,7 +119,11 @@ pub struct Mesh {
     pub(crate) traffic: BTreeMap<String, Traffic>,
     /// All calls of the mesh in the window.
     pub(crate) total: Traffic,
+    /// Number of pairs whose calls fail or are refused.
+    pub(crate) failing_calls: usize,
     pub(crate) nodes: BTreeMap<String, NodeState>,
+    /// Hash of the names of the members that have reported.
+    pub(crate) reporters: u64,
     /// Oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) missing: Vec<Missing>,
@@ -195,7 +200,9 @@ impl Mesh {
             calls: BTreeMap::new(),
             traffic: BTreeMap::new(),
             total: Traffic::default(),
+            failing_calls: 0,
             nodes: BTreeMap::new(),
+            reporters: 0,
             events: Vec::new(),
             missing,
             refusing,
@@ -217,7 +224,11 @@ impl Mesh {
             }
             mesh.traffic.entry(pair.destination.clone()).or_default().add(&call.traffic);
             mesh.total.window.add(&call.traffic.window);
+            mesh.failing_calls += usize::from(call.traffic.severity() > Severity::Ok);
         }
+        let mut hasher = DefaultHasher::new();
+        mesh.nodes.keys().for_each(|node| node.hash(&mut hasher));
+        mesh.reporters = hasher.finish();
         mesh.order_events();
         mesh.add_lost_endpoints();
         mesh.problems = diagnose(&mesh);
@@ -390,6 +401,15 @@ impl Traffic {
         if has_no_caller {
             let Self { failing, refused, slow, usual_p95, .. } = *received;
             (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
+        }
+    }
+
+    pub(crate) fn severity(&self) -> Severity {
+        match self.window.failure_share() {
+            FAILING_SHARE.. => Severity::Failing,
+            _ if self.window.refused() > 0 => Severity::Refused,
+            DEGRADED_SHARE.. => Severity::Degraded,
+            _ => Severity::Ok,
         }
     }
 

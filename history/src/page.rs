@@ -2,13 +2,13 @@
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::charts::{Chart, Charts};
-use crate::diagnosis::{Cause, DEGRADED_SHARE, Diagnosis, FAILING_SHARE, Problem, Severity};
-use crate::mesh::{CallStats, Endpoint, EventReport, Member, Mesh, Missing, Traffic, TrafficStats};
+use crate::charts::{Axis, Chart, Charts};
+use crate::diagnosis::{Cause, Diagnosis, Problem, Severity};
+use crate::mesh::{Call, CallStats, Endpoint, EventReport, Member, Mesh, Missing, Traffic, TrafficStats};
 use crate::message::{ALL, EventKind, Pair, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
 use crate::{LimitView, RuleView};
@@ -102,24 +102,19 @@ impl<'m> Selection<'m> {
             choices: Choices::default(),
             max_endpoints: MAX_LISTED_ENDPOINTS,
         };
-        // The most urgent first.
-        let calls = |is_wanted: &dyn Fn(&Pair) -> bool| {
-            let wanted =
-                mesh.calls.iter().filter(|(pair, call)| call.traffic.last + range >= mesh.now && is_wanted(pair));
-            let mut calls: Vec<_> = wanted.collect();
-            calls.sort_by_cached_key(|(_, call)| Reverse(urgency(&call.traffic)));
-            calls.into_iter().map(|(pair, _)| pair).collect::<Vec<_>>()
-        };
+        let calls = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now);
         let text = query.q.trim().to_lowercase();
         match query.view {
             View::Summary => {}
-            View::Map => selection.select_map(calls(&|_| true), &text),
+            View::Map => selection.select_map(calls, &text),
             View::Services => {
                 let matching = mesh.catalog.services.keys().filter(|name| name.contains(&text));
                 selection.set_services(matching.map(|name| &**name).collect(), MAX_SERVICE_ROWS);
             }
             View::Service => {
-                let rows = |end: fn(&Pair) -> &str| calls(&|pair| end(pair) == text).into_iter().take(MAX_CALL_ROWS);
+                let rows = |end: fn(&Pair) -> &str| {
+                    most_urgent(calls.clone().filter(|(pair, _)| end(pair) == text).collect(), MAX_CALL_ROWS)
+                };
                 selection.calls.extend(rows(|pair| &pair.destination));
                 selection.calls.extend(rows(|pair| &pair.source).filter(|pair| pair.destination != text));
                 selection.services.extend(mesh.catalog.services.get_key_value(&text).map(|(name, _)| &**name));
@@ -181,7 +176,7 @@ impl<'m> Selection<'m> {
                 missing,
                 services: mesh.catalog.services.len(),
                 calls: mesh.calls.len(),
-                failing_calls: mesh.calls.values().filter(|call| severity(&call.traffic) > Severity::Ok).count(),
+                failing_calls: mesh.failing_calls,
                 problems: mesh.problems.len(),
                 namespace: common_namespace(mesh),
             },
@@ -202,46 +197,49 @@ impl<'m> Selection<'m> {
     }
 
     /// `text` is part of a name, `failing`, `host:NAME`, or `.NAMESPACE`. All but the last include direct neighbours.
-    fn select_map(&mut self, mut calls: Vec<&'m Pair>, text: &str) {
+    fn select_map(&mut self, calls: impl Iterator<Item = (&'m Pair, &'m Call)>, text: &str) {
         let (mesh, services) = (self.mesh, &self.mesh.catalog.services);
-        let ends = |calls: &[&'m Pair]| -> BTreeSet<&'m str> {
-            calls.iter().flat_map(|pair| [&*pair.source, &*pair.destination]).collect()
-        };
+        let headlines = mesh.problems.iter().filter(|one| text == "failing" && one.headline().is_some());
+        let failing: HashSet<&str> = headlines.map(|one| &*one.subject).collect();
         let is_hit = |name: &str| match (text.strip_prefix("host:"), text.strip_prefix('.')) {
-            _ if text == "failing" => mesh.problems.iter().any(|one| one.headline().is_some() && one.subject == name),
+            _ if text == "failing" => failing.contains(name),
             (Some(node), _) => services.get(name).is_some_and(|service| service.endpoints.contains_key(node)),
             (_, Some(wanted)) => namespace(name) == wanted,
             _ => name.contains(text),
         };
-        let mut names: BTreeSet<&str> = ends(&calls).into_iter().chain(services.keys().map(|name| &**name)).collect();
-        names.retain(|name| is_hit(name));
-        calls.retain(|pair| match (names.contains(&*pair.source), names.contains(&*pair.destination)) {
-            (_, called) if text == "failing" => called || severity(&mesh.calls[*pair].traffic) > Severity::Ok,
-            (caller, called) if text.starts_with('.') => caller && called,
-            (caller, called) => caller || called,
-        });
-        names.extend(ends(&calls));
+        let mut names: HashSet<&str> = services.keys().map(|name| &**name).filter(|name| is_hit(name)).collect();
+        let is_shown = |(pair, call): &(&'m Pair, &'m Call)| {
+            let hits = [&*pair.source, &*pair.destination].map(|name| is_hit(name).then(|| names.insert(name)));
+            match hits.map(|hit| hit.is_some()) {
+                [_, called] if text == "failing" => called || call.traffic.severity() > Severity::Ok,
+                [caller, called] if text.starts_with('.') => caller && called,
+                [caller, called] => caller || called,
+            }
+        };
+        let calls: Vec<_> = calls.filter(is_shown).collect();
+        let ends: HashSet<&str> = calls.iter().flat_map(|(pair, _)| [&*pair.source, &*pair.destination]).collect();
+        names.extend(&ends);
         // Services without traffic give way to those with some.
-        if names.len() > MAX_DRAWN && !calls.is_empty() && ends(&calls).len() <= MAX_DRAWN {
-            names = ends(&calls);
+        if names.len() > MAX_DRAWN && (1..=MAX_DRAWN).contains(&ends.len()) {
+            names = ends;
         }
         let is_drawn = names.len() <= MAX_DRAWN;
-        calls.truncate(if is_drawn { MAX_DRAWN_CALLS } else { MAX_CALL_ROWS });
-        self.calls = calls;
+        self.calls = most_urgent(calls, if is_drawn { MAX_DRAWN_CALLS } else { MAX_CALL_ROWS }).collect();
+        let offered = services.keys().map(|name| &**name).filter(|name| names.contains(name));
         if is_drawn {
-            self.set_services(names.iter().copied().filter(|name| services.contains_key(*name)).collect(), MAX_DRAWN);
+            self.set_services(offered.collect(), MAX_DRAWN);
         } else {
-            self.namespaces = self.namespaces_of(&names);
+            self.namespaces = self.namespaces_of(offered);
         }
         self.matches = names.len();
     }
 
-    fn namespaces_of(&self, names: &BTreeSet<&str>) -> Vec<Namespace> {
+    fn namespaces_of(&self, names: impl Iterator<Item = &'m str>) -> Vec<Namespace> {
         let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for name in names.iter().filter(|name| self.mesh.catalog.services.contains_key(**name)) {
+        for name in names {
             let (services, failing) = counts.entry(namespace(name)).or_default();
             *services += 1;
-            *failing += usize::from(self.mesh.traffic.get(*name).is_some_and(|one| severity(one) > Severity::Ok));
+            *failing += usize::from(self.mesh.traffic.get(name).is_some_and(|one| one.severity() > Severity::Ok));
         }
         let listed = |(name, (services, failing)): (&str, _)| Namespace { name: name.to_owned(), services, failing };
         let mut namespaces: Vec<_> = counts.into_iter().map(listed).collect();
@@ -367,17 +365,13 @@ impl<'m> Selection<'m> {
     }
 }
 
-fn severity(traffic: &Traffic) -> Severity {
-    match traffic.window.failure_share() {
-        FAILING_SHARE.. => Severity::Failing,
-        _ if traffic.window.refused() > 0 => Severity::Refused,
-        DEGRADED_SHARE.. => Severity::Degraded,
-        _ => Severity::Ok,
-    }
+fn most_urgent<'m>(mut calls: Vec<(&'m Pair, &Call)>, limit: usize) -> impl Iterator<Item = &'m Pair> {
+    calls.sort_by_cached_key(|(_, call)| Reverse(urgency(&call.traffic)));
+    calls.into_iter().take(limit).map(|(pair, _)| pair)
 }
 
 fn urgency(traffic: &Traffic) -> (Severity, u64, u64) {
-    (severity(traffic), traffic.window.calls(), traffic.open)
+    (traffic.severity(), traffic.window.calls(), traffic.open)
 }
 
 fn namespace(service: &str) -> &str {
@@ -439,14 +433,6 @@ struct Summary {
     failing_calls: usize,
     problems: usize,
     namespace: String,
-}
-
-/// The time axis of all series: point `n` begins at `start + n * step`.
-#[derive(Debug, Clone, Copy, Serialize)]
-struct Axis {
-    start: u64,
-    step: u64,
-    points: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -527,11 +513,7 @@ mod tests {
     fn page(simulation: &Simulation, view: View, q: &str) -> Page {
         let mesh = simulation.merged();
         let selection = Selection::new(&mesh, &PageQuery { view, q: q.to_owned(), range: 600 });
-        let charts = selection.series_queries().map(|query| {
-            let mut responses = simulation.ask(Some(query.clone()));
-            responses.retain(|response| Charts::nodes(&mesh, &query).contains(&*response.node));
-            Charts::new(&mesh, &query, &responses, Vec::new())
-        });
+        let charts = selection.series_queries().map(|query| simulation.charts(&query));
         selection.page(charts.each_ref())
     }
 

@@ -9,7 +9,7 @@ use starling_proto::{ErrorCode, Protocol};
 use crate::latency_histogram::bucket;
 use crate::mesh::{Catalog, Endpoint, Member, Mesh, Missing, Response};
 use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
-use crate::{Counts, History, Sample};
+use crate::{Charts, Counts, History, Sample};
 
 /// A multiple of 10.
 pub(crate) const START: u64 = 1_800_000_000;
@@ -141,6 +141,12 @@ impl Simulation {
     pub(crate) fn merged(&self) -> Mesh {
         let missing = self.silent.iter().map(|node| Missing { node: node.clone(), reason: "silent".to_owned() });
         Mesh::new(self.catalog.clone(), self.now, 30, self.ask(None), missing.collect())
+    }
+
+    pub(crate) fn charts(&self, query: &SeriesQuery) -> Charts {
+        let (mesh, mut responses) = (self.merged(), self.ask(Some(query.clone())));
+        responses.retain(|response| Charts::nodes(&mesh, query).contains(&*response.node));
+        Charts::new(&mesh, query, &responses, Vec::new())
     }
 
     pub(crate) fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
