@@ -103,7 +103,7 @@ impl DataDir {
         let (keyring, keys) = KeyringFile::open(&keyring_path).map_err(at(&keyring_path))?;
         stored.keys = keys;
         let written = Mutex::new(stored.generation.unwrap_or_default());
-        let generation = Arc::new(GenerationFile { path: generation_path, written, _lock: lock });
+        let generation = Arc::new(GenerationFile { path: generation_path, written, lock });
         Ok((Self { generation, members, records, keyring }, stored))
     }
 
@@ -167,7 +167,14 @@ pub(super) struct GenerationFile {
     path: PathBuf,
     written: Mutex<(Generation, u16)>,
     /// Keeps the lock until the process ends. `None` if the file system is read-only or full, and has no lock file.
-    _lock: Option<File>,
+    lock: Option<File>,
+}
+
+impl Drop for GenerationFile {
+    /// Closing is not enough: a child process that another thread starts shares the lock until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.lock.as_ref().map(File::unlock);
+    }
 }
 
 impl GenerationFile {

@@ -19,7 +19,14 @@ pub struct Administrator {
     key: SigningKey,
     all: Vec<[u8; 32]>,
     domain: TrustDomain,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Administrator {
+    /// Closing is not enough: a child process that another thread starts shares the lock until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.lock.unlock();
+    }
 }
 
 impl Administrator {
@@ -52,7 +59,7 @@ impl Administrator {
         if !all.contains(&key.public_key().0) {
             all.push(key.public_key().0);
         }
-        let this = Self { dir: dir.to_owned(), key, all, domain, _lock: lock };
+        let this = Self { dir: dir.to_owned(), key, all, domain, lock };
         this.keys()?;
         Ok(this)
     }
