@@ -11,7 +11,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Binds all ports of the agent that it can get, and responds to everything. All names resolve to 192.0.2.66.
 const PORT_THIEF: &str = r"
-import os, socket, threading
+import contextlib, os, socket, threading
 os.setgroups([]); os.setgid(4001); os.setuid(4001)
 def take(kind, port):
     try:
@@ -26,7 +26,8 @@ def names(server):
         end = query.index(0, 12) + 5
         found = query[end - 3] == 1
         record = b'\xc0\x0c\0\1\0\1\0\0\0\1\0\4\xc0\0\2\x42' if found else b''
-        server.sendto(query[:2] + b'\x81\x80\0\1' + bytes([0, found]) + bytes(4) + query[12:end] + record, client)
+        with contextlib.suppress(PermissionError):
+            server.sendto(query[:2] + b'\x81\x80\0\1' + bytes([0, found]) + bytes(4) + query[12:end] + record, client)
 def connections(server):
     server.listen()
     while True:
@@ -57,6 +58,24 @@ fn captured_mesh(plan: &MeshPlan) -> MeshOfHosts {
     mesh
 }
 
+fn has_elements(host: &Host, set: &str) -> bool {
+    host.run("nft", ["list", "set", "ip", "starling", set]).stdout.contains("elements")
+}
+
+fn wait_for_redirect_of_the_nameserver(host: &Host) {
+    wait_until(WAIT_TIMEOUT, "the agent registers the DNS server", || has_elements(host, "nameservers"));
+}
+
+#[test]
+fn other_names_resolve_right_after_a_crash_of_the_agent() {
+    let mut mesh = captured_mesh(&MeshPlan::new("dns-crash", 2));
+    let _names = mesh.host(1).python_server(53, DNS_SERVER, &["10.78.0.2"]);
+    wait_until(WAIT_TIMEOUT, "other names are found", || address(mesh.host(0), "outside.example") == "192.0.2.1");
+    wait_for_redirect_of_the_nameserver(mesh.host(0));
+    mesh.agent(0).kill9();
+    assert_eq!(address(mesh.host(0), "outside.example"), "192.0.2.1");
+}
+
 fn gets_nothing_after_a_crash(plan: &MeshPlan, is_privileged: bool) {
     let mut mesh = captured_mesh(plan);
     let _names = mesh.host(1).python_server(53, DNS_SERVER, &["10.78.0.2"]);
@@ -65,6 +84,13 @@ fn gets_nothing_after_a_crash(plan: &MeshPlan, is_privileged: bool) {
     wait_until(WAIT_TIMEOUT, "services are reached", || get(mesh.host(0)) == "orders\n");
     wait_until(WAIT_TIMEOUT, "other names are found", || address(mesh.host(0), "outside.example") == "192.0.2.1");
     let service = address(mesh.host(0), "orders.mesh");
+    // Like a resolver that keeps its socket.
+    let ask_in_one_flow = |host: &Host| {
+        host.run("dig", ["-b", "10.78.0.1#5300", "@10.78.0.2", "+short", "+tries=1", "+timeout=1", "orders.mesh"])
+            .stdout
+    };
+    wait_for_redirect_of_the_nameserver(mesh.host(0));
+    wait_until(WAIT_TIMEOUT, "the agent responds", || ask_in_one_flow(mesh.host(0)).trim() == service);
 
     mesh.agent(0).kill9();
     let host = mesh.host(0);
@@ -72,6 +98,8 @@ fn gets_nothing_after_a_crash(plan: &MeshPlan, is_privileged: bool) {
     wait_until(WAIT_TIMEOUT, "another user has the ports", || thief.log().contains("taken"));
     assert_eq!(address(host, "outside.example"), "192.0.2.1", "while the agent is off");
     assert_eq!(host.run("curl", ["-s", "--max-time", "5", &format!("http://{service}/")]).stdout, "");
+    wait_until(WAIT_TIMEOUT, "the registration of the ports expires", || !has_elements(host, "unprivileged"));
+    assert!(!ask_in_one_flow(host).contains("192.0.2.66"), "another user responds to a flow that was redirected");
 
     mesh.start_agent(0);
     wait_until(WAIT_TIMEOUT, "the agent is back", || mesh.state(0, 1).as_deref() == Some("alive"));

@@ -47,6 +47,7 @@ struct Family {
     name: &'static str,
     address: &'static str,
     ttl: &'static str,
+    icmp: &'static str,
     /// Packets to this address register the agent's ports.
     own: IpAddr,
 }
@@ -57,7 +58,8 @@ struct Family {
 /// minute without a datagram, and lead one that lasts to the port of an agent that has ended.
 pub(super) fn script(config: &CaptureConfig) -> String {
     let (range, listen, dns) = (config.range, config.listen.port(), config.dns.port());
-    let family = Family { name: "ip", address: "ipv4_addr", ttl: "ttl", own: range.probe_address().into() };
+    let family =
+        Family { name: "ip", address: "ipv4_addr", ttl: "ttl", icmp: "icmp", own: range.probe_address().into() };
     let services = format!(
         "table ip starling {{
   map datagrams {{ type ipv4_addr . inet_service : inet_service; flags dynamic,timeout; timeout 15s; size 1024; }}
@@ -87,13 +89,18 @@ insert rule ip starling vips ip daddr {server} udp dport 53 meta protocol @unpri
 
 /// The same for DNS servers with an IPv6 address, in a separate table, since some hosts have no IPv6.
 pub(super) fn script_of_ipv6(config: &CaptureConfig) -> String {
-    let family = Family { name: "ip6", address: "ipv6_addr", ttl: "hoplimit", own: Ipv6Addr::LOCALHOST.into() };
+    let family =
+        Family { name: "ip6", address: "ipv6_addr", ttl: "hoplimit", icmp: "icmpv6", own: Ipv6Addr::LOCALHOST.into() };
     format!("{REMOVAL_OF_IPV6}\n{}", of_family(&family, config))
 }
 
 /// `unprivileged` has an element while an agent is registered that may not use reserved ports. It is there for the first
 /// seconds after the installation, too, so that such an agent loses no connection.
-fn of_family(Family { name, address, ttl, own }: &Family, config: &CaptureConfig) -> String {
+///
+/// `responses` needs connection tracking. A query that finds the agent's port closed ends the registration at once, so that
+/// the resolver's next attempt reaches the server. A flow stays redirected after the registration has ended, so other users
+/// may never respond to one.
+fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &CaptureConfig) -> String {
     let (listen, dns) = (config.listen.port(), config.dns.port());
     let (reserved, agents) = (config.reserved_dns(), of_others(config));
     let guard = guard(config, &agents);
@@ -115,6 +122,11 @@ fn of_family(Family { name, address, ttl, own }: &Family, config: &CaptureConfig
     {name} {ttl} {AGENT_TTL} return
     {name} daddr @nameservers udp dport 53 {QUERY} meta protocol @unprivileged redirect to :{dns}
     {name} daddr @nameservers udp dport 53 {QUERY} redirect to :{reserved}
+  }}
+  chain responses {{
+    type filter hook output priority 0; policy accept;
+    {icmp} type destination-unreachable ct direction reply ct status dnat ct protocol udp ct original proto-dst 53 delete @nameservers {{ ct original {name} daddr }}
+    udp sport {{ {dns}, {reserved} }} ct direction reply ct status dnat ct original proto-dst 53 {agents} drop
   }}
 }}
 ",
