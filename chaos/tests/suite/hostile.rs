@@ -291,6 +291,9 @@ fn held_local_connections_do_not_block_inbound_requests() {
 #[test]
 fn liveness_responds_while_other_clients_never_read() {
     let (mut mesh, _orders) = mesh("deaf");
+    // Small buffers are full after a few responses.
+    let shrink = "echo 4096 16384 16384 | tee /proc/sys/net/ipv4/tcp_wmem /proc/sys/net/ipv4/tcp_rmem";
+    mesh.host(0).run("sh", ["-c", shrink]).expect_success("the buffers shrink");
     let ask = r"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(2_000);
     let [held, release] = ["held", "release"].map(|name| mesh.host(0).directory().join(name));
     let kind = format!("4191:80:{ask}");
