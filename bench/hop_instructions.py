@@ -10,22 +10,27 @@ import json
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 from agents import Agents, free_port, give_up, listener, offer
 from plain_http import Client, answers, serve
 
 REQUESTS = 1_500
+# The functions of each task, outermost first: a build may inline one.
 TASKS = {
-    "caller": [r"starling_proxy::outbound::listener::serve_at.*\{\{closure\}\}"],
-    "server": [r"starling_proxy::inbound::serve_streams::\{\{closure\}\}", r"starling_proxy::inbound::serve::\{\{closure\}\}"],
+    "caller": [[r"starling_proxy::outbound::listener::serve_at.*\{\{closure\}\}"]],
+    "server": [
+        [r"starling_proxy::inbound::serve_streams::\{\{closure\}\}", r"starling_proxy::inbound::serve_stream::\{\{closure\}\}"],
+        [r"starling_proxy::inbound::serve::\{\{closure\}\}"],
+    ],
 }
-OF_QUIC = [r"<quinn::connection::ConnectionDriver as .*Future>::poll", r"<quinn::endpoint::EndpointDriver as .*Future>::poll"]
+OF_QUIC = [[r"<quinn::connection::ConnectionDriver as .*Future>::poll"], [r"<quinn::endpoint::EndpointDriver as .*Future>::poll"]]
 
 
-def inclusive(profile, patterns):
-    """Instructions within the functions of these names, with all that they call."""
+def inclusive(profile, pattern):
+    """Instructions within the functions of this name, with all that they call."""
     names, total, callee, in_call = {}, 0, "", False
-    wanted = re.compile("^(" + "|".join(patterns) + ")$")
+    wanted = re.compile(f"^{pattern}$")
     caller = ""
 
     def name(text):
@@ -70,7 +75,8 @@ def count(agents):
     service = offer("orders", serve()) + 'labels = { version = "v1" }\n'
     for name, services, more in (("caller", ["web"], listener(entry, "orders")), ("server", ["orders"], service)):
         callgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={agents.work}/{name}.out"]
-        agents.start(name, services, more, within=callgrind)
+        # A handshake under valgrind may be slow enough for the fallback to TCP.
+        agents.start(name, services, f'mesh.carrier = "quic"\n{more}', within=callgrind)
     agents.wait_for("an answer", lambda: answers(entry))
     if "--routes" in sys.argv:
         apply_route(agents)
@@ -92,14 +98,20 @@ def count(agents):
     agents.end()
 
 
+def of_task(profile: Path, functions: list[str]) -> int:
+    """Instructions within the first of these functions that the profile has."""
+    found = next(filter(None, (inclusive(profile, function) for function in functions)), 0)
+    if not found:
+        give_up(f"nothing of {functions} in {profile.name}: were the functions renamed, or inlined?")
+    return found
+
+
 def main():
     with Agents(sys.argv[1]) as agents:
         count(agents)
         for name, tasks in TASKS.items():
-            for kind, patterns in (("requests", tasks), ("quic", OF_QUIC)):
-                instructions = inclusive(agents.work / f"{name}.out", patterns)
-                if not instructions:
-                    give_up(f"nothing of {patterns} in the profile of the {name}: were the functions renamed?")
+            for kind, counted in (("requests", tasks), ("quic", OF_QUIC)):
+                instructions = sum(of_task(agents.work / f"{name}.out", functions) for functions in counted)
                 print(f"hop {name}_{kind}\t{instructions // REQUESTS}")
 
 
