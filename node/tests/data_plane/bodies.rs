@@ -73,6 +73,7 @@ async fn stalled(count: &AtomicUsize) -> usize {
         let (mut last, mut unchanged) = (0, 0);
         let mut tick = tokio::time::interval(Duration::from_millis(25));
         while unchanged < 16 {
+            tick.reset();
             tick.tick().await;
             let now = count.load(Ordering::Relaxed);
             unchanged = if now == last && now > 0 { unchanged + 1 } else { 0 };

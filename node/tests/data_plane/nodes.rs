@@ -384,6 +384,8 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     let check = async {
         let mut tick = tokio::time::interval(Duration::from_millis(5));
         while !condition() {
+            // Missed ticks would not let other tasks run while the condition takes longer than the interval.
+            tick.reset();
             tick.tick().await;
         }
     };
