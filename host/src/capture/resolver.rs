@@ -76,6 +76,18 @@ pub enum ResolverError {
         /// Error of the system.
         source: io::Error,
     },
+    /// `resolv.conf` is a link into a directory that does not exist.
+    #[error(
+        "{} is a link to {}, which does not exist: start the program that writes it, or replace the link by a file",
+        link.display(),
+        target.display()
+    )]
+    DanglingLink {
+        /// The link.
+        link: PathBuf,
+        /// Its target.
+        target: PathBuf,
+    },
     /// systemd-resolved refused its new configuration.
     #[error("'{command}' failed: {reason}")]
     Command {
@@ -171,7 +183,8 @@ impl ResolverPaths {
         let Some(text) = read(&self.resolv_conf)? else { return Ok(()) };
         let rest = without_our_lines(&text);
         if rest == MADE_BY_US {
-            remove(&self.resolv_conf)?;
+            // A link stays: the entry has only created its target.
+            remove(&fs::canonicalize(&self.resolv_conf).map_err(|source| failed(&self.resolv_conf, source))?)?;
         } else if rest != text {
             write_in_place(&self.resolv_conf, &rest)?;
         }
@@ -186,7 +199,12 @@ pub fn has_resolver_entry() -> bool {
 }
 
 fn failed(path: &Path, source: io::Error) -> ResolverError {
-    ResolverError::File { path: path.to_owned(), source }
+    match fs::read_link(path) {
+        Ok(target) if source.kind() == ErrorKind::NotFound => {
+            ResolverError::DanglingLink { link: path.to_owned(), target }
+        }
+        _ => ResolverError::File { path: path.to_owned(), source },
+    }
 }
 
 fn read(path: &Path) -> Result<Option<String>, ResolverError> {
@@ -537,6 +555,21 @@ esac
         let text = fs::read_to_string(&path).unwrap_or_default();
         let _ = fs::remove_file(path);
         text
+    }
+
+    #[test]
+    fn dangling_link_is_named_and_kept() {
+        let (root, paths) = host(None, false);
+        let target = root.path().join("manager/resolv.conf");
+        symlink(&target, &paths.resolv_conf).unwrap();
+        let error = paths.install("mesh", OURS).unwrap_err().to_string();
+        assert!(error.contains(&format!("is a link to {}, which does not exist", target.display())), "{error}");
+
+        fs::create_dir(root.path().join("manager")).unwrap();
+        paths.install("mesh", OURS).unwrap();
+        assert!(paths.is_installed().unwrap());
+        paths.uninstall().unwrap();
+        assert!(paths.resolv_conf.is_symlink() && !target.exists());
     }
 
     #[test]
