@@ -48,7 +48,8 @@ impl Edge {
 /// Metrics, without an access log and a collector.
 #[derive(Debug)]
 pub struct Metrics {
-    telemetry: Telemetry,
+    /// Boxed, or the benchmark would count a copy of its 10 KB.
+    telemetry: Box<Telemetry>,
     record: RequestRecord,
 }
 
@@ -81,7 +82,7 @@ impl Metrics {
             attempts: 1,
             trace: None,
         };
-        let metrics = Self { telemetry: made.expect("metrics"), record };
+        let metrics = Self { telemetry: Box::new(made.expect("metrics")), record };
         metrics.count();
         metrics
     }
