@@ -5,11 +5,11 @@
 //! that it calls fails ranks below that one.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_proto::ErrorCode;
+use starling_proto::{ErrorCode, IndexMap};
 
 use crate::Counts;
 use crate::mesh::{Call, Endpoint, Member, Mesh, Program, Service, Traffic};
@@ -172,7 +172,7 @@ pub(crate) fn diagnose(mesh: &Mesh) -> Vec<Problem> {
 pub(crate) struct Diagnosis<'m> {
     mesh: &'m Mesh,
     /// The calls of each service to others.
-    calls_from: OnceCell<HashMap<&'m str, Vec<(&'m str, &'m Call)>>>,
+    calls_from: OnceCell<IndexMap<&'m str, Vec<(&'m str, &'m Call)>>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
     /// Time of the last event, by kind, service and node.
@@ -198,7 +198,7 @@ impl<'m> Diagnosis<'m> {
 
     fn calls_from(&self, service: &str) -> Option<&[(&'m str, &'m Call)]> {
         let index = || {
-            let mut by_source = HashMap::<_, Vec<_>>::new();
+            let mut by_source = IndexMap::<_, Vec<_>>::default();
             for (pair, call) in &self.mesh.calls {
                 by_source.entry(&*pair.source).or_default().push((&*pair.destination, call));
             }
