@@ -171,7 +171,7 @@ pub(crate) fn diagnose(mesh: &Mesh) -> Vec<Problem> {
 /// The mesh, with the indexes that the rules need.
 pub(crate) struct Diagnosis<'m> {
     mesh: &'m Mesh,
-    /// The calls of each service to others.
+    /// The calls of each service to others. Built on first use: pages do not need it.
     calls_from: OnceCell<IndexMap<&'m str, Vec<(&'m str, &'m Call)>>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,

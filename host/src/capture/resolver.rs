@@ -83,9 +83,9 @@ pub enum ResolverError {
         target.display()
     )]
     DanglingLink {
-        /// The link.
+        /// Path of the link.
         link: PathBuf,
-        /// Its target.
+        /// Path that the link points to.
         target: PathBuf,
     },
     /// systemd-resolved refused its new configuration.

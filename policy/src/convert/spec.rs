@@ -9,11 +9,11 @@ use crate::decision::{Action, Mode};
 pub struct PolicySpec {
     /// Services of the document's namespace; patterns allowed.
     pub services: Vec<String>,
-    /// What a matching rule does.
+    /// Effect of a matching rule.
     pub action: Action,
-    /// Whether it counts yet.
+    /// Enforcement mode of the policy.
     pub mode: Mode,
-    /// Any of them may match.
+    /// Rules, of which one must match.
     pub rules: Vec<Rule>,
 }
 
