@@ -2,12 +2,14 @@
 //!
 //! - [`relay`]: opaque bytes; the two directions run and close independently
 //! - [`Handover`]: moves a busy relay from QUIC to a TCP connection of its own
+//! - [`Replay`]: starts a failed relay again at another endpoint
 //! - [`datagrams`]: UDP flows
 //! - [`SlowReaders`]: timeouts for clients that do not read
 
 pub mod datagrams;
 mod handover;
 mod local;
+mod replay;
 mod slow_readers;
 
 use std::io;
@@ -31,6 +33,7 @@ use self::local::MAX_BUFFERS;
 pub use handover::Handovers;
 pub use handover::{Handover, HandoverClient};
 pub use local::{Sink, Source, http2_ends, stream_ends};
+pub use replay::Replay;
 pub use slow_readers::{SendDataError, SendTimeout, SlowReaders, send_data, send_data_within};
 
 /// Number of bytes after which other tasks of the shard get a turn, even if more are available. Relaying them takes
@@ -211,7 +214,8 @@ async fn relay_to_hop(
     counts: &ByteCounts,
     activity: &ActivityTracker,
 ) -> Result<(), RelayError> {
-    counts.sent.fetch_add(early.len() as u64, Ordering::Relaxed);
+    // In a replay, `early` has the bytes that the failed relay has counted.
+    counts.sent.store(early.len() as u64, Ordering::Relaxed);
     activity.on_local_data();
     hop_sink.send(early).await.map_err(RelayError::Hop)?;
     let mut yield_counter = YieldCounter::default();

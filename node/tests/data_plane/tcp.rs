@@ -111,6 +111,68 @@ async fn connection_is_retried_at_the_running_program() {
     }
 }
 
+const REPEATABLE: &str = "[[route]]\nservice = \"db\"\nrepeatable = true\n";
+
+/// Sends `request` to a program that sends `greeting` and reads the request. Its node is then killed. Another node has a
+/// program that echoes.
+async fn lose_node(
+    route: &str,
+    request: &[u8],
+    greeting: &'static str,
+    half_close: bool,
+) -> (TcpStream, impl Sized + use<>) {
+    let size = request.len();
+    let (first, mut received) = Backend::reporting(move |mut stream| async move {
+        stream.write_all(greeting.as_bytes()).await.ok()?;
+        stream.read_exact(&mut vec![0; size]).await.ok().map(|_| stream)
+    })
+    .await;
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").with_listener("db").with(route).start();
+    let mut process = mesh.node("db-1").offers_protocol("db", first.address, "tcp").spawn();
+    web.wait_for_endpoints("db", 1).await;
+    let mut client = send_bytes(web.listener("db"), request).await;
+    if half_close {
+        client.shutdown().await.unwrap();
+    }
+    expect(&mut client, greeting).await;
+    let open = loop {
+        if let Some(open) = wait_for("the request", received.recv()).await.unwrap() {
+            break open;
+        }
+    };
+    let second = mesh.node("db-2").offers_protocol("db", Backend::echo("").await.address, "tcp").start();
+    web.wait_for_endpoints("db", 2).await;
+    process.kill();
+    (client, (open, web, second, mesh))
+}
+
+#[tokio::test]
+async fn repeatable_connection_is_replayed_with_its_half_close_when_the_node_is_lost() {
+    let (mut client, _nodes) = lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), b"ping", "", true).await;
+    assert_eq!(read_rest(&mut client).await, "ping");
+}
+
+#[tokio::test]
+async fn replayed_connection_continues_with_a_bulk_transfer() {
+    let request = "x".repeat(64 << 10);
+    let (mut client, _nodes) =
+        lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), request.as_bytes(), "", false).await;
+    expect(&mut client, &request).await;
+    assert_eq!(wait_for("the echo", transfer(client, 30 * MIB)).await, 30 * MIB);
+}
+
+#[tokio::test]
+async fn connection_is_not_replayed_by_default_nor_after_a_response_nor_beyond_the_limit() {
+    let cases = [("", 4, ""), (REPEATABLE, 4, "hello"), (REPEATABLE, (64 << 10) + 1, "")];
+    join_all(cases.map(|(route, size, greeting)| async move {
+        let (mut client, _nodes) = lose_node(route, &vec![0; size], greeting, false).await;
+        let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::ConnectionReset), "{route:?}, {size} bytes, {greeting:?}");
+    }))
+    .await;
+}
+
 #[tokio::test]
 async fn large_transfer_in_both_directions_is_complete_and_counted() {
     const SIZE: usize = 8 << 20;

@@ -387,7 +387,16 @@ fn into_proxy_response(
             let mut response = Response::new(());
             (*response.status_mut(), *response.headers_mut()) = (status, headers);
             let drain_hold = context.state.drain.hold();
-            let tunnel = Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover: None };
+            let tunnel = Tunnel {
+                send,
+                recv,
+                first_data: Bytes::new(),
+                pick,
+                observer,
+                drain_hold,
+                handover: None,
+                opener: None,
+            };
             return ProxyResponse::Tunnel(response, Box::new(tunnel));
         }
         // The upgrade was declined, so nothing follows the request.

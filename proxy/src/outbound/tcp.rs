@@ -11,8 +11,12 @@ use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, Route, frame};
-use starling_relay::{Handover, HandoverClient, Side, Sink, Source, http2_ends, record_end, relay, stream_ends};
-use starling_routing::{Cluster, DEFAULT_DEADLINE, Deadline, Outcome, Pick, RetryDecision, RetryState};
+use starling_relay::{
+    Handover, HandoverClient, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends,
+};
+use starling_routing::{
+    Cluster, DEFAULT_DEADLINE, Deadline, FailedAttempt, Outcome, Pick, RetryDecision, RetryState, Session,
+};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use starling_transport::drain::DrainHold;
 use starling_transport::{Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
@@ -51,9 +55,11 @@ pub(super) async fn open(
         return Err((RequestObserver::new(telemetry, record, started), failure));
     };
     let mut observer = RequestObserver::new(telemetry, record, started);
-    match open_with_retries(context, caller, to, cluster, protocol, &mut observer).await {
+    let mut opener = Opener::new(context, caller, to, cluster, protocol);
+    match opener.open(&mut observer).await {
         Ok(OpenStream { send, recv, pick, handover }) => {
-            Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover })
+            let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
+            Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover, opener })
         }
         Err(failure) => Err((observer, failure)),
     }
@@ -66,98 +72,140 @@ struct OpenStream {
     handover: Option<Handover>,
 }
 
-/// Tries one endpoint after the other until one accepts. No data has been sent yet, so none is lost.
-async fn open_with_retries(
-    context: &Arc<Context>,
-    caller: &Caller,
-    to: &Destination,
-    mut cluster: Arc<Cluster>,
+/// The attempts to open the stream of one connection. They share a deadline and the retries of the route.
+pub(super) struct Opener {
+    context: Arc<Context>,
+    caller: Caller,
+    to: Destination,
+    cluster: Arc<Cluster>,
     protocol: Protocol,
-    observer: &mut RequestObserver,
-) -> Result<OpenStream, Failure> {
-    let now = Instant::now();
-    let session = session::of_request(context, caller, cluster.split_by(), &HeaderMap::new());
-    cluster.budget().on_request(now);
-    let policy = cluster.policy();
-    // Opening a connection is always limited in time, even if requests are not.
-    let timeout = policy.timeout.unwrap_or(context.state.defaults.load().timeout);
-    let timeout = if timeout == Route::NO_TIMEOUT { DEFAULT_DEADLINE } else { timeout };
-    let deadline = Deadline::undeclared(timeout, now);
-    let retry = policy.retry;
-    let (mut retry_state, mut reconnect_wait) = (RetryState::new(retry), ReconnectWait::default());
-    loop {
-        let mut pick = select::pick(context, &cluster, session.as_ref(), retry_state.excluded(), true)?;
-        let endpoint = Arc::clone(pick.endpoint());
-        let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, &cluster);
+    session: Option<Session>,
+    deadline: Deadline,
+    retry_state: RetryState,
+    reconnect_wait: ReconnectWait,
+}
+
+impl Opener {
+    fn new(
+        context: &Arc<Context>,
+        caller: &Caller,
+        to: &Destination,
+        cluster: Arc<Cluster>,
+        protocol: Protocol,
+    ) -> Self {
+        let now = Instant::now();
+        cluster.budget().on_request(now);
+        // Opening a connection is always limited in time, even if requests are not.
+        let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
+        let timeout = if timeout == Route::NO_TIMEOUT { DEFAULT_DEADLINE } else { timeout };
+        Self {
+            context: Arc::clone(context),
+            caller: caller.clone(),
+            to: to.clone(),
+            protocol,
+            session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
+            deadline: Deadline::undeclared(timeout, now),
+            retry_state: RetryState::new(cluster.policy().retry),
+            reconnect_wait: ReconnectWait::default(),
+            cluster,
+        }
+    }
+
+    /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
+    async fn open(&mut self, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
+        loop {
+            let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
+            let mut pick = select::pick(&self.context, &self.cluster, session, excluded, true)?;
+            match self.attempt(pick.endpoint(), observer).await {
+                Ok(((send, recv), handover)) => {
+                    pick.on_outcome(Outcome::Success, Instant::now());
+                    return Ok(OpenStream { send, recv, pick, handover });
+                }
+                Err(failure) => self.prepare_retry(pick, failure, observer).await?,
+            }
+        }
+    }
+
+    /// Opens another stream in place of the one to `pick`, which has failed.
+    async fn reopen(
+        &mut self,
+        pick: Pick,
+        failure: Failure,
+        observer: &mut RequestObserver,
+    ) -> Result<OpenStream, Failure> {
+        // Endpoints may have come and gone since the first attempt.
+        if let Some(cluster) = self.context.state.clusters.load().cluster(&self.to.service) {
+            self.cluster = Arc::clone(cluster);
+        }
+        self.prepare_retry(pick, failure, observer).await?;
+        self.open(observer).await
+    }
+
+    async fn attempt(
+        &self,
+        endpoint: &Endpoint,
+        observer: &mut RequestObserver,
+    ) -> Result<((SendHalf, RecvHalf), Option<Handover>), Failure> {
+        let Self { context, cluster, session, deadline, retry_state, .. } = self;
+        let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
-        let connected = select::connect(context, connect_timeout, &endpoint).await;
-        let opened = match connected {
-            Ok(mut connection) => {
-                observer.on_attempt(&endpoint);
-                let try_timeout = context.state.defaults.load().try_timeout;
-                let attempt_deadline =
-                    retry_state.attempt_deadline(&endpoint.key, &cluster, deadline, try_timeout, Instant::now());
-                let attempt_deadline = attempt_deadline.or(deadline.at());
-                let head = stream_head(caller, to, protocol, &endpoint, &retry_state, context.rng().next_u64());
-                let stream = match select::open(context, &mut connection, &endpoint, connect_timeout).await {
-                    Ok(stream) => {
-                        open_stream(&head, &connection, stream, &endpoint, attempt_deadline, session.is_some()).await
-                    }
-                    Err(failure) => Err(failure),
-                };
-                stream.map(|stream| (stream, handover(context, &connection, &endpoint, head)))
-            }
-            Err(failure) => Err(failure),
-        };
-        let failure = match opened {
-            Ok(((send, recv), handover)) => {
-                pick.on_outcome(Outcome::Success, Instant::now());
-                return Ok(OpenStream { send, recv, pick, handover });
-            }
-            Err(failure) => failure,
-        };
+        let mut connection = select::connect(context, connect_timeout, endpoint).await?;
+        observer.on_attempt(endpoint);
+        let try_timeout = context.state.defaults.load().try_timeout;
+        let until = retry_state.attempt_deadline(&endpoint.key, cluster, *deadline, try_timeout, Instant::now());
+        let head = self.stream_head(endpoint);
+        let stream = select::open(context, &mut connection, endpoint, connect_timeout).await?;
+        let stream =
+            open_stream(&head, &connection, stream, endpoint, until.or(deadline.at()), session.is_some()).await?;
+        Ok((stream, handover(context, &connection, endpoint, head)))
+    }
+
+    /// Records a failed attempt, and waits until the next one may start. Returns `failure` if there is none.
+    async fn prepare_retry(
+        &mut self,
+        pick: Pick,
+        failure: Failure,
+        observer: &mut RequestObserver,
+    ) -> Result<(), Failure> {
+        let (context, endpoint) = (&self.context, Arc::clone(pick.endpoint()));
         pick.finish(Outcome::from_error(failure.code), Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
-        // The application received no data that it could process twice.
-        let failed = starling_routing::FailedAttempt {
+        // The application has received no data, or the route allows it to be processed twice.
+        let failed = FailedAttempt {
             endpoint: &endpoint.key,
             cause: failure.code.into(),
             idempotent: true,
             body_replayable: true,
         };
-        let decision = retry_state.on_failure(failed, &cluster, deadline, &mut context.rng(), Instant::now());
+        let decision =
+            self.retry_state.on_failure(failed, &self.cluster, self.deadline, &mut context.rng(), Instant::now());
         match decision {
             RetryDecision::Retry { after, .. } => {
-                context.state.downstream_retries.record(caller.source_path(), &to.service);
+                context.state.downstream_retries.record(self.caller.source_path(), &self.to.service);
                 if !after.is_zero() {
                     tokio::time::sleep(after).await;
                 }
             }
             RetryDecision::GiveUp(_) => {
-                cluster = Box::pin(reconnect_wait.wait(context, &endpoint.key, None, failure, deadline.at())).await?;
-                retry_state = RetryState::new(retry);
+                let waiting = self.reconnect_wait.wait(context, &endpoint.key, None, failure, self.deadline.at());
+                self.cluster = Box::pin(waiting).await?;
+                self.retry_state = RetryState::new(*self.retry_state.policy());
             }
         }
+        Ok(())
     }
-}
 
-fn stream_head(
-    caller: &Caller,
-    to: &Destination,
-    protocol: Protocol,
-    endpoint: &Endpoint,
-    retry_state: &RetryState,
-    relay: u64,
-) -> v1::StreamHeader {
-    v1::StreamHeader {
-        protocol: v1::Protocol::from(protocol).into(),
-        source: caller.source_path().to_owned(),
-        destination: to.service.path().to_owned(),
-        destination_port: to.port.into(),
-        attempt: retry_state.attempt_number(),
-        instance: endpoint.key.instance,
-        relay,
-        ..Default::default()
+    fn stream_head(&self, endpoint: &Endpoint) -> v1::StreamHeader {
+        v1::StreamHeader {
+            protocol: v1::Protocol::from(self.protocol).into(),
+            source: self.caller.source_path().to_owned(),
+            destination: self.to.service.path().to_owned(),
+            destination_port: self.to.port.into(),
+            attempt: self.retry_state.attempt_number(),
+            instance: endpoint.key.instance,
+            relay: self.context.rng().next_u64(),
+            ..Default::default()
+        }
     }
 }
 
@@ -218,6 +266,8 @@ pub(super) struct Tunnel {
     pub(super) drain_hold: DrainHold,
     /// `None`: the stream stays on its connection.
     pub(super) handover: Option<Handover>,
+    /// Opens another stream if the node is lost before the service has responded. `None`: the route is not repeatable.
+    pub(super) opener: Option<Box<Opener>>,
 }
 
 impl Tunnel {
@@ -256,8 +306,8 @@ impl Tunnel {
         self.relay_between(http2_ends(recv, send, reset_reason), Bytes::new()).await;
     }
 
-    async fn relay_between(self, ends: (impl Source, impl Sink), buffered: Bytes) {
-        let Self { send, recv, first_data, mut pick, mut observer, drain_hold, handover } = self;
+    async fn relay_between(self, ends: (impl Source, impl Sink), mut buffered: Bytes) {
+        let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, mut opener } = self;
         let counts = Arc::new(ByteCounts::default());
         observer.on_switched(&counts);
         let (source, mut sink) = ends;
@@ -265,10 +315,30 @@ impl Tunnel {
         if !first_data.is_empty() && sink.send(first_data).await.is_err() {
             return observer.on_done();
         }
-        let ends = (source, sink);
-        let result = relay(Side::Client, ends, buffered, (send, recv), handover, &counts, &drain_hold).await;
-        if let Some(code) = record_end(&mut observer, result) {
-            pick.on_outcome(Outcome::from_error(code), Instant::now());
+        let is_repeatable = opener.is_some() && counts.total() == 0;
+        let mut client = Replay::new((source, sink), is_repeatable.then_some(&buffered));
+        let mut stream = OpenStream { send, recv, pick, handover };
+        loop {
+            let OpenStream { send, recv, pick, handover } = stream;
+            let relayed = relay(Side::Client, client.ends(), buffered, (send, recv), handover, &counts, &drain_hold);
+            let Err(failure) = relayed.await.map_err(Failure::from) else { return observer.on_done() };
+            // A reset by the program is its response, and reaches the client.
+            let is_lost = failure.code == ErrorCode::ConnectionLost && counts.received.load(Ordering::Relaxed) == 0;
+            let recorded = client.recorded().filter(|_| is_lost);
+            let Some((opener, recorded)) = opener.as_mut().zip(recorded) else {
+                if let Some(code) = record_end(&mut observer, Err(failure)) {
+                    pick.finish(Outcome::from_error(code), Instant::now());
+                }
+                break;
+            };
+            match Box::pin(opener.reopen(pick, failure, &mut observer)).await {
+                Ok(reopened) => (stream, buffered) = (reopened, recorded),
+                Err(failure) => {
+                    observer.fail(failure.code, &failure);
+                    break;
+                }
+            }
         }
+        client.abort();
     }
 }
