@@ -113,7 +113,7 @@ impl MeshView {
             let usage = self.usage(QuotaQuery { service, keys: Vec::new() });
             let (total, rows, rules, usage) = tokio::join!(total, rows, self.rules(&query), usage);
             let mut page = selection.page([&total, &rows]);
-            self.shown_charts.get(query.clone(), Duration::ZERO, async { [total, rows] }).await;
+            self.shown_charts.insert(query.clone(), [total, rows]);
             (page.rules, page.limits) = (rules, usage.limits);
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
@@ -249,18 +249,26 @@ impl<K, V> Default for Cache<K, V> {
 }
 
 impl<K: Ord, V: Clone> Cache<K, V> {
+    /// The slot of a key. It is empty if the last result is older than `ttl`.
+    fn slot(&self, key: K, ttl: Duration) -> Slot<V> {
+        let mut slots = self.0.lock();
+        if slots.len() >= MAX_RESULTS && !slots.contains_key(&key) {
+            slots.pop_last();
+        }
+        let slot = slots.entry(key).or_default();
+        if slot.get().is_some_and(|(at, _)| at.elapsed() >= ttl) {
+            *slot = Slot::default();
+        }
+        Arc::clone(slot)
+    }
+
+    fn insert(&self, key: K, value: V) {
+        // Fails only if another result is as new.
+        let _ = self.slot(key, Duration::ZERO).set((Instant::now(), value));
+    }
+
     async fn get(&self, key: K, ttl: Duration, compute: impl Future<Output = V>) -> V {
-        let slot = {
-            let mut slots = self.0.lock();
-            if slots.len() >= MAX_RESULTS && !slots.contains_key(&key) {
-                slots.pop_last();
-            }
-            let slot = slots.entry(key).or_default();
-            if slot.get().is_some_and(|(at, _)| at.elapsed() >= ttl) {
-                *slot = Slot::default();
-            }
-            Arc::clone(slot)
-        };
+        let slot = self.slot(key, ttl);
         let timed = || async {
             let value = compute.await;
             (Instant::now(), value)

@@ -197,7 +197,7 @@ impl<'m> Selection<'m> {
     }
 
     /// `text` is part of a name, `failing`, `host:NAME`, or `.NAMESPACE`. All but the last include direct neighbours.
-    fn select_map(&mut self, calls: impl Iterator<Item = (&'m Pair, &'m Call)>, text: &str) {
+    fn select_map(&mut self, all: impl Iterator<Item = (&'m Pair, &'m Call)>, text: &str) {
         let (mesh, services) = (self.mesh, &self.mesh.catalog.services);
         let headlines = mesh.problems.iter().filter(|one| text == "failing" && one.headline().is_some());
         let failing: HashSet<&str> = headlines.map(|one| &*one.subject).collect();
@@ -208,15 +208,20 @@ impl<'m> Selection<'m> {
             _ => name.contains(text),
         };
         let mut names: HashSet<&str> = services.keys().map(|name| &**name).filter(|name| is_hit(name)).collect();
-        let is_shown = |(pair, call): &(&'m Pair, &'m Call)| {
-            let hits = [&*pair.source, &*pair.destination].map(|name| is_hit(name).then(|| names.insert(name)));
-            match hits.map(|hit| hit.is_some()) {
-                [_, called] if text == "failing" => called || call.traffic.severity() > Severity::Ok,
-                [caller, called] if text.starts_with('.') => caller && called,
-                [caller, called] => caller || called,
+        let mut calls = Vec::new();
+        for (pair, call) in all {
+            let (caller, called) = (is_hit(&pair.source), is_hit(&pair.destination));
+            names.extend(caller.then_some(&*pair.source));
+            names.extend(called.then_some(&*pair.destination));
+            let is_shown = match text {
+                "failing" => called || call.traffic.severity() > Severity::Ok,
+                _ if text.starts_with('.') => caller && called,
+                _ => caller || called,
+            };
+            if is_shown {
+                calls.push((pair, call));
             }
-        };
-        let calls: Vec<_> = calls.filter(is_shown).collect();
+        }
         let ends: HashSet<&str> = calls.iter().flat_map(|(pair, _)| [&*pair.source, &*pair.destination]).collect();
         names.extend(&ends);
         // Services without traffic give way to those with some.
