@@ -4,7 +4,6 @@
 //! TCP on other addresses serves only `/metrics`, `/live` and `/ready`, because clients are not authenticated.
 
 mod client;
-mod dashboard;
 mod fan_out;
 pub mod hex;
 mod identity;
@@ -23,7 +22,6 @@ use starling_history::Span;
 use starling_proto::ServiceName;
 
 pub use client::{Client, ClientError, SharedSigner};
-pub use dashboard::dashboard_files;
 pub use identity::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
     KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
@@ -37,7 +35,7 @@ pub use report::{
     ReloadError, ReloadReport, ReportedLoad, RouteStatReport, ServiceChange, ServiceReport, ServiceTotals,
     SettingReport, StatusReport, WhyReport,
 };
-pub use routes::{RemoteReader, error_response, mesh_routes, require_local_host};
+pub use routes::{RemoteReader, dashboard_files, error_response, mesh_routes, require_local_host};
 pub use search::{
     Cursors, Found, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery, search_bounds,
 };

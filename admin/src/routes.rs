@@ -1,4 +1,4 @@
-//! The routes of the admin API, and which listener serves which.
+//! The routes of the admin API and of the files of the dashboard, and which listener serves which.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use starling_history::{HOUR, PageQuery, QuotaQuery, TimelineQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
-use crate::dashboard::dashboard_files;
 use crate::identity::{DocumentsPart, KeyringError};
 use crate::mesh_view::{LIVE_SECONDS, MeshView};
 use crate::remote::{RemoteError, RemoteRequest, RemoteResponse};
@@ -450,4 +449,46 @@ impl RemoteReader {
         let body = response.into_body().collect().await.map(http_body_util::Collected::to_bytes);
         (status, body.unwrap_or_default())
     }
+}
+
+/// The page loads nothing but these files and the API, and no other page may frame it.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+macro_rules! module {
+    ($name:literal) => {
+        (concat!("/", $name), "text/javascript; charset=utf-8", include_str!(concat!("../dashboard/", $name)))
+    };
+}
+
+/// Path, media type and content.
+const FILES: &[(&str, &str, &str)] = &[
+    ("/", "text/html; charset=utf-8", include_str!("../dashboard/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("../dashboard/style.css")),
+    module!("api.js"),
+    module!("charts.js"),
+    module!("dom.js"),
+    module!("format.js"),
+    module!("layout.js"),
+    module!("main.js"),
+    module!("map.js"),
+    module!("policy.js"),
+    module!("searches.js"),
+    module!("services.js"),
+    module!("state.js"),
+    module!("widgets.js"),
+];
+
+/// The routes of the page.
+pub fn dashboard_files<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.iter().fold(Router::new(), |router, &(path, media_type, content)| {
+        let headers = [
+            (header::CONTENT_TYPE, media_type),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::REFERRER_POLICY, "no-referrer"),
+            (header::CACHE_CONTROL, "no-cache"),
+        ];
+        router.route(path, get(move || std::future::ready((headers, content))))
+    })
 }

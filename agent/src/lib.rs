@@ -10,7 +10,6 @@ mod data_plane;
 mod dns;
 mod health;
 mod identity;
-mod link_faults;
 mod listeners;
 mod mesh_history;
 mod node_metrics;
@@ -21,7 +20,6 @@ mod registrations;
 mod reload;
 mod reports;
 mod routes;
-mod search;
 mod state;
 mod traffic_capture;
 mod updates;
@@ -29,33 +27,11 @@ mod vips;
 pub mod watchdog;
 mod workloads;
 
-pub use certificates::certificate_warnings;
-pub use dns::Programs;
-pub use listeners::check_tls_files;
-pub use registrations::MAX_INSTANCES;
-pub use reload::{ConfigSource, ReadConfig};
-pub use starling_admin::CheckReport;
-pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
-pub use workloads::Workloads;
-
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-
-use starling_admin::MeshView;
-use starling_config::{Config, ConfigError, Loaded};
-use starling_host::dns::VirtualIpTable;
-use starling_membership::{
-    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
-};
-use starling_proxy::ProxyState;
-use starling_proxy::shard::ShardError;
-use starling_telemetry::{Exporter, Telemetry, TelemetryError};
-use starling_transport::drain::{self, DrainSignal};
-use starling_transport::{Identity, IdentityFiles, IdentityStore, Tls};
-use tokio_util::sync::CancellationToken;
 
 use admin_api::{AdminApi, AdminThread};
 use bind::BoundSockets;
@@ -68,9 +44,30 @@ use listeners::Listeners;
 use mesh_history::MeshHistory;
 use recorder::{HistoryClock, Recorder};
 use reload::Reloader;
+use starling_admin::MeshView;
+use starling_config::{Config, ConfigError, Loaded};
+use starling_host::dns::VirtualIpTable;
+use starling_membership::{
+    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
+};
+use starling_proxy::ProxyState;
+use starling_proxy::shard::ShardError;
+use starling_telemetry::{Exporter, Telemetry, TelemetryError};
+use starling_transport::drain::{self, DrainSignal};
+use starling_transport::{Identity, IdentityFiles, IdentityStore, Tls};
 use state::{ClockOffset, OwnAddress, State};
+use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
 use watchdog::Watchdog;
+
+pub use certificates::certificate_warnings;
+pub use dns::Programs;
+pub use listeners::check_tls_files;
+pub use registrations::MAX_INSTANCES;
+pub use reload::{ConfigSource, ReadConfig};
+pub use starling_admin::CheckReport;
+pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
+pub use workloads::Workloads;
 
 /// Time for responses in transit to reach peers before their connections close.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
@@ -136,7 +133,7 @@ impl Node {
         }
         tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
-        tokio::spawn(link_faults::follow(
+        tokio::spawn(routes::follow_link_faults(
             Arc::clone(&proxy),
             Arc::clone(tls.link_faults()),
             membership.clone(),

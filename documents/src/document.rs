@@ -11,7 +11,7 @@ use starling_proto::decode::{self, DecodeError};
 use starling_proto::mesh::v1;
 
 use crate::mesh::MESH_KIND;
-use crate::{Hash, PublicKey, Signer, json};
+use crate::{Hash, PublicKey, Signer, spec};
 
 /// Maximum size of an encoded document, in bytes.
 pub const MAX_DOCUMENT: usize = 16 << 10;
@@ -67,7 +67,7 @@ impl Document {
         match (content.deleted, content.body.is_empty()) {
             (true, true) => {}
             (true, false) => return Err(DocumentError::Malformed("a deletion has no body")),
-            (false, _) => json::check(&content.body).map_err(DocumentError::Body)?,
+            (false, _) => spec::check_json(&content.body).map_err(DocumentError::Body)?,
         }
         Ok(Self { hash: Hash::of(&signed.document), signed, content, name, signer })
     }

@@ -7,10 +7,8 @@
 //! - [`Store`]: the documents of a node, and which of them are in effect
 
 mod document;
-mod json;
 mod keys;
 mod mesh;
-mod mesh_history;
 mod revocation;
 mod spec;
 mod store;

@@ -10,7 +10,7 @@ use starling_proto::TrustDomain;
 use starling_proto::mesh::v1::{DocumentExchange, SignedDocument};
 
 use crate::document::{MAX_DOCUMENT, MAX_REVISION};
-use crate::mesh_history::MeshHistory;
+use crate::mesh::MeshHistory;
 use crate::{
     Authorization, Document, DocumentError, DocumentName, Draft, Hash, MESH_KIND, MeshDocument, MeshSpec, Ordinary,
     PublicKey, REVOCATION_KIND, Revocation, Revocations, Signer, TRIAL_KIND, TrialDocument,

@@ -4,7 +4,6 @@
 //! makes a target answer as none before it did is kept for further mutation; that stands in for coverage, which the stable
 //! toolchain does not give. An input that breaks something is written down, and `starling-fuzz replay` runs it again.
 
-mod fingerprint;
 mod targets;
 
 use std::any::Any;
@@ -21,7 +20,6 @@ use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
-
 use targets::{Run, Target};
 
 /// The most inputs that are mutated further.
@@ -111,7 +109,7 @@ fn run_and_report(target: &Target, mut corpus: Corpus, limits: &Limits, keep: bo
         corpus.save()?;
     }
     if let Some((input, verdict)) = &report.broken {
-        let at = PathBuf::from(format!("{}-broken-{}", target.name, fingerprint::of(input)));
+        let at = PathBuf::from(format!("{}-broken-{}", target.name, targets::of(input)));
         fs::write(&at, input)?;
         println!("{}: {verdict:?}\n  starling-fuzz replay {} {}", target.name, target.name, at.display());
     }
@@ -298,7 +296,7 @@ impl Corpus {
         kept.retain(|input| input.len() <= MAX_SAVED_LEN);
         kept.sort_by_key(|input| input.len());
         for input in kept.into_iter().take(MAX_SAVED_INPUTS) {
-            fs::write(self.directory.join(fingerprint::of(input)), input)?;
+            fs::write(self.directory.join(targets::of(input)), input)?;
         }
         Ok(())
     }

@@ -26,14 +26,13 @@ use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::departures::{Departures, Pruned};
 use crate::discovery::DiscoveredNodes;
-use crate::documents::DocumentSync;
 use crate::failure_detector::FailureDetector;
 use crate::keyring::exchange;
 use crate::keyring::exchange::KeyReport;
 use crate::membership::{SwimKind, SwimSend};
 use crate::own_identity::{IdentityConflict, Renewal};
 use crate::publisher::Publisher;
-use crate::replication::RecordSync;
+use crate::replication::{DocumentSync, RecordSync};
 use crate::service_health::ServiceHealth;
 use crate::swim::SwimIdentity;
 use crate::{

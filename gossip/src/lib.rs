@@ -31,7 +31,6 @@ mod context;
 mod credential;
 mod departures;
 mod discovery;
-mod documents;
 mod engine;
 mod envelope;
 mod event;
@@ -61,8 +60,6 @@ mod scenarios;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 
-pub use starling_proto::Services;
-
 pub use config::{Config, Timings};
 pub use credential::{ConnectedPeer, CredentialVerifier, KeyError, SigningKey, VerifiedCredential, verify};
 pub use engine::Engine;
@@ -73,4 +70,5 @@ pub use keyring::{ChangeError, HeldKey, KeyEntry, Keyring, KeyringError, Keyring
 pub use lifeguard::{Lifeguard, MAX_HEALTH};
 pub use notice::BreakerEvent;
 pub use seeds::{Backoff, SeedOutcome, Seeds};
+pub use starling_proto::Services;
 pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View, previous_services};

@@ -6,7 +6,6 @@
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use it")]
 
-mod credentials;
 mod event;
 mod network;
 mod node;
@@ -23,16 +22,16 @@ use rand::{RngExt, SeedableRng};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 
-use self::credentials::{Verifier, keyring};
 use self::event::{InFlight, PendingRequest, Purpose, Queue, Request, Response, SimEvent};
+use self::node::{Verifier, keyring};
 use crate::{Config, ConnectedPeer, Engine, Event, Input, Lifeguard, Output, SeedOutcome, Seeds, State, Timings, View};
-#[cfg(test)]
-pub(crate) use credentials::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
-pub(crate) use credentials::{credential_for, key};
-pub use credentials::{peer, spiffe};
 pub use event::Trace;
 pub use network::{Network, Plane, Rule};
+#[cfg(test)]
+pub(crate) use node::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
 pub use node::{Node, Sent};
+pub(crate) use node::{credential_for, key};
+pub use node::{peer, spiffe};
 
 const GOSSIP_PORT: u16 = 7_946;
 const QUIC_PORT: u16 = 7_947;
@@ -509,7 +508,7 @@ impl World {
     /// Feeds a join state. `false` if the join was refused.
     fn on_joined(&mut self, n: usize, peer: usize, state: v1::JoinState) -> bool {
         let refused = self.nodes[n].refused.len();
-        let peer = ConnectedPeer { key: Some(self.nodes[peer].id), ..credentials::peer(&self.nodes[peer].name) };
+        let peer = ConnectedPeer { key: Some(self.nodes[peer].id), ..node::peer(&self.nodes[peer].name) };
         self.input(n, Input::Joined { peer, state });
         self.nodes[n].refused.len() == refused
     }

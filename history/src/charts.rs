@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::mesh::{Mesh, Missing, Response, add_unreported};
 use crate::message::{ALL, Pair, Series, SeriesQuery};
-use crate::{Counts, periods};
+use crate::{Counts, counts};
 
 /// Percentiles of a point cover at least this many seconds.
 const MOMENT: u64 = 30;
@@ -61,7 +61,7 @@ impl Charts {
         let chart = |(pair, all): (&Pair, Vec<&Series>)| {
             sums.iter_mut().flatten().for_each(Counts::clear);
             for series in all {
-                periods::add_to(&mut sums[usize::from(series.id.inbound)], &series.points);
+                counts::add_to_periods(&mut sums[usize::from(series.id.inbound)], &series.points);
             }
             let [points, received] = &mut sums;
             for (sent, received) in points.iter_mut().zip(&*received).filter(|(_, received)| !received.is_empty()) {

@@ -12,7 +12,6 @@ mod mesh;
 mod message;
 mod node_history;
 mod page;
-mod periods;
 mod quotas;
 mod routes;
 mod span;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use starling_proto::{ErrorCode, Protocol};
 
 use crate::Counts;
+use crate::counts::Periods;
 use crate::message::{
     ALL, Event, FailedAttempts, Frame, MAX_NODE_POINTS, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport,
     Run, Series, SeriesQuery, TimelineQuery, TimelineRange, UNKNOWN,
 };
-use crate::periods::Periods;
 
 /// Length of the history, in seconds.
 pub const HOUR: u64 = 3_600;
@@ -540,8 +540,8 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+    use crate::counts;
     use crate::message::EventKind;
-    use crate::periods;
     use crate::testing::{START, errors, outbound, requests, sample};
 
     fn history() -> History {
@@ -557,7 +557,7 @@ mod tests {
         let series = Some(SeriesQuery { start, step: 10, points: 60, pairs: vec![pair] });
         let report =
             history.report(&Query { now, window: 0, series, routes_of: None, quotas: None, timeline: None }, false);
-        periods::decode(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
+        counts::decode_periods(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
     }
 
     #[test]

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use starling_proto::NO_HISTORY;
 use starling_proto::mesh::v1::LimitUsage;
 
+use crate::counts;
 use crate::mesh::{Missing, Response};
 use crate::message::{MAX_PAIRS, Pair, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
-use crate::periods;
 
 /// Maximum number of keys of one limit in a result.
 const MAX_KEYS: usize = 100;
@@ -172,7 +172,7 @@ impl CallersReport {
     pub fn add(&mut self, start: u64, responses: &[Response], missing: &[Missing]) {
         let mut sums = BTreeMap::new();
         for series in responses.iter().flat_map(|response| &response.report.series) {
-            for (point, counts) in periods::decode(&series.points, 0).filter(|(point, _)| *point < POINTS) {
+            for (point, counts) in counts::decode_periods(&series.points, 0).filter(|(point, _)| *point < POINTS) {
                 let sum: &mut u64 = sums.entry((&series.id, point)).or_default();
                 *sum = sum.saturating_add(counts.calls());
             }

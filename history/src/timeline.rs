@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::counts::decode_periods;
 use crate::mesh::{EventReport, Missing, Response};
 use crate::message::MAX_NODE_POINTS;
-use crate::periods::decode;
 use crate::{Counts, TimelineRange};
 
 /// Maximum number of seconds of all services and nodes of a report together.
@@ -54,7 +54,8 @@ impl TimelineReport {
             let (mut timeline, mut left) =
                 (NodeTimeline { first, last, own_last, events, services: BTreeMap::new() }, MAX_NODE_POINTS);
             for series in report.series {
-                let seconds: BTreeMap<_, _> = decode(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();
+                let seconds: BTreeMap<_, _> =
+                    decode_periods(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();
                 (points, left) = (points + seconds.len(), left - seconds.len() as u64);
                 timeline.services.insert(series.id.pair.destination, seconds);
             }

@@ -9,7 +9,6 @@
 mod api;
 pub mod bootstrap;
 pub mod cni;
-mod cni_install;
 pub mod gateway;
 pub mod node_agent;
 mod node_socket;

@@ -14,8 +14,8 @@ use starling_host::capture::PodSockets;
 use tokio::sync::watch;
 
 use crate::api::{self, Cluster, Kind, Mirror};
-use crate::cni::{NodeDirs, STOPPED};
-use crate::cni_install::{self, Entry};
+use crate::cni;
+use crate::cni::{Entry, NodeDirs, STOPPED};
 use crate::node_socket::{self, Client, Request};
 use crate::objects::{Namespace, Pod, Service};
 use crate::plan::{Plan, Sources};
@@ -329,7 +329,7 @@ impl Running {
         tracing::info!(?ending, "stopping");
         match ending {
             Ending::Uninstalled => {
-                cni_install::remove_entries(&self.dirs);
+                cni::remove_entries(&self.dirs);
                 self.pods.apply(&Plan::default()).await;
             }
             Ending::Terminated => drop(fs::write(self.dirs.state_dir.join(STOPPED), "")),
@@ -347,7 +347,7 @@ impl Running {
         }
         // By now the runtime has read the configuration without the plugin.
         if ending == Ending::Uninstalled {
-            cni_install::uninstall(&self.dirs);
+            cni::uninstall(&self.dirs);
         }
     }
 }
@@ -376,10 +376,10 @@ impl CniEntry {
     async fn install(&mut self, dirs: &NodeDirs) -> anyhow::Result<()> {
         if !self.has_plugin {
             let dirs = dirs.clone();
-            tokio::task::spawn_blocking(move || cni_install::install_plugin(&dirs)).await??;
+            tokio::task::spawn_blocking(move || cni::install_plugin(&dirs)).await??;
             self.has_plugin = true;
         }
-        if cni_install::add_entry(dirs)? == Entry::Added {
+        if cni::add_entry(dirs)? == Entry::Added {
             tracing::info!("added the plugin to the CNI configuration");
             self.additions.push_back(Instant::now());
         }

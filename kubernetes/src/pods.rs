@@ -14,8 +14,8 @@ use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::DropGuard;
 
+use crate::cni;
 use crate::cni::NodeDirs;
-use crate::cni_install;
 use crate::node_socket::Sandbox;
 use crate::objects::Offer;
 use crate::plan::{Plan, Workload};
@@ -90,7 +90,7 @@ impl Pods {
             pod.has_sandbox && (pod.account.is_some() || pod.ip.is_some()) && !self.sandboxes.contains_key(uid)
         };
         if plan.workloads.iter().any(is_missing) {
-            for (uid, sandbox) in cni_install::sandboxes(&self.dirs, exists) {
+            for (uid, sandbox) in cni::sandboxes(&self.dirs, exists) {
                 self.sandboxes.entry(uid).or_insert(sandbox);
             }
         }

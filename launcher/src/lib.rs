@@ -11,7 +11,6 @@
 mod config;
 mod host;
 mod namespaces;
-mod net;
 mod process;
 
 use std::io::{self, Read, Write};
@@ -30,9 +29,8 @@ use tempfile::TempDir;
 pub use config::{
     GOSSIP_PORT, NodeConfig, QUIC_PORT, ServiceConfig, free_address, keep_addresses_after_exec, loopback_address,
 };
-pub use host::{Host, NOBODY, Output, Program};
+pub use host::{Host, MAX_HOSTS, NOBODY, Net, Output, Partition, Program};
 pub use namespaces::{HostsError, NamespaceId, namespace_of, process_ids};
-pub use net::{MAX_HOSTS, Net, Partition};
 pub use process::{Process, memory, wait_until};
 
 /// Trust domain of every mesh of the launcher.

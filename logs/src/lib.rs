@@ -9,7 +9,6 @@ mod journal;
 mod line;
 mod records;
 mod source;
-mod split;
 mod store;
 
 pub use follow::{Logs, LogsStatus};

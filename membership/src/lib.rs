@@ -40,9 +40,6 @@ mod previous_members;
 mod remote_read;
 mod replication;
 mod resolver;
-mod trials;
-
-pub use starling_gossip::Backoff;
 
 pub use certificate_history::{CertificateHistory, SeenCertificate};
 pub use command::{ChangeKeysError, MembershipError, Status};
@@ -52,7 +49,7 @@ pub use connectivity::{
 };
 pub use counters::Counts;
 pub use data_dir::{DataDirError, known_addresses, write_atomically};
-pub use documents::{Documents, DocumentsMerged, LostVersion};
+pub use documents::{Documents, DocumentsMerged, LostVersion, Trials};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, EnrollmentConfig, EnrollmentServer, JoinRequest, PodJoinRequest, PodRules,
     PodRulesSource, RenewRequest, renew_own_certificate,
@@ -62,7 +59,7 @@ pub use handle::Membership;
 pub use heartbeat::Heartbeat;
 pub use joins::{JoinAttempt, JoinOutcome};
 pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
-pub use trials::Trials;
+pub use starling_gossip::Backoff;
 
 /// The wall clock in milliseconds since 1970.
 fn unix_millis() -> u64 {

@@ -38,10 +38,9 @@ impl Resolver {
             Seed::Addr(address) => return vec![*address],
             Seed::Dns { name, port } => (name, *port),
         };
-        let Some(dns) = self.dns.current() else { return Vec::new() };
-        match dns.lookup_ip(name.as_str()).await {
+        match self.dns.lookup(name).await {
             Ok(found) => {
-                let usable = found.iter().filter(|ip| ip.is_ipv4() == self.family.is_ipv4());
+                let usable = found.into_iter().filter(|ip| ip.is_ipv4() == self.family.is_ipv4());
                 usable.map(|ip| SocketAddr::new(ip, port)).take(MAX_ADDRESSES).collect()
             }
             Err(error) => {

@@ -18,7 +18,6 @@ mod nearest;
 mod node;
 mod route;
 mod service;
-mod spiffe;
 pub mod testing;
 pub mod text_file;
 
@@ -29,15 +28,14 @@ pub use endpoint::{
 pub use error_code::ErrorCode;
 pub use nearest::nearest;
 pub use node::{
-    Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, Seed,
-    TransportMode,
+    Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
+    POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
 pub use route::{
     Balance, Breaker, Priority, RetryOn, Route, RouteError, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,
     VERSION_LABEL,
 };
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
-pub use spiffe::{POD_SUFFIX, SpiffeId, SpiffeIdError, TrustDomain};
 
 /// A hash map for the lookups of requests. It iterates in the order of insertion, so a simulation can be replayed.
 pub type IndexMap<K, V> = indexmap::IndexMap<K, V, foldhash::fast::RandomState>;

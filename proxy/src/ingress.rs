@@ -7,7 +7,7 @@ use http::Request;
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
 use starling_http::headers;
 use starling_routing::ingress::{self, NoRoute, Route};
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use starling_transport::edge::EdgeServer;
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};

@@ -11,7 +11,6 @@ mod http1;
 mod http2;
 pub(crate) mod listener;
 mod listener_config;
-mod mirror;
 mod passthrough;
 mod request_body;
 mod request_head;

@@ -38,7 +38,6 @@ mod load_shedding;
 mod locality;
 mod outcome;
 mod peak_ewma;
-mod pick;
 mod retry_budget;
 mod retry_policy;
 mod retry_state;
@@ -65,7 +64,7 @@ pub use deadline::{
     parse_grpc_timeout, parse_timeout,
 };
 pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
-pub use entry::Entry;
+pub use entry::{Entry, Pick, PickError};
 pub use explain::{Explanation, LastLoadReport};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
 pub use load_balancing::PickOptions;
@@ -73,7 +72,6 @@ pub use load_meter::LoadMeter;
 pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
 pub use outcome::Outcome;
 pub use peak_ewma::{LATENCY_DECAY, MAX_PENALTY, MIN_PENALTY, PENALTY_DURATION};
-pub use pick::{Pick, PickError};
 pub use retry_budget::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, MIN_RETRIES_PER_SECOND, RetryBudget};
 pub use retry_policy::{
     FailureCause, MAX_ATTEMPTS, MAX_BACKOFF, MIN_BACKOFF, NoRetryReason, RetryContext, RetryDecision, RetryPolicy,

@@ -4,7 +4,6 @@
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
 
 mod access_log;
-mod b3;
 mod context_propagation;
 mod counters;
 mod exposition;
@@ -12,7 +11,6 @@ mod observer;
 mod otlp;
 mod recent_calls;
 mod record;
-pub mod rejected;
 mod request_log;
 mod route;
 mod summary;
@@ -27,9 +25,13 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use arc_swap::ArcSwapOption;
+use counters::{ErrorCounts, occurred};
+use exposition::Exposition;
 use metrics::{counter, gauge};
 use metrics_exporter_prometheus::BuildError;
 use parking_lot::{Mutex, MutexGuard};
+use recent_calls::RecentCalls;
+use request_log::Details;
 use starling_config as config;
 use starling_history::{Frame, History, Query, Report};
 use starling_logs::Line;
@@ -38,17 +40,11 @@ use starling_routing::Outcome;
 use starling_traffic::RouteResult;
 use starling_transport::edge::EdgeError;
 
-use crate::rejected::Rejected;
-use counters::{ErrorCounts, occurred};
-use exposition::Exposition;
-use recent_calls::RecentCalls;
-use request_log::Details;
-
 pub use access_log::{AccessLog, AccessLogCounts};
-pub use b3::with_b3_of;
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
+    Rejected,
 };
 pub use exposition::MetricsFormat;
 pub use observer::RequestObserver;
@@ -59,7 +55,7 @@ pub use request_log::{KeptTraces, RecentRequests, RequestLog};
 pub use route::{Direction, Route, RouteKey, Routes};
 pub use starling_history::UNKNOWN;
 pub use summary::{RECENT_SECONDS, RouteStats};
-pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
+pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError, with_b3_of};
 
 /// Eighths of `telemetry.memory` for the history and for recent requests. The rest is for buffers and compression.
 const HISTORY_EIGHTHS: usize = 4;
@@ -602,7 +598,7 @@ mod tests {
         telemetry.on_refused(ErrorCode::Refused);
         telemetry.on_refused(ErrorCode::HopProtocol);
         telemetry.on_refused(ErrorCode::Refused);
-        telemetry.on_rejected(crate::rejected::Rejected::BareLineFeed);
+        telemetry.on_rejected(crate::counters::Rejected::BareLineFeed);
         let text = telemetry.render();
         for line in [
             "starling_refused_total{reason=\"refused\"} 2",

@@ -1,10 +1,8 @@
 //! Export of traces, metrics and logs to collectors (OpenTelemetry protocol 1.x): queues, batches and their counts.
 
 mod client;
-mod logs;
+mod encode;
 mod metrics;
-mod resource;
-mod spans;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -13,6 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use ::metrics::counter;
 use bytes::Bytes;
+use client::Client;
+use encode::{Resource, cut, nanos};
 use starling_config::{Collector, Otlp, Signal};
 use starling_logs::Line;
 use starling_transport::edge::EdgeError;
@@ -21,8 +21,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::RequestRecord;
-use client::Client;
-use resource::{Resource, cut, nanos};
 
 /// Maximum number of queued spans.
 const MAX_QUEUED_SPANS: usize = 2_048;
@@ -158,9 +156,9 @@ impl Exporter {
     /// Runs until `stop`, and then sends what is left. `open_metrics` renders all metrics as `OpenMetrics`.
     pub async fn run(self, open_metrics: impl Fn() -> String, stop: &CancellationToken) {
         let (resource, started) = (&self.resource, nanos(self.started));
-        let spans = drain(self.spans, stop, |batch: &[RequestRecord]| spans::encode(resource, batch));
+        let spans = drain(self.spans, stop, |batch: &[RequestRecord]| encode::spans(resource, batch));
         let logs =
-            drain(self.logs, stop, |batch: &[QueuedLine]| logs::encode(resource, batch.iter().map(|(line, _)| line)));
+            drain(self.logs, stop, |batch: &[QueuedLine]| encode::logs(resource, batch.iter().map(|(line, _)| line)));
         let metrics = async move {
             let Some((mut output, interval)) = self.metrics else { return };
             let mut is_last = false;
@@ -475,7 +473,7 @@ mod tests {
         {
             let record = RequestRecord { direction, grpc_status: Some(status), ..sampled() };
             let request =
-                ExportTraceServiceRequest::decode(spans::encode(&Resource::new("a", &[]), &[record])).unwrap();
+                ExportTraceServiceRequest::decode(encode::spans(&Resource::new("a", &[]), &[record])).unwrap();
             let span = &request.resource_spans[0].scope_spans[0].spans[0];
             assert_eq!(span.status.is_some(), is_error, "{direction:?} {status}");
             assert_eq!(find(&span.attributes, "rpc.grpc.status_code"), &Value::IntValue(status.into()));

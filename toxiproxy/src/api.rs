@@ -19,8 +19,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::error::Error;
-use crate::listener::Listener;
-use crate::proxy::Proxies;
+use crate::proxy::{Listener, Proxies};
 
 /// The release of Toxiproxy that `/version` reports. Clients choose request methods by it.
 const API_VERSION: &str = "2.11.0";

@@ -10,7 +10,6 @@
 mod api;
 mod error;
 mod link;
-mod listener;
 mod proxy;
 mod toxic;
 

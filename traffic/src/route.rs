@@ -10,11 +10,9 @@ use serde_json::Value;
 use starling_documents::{DocumentName, Problem, read_spec, shown};
 use starling_proto::{ServiceName, SplitBy, nearest};
 
-use crate::counts::RouteResult;
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
-use crate::rights::Rights;
-use crate::rule::{Rule, RuleReader, RuleSpec, Totals};
-use crate::validation::Validation;
+use crate::rule::{RouteResult, Rule, RuleReader, RuleSpec, Totals};
+use crate::validation::{Rights, Validation};
 
 /// Kind of routes for HTTP requests.
 pub const HTTP_ROUTE: &str = "HTTPRoute";

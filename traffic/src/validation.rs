@@ -1,9 +1,11 @@
-//! Errors and warnings of a document, each with the key that causes it, and the value types that several parts share.
+//! Validation of a document: errors and warnings with the key that causes them, the namespaces that its signer may act in,
+//! and the value types that several parts share.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use starling_documents::{Problem, shown};
+use starling_documents::{Problem, PublicKey, Role, Store, shown};
 use starling_proto::ServiceName;
 
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
@@ -177,6 +179,35 @@ pub fn format_duration(duration: Duration) -> String {
         }
     }
     if text.is_empty() { "0s".to_owned() } else { text }
+}
+
+/// The rights of a signer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rights {
+    /// All namespaces.
+    Owner,
+    /// These namespaces.
+    Editor(BTreeSet<String>),
+}
+
+impl Rights {
+    /// By the `Mesh` document of the store.
+    #[must_use]
+    pub fn of(store: &Store, signer: PublicKey) -> Self {
+        let mesh = store.mesh().map(|mesh| &mesh.spec);
+        if mesh.is_some_and(|mesh| mesh.owner == signer) {
+            return Self::Owner;
+        }
+        let editors = mesh.iter().flat_map(|mesh| &mesh.administrators).filter(|one| one.role == Role::Editor);
+        Self::Editor(editors.filter(|one| one.key == signer).flat_map(|one| one.namespaces.iter().cloned()).collect())
+    }
+
+    pub(crate) fn covers(&self, namespace: &str) -> bool {
+        match self {
+            Self::Owner => true,
+            Self::Editor(namespaces) => namespaces.contains(namespace),
+        }
+    }
 }
 
 #[cfg(test)]

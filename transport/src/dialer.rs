@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::port::bound;
 use crate::raw_connection::{RawConnection, RecvStream, SendStream};
 use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
-use crate::tcp::{Registry, TcpConnection, handshake, prepare};
+use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
 use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, TransportMode, UdpReachability};
 
@@ -191,9 +191,15 @@ impl Dialer {
         }
     }
 
-    async fn over_tcp(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
-        let dialing = tokio::time::timeout(target.timeout, self.tcp_handshake(target));
-        dialing.await.unwrap_or(Err(ConnectError::Timeout(target.timeout)))
+    /// Boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
+    fn over_tcp<'a>(
+        &'a self,
+        target: Target<'a>,
+    ) -> Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send + 'a>> {
+        Box::pin(async move {
+            let dialing = tokio::time::timeout(target.timeout, self.tcp_handshake(target));
+            dialing.await.unwrap_or(Err(ConnectError::Timeout(target.timeout)))
+        })
     }
 
     async fn tcp_handshake(
@@ -207,7 +213,7 @@ impl Dialer {
             .map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
         let verification = PeerVerification::default();
         let began = Instant::now();
-        let result = handshake::connect(self.tls.tcp_client(alpn, expected, &verification), stream).await;
+        let result = tls_stream::connect(self.tls.tcp_client(alpn, expected, &verification), stream).await;
         let rtt = began.elapsed();
         let (output, peer) = match (result, verification.take()) {
             (_, Some(Err(refused))) => return Err(ConnectError::refused(refused)),

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::port::ShardSocket;
 use crate::raw_connection::RawConnection;
 use crate::socket::{Runtime, Socket};
-use crate::tcp::{Registry, TcpConnection, handshake, prepare};
+use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
 use crate::tls::PeerVerification;
 use crate::{Admission, Alpn, BindError, Connection, Limits, Place, Port, Tls};
 
@@ -336,7 +336,7 @@ async fn admit_tcp(
     prepare(&stream, limits.idle_timeout).map_err(|_| Refusal::Aborted)?;
     let verification = PeerVerification::default();
     let began = Instant::now();
-    let result = handshake::accept(tls.tcp_server(&verification), stream).await;
+    let result = tls_stream::accept(tls.tcp_server(&verification), stream).await;
     let (output, peer) = match (result, verification.take()) {
         (Ok(output), Some(Ok(peer))) => (output, Some(peer)),
         (Ok(output), None) => (output, None),

@@ -1,8 +1,7 @@
 //! Connections over TCP, the fallback where UDP is blocked: TLS 1.3 with the streams of [`crate::mux`].
 
-pub(crate) mod handshake;
 mod record_layer;
-mod tls_stream;
+pub(crate) mod tls_stream;
 
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
@@ -21,8 +20,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::Sleep;
 
-use self::handshake::HandshakeOutput;
-use self::tls_stream::TlsStream;
+use self::tls_stream::{HandshakeOutput, TlsStream};
 use crate::link_faults::{LinkFaults, TcpLink};
 use crate::mux::{Direction, FlowControlLimits, Mux, RecordBuffer, StreamId};
 use crate::{Alpn, CloseReason, Limits, StreamError};

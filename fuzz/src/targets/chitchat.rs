@@ -12,8 +12,7 @@ use starling_gossip::catalog::wire::{
 use starling_proto::NodeId;
 
 use super::people::{GENERATION, catalog, id, identity, key};
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 const CLUSTER: &str = "demo.example";
 const MAGIC: [u8; 2] = 45_139_u16.to_le_bytes();

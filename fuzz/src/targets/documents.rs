@@ -13,8 +13,7 @@ use starling_identity::SigningKey;
 use starling_proto::mesh::v1::{DocumentExchange, DocumentSignature, SignedDocument};
 use starling_proto::{TrustDomain, decode};
 
-use super::{Run, Target, token};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer, token};
 
 /// Signers by number. The first byte of an input names one; 0: the rest is a message as a peer sent it.
 pub(super) const OWNER: u8 = 1;

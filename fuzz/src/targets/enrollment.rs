@@ -19,8 +19,7 @@ use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment
 use starling_proto::{MemberIdentity, decode};
 
 use super::documents::{domain, signer, store};
-use super::{Run, Target, people, token};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer, people, token};
 
 /// Maximum size of a message, as nodes read it.
 const MAX_MESSAGE: usize = 1 << 20;

@@ -6,8 +6,7 @@ use starling_gossip::{Rejection, raw};
 use starling_proto::mesh::v1;
 
 use super::people::{id, identity, key, keyring};
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 /// An empty notice takes two bytes of a datagram, and a list grows by doubling: while it does, half of the old one is there too.
 const MOST_NOTICES: usize = (raw::MAX_DATAGRAM / 2).next_power_of_two();

@@ -10,8 +10,7 @@ use starling_proto::mesh::v1;
 use super::envelope::packet;
 use super::notice::notices;
 use super::people::{catalog, credential, engine, id, identity, key, keyring, spiffe};
-use super::{Run, Target};
-use crate::fingerprint::hash;
+use super::{Run, Target, hash};
 
 /// An engine starts anew after so many inputs.
 const LIFE: u32 = 128;

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use starling_transport::raw::{self, MuxOutcome};
 
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 pub(super) const TARGET: Target =
     Target { name: "mux", about: "frames of a connection over TCP", memory: 256 << 10, least_answers: 8, seeds, start };

@@ -5,8 +5,7 @@ use starling_gossip::raw;
 use starling_proto::mesh::v1;
 
 use super::people::{GENERATION, catalog, id, identity, key};
-use super::{Run, Target};
-use crate::fingerprint::of_answer;
+use super::{Run, Target, of_answer};
 
 pub(super) const TARGET: Target =
     Target { name: "notice", about: "what members say to all", memory: 128 << 10, least_answers: 6, seeds, start };

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 
 use starling_policy::{PathPattern, comparable};
 
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 pub(super) const TARGET: Target = Target {
     name: "path",

@@ -8,8 +8,7 @@ use starling_proto::Generation;
 use starling_proto::mesh::v1;
 
 use super::people::{GENERATION, catalog as offers, id, key};
-use super::{Run, Target};
-use crate::fingerprint::of_answer;
+use super::{Run, Target, of_answer};
 
 /// A reader's catalog starts anew after so many inputs.
 const LIFE: u32 = 512;

@@ -10,8 +10,7 @@ use starling_traffic::{
     Selection, baggage,
 };
 
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 pub(super) const TARGET: Target = Target {
     name: "route",

@@ -3,8 +3,7 @@
 use starling_gossip::raw::{self, SwimState};
 
 use super::people::identity;
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 pub(super) const TARGET: Target =
     Target { name: "swim", about: "packets of the SWIM engine", memory: 256 << 10, least_answers: 8, seeds, start };

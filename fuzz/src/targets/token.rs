@@ -9,8 +9,7 @@ use starling_identity::{JoinToken, TokenError};
 use starling_proto::mesh::v1;
 
 use super::documents::{OWNER, domain, signer};
-use super::{Run, Target};
-use crate::fingerprint::{letter, of_answer};
+use super::{Run, Target, letter, of_answer};
 
 /// Seed of the token's key.
 const TOKEN: u8 = 20;

@@ -10,7 +10,7 @@ use http::uri::Authority;
 use http::{Method, Request, Uri, Version, header};
 use memchr::{memchr, memchr3, memrchr};
 use starling_config::{Limits, MAX_HEADER_FIELDS};
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 
 use crate::headers;
 use crate::http1::{Payload, RawTarget, encode_target, range_in};

@@ -163,9 +163,7 @@ impl Default for Resolver {
 
 impl Resolver {
     async fn resolve(&self, name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        let resolver = self.0.current().ok_or(io::ErrorKind::Unsupported)?;
-        let addresses = resolver.lookup_ip(name).await.map_err(io::Error::other)?;
-        Ok(addresses.iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        Ok(self.0.lookup(name).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
     }
 }
 

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::{Request, StatusCode};
 use prost::Message;
 use starling_config::Probe;
@@ -50,15 +51,15 @@ pub enum HealthCheckError {
     TimedOut(Duration),
 }
 
-/// Runs one health check with this timeout.
-pub async fn check(
-    probe: &Probe,
-    application: &Application,
+/// Runs one health check with this timeout. Boxed, so that the HTTP clients are not compiled again into the calling crate.
+pub fn check<'a>(
+    probe: &'a Probe,
+    application: &'a Application,
     protocol: Protocol,
-    resolver: &Resolver,
+    resolver: &'a Resolver,
     timeout: Duration,
-) -> Result<(), HealthCheckError> {
-    let checking = async {
+) -> BoxFuture<'a, Result<(), HealthCheckError>> {
+    let checking = async move {
         match probe {
             Probe::Tcp => {
                 let connected = application.connect(resolver).await;
@@ -73,8 +74,9 @@ pub async fn check(
         .map_err(HealthCheckError::Failed)?
         .map_err(HealthCheckError::Unhealthy)
     };
-    let checked = tokio::time::timeout(timeout, Box::pin(checking)).await;
-    checked.unwrap_or(Err(HealthCheckError::TimedOut(timeout)))
+    Box::pin(async move {
+        tokio::time::timeout(timeout, Box::pin(checking)).await.unwrap_or(Err(HealthCheckError::TimedOut(timeout)))
+    })
 }
 
 /// Timeout for the ICMP message that reports a closed UDP port. On this host it arrives at once.

@@ -8,7 +8,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::Protocol;
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use starling_traffic::baggage;
 
 use crate::ingress::ExternalRequest;

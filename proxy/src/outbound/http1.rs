@@ -21,7 +21,7 @@ use starling_http::http1::{Head, is_token};
 use starling_http::websocket::WEBSOCKET;
 use starling_http::{Failure, Stream, headers};
 use starling_proto::ErrorCode;
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use starling_transport::drain::{DrainHold, DrainWatch};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};

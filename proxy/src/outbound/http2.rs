@@ -22,7 +22,7 @@ use starling_http::stream::into_tls_stream;
 use starling_http::{Failure, Rewind, Stream, error_response, headers, websocket};
 use starling_proto::ErrorCode;
 use starling_relay::{SendDataError, send_data_within};
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use starling_transport::drain::DrainHold;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;

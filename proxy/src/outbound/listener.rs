@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 use starling_host::{capture, dial, fd_limit, loopback};
 use starling_http::Stream;
 use starling_proto::Protocol;
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use starling_transport::drain::DrainWatch;
 use starling_transport::{Activity, Admission, Place};
 use tokio::net::{TcpListener, TcpStream};

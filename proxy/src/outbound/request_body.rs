@@ -17,8 +17,7 @@ use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::InvalidFraming;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_telemetry::BytesRead;
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::{BytesRead, Rejected};
 use starling_transport::{SendHalf, StreamError};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use starling_http::Failure;
 use starling_proto::{ErrorCode, Protocol};
-use starling_telemetry::rejected::Rejected;
+use starling_telemetry::Rejected;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -12,7 +12,7 @@ use opentelemetry_proto::tonic::metrics::v1::{
 };
 use prost::Message;
 
-use super::resource::{Resource, id, scope, text};
+use super::encode::{Resource, id, scope, text};
 
 /// Maximum number of data points in a request. They stay below 4 MiB, the default limit of gRPC.
 const MAX_POINTS: u64 = 2_000;

@@ -218,8 +218,9 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-    use super::super::handshake::{self, HandshakeOutput};
     use super::*;
+    use crate::tcp::tls_stream;
+    use crate::tcp::tls_stream::HandshakeOutput;
     use crate::tls::{Expected, PeerVerification, SERVER_NAME};
     use crate::{Alpn, Identity, Tls, ca};
 
@@ -246,7 +247,7 @@ mod tests {
         let (near, far) = sockets().await;
         let (client, server) =
             (tls.tcp_client(Alpn::Data, Expected::Member, &verdict), tls.tcp_server(&PeerVerification::default()));
-        let (near, far) = tokio::join!(handshake::connect(client, near), handshake::accept(server, far));
+        let (near, far) = tokio::join!(tls_stream::connect(client, near), tls_stream::accept(server, far));
         (near.unwrap().records, far.unwrap().records)
     }
 
@@ -395,12 +396,12 @@ mod tests {
 
         let (near, far) = sockets().await;
         let acceptor = TlsAcceptor::from(Arc::clone(&server));
-        let (near, far) = tokio::join!(handshake::connect(Arc::clone(&client), near), acceptor.accept(far));
+        let (near, far) = tokio::join!(tls_stream::connect(Arc::clone(&client), near), acceptor.accept(far));
         tokio::join!(talk(near.unwrap()), echo(far.unwrap().into()));
 
         let (near, far) = sockets().await;
         let (connector, name) = (TlsConnector::from(client), ServerName::try_from(SERVER_NAME).unwrap());
-        let (near, far) = tokio::join!(connector.connect(name, near), handshake::accept(server, far));
+        let (near, far) = tokio::join!(connector.connect(name, near), tls_stream::accept(server, far));
         tokio::join!(echo(near.unwrap().into()), talk(far.unwrap()));
     }
 }
