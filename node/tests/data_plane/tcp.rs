@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::backend::{Backend, closed_port};
 use crate::client::{expect, get, read_rest, send_bytes};
 use crate::http2::{connect, fetch, h2_backend, read, request};
-use crate::nodes::{TestMesh, TestNode, eventually, pair_with_protocol, trio, wait_for};
+use crate::nodes::{TestMesh, TestNode, eventually, pair_with, pair_with_protocol, trio, wait_for};
 
 fn reset(stream: TcpStream) {
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
@@ -120,7 +120,7 @@ async fn lose_node(
     request: &[u8],
     greeting: &'static str,
     half_close: bool,
-) -> (TcpStream, impl Sized + use<>) {
+) -> (TcpStream, TestNode, impl Sized + use<>) {
     let size = request.len();
     let (first, mut received) = Backend::reporting(move |mut stream| async move {
         stream.write_all(greeting.as_bytes()).await.ok()?;
@@ -144,29 +144,30 @@ async fn lose_node(
     let second = mesh.node("db-2").offers_protocol("db", Backend::echo("").await.address, "tcp").start();
     web.wait_for_endpoints("db", 2).await;
     process.kill();
-    (client, (open, web, second, mesh))
+    (client, web, (open, second, mesh))
 }
 
 #[tokio::test]
 async fn repeatable_connection_is_replayed_with_its_half_close_when_the_node_is_lost() {
-    let (mut client, _nodes) = lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), b"ping", "", true).await;
+    let (mut client, _web, _nodes) = lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), b"ping", "", true).await;
     assert_eq!(read_rest(&mut client).await, "ping");
 }
 
 #[tokio::test]
 async fn replayed_connection_continues_with_a_bulk_transfer() {
     let request = "x".repeat(64 << 10);
-    let (mut client, _nodes) =
+    let (mut client, web, _nodes) =
         lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), request.as_bytes(), "", false).await;
     expect(&mut client, &request).await;
     assert_eq!(wait_for("the echo", transfer(client, 30 * MIB)).await, 30 * MIB);
+    eventually("the handover is counted", || handovers(&web) == 1).await;
 }
 
 #[tokio::test]
 async fn connection_is_not_replayed_by_default_nor_after_a_response_nor_beyond_the_limit() {
     let cases = [("", 4, ""), (REPEATABLE, 4, "hello"), (REPEATABLE, (64 << 10) + 1, "")];
     join_all(cases.map(|(route, size, greeting)| async move {
-        let (mut client, _nodes) = lose_node(route, &vec![0; size], greeting, false).await;
+        let (mut client, _web, _nodes) = lose_node(route, &vec![0; size], greeting, false).await;
         let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
         assert_eq!(read, Err(ErrorKind::ConnectionReset), "{route:?}, {size} bytes, {greeting:?}");
     }))
@@ -323,6 +324,22 @@ async fn detection_does_not_delay_a_server_greeting() {
     stream.write_all(b"EHLO me\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
     assert_eq!(read_rest(&mut stream).await, "EHLO me\r\n");
+}
+
+#[tokio::test]
+async fn reset_in_place_of_a_greeting_reaches_the_client_and_is_not_replayed() {
+    for protocol in ["tcp", "detect"] {
+        let (backend, mut accepted) = Backend::reporting(std::future::ready).await;
+        let service = format!("protocol = \"{protocol}\"\nroute.repeatable = true\n");
+        let (_mesh, orders, web) = pair_with(backend.address, &service, "").await;
+        let mut client = TcpStream::connect(web.listener("orders")).await.unwrap();
+        // Lets the caller's node learn that the program has accepted: an earlier failure is always retried.
+        eventually("the connection is open", || orders.metric("starling_tcp_open_connections", &[]) == 1).await;
+        web.wait_for_probes(2).await;
+        std::iter::from_fn(|| accepted.try_recv().ok()).for_each(reset);
+        let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::ConnectionReset), "{protocol}");
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,8 @@ use bytes::BytesMut;
 use http::Uri;
 use starling_http::http1::HTTP2_PREFACE;
 use starling_http::stream::read_available;
-use starling_proto::Protocol;
+use starling_proto::{ErrorCode, Protocol};
+use starling_relay::record_end;
 use tokio::net::TcpStream;
 
 use crate::outbound::tcp::Tunnel;
@@ -66,10 +67,15 @@ pub(super) async fn serve(context: Arc<Context>, stream: TcpStream, to: Destinat
                 }
             },
             has_data = async { tunnel.as_mut().expect("guarded").wait_for_data().await }, if tunnel.is_some() => {
-                if has_data {
-                    break Detected::Opaque;
+                match has_data {
+                    Ok(false) => return,
+                    Err(failure) if failure.code != ErrorCode::ConnectionLost => {
+                        record_end(&mut tunnel.expect("guarded").observer, Err(failure));
+                        return passthrough::reset(&stream);
+                    }
+                    // The relay finds a connection lost, too, and replaces it if the route allows that.
+                    Ok(true) | Err(_) => break Detected::Opaque,
                 }
-                return;
             }
             () = async { timer.as_mut().expect("guarded").await }, if timer.is_some() => break Detected::Opaque,
         }

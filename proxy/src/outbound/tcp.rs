@@ -272,14 +272,10 @@ pub(super) struct Tunnel {
 
 impl Tunnel {
     /// Waits for the first bytes of the application; false if it closed the connection instead.
-    pub(super) async fn wait_for_data(&mut self) -> bool {
-        match self.recv.read_raw(MAX_READ_SIZE).await {
-            Ok(Some(bytes)) => {
-                self.first_data = bytes;
-                true
-            }
-            Ok(None) | Err(_) => false,
-        }
+    pub(super) async fn wait_for_data(&mut self) -> Result<bool, Failure> {
+        let Some(bytes) = self.recv.read_raw(MAX_READ_SIZE).await? else { return Ok(false) };
+        self.first_data = bytes;
+        Ok(true)
     }
 
     /// Closes a stream on which nothing was sent, so that the application sees the end of a connection and no error.
