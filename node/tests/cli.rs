@@ -228,10 +228,9 @@ fn missing_ingress_certificate_is_reported_with_its_key() {
     }
 }
 
-#[test]
-fn token_among_the_arguments_is_hidden_from_other_users() {
-    let dir = tempfile::tempdir().unwrap();
-    let [ca, out] = ["CA", "enroller"].map(|name| dir.path().join(name));
+/// A token of a new mesh in `dir`, and the socket of its seed.
+fn join_token(dir: &Path) -> (String, std::net::UdpSocket) {
+    let [ca, out] = ["CA", "enroller"].map(|name| dir.join(name));
     starling_identity::ca::init(&ca, &"demo.example".parse().unwrap()).unwrap();
     let request = EnrollerRequest {
         dir: ca.clone(),
@@ -252,8 +251,15 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
         seeds: vec![seed.local_addr().unwrap().to_string()],
     };
     let token = JoinToken::create(grant, &store, &Administrator::open(&ca).unwrap()).unwrap().to_text();
+    (token.to_string(), seed)
+}
+
+#[test]
+fn token_among_the_arguments_is_hidden_from_other_users() {
+    let dir = tempfile::tempdir().unwrap();
+    let (token, _seed) = join_token(dir.path());
     let identity = dir.path().join("identity");
-    for arguments in [&["join", &token, "--dir"][..], &["agent", &format!("--join={}", *token), "--set"]] {
+    for arguments in [&["join", &token, "--dir"][..], &["agent", &format!("--join={token}"), "--set"]] {
         let last = if arguments[0] == "join" {
             identity.display().to_string()
         } else {
@@ -269,12 +275,29 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
         let shown = || std::fs::read_to_string(format!("/proc/{}/cmdline", program.id())).unwrap();
         let begun = Instant::now();
         // The command line is empty while the program executes itself again.
-        while shown().is_empty() || shown().contains(&**token) {
+        while shown().is_empty() || shown().contains(&token) {
             assert!(begun.elapsed() < Duration::from_secs(20), "{}", shown());
             std::thread::yield_now();
         }
         program.kill().unwrap();
         program.wait().unwrap();
+    }
+}
+
+#[test]
+fn damaged_join_token_is_in_no_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let (token, _seed) = join_token(dir.path());
+    let middle = token.len() / 2;
+    let part = &token[middle - 24..middle];
+    for damaged in
+        [token[..middle].to_owned(), token[1..].to_owned(), format!("{}!{}", &token[..middle], &token[middle..])]
+    {
+        let mut command = isolated(STARLING.as_ref());
+        command.args(["join", &damaged, "-o", "json", "--dir"]).arg(dir.path().join("identity"));
+        let (code, stdout, stderr) = outcome(command.env("STARLING_LOG_LEVEL", "trace"));
+        let output = stdout + &stderr;
+        assert!(code != 0 && output.contains("token") && !output.contains(part), "{output}");
     }
 }
 
