@@ -60,6 +60,13 @@ pub struct NodeDirs {
     pub kubelet_dir: PathBuf,
 }
 
+impl NodeDirs {
+    /// The results that the runtime keeps of its CNI calls.
+    pub(crate) fn results_dir(&self) -> PathBuf {
+        self.state_dir.with_file_name("results")
+    }
+}
+
 /// Handles the call in the environment and on stdin. Returns the output; `Err` for a failure.
 pub fn run(dirs: &NodeDirs) -> Result<Option<Value>, Value> {
     let variable = |name: &str| env::var(name).unwrap_or_default();
@@ -284,7 +291,7 @@ pub(crate) fn uninstall(dirs: &NodeDirs) {
 }
 
 fn result_files(dirs: &NodeDirs) -> Vec<PathBuf> {
-    files(&dirs.state_dir.with_file_name("results"))
+    files(&dirs.results_dir())
 }
 
 /// The network namespaces that the runtime has created, by the UID of their pod. A pod's address does not identify
@@ -356,6 +363,17 @@ mod tests {
         let (_root, dirs) = node();
         fs::write(dirs.cni_conf_dir.join("10-a.conflist"), CONFIG).unwrap();
         assert!(install_plugin(&dirs).unwrap_err().to_string().contains("cni.binDir"));
+    }
+
+    #[test]
+    fn running_plugin_keeps_its_file_while_it_is_replaced() {
+        let (_root, dirs) = node();
+        let path = dirs.cni_bin_dir[0].join(PLUGIN);
+        update_file(&path, b"old").unwrap();
+        // Writing to the file of a running program would fail with ETXTBSY.
+        let running = fs::File::open(&path).unwrap();
+        update_file(&path, b"new").unwrap();
+        assert_eq!([io::read_to_string(running).unwrap(), fs::read_to_string(path).unwrap()], ["old", "new"]);
     }
 
     #[test]

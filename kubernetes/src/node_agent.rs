@@ -24,6 +24,7 @@ use crate::pods::Pods;
 const NODE: Kind = ("", "v1", "Node");
 const DAEMON_SET: Kind = ("apps", "v1", "DaemonSet");
 const DAEMON_SET_NAME: &str = "starling-node";
+const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// File that the active agent has locked.
 const LOCK: &str = "agent.lock";
@@ -126,7 +127,7 @@ impl NodeAgent {
             agent.respond_to_waiting();
             agent.report(watches.error());
             tokio::select! {
-                () = &mut terminated => break ending_of(&cluster).await,
+                () = &mut terminated => break ending_of(&cluster, &watches).await,
                 () = watches.changed() => agent.set_plan(watches.next_plan(&agent.plan, cluster.namespace())).await,
                 Ok(()) = policies.changed() => {}
                 _ = ticks.tick() => agent.on_tick().await,
@@ -163,13 +164,15 @@ pub async fn stand_by(dirs: &NodeDirs) {
 }
 
 /// Helm removes the rights of the agent right after its `DaemonSet`, so a refusal also means that it is uninstalled.
-async fn ending_of(cluster: &Cluster) -> Ending {
+async fn ending_of(cluster: &Cluster, watches: &Watches) -> Ending {
     let is_gone =
         async |kind, namespace, name| match tokio::time::timeout(API_TIMEOUT, cluster.api(kind, namespace).get(name))
             .await
         {
             Ok(Ok(object)) => object.metadata.deletion_timestamp.is_some(),
-            Ok(Err(kube::Error::Api(status))) => matches!(status.code, 401 | 403 | 404),
+            // A token also ends with a pod that is deleted by force, and with the key that has signed it.
+            Ok(Err(kube::Error::Api(status))) if status.code == 401 => watches.agents_terminate(cluster.namespace()),
+            Ok(Err(kube::Error::Api(status))) => matches!(status.code, 403 | 404),
             _ => false,
         };
     let own = cluster.namespace();
@@ -208,6 +211,14 @@ impl Watches {
         let (pods, services, namespaces) =
             (pods.objects.as_ref()?, services.objects.as_ref()?, namespaces.objects.as_ref()?);
         Some(plan.updated(Sources { pods, services, namespaces, own_namespace }))
+    }
+
+    /// True if this node has pods of the agent, and all are in their grace period. An open watch outlives its token.
+    fn agents_terminate(&self, own_namespace: &str) -> bool {
+        let pods = self.pods.borrow();
+        let own = pods.objects.iter().flat_map(|pods| api::in_namespace(pods, own_namespace));
+        let mut agents = own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node")).peekable();
+        agents.peek().is_some() && agents.all(|pod| pod.metadata.deletion_timestamp.is_some())
     }
 
     fn error(&self) -> Option<String> {

@@ -14,8 +14,7 @@ use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::DropGuard;
 
-use crate::cni;
-use crate::cni::NodeDirs;
+use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
 use crate::objects::Offer;
 use crate::plan::{Plan, Workload};
@@ -102,13 +101,18 @@ impl Pods {
         self.release_unwanted(plan).await;
         self.failures.clear();
         for (uid, pod) in &plan.workloads {
-            if let (Some(account), Some(sandbox)) = (&pod.account, self.sandboxes.get(uid).cloned())
-                && !self.captures.contains_key(uid)
-            {
-                match self.capture(&pod.namespace, account, sandbox.netns).await {
-                    Ok(capture) => drop(self.captures.insert(uid.clone(), capture)),
-                    Err(cause) => drop(self.failures.insert(uid.clone(), cause)),
-                }
+            let Some(account) = pod.account.as_ref().filter(|_| !self.captures.contains_key(uid)) else { continue };
+            let captured = match self.sandboxes.get(uid).cloned() {
+                Some(sandbox) => self.capture(&pod.namespace, account, sandbox.netns).await,
+                None if pod.is_ready && !pod.is_terminating => Err(format!(
+                    "it runs outside the mesh, because {} does not name its network namespace: replace the pod",
+                    self.dirs.results_dir().display()
+                )),
+                None => continue,
+            };
+            match captured {
+                Ok(capture) => drop(self.captures.insert(uid.clone(), capture)),
+                Err(cause) => drop(self.failures.insert(uid.clone(), cause)),
             }
         }
         self.update_rules(plan).await;
