@@ -15,11 +15,10 @@ mod state;
 use std::future::Future;
 use std::pin::Pin;
 
+use starling_relay::MAX_REPLAY_BYTES;
+
 pub use downstream_retries::DownstreamRetries;
 pub use state::{NonHttpClients, ProxyState, Routes, StartGate};
-
-/// Maximum size of the part of a request body that is kept for a retry, in bytes.
-pub(crate) const MAX_REPLAY_BYTES: usize = 64 * 1024;
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
 /// parts: a future of 4 KB may begin with 300 used bytes.

@@ -30,10 +30,9 @@ use tokio::sync::Notify;
 
 use self::handover::{HopSink, HopSource, Successors};
 use self::local::MAX_BUFFERS;
-pub use handover::Handovers;
-pub use handover::{Handover, HandoverClient};
+pub use handover::{Handover, HandoverClient, Handovers};
 pub use local::{Sink, Source, http2_ends, stream_ends};
-pub use replay::Replay;
+pub use replay::{MAX_REPLAY_BYTES, Replay};
 pub use slow_readers::{SendDataError, SendTimeout, SlowReaders, send_data, send_data_within};
 
 /// Number of bytes after which other tasks of the shard get a turn, even if more are available. Relaying them takes

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::{Sink, Source};
 
-/// Maximum number of bytes that are kept of one connection.
-const MAX_REPLAY_SIZE: usize = 64 << 10;
+/// Maximum number of bytes of a connection or a request body that are kept for a retry.
+pub const MAX_REPLAY_BYTES: usize = 64 << 10;
 
 /// All bytes of the client. `None` once they are too many, or the service has responded.
 type Recording = Mutex<Option<Vec<u8>>>;
@@ -24,7 +24,7 @@ pub struct Replay<R, W> {
 impl<R: Source, W: Sink> Replay<R, W> {
     /// `early`: the bytes that were read from the connection before, or `None` if it must not be replayed.
     pub fn new((source, sink): (R, W), early: Option<&[u8]>) -> Self {
-        let early = early.filter(|early| early.len() <= MAX_REPLAY_SIZE);
+        let early = early.filter(|early| early.len() <= MAX_REPLAY_BYTES);
         Self { source, sink, recording: Mutex::new(early.map(<[u8]>::to_vec)) }
     }
 
@@ -44,14 +44,14 @@ impl<R: Source, W: Sink> Replay<R, W> {
     }
 }
 
-/// One direction of a [`Replay`].
+/// A source that adds to the recording, or a sink that ends it.
 struct Recorded<'r, T>(&'r mut T, &'r Recording);
 
 impl<R: Source> Source for Recorded<'_, R> {
     async fn next(&mut self) -> io::Result<Bytes> {
         let bytes = self.0.next().await?;
         match &mut *self.1.lock() {
-            Some(recorded) if recorded.len() + bytes.len() <= MAX_REPLAY_SIZE => recorded.extend_from_slice(&bytes),
+            Some(recorded) if recorded.len() + bytes.len() <= MAX_REPLAY_BYTES => recorded.extend_from_slice(&bytes),
             recording => *recording = None,
         }
         Ok(bytes)

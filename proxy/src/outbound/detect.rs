@@ -9,7 +9,6 @@ use http::Uri;
 use starling_http::http1::HTTP2_PREFACE;
 use starling_http::stream::read_available;
 use starling_proto::{ErrorCode, Protocol};
-use starling_relay::record_end;
 use tokio::net::TcpStream;
 
 use crate::outbound::tcp::Tunnel;
@@ -45,40 +44,41 @@ pub(super) async fn serve(context: Arc<Context>, stream: TcpStream, to: Destinat
     let detected = loop {
         let waiting = tunnel.is_none() && failed.is_none();
         tokio::select! {
-            biased;
-            more = read_available(&stream) => match more {
-                Ok(bytes) if bytes.is_empty() => break Detected::Opaque,
-                Ok(bytes) => {
-                    buffered.extend_from_slice(&bytes);
-                    match detect_protocol(&buffered, &context.state.suffix) {
-                        Detected::Incomplete => {
-                            timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(REQUEST_LINE_TIMEOUT)));
-                        }
-                        detected => break detected,
-                    }
-                }
-                Err(_) => return,
-            },
-            opened = &mut opening, if waiting => match opened {
-                Ok(opened) => tunnel = Some(opened),
-                Err(refused) => {
-                    failed = Some(refused);
-                    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(MAX_ERROR_DELAY)));
-                }
-            },
-            has_data = async { tunnel.as_mut().expect("guarded").wait_for_data().await }, if tunnel.is_some() => {
-                match has_data {
-                    Ok(false) => return,
-                    Err(failure) if failure.code != ErrorCode::ConnectionLost => {
-                        record_end(&mut tunnel.expect("guarded").observer, Err(failure));
-                        return passthrough::reset(&stream);
-                    }
-                    // The relay finds a connection lost, too, and replaces it if the route allows that.
-                    Ok(true) | Err(_) => break Detected::Opaque,
-                }
-            }
-            () = async { timer.as_mut().expect("guarded").await }, if timer.is_some() => break Detected::Opaque,
-        }
+                   biased;
+                   more = read_available(&stream) => match more {
+                       Ok(bytes) if bytes.is_empty() => break Detected::Opaque,
+                       Ok(bytes) => {
+                           buffered.extend_from_slice(&bytes);
+                           match detect_protocol(&buffered, &context.state.suffix) {
+                               Detected::Incomplete => {
+                                   timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(REQUEST_LINE_TIMEOUT)));
+                               }
+                               detected => break detected,
+                           }
+                       }
+                       Err(_) => return,
+                   },
+                   opened = &mut opening, if waiting => match opened {
+                       Ok(opened) => tunnel = Some(opened),
+                       Err(refused) => {
+                           failed = Some(refused);
+                           timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(MAX_ERROR_DELAY)));
+                       }
+                   },
+                   has_data = async { tunnel.as_mut().expect("guarded").wait_for_data().await }, if tunnel.is_some() => {
+                       match has_data {
+                           Ok(false) => return,
+                           Err(failure) if failure.code != ErrorCode::ConnectionLost => {
+                               let Tunnel { pick, mut observer, .. } = tunnel.expect("guarded");
+        tcp::record_failure(pick, failure, &mut observer);
+                               return passthrough::reset(&stream);
+                           }
+                           // The relay finds a connection lost, too, and replaces it if the route allows that.
+                           Ok(true) | Err(_) => break Detected::Opaque,
+                       }
+                   }
+                   () = async { timer.as_mut().expect("guarded").await }, if timer.is_some() => break Detected::Opaque,
+               }
     };
     let buffered = buffered.freeze();
     if detected == Detected::Http {

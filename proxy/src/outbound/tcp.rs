@@ -55,8 +55,8 @@ pub(super) async fn open(
         return Err((RequestObserver::new(telemetry, record, started), failure));
     };
     let mut observer = RequestObserver::new(telemetry, record, started);
-    let mut opener = Opener::new(context, caller, to, cluster, protocol);
-    match opener.open(&mut observer).await {
+    let mut opener = Opener::new(context, caller, to, &cluster, protocol);
+    match opener.open(cluster, &mut observer).await {
         Ok(OpenStream { send, recv, pick, handover }) => {
             let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
             Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover, opener })
@@ -77,7 +77,6 @@ pub(super) struct Opener {
     context: Arc<Context>,
     caller: Caller,
     to: Destination,
-    cluster: Arc<Cluster>,
     protocol: Protocol,
     session: Option<Session>,
     deadline: Deadline,
@@ -86,13 +85,7 @@ pub(super) struct Opener {
 }
 
 impl Opener {
-    fn new(
-        context: &Arc<Context>,
-        caller: &Caller,
-        to: &Destination,
-        cluster: Arc<Cluster>,
-        protocol: Protocol,
-    ) -> Self {
+    fn new(context: &Arc<Context>, caller: &Caller, to: &Destination, cluster: &Cluster, protocol: Protocol) -> Self {
         let now = Instant::now();
         cluster.budget().on_request(now);
         // Opening a connection is always limited in time, even if requests are not.
@@ -107,21 +100,20 @@ impl Opener {
             deadline: Deadline::undeclared(timeout, now),
             retry_state: RetryState::new(cluster.policy().retry),
             reconnect_wait: ReconnectWait::default(),
-            cluster,
         }
     }
 
     /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
-    async fn open(&mut self, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
+    async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
         loop {
             let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
-            let mut pick = select::pick(&self.context, &self.cluster, session, excluded, true)?;
-            match self.attempt(pick.endpoint(), observer).await {
+            let mut pick = select::pick(&self.context, &cluster, session, excluded, true)?;
+            match self.attempt(&cluster, pick.endpoint(), observer).await {
                 Ok(((send, recv), handover)) => {
                     pick.on_outcome(Outcome::Success, Instant::now());
                     return Ok(OpenStream { send, recv, pick, handover });
                 }
-                Err(failure) => self.prepare_retry(pick, failure, observer).await?,
+                Err(failure) => self.prepare_retry(&mut cluster, pick, failure, observer).await?,
             }
         }
     }
@@ -134,19 +126,18 @@ impl Opener {
         observer: &mut RequestObserver,
     ) -> Result<OpenStream, Failure> {
         // Endpoints may have come and gone since the first attempt.
-        if let Some(cluster) = self.context.state.clusters.load().cluster(&self.to.service) {
-            self.cluster = Arc::clone(cluster);
-        }
-        self.prepare_retry(pick, failure, observer).await?;
-        self.open(observer).await
+        let Some(mut cluster) = self.context.state.cluster(&self.to.service).await else { return Err(failure) };
+        self.prepare_retry(&mut cluster, pick, failure, observer).await?;
+        self.open(cluster, observer).await
     }
 
     async fn attempt(
         &self,
+        cluster: &Cluster,
         endpoint: &Endpoint,
         observer: &mut RequestObserver,
     ) -> Result<((SendHalf, RecvHalf), Option<Handover>), Failure> {
-        let Self { context, cluster, session, deadline, retry_state, .. } = self;
+        let Self { context, session, deadline, retry_state, .. } = self;
         let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
         let mut connection = select::connect(context, connect_timeout, endpoint).await?;
@@ -163,6 +154,7 @@ impl Opener {
     /// Records a failed attempt, and waits until the next one may start. Returns `failure` if there is none.
     async fn prepare_retry(
         &mut self,
+        cluster: &mut Arc<Cluster>,
         pick: Pick,
         failure: Failure,
         observer: &mut RequestObserver,
@@ -177,8 +169,7 @@ impl Opener {
             idempotent: true,
             body_replayable: true,
         };
-        let decision =
-            self.retry_state.on_failure(failed, &self.cluster, self.deadline, &mut context.rng(), Instant::now());
+        let decision = self.retry_state.on_failure(failed, cluster, self.deadline, &mut context.rng(), Instant::now());
         match decision {
             RetryDecision::Retry { after, .. } => {
                 context.state.downstream_retries.record(self.caller.source_path(), &self.to.service);
@@ -188,7 +179,7 @@ impl Opener {
             }
             RetryDecision::GiveUp(_) => {
                 let waiting = self.reconnect_wait.wait(context, &endpoint.key, None, failure, self.deadline.at());
-                self.cluster = Box::pin(waiting).await?;
+                *cluster = Box::pin(waiting).await?;
                 self.retry_state = RetryState::new(*self.retry_state.policy());
             }
         }
@@ -252,6 +243,13 @@ async fn open_stream(
         () = select::sleep_until(attempt_deadline) => {
             Err(Failure::new(ErrorCode::TryTimeout, format!("{} did not accept in time", endpoint.address)))
         }
+    }
+}
+
+/// Reports the failure of an open stream to the metrics and the circuit breaker.
+pub(super) fn record_failure(pick: Pick, failure: Failure, observer: &mut RequestObserver) {
+    if let Some(code) = record_end(observer, Err(failure)) {
+        pick.finish(Outcome::from_error(code), Instant::now());
     }
 }
 
@@ -322,9 +320,7 @@ impl Tunnel {
             let is_lost = failure.code == ErrorCode::ConnectionLost && counts.received.load(Ordering::Relaxed) == 0;
             let recorded = client.recorded().filter(|_| is_lost);
             let Some((opener, recorded)) = opener.as_mut().zip(recorded) else {
-                if let Some(code) = record_end(&mut observer, Err(failure)) {
-                    pick.finish(Outcome::from_error(code), Instant::now());
-                }
+                record_failure(pick, failure, &mut observer);
                 break;
             };
             match Box::pin(opener.reopen(pick, failure, &mut observer)).await {
