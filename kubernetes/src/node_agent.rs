@@ -14,8 +14,7 @@ use starling_host::capture::PodSockets;
 use tokio::sync::watch;
 
 use crate::api::{self, Cluster, Kind, Mirror};
-use crate::cni;
-use crate::cni::{Entry, NodeDirs, STOPPED};
+use crate::cni::{self, Entry, NodeDirs, STOPPED};
 use crate::node_socket::{self, Client, Request};
 use crate::objects::{Namespace, Pod, Service};
 use crate::plan::{Plan, Sources};

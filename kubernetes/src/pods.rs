@@ -105,7 +105,8 @@ impl Pods {
             let captured = match self.sandboxes.get(uid).cloned() {
                 Some(sandbox) => self.capture(&pod.namespace, account, sandbox.netns).await,
                 None if pod.is_ready && !pod.is_terminating => Err(format!(
-                    "it runs outside the mesh, because {} does not name its network namespace: replace the pod",
+                    "it runs outside the mesh, or has not started since a boot: {} does not name its network \
+                     namespace. If this lasts, replace the pod",
                     self.dirs.results_dir().display()
                 )),
                 None => continue,
