@@ -309,11 +309,17 @@ impl Client {
     }
 
     async fn send<T: DeserializeOwned>(&self, method: Method, target: &str, body: Bytes) -> Result<T, ClientError> {
+        let response = self.fetch(method, target, body).await?;
+        serde_json::from_slice(&response).map_err(|error| self.malformed(&error))
+    }
+
+    /// The body of a successful response. It is apart from [`Self::send`], which is compiled for each type.
+    async fn fetch(&self, method: Method, target: &str, body: Bytes) -> Result<Bytes, ClientError> {
         let (status, body) = tokio::time::timeout(self.timeout, self.exchange(method, target, body))
             .await
             .map_err(|_| ClientError::TimedOut(self.timeout))??;
         if status == StatusCode::OK {
-            return serde_json::from_slice(&body).map_err(|error| self.malformed(&error));
+            return Ok(body);
         }
         let response: ErrorResponse = serde_json::from_slice(&body).map_err(|error| self.malformed(&error))?;
         match status {
