@@ -7,7 +7,7 @@ use starling_transport::ca::CaError;
 
 use super::output::counted;
 use starling_admin::ClientError;
-use starling_config::ConfigError;
+use starling_config::{ConfigError, without_secrets};
 
 const BROKEN_PIPE: &str = "stdout is closed";
 
@@ -37,7 +37,7 @@ pub(super) struct Failure {
 
 impl Failure {
     pub(super) fn new(exit: Exit, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { exit, message: message.into(), hint: hint.into() }
+        Self { exit, message: without_secrets(&message.into()), hint: without_secrets(&hint.into()) }
     }
 
     /// Exit code 1, without a hint.
@@ -64,7 +64,7 @@ impl Failure {
     }
 
     pub(super) fn with_message(self, message: String) -> Self {
-        Self { message, ..self }
+        Self::new(self.exit, message, self.hint)
     }
 
     pub(super) fn with_exit(self, exit: Exit) -> Self {

@@ -215,7 +215,16 @@ pub fn run() -> ExitCode {
 
 /// Exits after a usage error. Only `edges` takes a graph format.
 fn parse() -> Cli {
-    let matches = Cli::command().get_matches();
+    let matches = Cli::command().try_get_matches().unwrap_or_else(|error| {
+        // The message quotes the argument, which may be a token in the wrong place.
+        let text = error.to_string();
+        let shown = starling_config::without_secrets(&text);
+        if error.use_stderr() && shown != text {
+            eprintln!("{}", shown.trim_end());
+            std::process::exit(error.exit_code());
+        }
+        error.exit()
+    });
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.is_admin_named = matches.value_source("admin") != Some(ValueSource::DefaultValue);
     let format = matches.get_raw("output").and_then(|mut values| values.next()?.to_str());

@@ -58,13 +58,39 @@ impl Key {
     /// A problem of this key.
     #[must_use]
     pub fn problem(&self, cause: impl Into<String>, hint: impl Into<String>) -> Problem {
-        let (cause, hint) = (without_password(&cause.into()), without_password(&hint.into()));
+        let (cause, hint) = (without_secrets(&cause.into()), without_secrets(&hint.into()));
         Problem { location: self.location.clone(), key: self.path.clone(), cause, hint }
     }
 }
 
-/// Removes user and password from URLs, because messages end up in logs and tickets.
-pub(crate) fn without_password(text: &str) -> String {
+/// Replaces tokens, private keys and the passwords of URLs by `***`, because messages end up in logs and tickets.
+#[must_use]
+pub fn without_secrets(text: &str) -> String {
+    without_password(&without_tokens(&without_keys(text)))
+}
+
+/// Replaces join tokens and JSON Web Tokens. The first two parts of the latter are JSON objects in Base64.
+pub(crate) fn without_tokens(text: &str) -> String {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
+    let pieces = text.split_inclusive(is_separator).flat_map(|piece| {
+        let (word, separator) = piece.split_at(piece.trim_end_matches(is_separator).len());
+        let is_join_token = word.split_once("starling-join-v1.").is_some_and(|(_, rest)| !rest.is_empty());
+        let is_token = is_join_token || (word.starts_with("eyJ") && word.contains(".eyJ"));
+        [if is_token { "***" } else { word }, separator]
+    });
+    pieces.collect()
+}
+
+/// Replaces the content of private keys in PEM format.
+fn without_keys(text: &str) -> String {
+    const BOUNDARY: &str = "PRIVATE KEY-----";
+    let Some((before, rest)) = text.split_once(BOUNDARY) else { return text.to_owned() };
+    // The end of a key may have been cut off.
+    let after = rest.rsplit_once(BOUNDARY).map_or("", |(_, after)| after);
+    format!("{before}{BOUNDARY}***{after}")
+}
+
+fn without_password(text: &str) -> String {
     let mut parts = text.split("://");
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -81,7 +107,7 @@ pub(crate) fn without_password(text: &str) -> String {
 pub struct SetValue {
     /// The key with its location.
     pub key: Key,
-    /// The value without passwords. Paths are resolved.
+    /// The value without secrets. Paths are resolved.
     pub value: serde_json::Value,
 }
 
@@ -161,13 +187,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_in_url_is_hidden() {
+    fn only_secrets_are_hidden() {
         for (text, shown) in [
             ("'http://me:secret@host:4318/x' is wrong", "'http://***@host:4318/x' is wrong"),
             ("http://host/a@b", "http://host/a@b"),
             ("no URL: a@b", "no URL: a@b"),
+            ("'eyJh.eyJi.c-_' and dns:starling-join-v1.AAAA:7947 é", "'***' and dns:***:7947 é"),
+            ("it begins with starling-join-v1., and eyJ.toml", "it begins with starling-join-v1., and eyJ.toml"),
+            ("'EC PRIVATE KEY-----\nAA==\n-----END EC PRIVATE KEY-----' is", "'EC PRIVATE KEY-----***' is"),
+            ("'EC PRIVATE KEY-----\nAA", "'EC PRIVATE KEY-----***"),
         ] {
-            assert_eq!(without_password(text), shown);
+            assert_eq!(without_secrets(text), shown);
         }
     }
 }

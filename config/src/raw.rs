@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
-use super::problem::{Location, Problem, Source, without_password};
+use super::problem::{Location, Problem, Source, without_secrets};
 use super::suggest;
 
 /// A value with its location. Only the syntax has been checked.
@@ -49,7 +49,7 @@ impl Raw {
     /// The value for a report, without secrets.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         match &self.value {
-            Value::Text(text) => without_password(text).into(),
+            Value::Text(text) => without_secrets(text).into(),
             Value::Integer(number) => (*number).into(),
             Value::Float(number) => (*number).into(),
             Value::Bool(value) => (*value).into(),

@@ -8,6 +8,8 @@ use std::time::Duration;
 use starling_proto::ServiceName;
 pub use starling_proto::nearest;
 
+use crate::problem::without_tokens;
+
 const YES: &[&str] = &["on", "yes", "true", "1", "y", "enabled", "enable"];
 const NO: &[&str] = &["off", "no", "false", "0", "n", "none", "null", "nil", "disabled", "disable", "never"];
 
@@ -131,6 +133,9 @@ pub fn service(text: &str) -> Option<String> {
 
 /// Cause and hint, if the text is probably not meant as a path.
 pub fn not_a_path(text: &str) -> Option<(String, String)> {
+    if without_tokens(text) != text {
+        return Some(("is a token, not a path".to_owned(), "save it in a file, and write the path".to_owned()));
+    }
     let lower = text.to_ascii_lowercase();
     if let Some(rest) = text.strip_prefix('~') {
         let home = std::env::var_os("HOME").filter(|_| rest.is_empty() || rest.starts_with('/'));

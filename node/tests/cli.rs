@@ -302,6 +302,32 @@ fn damaged_join_token_is_in_no_output() {
 }
 
 #[test]
+fn secret_in_the_wrong_place_is_in_no_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let (token, _seed) = join_token(dir.path());
+    let content = &token[token.len() - 40..];
+    let pem = |boundary| format!("-----{boundary} PRIVATE KEY-----");
+    let key = format!("{}\n{content}\n{}", pem("BEGIN"), pem("END"));
+    for secret in [&token, &format!("eyJhIjoxfQ.eyJiIjoyfQ.{content}"), &key] {
+        for line in [
+            "SECRET",
+            "agent SECRET",
+            "agent --config=SECRET",
+            "validate --set identity.token_file=SECRET",
+            "validate --set identity.fingerprint=SECRET -o json",
+            "validate --set mesh.seeds=SECRET",
+            "validate --set=SECRET",
+            "status --admin=SECRET",
+        ] {
+            let arguments = line.split(' ').map(|word| word.replace("SECRET", secret));
+            let (code, stdout, stderr) = outcome(isolated(STARLING.as_ref()).args(arguments));
+            let output = stdout + &stderr;
+            assert!(code != 0 && output.contains("error") && !output.contains(content), "{line}: {output}");
+        }
+    }
+}
+
+#[test]
 fn flags_override_variables_and_variables_override_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "starling.toml", "[node]\nname = 'file'\n[mesh]\nadvertise = '127.0.0.1'\n");
