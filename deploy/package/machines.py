@@ -54,12 +54,13 @@ def step(what: str) -> Iterator[None]:
     print(f"ok {time.monotonic() - start:6.1f} s  {what}", flush=True)
 
 
-def file_system() -> Path:
-    """Directory of a minimal Debian of this machine's release, made with this machine's mirror if it is not in the cache."""
+def file_system(release: str | None) -> Path:
+    """Directory of a minimal Debian, by default of this machine's release. It is made with this machine's mirror if it is not in the cache."""
     targets = run("apt-get", "indextargets", "--format", "$(SITE) $(RELEASE) $(CODENAME) $(COMPONENT)", "Created-By: Packages").splitlines()
     system = dict(line.split("=", 1) for line in Path("/etc/os-release").read_text().splitlines() if "=" in line)
-    release = system["VERSION_CODENAME"].strip('"')
-    site = next(line.split()[0] for line in targets if release in line.split()[1:] and line.endswith(" main"))
+    own = system["VERSION_CODENAME"].strip('"')
+    release = release or own
+    site = next(line.split()[0] for line in targets if own in line.split()[1:] and line.endswith(" main"))
     cache = Path(os.environ.get("STARLING_MACHINES") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "starling-machines")
     root = cache / f"{release}-{hashlib.sha256(PACKAGES.encode()).hexdigest()[:12]}"
     cache.mkdir(parents=True, exist_ok=True)
@@ -96,7 +97,6 @@ class Network:
         (self.directory / "storage.conf").write_text(storage)
         os.environ["CONTAINERS_CONF"] = f"{self.directory}/containers.conf"
         os.environ["CONTAINERS_STORAGE_CONF"] = f"{self.directory}/storage.conf"
-        self.root = file_system()
         run("ip", "netns", "add", self.tag)
         run("ip", "-n", self.tag, "link", "add", "bridge", "type", "bridge")
         run("ip", "-n", self.tag, "addr", "add", "10.98.0.254/24", "dev", "bridge")
@@ -129,13 +129,13 @@ class Network:
 class Machine:
     """A fresh Debian with address 10.98.0.NUMBER."""
 
-    def __init__(self, network: Network, name: str, number: int) -> None:
+    def __init__(self, network: Network, name: str, number: int, release: str | None = None) -> None:
         self.network, self.name, self.address = network, name, f"10.98.0.{number}"
         self.container = f"{network.tag}-{name}"
         network.machines.append(self)
         run(
             *("podman", "run", "--detach", "--name", self.container, "--hostname", name, "--systemd=always", "--network=none"),
-            *("--cap-add=SYS_ADMIN,NET_ADMIN", "--security-opt=seccomp=unconfined", "--rootfs", f"{network.root}:O", "/sbin/init"),
+            *("--cap-add=SYS_ADMIN,NET_ADMIN", "--security-opt=seccomp=unconfined", "--rootfs", f"{file_system(release)}:O", "/sbin/init"),
         )
         self.wait_for_boot()
         self.connect()
