@@ -69,10 +69,8 @@ pub use starling_admin::CheckReport;
 pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
 pub use workloads::Workloads;
 
-/// Time for responses in transit to reach peers before their connections close.
-const FLUSH_TIME: Duration = Duration::from_millis(50);
 /// Maximum time for the shards to close their connections to peers.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_REASON: &str = "this node stops";
 
 /// A running node.
@@ -280,7 +278,6 @@ impl Node {
             drain.close_for_good().await;
         }
         drain.end();
-        tokio::time::sleep(FLUSH_TIME).await;
         self.stop_shards.cancel();
         let shards = self.shards;
         let joining = tokio::task::spawn_blocking(move || shards.into_iter().for_each(|shard| drop(shard.join())));

@@ -23,6 +23,8 @@ use crate::{inbound, outbound};
 
 /// Interval at which idle connections and tasks are expired.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for the last responses and refusals to reach peers. Each shard measures it, since its thread may get the CPU late.
+const FLUSH_TIME: Duration = Duration::from_millis(50);
 /// Time to tell peers that this node ends, before its connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -165,7 +167,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     let _ = ready.send(Ok(pool));
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &events.on_connection) => {}
-        () = stop.cancelled() => {}
+        () = stop.cancelled() => tokio::time::sleep(FLUSH_TIME).await,
     }
     // Peers that know of the end do not send further requests on connections that no longer respond.
     dialer.close();
@@ -385,7 +387,7 @@ fn dial_restarted(
     generations.retain(|node, _| directory.nodes.contains_key(node));
     for (id, node) in directory.nodes.iter().filter(|(_, node)| node.liveness.is_up()) {
         if generations.insert(*id, node.generation).is_some_and(|before| before != node.generation) {
-            context.pool.reset_backoff(&node.spiffe);
+            context.pool.on_restarted(&node.spiffe);
         }
     }
 }

@@ -117,11 +117,17 @@ impl ConnectionPool {
         self.0.shared.close_if_unreachable(spiffe, connection).await;
     }
 
-    /// Dials this peer immediately, because something about it changed, such as a restart.
-    pub fn reset_backoff(&self, spiffe: &SpiffeId) {
+    /// Dials this peer immediately, because it runs in a new process.
+    pub fn on_restarted(&self, spiffe: &SpiffeId) {
         self.0.shared.dialer.tls().certificate_backoff().reset(spiffe);
-        self.0.shared.state.lock().handle_backoff_reset(spiffe);
+        self.0.shared.state.lock().handle_restarted(spiffe, Instant::now());
         self.0.shared.wake.notify_one();
+    }
+
+    /// Has this peer shut down or started in the last seconds? A peer at its connection limit counts too, since it refuses
+    /// connections in the same way.
+    pub fn is_restarting(&self, spiffe: &SpiffeId) -> bool {
+        self.0.shared.state.lock().is_restarting(spiffe, Instant::now())
     }
 
     /// Are all connections to this peer silent? Then another endpoint should be chosen.
@@ -367,6 +373,9 @@ impl Driver {
                 }
             }
             Event::Dialed { spiffe, outcome: Err(error), .. } => {
+                if error == ConnectError::Busy {
+                    state.lock().handle_stopping(&spiffe, now);
+                }
                 match dialer.tls().certificate_backoff().on_dial_failed(&spiffe, &error, jitter, now) {
                     Some(until) => state.lock().handle_certificate_backoff(&spiffe, error, until),
                     None => state.lock().handle_failed(&spiffe, error, jitter, now),
@@ -377,6 +386,9 @@ impl Driver {
             }
             Event::Closed { number, spiffe, lost } => {
                 self.closings.remove(&number);
+                if matches!(lost, CloseReason::PeerClosed { code: Some(ErrorCode::Draining), .. }) {
+                    state.lock().handle_stopping(&spiffe, now);
+                }
                 state.lock().handle_closed(&spiffe, number, ConnectError::Refused(lost.to_string()), jitter, now);
             }
         }

@@ -340,7 +340,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
         let deadline = self.request.time_limits.deadline().at();
         let (context, version) = (self.request.context, self.cluster.version());
-        self.cluster = self.reconnect_wait.wait(context, endpoint, version, failure, deadline).await?;
+        self.cluster =
+            self.reconnect_wait.wait(context, endpoint, version, failure, self.is_repeatable, deadline).await?;
         self.retry_state = RetryState::new(*self.retry_state.policy());
         Ok(())
     }

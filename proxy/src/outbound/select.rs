@@ -156,7 +156,7 @@ pub(super) async fn sleep_until(until: Option<Instant>) {
     }
 }
 
-/// A request that was not processed waits for its node to restart, if no other node serves it meanwhile. After a restart
+/// A request that may be sent again waits for its node to restart, if no other node serves it meanwhile. After a restart
 /// of this node it waits until the others are reached. Has no cost until all attempts have failed.
 #[derive(Debug, Default)]
 pub(super) struct ReconnectWait {
@@ -170,20 +170,20 @@ impl ReconnectWait {
     /// limited the request to these instances.
     ///
     /// # Errors
-    /// `failure`, if the request may have been processed, if the node of the endpoint has not announced its stop and this
-    /// node did not just start, or if it does not return in time.
+    /// `failure`, if the request must not be sent again, if no restart explains the failure, or if the node does not return
+    /// in time.
     pub(super) async fn wait(
         &mut self,
         context: &Context,
         endpoint: &EndpointKey,
         version: Option<&str>,
         failure: Failure,
+        is_repeatable: bool,
         deadline: Option<Instant>,
     ) -> Result<Arc<Cluster>, Failure> {
-        let is_unreached = matches!(failure.code, ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout);
-        let may_return = (is_unreached && context.state.started.elapsed() < START_PERIOD)
-            || has_announced_stop(context, endpoint, failure.code);
-        if failure.code.processed() != Processed::No || !may_return {
+        let may_resend =
+            failure.code.processed() == Processed::No || (is_repeatable && failure.code == ErrorCode::ConnectionLost);
+        if !may_resend || !is_caused_by_restart(context, endpoint, failure.code) {
             return Err(failure);
         }
         let until = *self.until.get_or_insert_with(|| {
@@ -202,11 +202,21 @@ impl ReconnectWait {
     }
 }
 
-fn has_announced_stop(context: &Context, endpoint: &EndpointKey, error: ErrorCode) -> bool {
+/// Gossip and connections report a restart in any order: an endpoint may be announced again before the refusal by its
+/// previous process arrives.
+fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorCode) -> bool {
     let clusters = context.state.clusters.load();
     let entries = clusters.cluster(&endpoint.service).map_or(&[][..], |cluster| cluster.entries());
     let known = entries.iter().find(|entry| entry.endpoint().key == *endpoint);
-    error == ErrorCode::Draining || known.is_none_or(|entry| entry.endpoint().draining)
+    let Some(running) = known.map(Entry::endpoint).filter(|known| !known.draining) else { return true };
+    match error {
+        ErrorCode::Draining => true,
+        ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
+            context.state.started.elapsed() < START_PERIOD || context.pool.is_restarting(&running.spiffe)
+        }
+        ErrorCode::ConnectionLost => context.pool.is_restarting(&running.spiffe),
+        _ => false,
+    }
 }
 
 /// The service, if a node that offers it, and does not stop, is connected.

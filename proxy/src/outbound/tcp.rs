@@ -178,7 +178,7 @@ impl Opener {
                 }
             }
             RetryDecision::GiveUp(_) => {
-                let waiting = self.reconnect_wait.wait(context, &endpoint.key, None, failure, self.deadline.at());
+                let waiting = self.reconnect_wait.wait(context, &endpoint.key, None, failure, true, self.deadline.at());
                 *cluster = Box::pin(waiting).await?;
                 self.retry_state = RetryState::new(*self.retry_state.policy());
             }

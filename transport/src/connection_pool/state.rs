@@ -12,6 +12,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection that ends sooner counts as a failed dial.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(2);
+/// Time for which a peer counts as restarting, after the last sign of its stop or start.
+const RESTART_PERIOD: Duration = Duration::from_secs(5);
 /// Idle timeout of connections to peers that are not kept warm.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Delay before QUIC is tried again while TCP is the fallback; doubles with each failure,
@@ -83,7 +85,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
     pub(crate) fn handle_connected(&mut self, spiffe: &SpiffeId, number: u64, link: L, now: Instant) {
         self.dialing = self.dialing.saturating_sub(1);
         let Some(peer) = self.peers.get_mut(spiffe) else { return self.retired.push(number) };
-        let Dial::Dialing { address } = peer.dial else { return self.retired.push(number) };
+        let Dial::Dialing { address, .. } = peer.dial else { return self.retired.push(number) };
         peer.dial = Dial::Idle;
         peer.wanted = false;
         peer.add(number, link, address, now);
@@ -137,9 +139,20 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         }
     }
 
-    pub(crate) fn handle_backoff_reset(&mut self, spiffe: &SpiffeId) {
+    /// The peer has closed or refused a connection in the way of a node that shuts down.
+    pub(crate) fn handle_stopping(&mut self, spiffe: &SpiffeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(spiffe) {
-            peer.reset_backoff();
+            peer.restarting_until = Some(now + RESTART_PERIOD);
+        }
+    }
+
+    /// The peer runs in a new process. Failures of the previous one are forgotten.
+    pub(crate) fn handle_restarted(&mut self, spiffe: &SpiffeId, now: Instant) {
+        let Some(peer) = self.peers.get_mut(spiffe) else { return };
+        peer.restarting_until = Some(now + RESTART_PERIOD);
+        peer.reset_backoff();
+        if let Dial::Dialing { began_before_restart, .. } = &mut peer.dial {
+            *began_before_restart = true;
         }
     }
 
@@ -226,6 +239,10 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         })
     }
 
+    pub(crate) fn is_restarting(&self, spiffe: &SpiffeId, now: Instant) -> bool {
+        self.peers.get(spiffe).and_then(|peer| peer.restarting_until).is_some_and(|until| now < until)
+    }
+
     /// Is the peer connected, but silent on all connections?
     pub(crate) fn is_silent(&self, spiffe: &SpiffeId) -> bool {
         self.peers.get(spiffe).is_some_and(Peer::is_silent)
@@ -292,6 +309,7 @@ struct Peer<L, E> {
     quic_upgrade: QuicUpgrade,
     quic_failures: u32,
     failures: u32,
+    restarting_until: Option<Instant>,
     /// Its connection uses an old certificate of this node.
     is_outdated: bool,
     /// Oldest first; usually one.
@@ -309,6 +327,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
             quic_upgrade: QuicUpgrade::Idle,
             quic_failures: 0,
             failures: 0,
+            restarting_until: None,
             is_outdated: false,
             connections: Vec::new(),
         }
@@ -470,8 +489,10 @@ impl<L: PooledConnection, E> Peer<L, E> {
     }
 
     fn back_off(&mut self, error: E, jitter: f64, now: Instant) {
-        // A failed dial to a previous address says nothing about the current one.
-        if matches!(self.dial, Dial::Dialing { address } if address != self.address) {
+        // A failed dial to a previous address or process says nothing about the current one.
+        if let Dial::Dialing { address, began_before_restart } = self.dial
+            && (began_before_restart || address != self.address)
+        {
             self.dial = Dial::Idle;
             return;
         }
@@ -499,7 +520,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
         if matches!(self.dial, Dial::Idle) && self.connections.iter().any(|held| now >= held.since + MIN_STABLE_TIME) {
             self.failures = 0;
         }
-        self.dial = Dial::Dialing { address: self.address };
+        self.dial = Dial::Dialing { address: self.address, began_before_restart: false };
     }
 
     fn is_blank(&self) -> bool {
@@ -529,7 +550,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
 #[derive(Debug)]
 enum Dial<E> {
     Idle,
-    Dialing { address: SocketAddr },
+    Dialing { address: SocketAddr, began_before_restart: bool },
     Waiting { until: Instant, error: E },
 }
 

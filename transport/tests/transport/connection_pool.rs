@@ -3,11 +3,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_proto::SpiffeId;
+use starling_proto::{ErrorCode, SpiffeId};
 use starling_transport::{ConnectError, ConnectionPool, Limits, PoolTarget};
 use tokio::sync::watch;
 
-use crate::fixture::{Mesh, ask, soon, start_node};
+use crate::fixture::{Mesh, ask, soon, start_node, until};
 use crate::relay::Relay;
 
 async fn linked(watch: &mut watch::Receiver<Arc<BTreeSet<SpiffeId>>>, expected: &[&str]) {
@@ -46,6 +46,22 @@ async fn concurrent_requests_share_one_connection() {
     let ask = || async { pool.connection(&target).await.unwrap().id() };
     let (a, b, c) = soon("a connection", async { tokio::join!(ask(), ask(), ask()) }).await;
     assert!(a == b && b == c);
+}
+
+#[tokio::test]
+async fn shutdown_of_a_peer_is_noticed_without_gossip() {
+    let mesh = Mesh::new();
+    let mut listener = mesh.listener("web-1");
+    let target = PoolTarget { spiffe: Mesh::spiffe("web-1"), address: listener.local_addr() };
+    let (connected, late) = (pool(&mesh), pool(&mesh));
+    let (near, _far) =
+        soon("a connection", async { tokio::join!(connected.connection(&target), listener.accept()) }).await;
+    assert!(near.is_ok() && !connected.is_restarting(&target.spiffe));
+
+    listener.close(ErrorCode::Draining, "this node stops");
+    until("the close is noticed", || connected.is_restarting(&target.spiffe)).await;
+    assert_eq!(soon("a refusal", late.connection(&target)).await.unwrap_err(), ConnectError::Busy);
+    assert!(late.is_restarting(&target.spiffe));
 }
 
 #[tokio::test]

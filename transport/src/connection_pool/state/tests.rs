@@ -139,6 +139,30 @@ fn requests_fail_at_once_during_backoff() {
 }
 
 #[test]
+fn refusal_by_the_previous_process_fails_no_request() {
+    let mut bench = Bench::new();
+    assert_eq!(bench.request(), PoolLookup::Wait);
+    bench.dial();
+    bench.machine.handle_restarted(&peer(0), bench.now);
+    bench.machine.handle_failed(&peer(0), "busy", MIDDLE, bench.now);
+    assert_eq!(bench.request(), PoolLookup::Wait);
+    bench.fail_dial();
+    assert_eq!(bench.request(), PoolLookup::Failed("no answer"), "a failure of the new process counts");
+}
+
+#[test]
+fn peer_is_restarting_for_a_while_after_its_stop_and_after_its_start() {
+    let mut bench = Bench::with_warm_peer();
+    bench.fail_dial();
+    for event in [PoolState::handle_stopping, PoolState::handle_restarted] {
+        assert!(!bench.machine.is_restarting(&peer(0), bench.now));
+        event(&mut bench.machine, &peer(0), bench.now);
+        assert!(bench.machine.is_restarting(&peer(0), bench.now + RESTART_PERIOD / 2));
+        bench.pass(RESTART_PERIOD);
+    }
+}
+
+#[test]
 fn peer_that_is_announced_again_is_dialed_at_once() {
     let mut bench = Bench::with_warm_peer();
     for wait in [100, 200, 400] {
