@@ -6,6 +6,7 @@
 #   STARLING_PEERS=../shared/peers    the directory with run.py
 #   STARLING_BIN=...                  a build of starling; without it the one that users are given is made (deploy/release/build)
 #   CARRIER=auto                      what the hop runs over: auto, quic, tcp
+#   EXPORT=off                        no access log and no spans: the defaults of Starling, and what the peers do
 #   VS=haproxy-h2                     the peers to compare with; empty: none
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -24,8 +25,8 @@ IFS=, read -ra others <<<"${VS-haproxy-h2}"
 
 launcher=$(launcher/build)
 for name in a b; do
-  cat >"$work/$name.toml" <<END
-mesh.carrier = "${CARRIER:-auto}"
+  echo "mesh.carrier = \"${CARRIER:-auto}\"" >"$work/$name.toml"
+  [ "${EXPORT:-on}" = off ] || cat >>"$work/$name.toml" <<END
 log.access = "$work/$name/access.log"
 telemetry = { otlp = "http://127.0.0.1:4318", sampling = 0.01 }
 END
