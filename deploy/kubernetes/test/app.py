@@ -79,10 +79,15 @@ async def call(http_host: str, grpc_host: str, tcp_host: str, rate: float) -> No
     async def tcp() -> None:
         reader, writer = await asyncio.open_connection(tcp_host, 8082)
         writer.write(b"ping\n")
-        answer = await reader.read()
-        writer.close()
-        if answer != b"ping\n":
+        if (answer := await reader.readline()) != b"ping\n":
             raise ValueError(answer)
+        try:
+            rest = await reader.read()
+        except ConnectionResetError as error:
+            raise EOFError("reset after the whole response") from error
+        writer.close()
+        if rest:
+            raise ValueError(rest)
 
     slowest = 0.0
 
