@@ -196,6 +196,26 @@ impl DiscoveredNodes {
         }
     }
 
+    /// Nodes that become members as soon as they respond, since their credential is verified.
+    pub(crate) fn candidates(&self) -> impl Iterator<Item = NodeId> {
+        self.names.values().flatten().copied()
+    }
+
+    /// Verifies the credentials of candidates again, and forgets those that are refused now.
+    pub(crate) fn recheck(&mut self, cx: &mut Context, certificates: &Certificates, nodes: &[NodeId]) {
+        for &node in nodes {
+            let Some(proof) = self.nodes.get_mut(&node).and_then(|known| known.proof.as_mut()) else { continue };
+            if let Some(verified) = certificates.read(&proof.credential) {
+                proof.verified = verified;
+                continue;
+            }
+            self.remove(node);
+            if cx.admission.get(node).is_none() {
+                cx.catalog.forget(node);
+            }
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }

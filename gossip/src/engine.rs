@@ -160,7 +160,10 @@ impl Engine {
                 cx.local.documents = hash;
                 self.send_heartbeats(DOCUMENTS_FANOUT);
             }
-            Input::TrustChanged { members } => self.certificates.recheck(cx, &members),
+            Input::TrustChanged { members } => {
+                self.certificates.recheck(cx, &members);
+                self.discovered.recheck(cx, &self.certificates, &members);
+            }
             Input::Credential(credential) => {
                 // Each member receives it in an announce. Members that miss it request it.
                 cx.local.credential = credential;
@@ -523,9 +526,10 @@ impl Engine {
         }
     }
 
-    /// All members, also those that are down.
-    pub fn admitted(&self) -> Vec<NodeId> {
-        self.cx.admission.iter().map(|(node, _)| node).collect()
+    /// Nodes whose credentials were verified: all members, also those that are down, and reported nodes that have not
+    /// responded yet.
+    pub fn verified_nodes(&self) -> Vec<NodeId> {
+        self.cx.admission.iter().map(|(node, _)| node).chain(self.discovered.candidates()).collect()
     }
 
     /// The address at which a member accepts QUIC.
@@ -659,9 +663,9 @@ fn identity_of(wire: Option<&v1::NodeIdentity>) -> Option<MemberIdentity> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Lifeguard;
     use crate::own_identity::{LAST_REFUTATION, REFUTATION_TIMEOUT};
-    use crate::sim::World;
+    use crate::sim::{Verifier, World};
+    use crate::{Lifeguard, VerifiedCredential};
 
     /// State of the node before a step.
     #[derive(Debug, Clone, Copy)]
@@ -853,5 +857,35 @@ mod tests {
     fn engine_is_send() {
         fn sendable<T: Send>() {}
         sendable::<Engine>();
+    }
+
+    struct Revoked(NodeId);
+
+    impl CredentialVerifier for Revoked {
+        fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+            let verified = Verifier.verify(credential)?;
+            if verified.node_id == self.0 { Err("revoked".to_owned()) } else { Ok(verified) }
+        }
+    }
+
+    #[test]
+    fn node_that_is_revoked_before_its_first_response_does_not_become_a_member() {
+        let mut world = World::mesh(1, 2);
+        let late = [world.add("revoked"), world.add("valid")];
+        let ids = late.map(|n| world.nodes[n].id);
+        world.cut(&[0], &late);
+        for n in late {
+            world.dial(n, 1);
+        }
+        let are_reported = |world: &World| ids.iter().all(|id| world.nodes[0].engine.discovered.get(*id).is_some());
+        world.expect_within(Duration::from_secs(10), are_reported);
+
+        let engine = &mut world.nodes[0].engine;
+        engine.certificates = Certificates::new(Box::new(Revoked(ids[0])));
+        let members = engine.verified_nodes();
+        world.input(0, Input::TrustChanged { members });
+        world.heal();
+        world.run_for(Duration::from_secs(30));
+        assert_eq!(late.map(|n| world.sees(0, n)), [None, Some(State::Alive)]);
     }
 }

@@ -23,14 +23,14 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 
 use self::event::{InFlight, PendingRequest, Purpose, Queue, Request, Response, SimEvent};
-use self::node::{Verifier, keyring};
+use self::node::keyring;
 use crate::{Config, ConnectedPeer, Engine, Event, Input, Lifeguard, Output, SeedOutcome, Seeds, State, Timings, View};
 pub use event::Trace;
 pub use network::{Network, Plane, Rule};
 #[cfg(test)]
 pub(crate) use node::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
 pub use node::{Node, Sent};
-pub(crate) use node::{credential_for, key};
+pub(crate) use node::{Verifier, credential_for, key};
 pub use node::{peer, spiffe};
 
 const GOSSIP_PORT: u16 = 7_946;

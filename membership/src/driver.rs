@@ -214,7 +214,7 @@ impl Driver {
     /// Verifies the certificates of all members again, in steps between which gossip goes on.
     async fn on_trust_changed(&mut self) {
         self.shared.peers.on_credential_renewed();
-        for members in self.engine.admitted().chunks(MAX_CERTIFICATE_CHECKS) {
+        for members in self.engine.verified_nodes().chunks(MAX_CERTIFICATE_CHECKS) {
             self.handle_input(Input::TrustChanged { members: members.to_vec() }).await;
             self.check_certificates().await;
             tokio::task::yield_now().await;
