@@ -66,7 +66,7 @@ pub enum Input {
     },
     /// The verifier accepts other certificates than before: an authority was added or removed, or a key revoked.
     TrustChanged {
-        /// Those of [`Engine::verified_nodes`](crate::Engine::verified_nodes) whose credentials are verified again.
+        /// Members and reported nodes whose credentials are verified again.
         members: Vec<NodeId>,
     },
     /// The load of this node.
