@@ -16,9 +16,11 @@ It takes what run.py takes (see its --help), and besides its tests these:
                     request enters the kernel and puts a thread to sleep. Being watched costs some of the CPU time
   idle1k, idle10k   memory of both proxies with so many open connections that each carried a request
 Where `direct` is among the others, the table tells what each pair adds to its latency in `rate` and `rate1k`.
+With --control, the last pair runs a second time under the name `control`: the difference between the two is the noise of the run.
 """
 import argparse
 import contextlib
+import dataclasses
 import json
 import os
 import pathlib
@@ -282,7 +284,15 @@ def markdown(tests, names):
     return "\n".join(lines) + "\n"
 
 
+def with_control(options: argparse.Namespace) -> argparse.Namespace:
+    options.pairs.append(dataclasses.replace(options.pairs[-1], name="control"))
+    return options
+
+
 if __name__ == "__main__":
+    if "--control" in sys.argv:
+        sys.argv.remove("--control")
+        run.arguments = lambda original=run.arguments: with_control(original())
     if "--markdown" in sys.argv:
         at = sys.argv.index("--markdown")
         target = pathlib.Path(sys.argv[at + 1]).resolve()
