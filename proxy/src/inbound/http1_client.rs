@@ -55,9 +55,11 @@ impl LocalConnection {
 
     /// Whether the connection can take a request: the application has neither closed it nor sent unsolicited data.
     fn is_ready(&self) -> bool {
-        self.read.is_empty()
-            && self.expires_at.is_none_or(|expires_at| Instant::now() < expires_at)
-            && self.stream.is_idle()
+        self.read.is_empty() && self.stream.is_idle()
+    }
+
+    fn has_expired(&self, now: Instant) -> bool {
+        self.expires_at.is_some_and(|expires_at| now >= expires_at)
     }
 }
 
@@ -554,7 +556,7 @@ mod tests {
             assert_eq!(body(&mut exchange).await.unwrap(), b"ok");
             pool.put_back(&address, ConnectionUser::Anybody, exchange, TEST_TIMEOUT).await;
             serving.await.unwrap();
-            assert!(pool.take(&address, ConnectionUser::Anybody, true).is_none());
+            assert!(pool.take(&address, ConnectionUser::Anybody, true, Instant::now()).is_none());
         }
     }
 
@@ -707,7 +709,7 @@ mod tests {
         let (_, mut exchange) = send_request(&pool, &address, get()).await.unwrap();
         assert_eq!(body(&mut exchange).await.unwrap(), b"to the end");
         pool.put_back(&address, ConnectionUser::Anybody, exchange, TEST_TIMEOUT).await;
-        assert!(pool.take(&address, ConnectionUser::Anybody, true).is_none());
+        assert!(pool.take(&address, ConnectionUser::Anybody, true, Instant::now()).is_none());
     }
 
     /// Otherwise the application would hold the rest back until the kernel acknowledges the first part, after tens of

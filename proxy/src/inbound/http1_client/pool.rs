@@ -19,16 +19,17 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The same for a connection that the application has authenticated: its client would have to log in again. IIS keeps them
 /// for two minutes.
 const AUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
-/// Time for which an observed idle timeout of an application counts. It may have been a restart.
-const CLOSED_IDLE_TTL: Duration = Duration::from_mins(1);
+/// Time for which observations of an application's keep-alive timeout count. A closed connection may have been a restart.
+const KEEP_ALIVE_TTL: Duration = Duration::from_mins(1);
+/// Keep-alive timeout that is assumed of a local application until a connection has stayed open for longer.
+const ASSUMED_KEEP_ALIVE: Duration = Duration::from_millis(20);
 
 /// Idle connections to local applications, kept for reuse. One pool per shard.
 #[derive(Default)]
 pub(crate) struct Http1Pool {
     /// By the number of the application.
     idle: Mutex<BTreeMap<(u64, ConnectionUser), Vec<Idle>>>,
-    /// Applications that have closed idle connections.
-    closed: Mutex<BTreeMap<u64, ClosedIdle>>,
+    keep_alive: Mutex<BTreeMap<u64, KeepAlive>>,
 }
 
 impl Http1Pool {
@@ -50,7 +51,7 @@ impl Http1Pool {
         B: Body<Data = Bytes, Error = HopBodyError> + Unpin,
     {
         let failed = |source| LocalError::Exchange { application: application.to_string(), source };
-        while let Some(connection) = self.take(application, user, is_repeatable) {
+        while let Some(connection) = self.take(application, user, is_repeatable, Instant::now()) {
             match Exchange::begin(connection, request, expected) {
                 Ok(exchange) => return Ok(exchange.mark_pooled()),
                 // The application had closed the connection.
@@ -66,40 +67,36 @@ impl Http1Pool {
     /// Takes the most recently used connection that is ready and was not idle for too long. Closes the others that it
     /// finds.
     ///
-    /// A request that may not be repeated could meet a connection that the application closes at that moment, and would
-    /// fail. It gets no connection that was idle for half of the time after which one was closed.
+    /// A request that may not be repeated would fail on a connection that the application closes at that moment. It gets
+    /// none that is near the application's keep-alive timeout.
     pub(super) fn take(
         &self,
         application: &Application,
         user: ConnectionUser,
         is_repeatable: bool,
+        now: Instant,
     ) -> Option<LocalConnection> {
         let mut idle = self.idle.lock();
         let connections = idle.get_mut(&(application.id(), user))?;
-        let last = connections.last()?;
-        if !is_repeatable && user == ConnectionUser::Anybody && last.connection.is_ready() {
-            let closed = self.closed.lock();
-            let closed = closed.get(&application.id()).filter(|closed| closed.seen.elapsed() < CLOSED_IDLE_TTL);
-            if closed.is_some_and(|closed| last.since.elapsed() > closed.after / 2) {
-                return None;
-            }
-        }
         while let Some(Idle { connection, since }) = connections.pop() {
-            let age = since.elapsed();
-            if !connection.is_ready() {
-                self.on_closed(application.id(), age);
-            } else if age < user.idle_timeout() {
+            let age = now.saturating_duration_since(since);
+            if age >= user.idle_timeout() || connection.has_expired(now) {
+                continue;
+            }
+            let is_ready = connection.is_ready();
+            if is_ready && (is_repeatable || user != ConnectionUser::Anybody) {
                 return Some(connection);
             }
+            let mut keep_alive = self.keep_alive.lock();
+            let keep_alive = keep_alive.entry(application.id()).or_insert_with(|| KeepAlive::new(application, now));
+            if is_ready {
+                keep_alive.on_open(age);
+                // Otherwise it is closed: a server that serves one connection at a time would not accept the new one.
+                return (age <= keep_alive.safe_idle_time()).then_some(connection);
+            }
+            keep_alive.on_closed(age, now);
         }
         None
-    }
-
-    fn on_closed(&self, application: u64, after: Duration) {
-        let mut closed = self.closed.lock();
-        closed.retain(|_, closed| closed.seen.elapsed() < CLOSED_IDLE_TTL);
-        let after = closed.get(&application).map_or(after, |known| known.after.min(after));
-        closed.insert(application, ClosedIdle { after, seen: Instant::now() });
     }
 
     /// Returns the connection of an exchange to the pool, after its response was read. The rest of the request is sent
@@ -123,11 +120,15 @@ impl Http1Pool {
 
     /// Closes connections that were idle for too long. Call it every few seconds.
     pub(crate) fn expire(&self) {
+        let now = Instant::now();
         let mut idle = self.idle.lock();
         for ((_, user), connections) in idle.iter_mut() {
-            connections.retain(|idle| idle.since.elapsed() < user.idle_timeout() && idle.connection.is_ready());
+            connections.retain(|Idle { connection, since }| {
+                since.elapsed() < user.idle_timeout() && !connection.has_expired(now) && connection.is_ready()
+            });
         }
         idle.retain(|_, connections| !connections.is_empty());
+        self.keep_alive.lock().retain(|_, keep_alive| keep_alive.updated.elapsed() < KEEP_ALIVE_TTL);
     }
 }
 
@@ -153,8 +154,115 @@ impl ConnectionUser {
     }
 }
 
-/// An application closed a connection that was idle for this long, or shorter.
-struct ClosedIdle {
-    after: Duration,
-    seen: Instant,
+/// Observed bounds of the time after which an application closes an idle connection.
+struct KeepAlive {
+    longest_open: Duration,
+    shortest_closed: Duration,
+    updated: Instant,
+}
+
+impl KeepAlive {
+    const fn new(application: &Application, now: Instant) -> Self {
+        // A new connection to a host outside the mesh costs round trips, so only an observed timeout limits reuse there.
+        let longest_open = if application.is_local() { ASSUMED_KEEP_ALIVE } else { Duration::MAX };
+        Self { longest_open, shortest_closed: Duration::MAX, updated: now }
+    }
+
+    fn on_open(&mut self, age: Duration) {
+        self.longest_open = self.longest_open.max(age);
+    }
+
+    fn on_closed(&mut self, age: Duration, now: Instant) {
+        self.shortest_closed = self.shortest_closed.min(age);
+        self.updated = now;
+    }
+
+    /// Half of the timeout, because either side can be scheduled late.
+    fn safe_idle_time(&self) -> Duration {
+        self.longest_open.min(self.shortest_closed) / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    const GET: bool = true;
+    const POST: bool = false;
+
+    struct Fixture {
+        pool: Http1Pool,
+        application: Application,
+        listener: TcpListener,
+        idle_since: Instant,
+    }
+
+    impl Fixture {
+        async fn new() -> Self {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let application = Application::local(listener.local_addr().unwrap());
+            Self { pool: Http1Pool::default(), application, listener, idle_since: Instant::now() }
+        }
+
+        /// Returns the node's end of a new connection, and the application's.
+        async fn connect(&self) -> (LocalConnection, TcpStream) {
+            let connection = LocalConnection::open(&self.application, &Resolver::default()).await.unwrap();
+            (connection, self.listener.accept().await.unwrap().0)
+        }
+
+        fn reuses(&self, connection: LocalConnection, is_repeatable: bool, idle_ms: u64) -> bool {
+            let user = ConnectionUser::Anybody;
+            let idle = Idle { connection, since: self.idle_since };
+            self.pool.idle.lock().entry((self.application.id(), user)).or_default().push(idle);
+            let now = self.idle_since + Duration::from_millis(idle_ms);
+            self.pool.take(&self.application, user, is_repeatable, now).is_some()
+        }
+
+        async fn reuses_open(&self, is_repeatable: bool, idle_ms: u64) -> bool {
+            let (connection, _accepted) = self.connect().await;
+            self.reuses(connection, is_repeatable, idle_ms)
+        }
+    }
+
+    #[tokio::test]
+    async fn post_reuses_a_connection_only_if_one_has_stayed_open_twice_as_long() {
+        let fixture = Fixture::new().await;
+        assert!(fixture.reuses_open(POST, 10).await);
+        assert!(fixture.reuses_open(GET, 49).await);
+        assert!(!fixture.reuses_open(POST, 49).await);
+        assert!(!fixture.reuses_open(POST, 100).await);
+        assert!(fixture.reuses_open(POST, 49).await);
+    }
+
+    #[tokio::test]
+    async fn closed_connection_lowers_the_idle_time_for_posts() {
+        let fixture = Fixture::new().await;
+        assert!(!fixture.reuses_open(POST, 1_000).await);
+        let (mut connection, accepted) = fixture.connect().await;
+        drop(accepted);
+        assert_eq!(std::future::poll_fn(|cx| connection.poll_read(cx)).await.unwrap(), 0);
+        assert!(!fixture.reuses(connection, GET, 60));
+        assert!(!fixture.reuses_open(POST, 31).await);
+        assert!(fixture.reuses_open(POST, 30).await);
+    }
+
+    #[tokio::test]
+    async fn expired_connection_does_not_count_as_closed_by_the_application() {
+        let fixture = Fixture::new().await;
+        let (connection, _accepted) = fixture.connect().await;
+        assert!(!fixture.reuses(LocalConnection { expires_at: Some(fixture.idle_since), ..connection }, GET, 1));
+        assert!(fixture.reuses_open(POST, 10).await);
+    }
+
+    #[tokio::test]
+    async fn connection_that_a_post_skips_is_closed() {
+        let fixture = Fixture::new().await;
+        let (connection, mut accepted) = fixture.connect().await;
+        assert!(!fixture.reuses(connection, POST, 49));
+        let read = tokio::time::timeout(Duration::from_secs(10), accepted.read(&mut [0])).await;
+        assert_eq!(read.expect("the connection is still open").unwrap(), 0);
+    }
 }
