@@ -1,19 +1,11 @@
 //! The fuzz targets. Each returns a fingerprint of its result; a new fingerprint shows that an input took another path.
 
-mod chitchat;
+mod catalog;
 mod documents;
-mod enrollment;
-mod envelope;
-mod member;
+mod gossip;
+mod join;
 mod mux;
-mod notice;
-mod path;
-mod people;
-mod quota;
-mod record;
-mod route;
-mod swim;
-mod token;
+mod requests;
 
 /// Runs one input and gives the answer's number. Panics where something that should hold does not.
 pub(crate) type Run = Box<dyn FnMut(&[u8]) -> u64>;
@@ -31,19 +23,19 @@ pub(crate) struct Target {
 }
 
 pub(crate) const ALL: [Target; 13] = [
-    envelope::TARGET,
-    swim::TARGET,
-    notice::TARGET,
-    record::TARGET,
-    chitchat::TARGET,
-    member::TARGET,
+    gossip::ENVELOPE,
+    gossip::SWIM,
+    gossip::NOTICE,
+    catalog::RECORD,
+    catalog::CHITCHAT,
+    gossip::MEMBER,
     mux::TARGET,
     documents::TARGET,
-    token::TARGET,
-    enrollment::TARGET,
-    path::TARGET,
-    route::TARGET,
-    quota::TARGET,
+    join::TOKEN,
+    join::ENROLLMENT,
+    requests::PATH,
+    requests::ROUTE,
+    requests::QUOTA,
 ];
 
 /// FNV-1a: small, and the same everywhere.

@@ -13,7 +13,7 @@ use starling_identity::SigningKey;
 use starling_proto::mesh::v1::{DocumentExchange, DocumentSignature, SignedDocument};
 use starling_proto::{TrustDomain, decode};
 
-use super::{Run, Target, letter, of_answer, token};
+use super::{Run, Target, join, letter, of_answer};
 
 /// Signers by number. The first byte of an input names one; 0: the rest is a message as a peer sent it.
 pub(super) const OWNER: u8 = 1;
@@ -183,7 +183,7 @@ fn check_rights(store: &Store) {
 pub(super) fn describe(error: &DocumentError) -> String {
     match error {
         DocumentError::Malformed(reason) | DocumentError::History(reason) => (*reason).to_owned(),
-        DocumentError::Body(reason) => token::begin(reason),
+        DocumentError::Body(reason) => join::begin(reason),
         DocumentError::Name(_) => "name".to_owned(),
         error => error.code().to_owned(),
     }

@@ -1,38 +1,137 @@
-//! Enrollment: what arrives from hosts without a certificate, and what an enroller may respond.
+//! Hosts that join: their tokens, their requests for certificates, and the responses of enrollers.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use prost::Message;
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, IsCa, Issuer, KeyPair, SanType};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use starling_documents::{Document, Signer};
+use starling_documents::{Document, Hash, Signer};
 use starling_identity::certificate::{
     GOSSIP_KEY_OID, SERVICES_OID, public_key, read_domain, read_name_and_services, validity, write_gossip_key,
     write_services,
 };
 use starling_identity::enrollment::{self, Binding, CHALLENGE, EnrollmentError, EnrollmentKeys, Proof};
 use starling_identity::trust::Role;
-use starling_identity::{TokenError, Trust, pem};
+use starling_identity::{JoinToken, TokenError, Trust, pem};
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
 use starling_proto::{MemberIdentity, decode};
 
-use super::documents::{domain, signer, store};
-use super::{Run, Target, letter, of_answer, people, token};
+use super::documents::{OWNER, domain, signer, store};
+use super::{Run, Target, gossip, letter, of_answer};
+
+/// Seed of the token's key.
+const TOKEN_KEY: u8 = 20;
+
+pub(super) const TOKEN: Target = Target {
+    name: "token",
+    about: "text of join tokens, and signed grants",
+    memory: 1 << 20,
+    least_answers: 8,
+    seeds: token_seeds,
+    start: token_runner,
+};
+
+pub(super) fn grant() -> v1::Grant {
+    v1::Grant {
+        key: Bytes::copy_from_slice(&signer(TOKEN_KEY).public_key().0),
+        mesh: domain().to_string(),
+        fingerprint: Bytes::copy_from_slice(&Hash::of(b"mesh").0),
+        term: 1,
+        revision: 2,
+        seeds: vec!["10.0.0.1:7947".to_owned(), "dns:seed.example:7947".to_owned()],
+        name: "web-*".to_owned(),
+        services: vec!["shop/web".to_owned()],
+        uses: 2,
+        expires: 1_000,
+        created: 0,
+        enrollers: Vec::new(),
+    }
+}
+
+/// The grant as an administrator signs it.
+pub(super) fn sign_grant(grant: &[u8]) -> v1::SignedGrant {
+    let administrator = signer(OWNER);
+    v1::SignedGrant {
+        grant: Bytes::copy_from_slice(grant),
+        key: Bytes::copy_from_slice(&administrator.public_key().0),
+        signature: Bytes::copy_from_slice(&administrator.sign(&[b"starling/token/1\0", grant].concat())),
+    }
+}
+
+fn text(grant: &[u8]) -> String {
+    let token = v1::JoinToken { seed: Bytes::from_static(&[TOKEN_KEY; 32]), grant: Some(sign_grant(grant)) };
+    format!("starling-join-v1.{}", BASE64_URL_SAFE_NO_PAD.encode(token.encode_to_vec()))
+}
+
+/// The first byte says what follows: even a text, odd a grant.
+fn token_seeds() -> Vec<Vec<u8>> {
+    let with_enroller = v1::Grant { enrollers: vec![Bytes::from_static(&[1; 16])], ..grant() }.encode_to_vec();
+    let grant = grant().encode_to_vec();
+    let text = text(&grant);
+    vec![
+        [b"0", text.as_bytes()].concat(),
+        [b"0 ", &text.as_bytes()[..40]].concat(),
+        [b"1", &grant[..]].concat(),
+        [b"1", &with_enroller[..]].concat(),
+    ]
+}
+
+fn token_runner() -> Run {
+    let good: JoinToken = text(&grant().encode_to_vec()).parse().expect("a valid token");
+    Box::new(move |input| {
+        let Some((how, bytes)) = input.split_first() else { return 0 };
+        let is_signed = how % 2 == 1;
+        let text = if is_signed { text(bytes) } else { String::from_utf8_lossy(bytes).into_owned() };
+        let answer = match text.parse::<JoinToken>() {
+            Ok(token) => {
+                check_token(&token, &text);
+                assert!(is_signed || token.grant() == good.grant(), "a forged grant counts");
+                let grant = token.grant();
+                format!("good {} {}", letter(grant.seeds.len()), letter(grant.services.len()))
+            }
+            Err(TokenError::Malformed(reason)) => begin(&reason),
+            Err(error) => format!("{error:?}"),
+        };
+        of_answer(&format!("{is_signed} {answer}"))
+    })
+}
+
+/// The beginning of a reason, without parts of the input.
+pub(super) fn begin(reason: &str) -> String {
+    let plain = reason.split('\'').next().unwrap_or_default();
+    plain.split_whitespace().take(3).collect::<Vec<_>>().join(" ")
+}
+
+/// What is read can be written, and reads as the same.
+fn check_token(token: &JoinToken, text: &str) {
+    let written = token.to_text();
+    let again: JoinToken = written.parse().expect("what is written can be read");
+    assert_eq!((again.grant(), &*again.to_text()), (token.grant(), &*written));
+    let broken: String = text.chars().flat_map(|letter| [letter, '\n']).collect();
+    assert!(broken.parse::<JoinToken>().is_ok_and(|broken| broken.grant() == token.grant()), "lines break it");
+    assert_eq!(token.key().public_key(), token.grant().key);
+    let name = &token.grant().name;
+    if name.matches('*').count() <= 1 {
+        assert!(token.grant().allows_name(&name.replace('*', "1")), "'{name}' allows no name");
+    }
+}
 
 /// Maximum size of a message, as nodes read it.
 const MAX_MESSAGE: usize = 1 << 20;
 /// Seeds of the keys: gossip, certificate, token.
 const KEYS: [u8; 3] = [21, 22, 20];
 
-pub(super) const TARGET: Target = Target {
+pub(super) const ENROLLMENT: Target = Target {
     name: "enrollment",
     about: "requests for certificates, signed or not, responses, and last certificates",
     memory: 1 << 20,
     least_answers: 20,
-    seeds,
-    start,
+    seeds: enrollment_seeds,
+    start: enrollment_runner,
 };
 
 /// Certificates of an authority and of a node (DER).
@@ -74,10 +173,10 @@ fn sign(content: &v1::EnrollmentContent) -> v1::Enrollment {
 }
 
 /// The first byte says what follows: a request, the content of one to be signed, a certificate, or a response.
-fn seeds() -> Vec<Vec<u8>> {
+fn enrollment_seeds() -> Vec<Vec<u8>> {
     let certificate = Bytes::copy_from_slice(&CERTIFICATES[1]);
     let contents = [
-        enrollment_content::Proof::Grant(token::sign(&token::grant().encode_to_vec())),
+        enrollment_content::Proof::Grant(sign_grant(&grant().encode_to_vec())),
         enrollment_content::Proof::Certificate(certificate.clone()),
         enrollment_content::Proof::ServiceAccountToken("header.claims.signature".to_owned()),
     ]
@@ -86,7 +185,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let request = v1::MeshRequest { fingerprint: vec![1; 32].into(), documents: documents.clone() };
     let response = v1::MeshResponse {
         documents,
-        enrollers: vec![(&people::identity(1)).into()],
+        enrollers: vec![(&gossip::identity(1)).into()],
         challenge: vec![1; CHALLENGE].into(),
         clock: 1_000,
     };
@@ -107,7 +206,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.into_iter().map(|(kind, bytes)| [&[kind], &bytes[..]].concat()).collect()
 }
 
-fn start() -> Run {
+fn enrollment_runner() -> Run {
     let trust = Trust::try_new(domain(), &CERTIFICATES[..1]).expect("an authority");
     Box::new(move |input| {
         let Some((kind, bytes)) = input.split_first() else { return 0 };
@@ -160,7 +259,7 @@ fn on_enrollment(request: &v1::Enrollment) -> String {
             }
         }
         Err(EnrollmentError::Malformed(reason) | EnrollmentError::Token(TokenError::Malformed(reason))) => {
-            token::begin(&reason)
+            begin(&reason)
         }
         Err(error) => format!("{error:?}"),
     }

@@ -1,30 +1,119 @@
-//! Messages of chitchat, before chitchat sees them.
+//! The service catalog: forged records, invalid ones that their owner signed, and the messages of chitchat.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use chitchat::{ChitchatMessage, Deserializable};
 use prost::Message;
-use starling_gossip::catalog::text;
 use starling_gossip::catalog::wire::{
     self, Context, MemberInfo, MemberLookup, Replica, ReplicaId, Sanitized, WireError,
 };
-use starling_proto::NodeId;
+use starling_gossip::catalog::{self, Catalog, MAX_NODE, MAX_RECORDS, MAX_WITHDRAWN, text};
+use starling_gossip::raw;
+use starling_proto::mesh::v1;
+use starling_proto::{Generation, NodeId};
 
-use super::people::{GENERATION, catalog, id, identity, key};
+use super::gossip::{GENERATION, catalog, id, identity, key};
 use super::{Run, Target, letter, of_answer};
+
+/// A reader's catalog starts anew after so many inputs.
+const MAX_CATALOG_INPUTS: u32 = 512;
+
+pub(super) const RECORD: Target = Target {
+    name: "record",
+    about: "values of the catalog, forged, and signed by an owner who keeps to no rule",
+    memory: 256 << 10,
+    least_answers: 10,
+    seeds: record_seeds,
+    start: record_runner,
+};
+
+fn record_seeds() -> Vec<Vec<u8>> {
+    let mut owner = Catalog::new(id(1), Generation(GENERATION));
+    let service = v1::ServiceRecord {
+        service: "ns/default/svc/orders".to_owned(),
+        port: 80,
+        protocol: v1::Protocol::Http.into(),
+        labels: [("a".to_owned(), "b".to_owned())].into(),
+        ..Default::default()
+    };
+    let node = v1::NodeRecord { name: "n1".to_owned(), shards: 2, ..Default::default() };
+    for (key_text, body) in [("node", node.encode_to_vec()), ("svc/default/orders/0", service.encode_to_vec())] {
+        owner.set(key_text, body.into(), &key(1)).expect("it fits");
+    }
+    let values = owner.values().cloned().collect::<Vec<_>>();
+    let offers = catalog(1);
+    let seeds = values.iter().chain(offers.values()).map(Message::encode_to_vec);
+    // The first byte says how it is signed.
+    seeds.flat_map(|seed| [0, 1].map(|how| [&[how], &seed[..]].concat())).collect()
+}
+
+fn record_runner() -> Run {
+    let honest = catalog(2);
+    let mut reader = fresh(&honest);
+    let mut life = 0;
+    Box::new(move |input| {
+        life += 1;
+        if life % MAX_CATALOG_INPUTS == 0 {
+            reader = fresh(&honest);
+        }
+        let Some((how, bytes)) = input.split_first() else { return 0 };
+        let mut value = v1::SignedValue::decode(bytes).ok();
+        let mut encoded = Bytes::copy_from_slice(bytes);
+        if let Some(value) = value.as_mut().filter(|_| how % 2 == 1) {
+            value.owner = id(1).to_bytes();
+            raw::sign_value(value, &key(1));
+            encoded = value.encode_to_vec().into();
+        }
+        let key_text = value.as_ref().map_or_else(String::new, |value| value.key.clone());
+        let opened = catalog::open(id(1), &key_text, &encoded, &key(1).public_key()).map(|(value, _)| value);
+        if let Ok(opened) = &opened {
+            assert!(raw::is_signed_by(opened, &key(1).public_key()));
+        }
+        let applied = reader.apply(id(1), &key_text, &encoded, &key(1).public_key(), Generation(0));
+        assert!(opened.is_ok() || applied.is_err() || applied == Ok(catalog::Change::Unchanged));
+        check_catalog(&reader, &honest);
+        of_answer(&format!("{:?} {applied:?}", opened.map(|value| value.withdrawn)))
+    })
+}
+
+fn fresh(honest: &Catalog) -> Catalog {
+    let mut reader = Catalog::new(id(9), Generation(GENERATION));
+    for value in honest.values() {
+        let encoded = value.encode_to_vec().into();
+        reader.apply(id(2), &value.key, &encoded, &key(2).public_key(), Generation(0)).expect("it is good");
+    }
+    reader
+}
+
+/// Whatever another node offers stays as it is; nobody has more than it may.
+fn check_catalog(reader: &Catalog, honest: &Catalog) {
+    assert_eq!(reader.hash_of(id(2)), honest.hash(), "another's values changed");
+    let (mut count, mut bytes, mut withdrawn) = (0, 0, 0);
+    for value in reader.values_of(id(1)) {
+        if value.withdrawn {
+            withdrawn += 1;
+        } else {
+            count += 1;
+            bytes += value.encoded_len();
+        }
+    }
+    assert!(count <= MAX_RECORDS && bytes <= MAX_NODE, "{count} values of {bytes} bytes");
+    assert!(withdrawn <= MAX_WITHDRAWN, "{withdrawn} withdrawn");
+}
 
 const CLUSTER: &str = "demo.example";
 const MAGIC: [u8; 2] = 45_139_u16.to_le_bytes();
 
-pub(super) const TARGET: Target = Target {
+pub(super) const CHITCHAT: Target = Target {
     name: "chitchat",
     about: "messages of chitchat, and deltas as they are once decompressed",
     // A delta is read up to 512 KiB, kept, and written anew; a message has at most 66 KiB.
     memory: 4 << 20,
     least_answers: 15,
-    seeds,
-    start,
+    seeds: chitchat_seeds,
+    start: chitchat_runner,
 };
 
 /// A node that knows members 1 and 2, and holds the first value of 2.
@@ -119,7 +208,7 @@ fn ack(operations: &[u8], packed: bool) -> Vec<u8> {
 }
 
 /// The first byte says what follows: 0 a message, 1 operations, 2 operations that travel compressed.
-fn seeds() -> Vec<Vec<u8>> {
+fn chitchat_seeds() -> Vec<Vec<u8>> {
     let mut syn = [&MAGIC[..], &[0, 0]].concat();
     syn.extend(digest());
     put_text(CLUSTER, &mut syn);
@@ -144,22 +233,22 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-fn check(message: &[u8]) -> Result<Sanitized, WireError> {
+fn sanitize_message(message: &[u8]) -> Result<Sanitized, WireError> {
     let this = replica(9);
     let context = Context { this: &this, cluster: CLUSTER, members: &Table, replica: &Table, heartbeat: 77 };
     wire::sanitize(message, &context)
 }
 
-fn start() -> Run {
+fn chitchat_runner() -> Run {
     Box::new(|input| {
         let Some((kind, bytes)) = input.split_first() else { return 0 };
         let message = match kind % 3 {
             0 => bytes.to_vec(),
             kind => ack(bytes, kind == 2),
         };
-        let answer = check(&message);
+        let answer = sanitize_message(&message);
         if let Ok(checked) = &answer {
-            let again = check(&checked.bytes).expect("what was written is good");
+            let again = sanitize_message(&checked.bytes).expect("what was written is good");
             assert_eq!(again.bytes, checked.bytes, "what was checked stays as it is");
             assert!(ChitchatMessage::deserialize(&mut &checked.bytes[..]).is_ok(), "chitchat reads what was written");
         }
