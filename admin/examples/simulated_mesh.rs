@@ -16,7 +16,7 @@ use nix::sys::time::TimeValLike as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling_admin::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_routes, serve_routes};
-use starling_history::latency_histogram::{BUCKETS, upper_edge};
+use starling_history::counts::{BUCKETS, upper_edge};
 use starling_history::{
     BackendView, Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query,
     Report, RouteId, RuleView, Sample, UNKNOWN, View,

@@ -20,10 +20,9 @@ use tokio::net::UnixStream;
 use crate::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
-use crate::remote::{RemoteNonce, RemoteRequest};
 use crate::report::{
-    CallsReport, CheckReport, EndpointReport, ErrorResponse, MemberReport, MembersReport, ReloadReport,
-    RouteStatReport, ServiceChange, ServiceReport, StatusReport, WhyReport,
+    CallsReport, CheckReport, EndpointReport, ErrorResponse, MemberReport, MembersReport, ReloadReport, RemoteNonce,
+    RemoteRequest, RouteStatReport, ServiceChange, ServiceReport, StatusReport, WhyReport,
 };
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.

@@ -5,10 +5,8 @@
 
 mod client;
 mod fan_out;
-pub mod hex;
 mod identity;
 mod mesh_view;
-mod remote;
 mod report;
 mod routes;
 mod search;
@@ -18,9 +16,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use starling_history::Span;
-use starling_proto::ServiceName;
-
 pub use client::{Client, ClientError, SharedSigner};
 pub use identity::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
@@ -28,18 +23,19 @@ pub use identity::{
     TrialReport,
 };
 pub use mesh_view::{LIVE_SECONDS, Members, MeshView};
-pub use remote::{RemoteError, RemoteNonce, RemoteRequest, RemoteResponse};
 pub use report::{
     CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
     HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration,
-    ReloadError, ReloadReport, ReportedLoad, RouteStatReport, ServiceChange, ServiceReport, ServiceTotals,
-    SettingReport, StatusReport, WhyReport,
+    ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, ReportedLoad, RouteStatReport,
+    ServiceChange, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
 pub use routes::{RemoteReader, dashboard_files, error_response, mesh_routes, require_local_host};
 pub use search::{
     Cursors, Found, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery, search_bounds,
 };
 pub use server::{AdminError, Server, serve_routes};
+use starling_history::Span;
+use starling_proto::ServiceName;
 
 /// The node behind the admin API. Methods that are not `async` must not block.
 #[async_trait]

@@ -21,8 +21,9 @@ use starling_proto::ServiceName;
 use crate::Source;
 use crate::identity::{DocumentsPart, KeyringError};
 use crate::mesh_view::{LIVE_SECONDS, MeshView};
-use crate::remote::{RemoteError, RemoteRequest, RemoteResponse};
-use crate::report::{ErrorResponse, ForceLeaveError, ReloadError, ServiceChange};
+use crate::report::{
+    ErrorResponse, ForceLeaveError, ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
+};
 use crate::search::{LOGS_PATH, REQUESTS_PATH};
 
 /// Maximum size of signed documents in a request, in bytes.

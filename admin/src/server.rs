@@ -87,7 +87,7 @@ impl AdminError {
             Self::NotASocket { .. } => "choose another path",
             Self::Socket { .. } => "choose a path whose directory belongs to the user that runs the agent",
             Self::Listen { address, source } if source.kind() == io::ErrorKind::PermissionDenied => {
-                starling_host::listen_hint::listen_hint(*address, source)
+                starling_host::loopback::listen_hint(*address, source)
             }
             Self::Listen { .. } => "choose another port, or write \"off\"",
         }

@@ -334,7 +334,7 @@ impl Source for AdminApi {
 
     async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, KeyringError> {
         let keyring = self.state.membership.group_keys().await.map_err(|_| KeyringError::Stopped)?;
-        let report = |epoch, key: &[u8]| GroupKeyReport { epoch, key: starling_admin::hex::encode(key) };
+        let report = |epoch, key: &[u8]| GroupKeyReport { epoch, key: hex::encode(key) };
         if keyring.keys.is_empty() {
             let keys = self.state.proxy.identity.load().group_keys();
             return Ok(keys.iter().map(|(epoch, key)| report(*epoch, key)).collect());

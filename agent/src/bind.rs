@@ -9,7 +9,7 @@ use starling_admin::ListenerReport;
 use starling_config::{ConfigError, Key, Listen, Loaded, Namespace};
 use starling_host::dns::VirtualIpRange;
 use starling_host::fd_store::FdStore;
-use starling_host::listen_hint::listen_hint;
+use starling_host::loopback::listen_hint;
 use starling_host::netns::Netns;
 use starling_host::{capture, loopback};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener, bind_shared};

@@ -16,7 +16,7 @@ use starling_host::dns::{
     Zone,
 };
 use starling_host::fd_store::FdStore;
-use starling_host::listen_hint::listen_hint;
+use starling_host::loopback::listen_hint;
 use starling_proto::Protocol;
 use starling_proxy::shard::{UdpSocketConfig, VipConnection};
 use tokio::sync::mpsc;

@@ -16,7 +16,6 @@ mod node_metrics;
 mod quotas;
 mod rate_limit_service;
 mod recorder;
-mod registrations;
 mod reload;
 mod reports;
 mod routes;
@@ -35,15 +34,20 @@ use std::time::{Duration, Instant};
 
 use admin_api::{AdminApi, AdminThread};
 use bind::BoundSockets;
+pub use certificates::certificate_warnings;
 use check::Checker;
 use cluster_keys::ClusterKeys;
 use data_plane::Shards;
 use dns::DnsServers;
+pub use dns::Programs;
 use identity::IdentityManager;
 use listeners::Listeners;
+pub use listeners::check_tls_files;
 use mesh_history::MeshHistory;
 use recorder::{HistoryClock, Recorder};
 use reload::Reloader;
+pub use reload::{ConfigSource, MAX_INSTANCES, ReadConfig};
+pub use starling_admin::CheckReport;
 use starling_admin::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_host::dns::VirtualIpTable;
@@ -51,6 +55,7 @@ use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
 use starling_proxy::ProxyState;
+pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
 use starling_proxy::shard::ShardError;
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use starling_transport::drain::{self, DrainSignal};
@@ -59,14 +64,6 @@ use state::{ClockOffset, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
 use watchdog::Watchdog;
-
-pub use certificates::certificate_warnings;
-pub use dns::Programs;
-pub use listeners::check_tls_files;
-pub use registrations::MAX_INSTANCES;
-pub use reload::{ConfigSource, ReadConfig};
-pub use starling_admin::CheckReport;
-pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
 pub use workloads::Workloads;
 
 /// Maximum time for the shards to close their connections to peers.

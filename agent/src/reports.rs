@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use prost::Message as _;
 use starling_admin::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EndpointReport, HolderReport, IdentityReport,
-    KeyReportLine, KeyringReport, ReportedLoad, SeenCertificateReport, SettingReport, TokenReport, TrialReport, hex,
+    KeyReportLine, KeyringReport, ReportedLoad, SeenCertificateReport, SettingReport, TokenReport, TrialReport,
 };
 use starling_config::{Defaults, status_codes};
 use starling_documents::{Document, Hash, PublicKey, Store, TrialDocument};
@@ -267,7 +267,7 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
         epoch: key.epoch,
         state: if key.epoch == keys.in_use { "in-use" } else { "accepted" }.to_owned(),
         since: key.since,
-        digest: hex::encode(&key.digest),
+        digest: hex::encode(key.digest),
         missing: missing(key.epoch),
     });
     let removed = keys.retired.iter().map(|epoch| KeyReportLine {
@@ -295,7 +295,7 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
         in_use: keys.in_use,
         keys: accepted.chain(removed).collect(),
         members,
-        signed: keys.signed.as_ref().map(|signed| hex::encode(&signed.encode_to_vec())),
+        signed: keys.signed.as_ref().map(|signed| hex::encode(signed.encode_to_vec())),
     }
 }
 

@@ -5,8 +5,7 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use gungraun::{library_benchmark, library_benchmark_group, main};
-use starling::bench::{Edge, Metrics};
-use starling_bench::{Authorization, GET, Heads, RateLimit, Resilience, Routes};
+use starling_bench::{Authorization, Edge, GET, Heads, Metrics, RateLimit, Resilience, Routes};
 
 /// A request as the first one of its connection carries it, and as one that comes later.
 fn request(mut heads: Heads) -> (Heads, Bytes) {

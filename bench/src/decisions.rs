@@ -1,19 +1,25 @@
-//! The decisions made for each request: load balancing, limits and authorization.
+//! The decisions made for each request: routes, load balancing, limits, authorization and quotas.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::HeaderMap;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use serde_json::json;
+use starling_documents::DocumentName;
 use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName};
+use starling_proto::mesh::v1::SavedQuotas;
+use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName, SpiffeId};
+use starling_quota::{QUOTA_KIND, Quota, QuotaBody, Quotas, ServiceQuota};
 use starling_routing::{
     Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, MAX_TRY_TIMEOUT,
     Outcome, Timeline,
 };
+use starling_traffic::{ChoiceOptions, HTTP_ROUTE, Rights, Route, RouteTable, Selection, StickyKey};
 
 /// A service, what its caller knows of it, and what the serving node knows of an instance.
 #[derive(Debug)]
@@ -151,5 +157,139 @@ impl Authorization {
         let http = Some(("GET", comparable(self.path.as_bytes())));
         let request = Request { caller: Caller::Service(&self.caller), http, port: 80 };
         self.policy.as_ref().is_none_or(|policy| policy.decide(&request).allowed)
+    }
+}
+
+/// A service with one rate limit, which has had a request.
+pub struct RateLimit {
+    quota: Arc<ServiceQuota>,
+    caller: ServiceName,
+    node: SpiffeId,
+    now: Instant,
+}
+
+impl RateLimit {
+    /// A limit of each caller, or of all together.
+    pub fn new(is_by_caller: bool) -> Self {
+        let mut spec = json!({ "service": "orders", "limits": [{ "requests": 1_000_000_000, "per": "second" }] });
+        if is_by_caller {
+            spec["limits"][0]["by"] = json!("caller");
+        }
+        let name =
+            DocumentName { kind: QUOTA_KIND.to_owned(), namespace: "shop".to_owned(), name: "orders".to_owned() };
+        let quota =
+            Quota::read(&name, &QuotaBody { api_version: String::new(), secret: [0; 16], spec }).expect("it is valid");
+        let (service, now) = (quota.service.clone(), Instant::now());
+        let quotas = Quotas::new(NodeId::from_bytes([0; 16]), 0, SavedQuotas::default(), now, Duration::ZERO);
+        quotas.set_documents([(name, Ok(quota))], |_| false, now);
+        let node = SpiffeId::try_new("demo.example".parse().expect("a domain"), "web-1").expect("a name");
+        let this = Self { quota: quotas.service(&service), caller: "web.shop".parse().expect("a name"), node, now };
+        assert!(this.admit());
+        this
+    }
+
+    /// Checks and counts a request.
+    pub fn admit(&self) -> bool {
+        let caller = Caller::Service(&self.caller);
+        let request = starling_quota::Request {
+            caller,
+            node: &self.node,
+            method: b"GET",
+            target: b"/",
+            headers: &[],
+            port: 80,
+            is_mirrored: false,
+        };
+        self.quota.check(&request, self.now).is_ok_and(|admission| admission.commit().is_none())
+    }
+}
+
+/// Routes for one service with two versions. Each rule has a prefix and a split.
+#[derive(Debug)]
+pub struct Routes {
+    documents: Vec<(DocumentName, String)>,
+    table: RouteTable,
+    clusters: Clusters,
+    service: ServiceName,
+    path: String,
+    headers: HeaderMap,
+    rng: SmallRng,
+    now: Instant,
+}
+
+impl Routes {
+    /// With this many routes, and rules in each.
+    #[must_use]
+    pub fn new(routes: usize, rules: usize) -> Self {
+        let backends = json!([{ "name": "orders-v1", "port": 80, "weight": 95 }, { "name": "orders-v2", "port": 80, "weight": 5 }]);
+        let document = |route| {
+            let rule = |rule| json!({ "matches": [{ "path": { "value": format!("/area-{route}/items-{rule}") } }], "backendRefs": backends });
+            let spec = json!({ "parentRefs": [{ "kind": "Service", "name": "orders" }], "rules": (0..rules).map(rule).collect::<Vec<_>>() });
+            let body = json!({ "apiVersion": "gateway.networking.k8s.io/v1", "created": "2026-01-01T00:00:00Z", "spec": spec });
+            (
+                DocumentName {
+                    kind: HTTP_ROUTE.to_owned(),
+                    namespace: "default".to_owned(),
+                    name: format!("r{route}"),
+                },
+                body.to_string(),
+            )
+        };
+        let instance = |n| Endpoint {
+            labels: Arc::new([("version".to_owned(), format!("v{n}"))].into()),
+            ..starling_proto::testing::endpoint("orders", n)
+        };
+        let (service, now): (ServiceName, _) = ("orders".parse().expect("a valid name"), Instant::now());
+        let mut this = Self {
+            documents: (0..routes).map(document).collect(),
+            table: RouteTable::default(),
+            clusters: Clusters::new(now).rebuild(&[(service.clone(), [1, 2].map(instance).into())].into(), now),
+            service,
+            path: format!("/area-{}/items-{}/1?a=b", routes / 2, rules / 2),
+            headers: HeaderMap::new(),
+            rng: SmallRng::seed_from_u64(1),
+            now,
+        };
+        this.table = this.read_all();
+        assert!(this.choose().is_some());
+        this
+    }
+
+    /// Reads all documents, as a node does at its start.
+    #[must_use]
+    pub fn read_all(&self) -> RouteTable {
+        RouteTable::default().with(self.documents.iter().map(|(name, body)| {
+            let body = serde_json::from_str(body).expect("a valid body");
+            Arc::new(Route::read(name, &body, Rights::Owner, None).expect("a valid route"))
+        }))
+    }
+
+    /// Indexes the routes again, as a node does after a change of one document.
+    #[must_use]
+    pub fn rebuild(&self) -> RouteTable {
+        self.table.with([])
+    }
+
+    /// The backend for a sticky request that a rule in the middle matches.
+    pub fn choose(&mut self) -> Option<usize> {
+        let (target, headers) = (self.path.as_bytes(), &self.headers);
+        let request =
+            starling_traffic::Request { caller: None, method: "GET", target, authority: None, headers, is_grpc: false };
+        let Selection::Rule(route, index) = self.table.service(&self.service)?.select(&request, |_| true) else {
+            return None;
+        };
+        let options = ChoiceOptions {
+            parent: &self.service,
+            caller: None,
+            clusters: &self.clusters,
+            parent_cluster: self.clusters.cluster(&self.service),
+            is_unreachable: &|_| false,
+            key: Some(StickyKey::User(b"alice")),
+            version: None,
+            is_idempotent: true,
+            failed: None,
+            now: self.now,
+        };
+        route.rules[index].choose(&options, &mut self.rng).ok().map(|choice| choice.index)
     }
 }

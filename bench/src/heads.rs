@@ -1,4 +1,8 @@
+//! Parsing and encoding of request and response heads: as HTTP/1.1, and between nodes.
+
 use bytes::{Bytes, BytesMut};
+use starling_config::Limits;
+use starling_http::http1::{HeadScan, RequestEncoder};
 use starling_proto::frame;
 use starling_proto::hop_header::{
     DecodeHeader, EncodeHeader, HeaderCompression, RequestHeaderFields, ResponseHeaderFields,
@@ -21,6 +25,40 @@ pub const GET: &[u8] = b"GET /cart/items?page=2&sort=price HTTP/1.1\r\n\
     traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n\r\n";
 
 const TRACE: [u8; 25] = [7; 25];
+
+/// Parses and encodes HTTP/1.1 request heads.
+#[derive(Debug, Default)]
+pub struct Edge {
+    limits: Limits,
+    scan: HeadScan,
+}
+
+impl Edge {
+    /// Parses a request head from a local program, and returns the number of its headers.
+    ///
+    /// # Panics
+    /// If the head is invalid.
+    pub fn parse(&mut self, head: &[u8]) -> usize {
+        let mut read = BytesMut::from(head);
+        let head = self.scan.take(&mut read, &self.limits).expect("a valid head").expect("a complete head");
+        head.parts.headers.len()
+    }
+
+    /// Encodes the head of a request from another node for the local program.
+    ///
+    /// # Panics
+    /// If the head is invalid.
+    #[must_use]
+    pub fn forward(&self, head: &v1::StreamHeader) -> Bytes {
+        let head = RequestEncoder {
+            head,
+            source: None,
+            authority: None,
+            traceparent: b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        };
+        head.encode().expect("a valid head")
+    }
+}
 
 /// Heads on their way over the hop, from both ends of a connection.
 #[derive(Debug)]

@@ -1,11 +1,68 @@
-//! What the benchmarks of `benches/` are made of: the parts of a request's way, each with what it needs at hand.
+//! The parts of a request that the benchmarks in `benches/` count, each with its test data.
 
 mod decisions;
 mod heads;
-mod quota;
-mod routes;
 
-pub use decisions::{Authorization, Resilience};
-pub use heads::{GET, Heads};
-pub use quota::RateLimit;
-pub use routes::Routes;
+use std::time::{Duration, SystemTime};
+
+use http::Method;
+use starling_config as config;
+use starling_proto::Protocol;
+use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
+
+pub use decisions::{Authorization, RateLimit, Resilience, Routes};
+pub use heads::{Edge, GET, Heads};
+
+/// Metrics, without an access log and a collector.
+#[derive(Debug)]
+pub struct Metrics {
+    /// Boxed, or the benchmark would count a copy of its 10 KB.
+    telemetry: Box<Telemetry>,
+    record: RequestRecord,
+}
+
+impl Metrics {
+    /// Creates the metrics with one route that already has a request.
+    ///
+    /// # Panics
+    /// If the recorder cannot be created.
+    #[must_use]
+    pub fn new() -> Self {
+        let made = Telemetry::try_new(None, &config::Telemetry::default(), 0);
+        let record = RequestRecord {
+            direction: Direction::Outbound,
+            protocol: Protocol::Http,
+            at: SystemTime::UNIX_EPOCH,
+            duration: Duration::from_micros(400),
+            src: "web".parse().ok(),
+            dst: "orders".parse().expect("a name"),
+            endpoint: "spiffe://bench.example/node/b".parse().ok(),
+            peer: Peer::Unknown,
+            method: Some(Method::GET),
+            target: "/cart".into(),
+            status: 200,
+            grpc_status: None,
+            error: None,
+            policy: None,
+            backend: None,
+            bytes_in: 0,
+            bytes_out: 128,
+            attempts: 1,
+            trace: None,
+        };
+        let metrics = Self { telemetry: Box::new(made.expect("metrics")), record };
+        metrics.count();
+        metrics
+    }
+
+    /// Counts one request.
+    pub fn count(&self) {
+        self.telemetry.on_request(&self.record);
+    }
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Self::new()
+    }
+}

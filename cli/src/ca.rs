@@ -21,7 +21,7 @@ use super::documents::{KnownArguments, agent_documents, publish, show_recovery_k
 use super::failure::{Exit, Failure};
 use super::output::{joined, print_result, time_and_remaining};
 use super::revoke::SeenCertificates;
-use starling_admin::{SharedSigner, hex};
+use starling_admin::SharedSigner;
 use starling_config::{default, suggest};
 
 #[derive(Debug, Subcommand)]
@@ -242,7 +242,7 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     let line = read_secret("Recovery key: ")?;
     let key: RecoveryKey = line.parse().map_err(Failure::failed)?;
     let keys = global.client().group_keys().await?;
-    let keys = keys.iter().filter_map(|one| Some((one.epoch, hex::decode(&one.key)?.try_into().ok()?))).collect();
+    let keys = keys.iter().filter_map(|one| Some((one.epoch, hex::decode(&one.key).ok()?.try_into().ok()?))).collect();
     let change = ca::recover(dir, &domain, verified_documents(&report, &domain)?, &key, keys)?;
     show_recovery_key(change.recovery_key.as_ref());
     publish(global, &change.store, &change.signed_again).await?;

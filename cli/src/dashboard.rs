@@ -32,8 +32,8 @@ use super::output::{counted, write_stdout};
 use super::policy::changed_lines;
 use super::search::{find_trace, list_traces, mesh_search, trace_id};
 use starling_admin::{
-    Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, hex,
-    require_local_host, serve_routes,
+    Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, require_local_host,
+    serve_routes,
 };
 
 /// Maximum number of rows of the list of traces, and of documents: the newest.
@@ -70,7 +70,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             "without --port, a free one is used",
         )
     })?;
-    let [secret, token] = [(); 2].map(|()| hex::encode(&rand::random::<[u8; 16]>()));
+    let [secret, token] = [(); 2].map(|()| hex::encode(rand::random::<[u8; 16]>()));
     let address = format!("http://{}/#secret={secret}", listener.local_addr()?);
     let dashboard =
         Dashboard { client, search: mesh_search(global), secret, is_secret_used: AtomicBool::new(false), token };

@@ -23,8 +23,7 @@ mod demo;
 mod documents;
 mod failure;
 mod join;
-pub mod key_changes;
-mod keyring;
+pub mod keyring;
 mod kubernetes;
 mod manifest;
 mod members;
@@ -39,8 +38,6 @@ mod search;
 mod services;
 mod split;
 mod status;
-mod token;
-mod top;
 mod traffic;
 mod trial;
 mod why;
@@ -48,20 +45,19 @@ mod yaml;
 
 use std::process::ExitCode;
 
+use agent::block_on;
+use args::Global;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use failure::Failure;
+use output::{Format, Graph, print_document, write_stdout};
 use serde_json::json;
+use starling_admin::ServiceChange;
 use starling_host::memory::forbid_core_files;
 use starling_kubernetes::cni::NodeDirs;
 use starling_proto::ServiceName;
-
-use agent::block_on;
-use args::Global;
-use failure::Failure;
-use output::{Format, Graph, print_document, write_stdout};
-use starling_admin::ServiceChange;
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
@@ -102,7 +98,7 @@ enum Verb {
     Ca(ca::Verb),
     /// Create, list and revoke tokens with which hosts join
     #[command(subcommand)]
-    Token(token::Verb),
+    Token(join::TokenVerb),
     /// Get this host's identity from an enroller of the mesh
     Join(join::Arguments),
     /// Revoke a node, so that it can no longer connect
@@ -179,7 +175,7 @@ enum Verb {
     /// Show request rate, success rate and latency of this node, or of the whole mesh
     Stat(services::StatArguments),
     /// Show the calls of the whole mesh live, worst first
-    Top(top::Arguments),
+    Top(traffic::TopArguments),
     /// Show who calls whom, with which identity, and whether encrypted
     Edges(traffic::EdgesArguments),
     /// List starts, stops, members that went down, policy changes and circuit breakers
@@ -246,7 +242,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Drain => block_on(register::change(&global, ServiceChange::Drain)),
         Verb::Validate(arguments) => configuration::validate(&global, arguments),
         Verb::Ca(verb) => block_on(ca::run(&global, verb)),
-        Verb::Token(verb) => block_on(token::run(&global, verb)),
+        Verb::Token(verb) => block_on(join::token(&global, verb)),
         Verb::Join(arguments) => block_on(join::run(&global, &arguments)),
         Verb::Revoke(arguments) => block_on(revoke::revoke(&global, &arguments)),
         Verb::Unrevoke(arguments) => block_on(revoke::unrevoke(&global, &arguments)),
@@ -279,7 +275,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Usage(arguments) => block_on(quota::usage(&global, &arguments)),
         Verb::Why(arguments) => block_on(why::run(&global, &arguments)),
         Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
-        Verb::Top(arguments) => block_on(top::run(&global, &arguments)),
+        Verb::Top(arguments) => block_on(traffic::top(&global, &arguments)),
         Verb::Edges(arguments) => block_on(traffic::edges(&global, &arguments)),
         Verb::Events(arguments) => block_on(traffic::events(&global, &arguments)),
         Verb::Tap(arguments) => block_on(search::tap(&global, arguments)),

@@ -18,8 +18,7 @@ use super::default::{ADMIN_SOCKET, DATA_DIR, DNS_SUFFIX, GOSSIP_PORT, QUIC_PORT}
 use super::problem::Source;
 use super::raw::{Raw, Value};
 use super::read::{Invalid, OFF, Read, invalid, is_off, parse_duration, text, unknown_word};
-use super::schema::{Field, Type, keys};
-use super::section::{Diagnostics, Section};
+use super::schema::{Diagnostics, Field, Section, Type, keys};
 use super::suggest::did_you_mean;
 use super::{otlp, read, schema, suggest};
 
@@ -254,7 +253,7 @@ keys! {
 
 impl Default for Telemetry {
     fn default() -> Self {
-        super::section::defaults().expect("every key of [telemetry] has a default")
+        schema::defaults().expect("every key of [telemetry] has a default")
     }
 }
 
@@ -313,7 +312,7 @@ keys! {
 
 impl Default for Limits {
     fn default() -> Self {
-        super::section::defaults().expect("every key of [limits] has a default")
+        schema::defaults().expect("every key of [limits] has a default")
     }
 }
 

@@ -9,7 +9,7 @@ use super::agent::Listen;
 use super::config::Config;
 use super::default::GOSSIP_PORT;
 use super::problem::{Key, SetValue};
-use super::section::Diagnostics;
+use super::schema::Diagnostics;
 use super::suggest::did_you_mean;
 
 pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {

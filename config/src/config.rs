@@ -8,8 +8,7 @@ use starling_proto::{Route, ServiceName};
 use super::agent::{Admin, Capture, Defaults, Dns, Identity, Limits, Log, Mesh, Node, Proxy, Quota, Telemetry};
 use super::edge::{Egress, Ingress};
 use super::route;
-use super::schema::{KeyChanges, Reload, Row, keys, section, tables};
-use super::section::Keys;
+use super::schema::{KeyChanges, Keys, Reload, Row, keys, section, tables};
 use super::service::{Listener, Service};
 
 keys! {

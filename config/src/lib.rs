@@ -18,12 +18,9 @@ mod raw;
 mod read;
 mod route;
 mod schema;
-mod section;
 mod service;
 mod sources;
 pub mod suggest;
-
-pub use starling_proto::Seed;
 
 pub use agent::{
     AccessLog, Account, Admin, Capture, Defaults, Dns, Identity, Limits, Listen, Log, MAX_HEADER_FIELDS, Mesh,
@@ -40,6 +37,7 @@ pub use route::status_codes;
 pub use schema::KeyChanges;
 pub use service::{Health, Listener, Probe, Service, User};
 pub use sources::Sources;
+pub use starling_proto::Seed;
 
 /// Defaults that other crates need, too. All others are in the key table.
 pub mod default {

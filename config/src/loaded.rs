@@ -14,7 +14,7 @@ use super::config::{Config, SCHEMA};
 use super::host::Host;
 use super::otlp::Otlp;
 use super::problem::{ConfigError, Key, Location, Problem, SetValue};
-use super::section::{Diagnostics, Findings, Section};
+use super::schema::{Diagnostics, Findings, Section};
 use super::service::{Service, User};
 use super::sources::Sources;
 use super::{checks, default, raw};

@@ -9,8 +9,7 @@ use starling_routing::{CircuitBreakerPolicy, MAX_ATTEMPTS, RoutePolicy};
 
 use super::raw::{Raw, Value};
 use super::read::{Read, invalid};
-use super::schema::{Field, Row, Type, keys};
-use super::section::Keys;
+use super::schema::{Field, Keys, Row, Type, keys};
 use super::suggest::format_duration;
 use super::{read, schema, suggest};
 

@@ -12,8 +12,7 @@ use starling_routing::ConcurrencyLimit;
 
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid, text};
-use super::schema::{Type, keys};
-use super::section::Section;
+use super::schema::{Section, Type, keys};
 use super::suggest::did_you_mean;
 use super::{read, schema, suggest};
 

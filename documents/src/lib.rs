@@ -9,21 +9,18 @@
 mod document;
 mod keys;
 mod mesh;
-mod revocation;
-mod spec;
 mod store;
 mod trial;
 
 pub use document::{
-    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, mesh_of, parse, to_text,
+    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, Problem, mesh_of, parse, read_spec,
+    shown, to_text,
 };
 pub use keys::{Hash, PublicKey, Signer};
 pub use mesh::{
     Administrator, Authority, Authorization, CALLS_PATH, CERTIFICATES_PATH, Change, DefaultAction, Enroller, MESH_KIND,
-    MeshDocument, MeshSpec, Removed, Role, TRIALS_PATH, read_message,
+    MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, read_message,
 };
-pub use revocation::{REVOCATION_KIND, Revocation, Revocations};
-pub use spec::{Problem, read_spec, shown};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{
     Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,

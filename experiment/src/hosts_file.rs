@@ -11,7 +11,7 @@ use starling_launcher::{MAX_HOSTS, NodeConfig};
 use starling_proto::{Protocol, ServiceName};
 use toml::Table;
 
-use crate::values::{self, duration, unknown};
+use crate::{duration, unknown};
 
 /// Name of the agent among the programs of a host.
 pub(crate) const AGENT: &str = "agent";
@@ -60,7 +60,7 @@ pub(crate) struct ServiceSpec {
 impl HostsFile {
     /// Validates a file.
     pub fn read(file: &Value) -> Result<Self, Vec<Problem>> {
-        let file: Self = values::read(file)?;
+        let file: Self = crate::read_file(file)?;
         let count = file.zones.values().fold(0, |sum: usize, count| sum.saturating_add(*count));
         let is_label = |zone: &&String| ServiceName::try_new("default", &format!("{zone}-{MAX_HOSTS}")).is_ok();
         let problems = if !(1..=MAX_HOSTS).contains(&count) || file.zones.values().any(|count| *count == 0) {

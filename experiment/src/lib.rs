@@ -1,7 +1,7 @@
 //! Chaos experiments: all parts of `starling chaos` except the signing of faults.
 //!
 //! A [`Scenario`] has steps, probes and expectations. While the command plays it, [`Prober`]s and a [`RunRecorder`] collect what
-//! callers feel. The result is an [`RunOutcome`], from which [`html`] and [`junit`] write reports. [`BlastRadius`] limits the faults
+//! callers feel. The result is a [`RunOutcome`], from which [`html`] and [`junit`] write reports. [`BlastRadius`] limits the faults
 //! on a live mesh. [`VirtualHosts`] run the programs of a [`HostsFile`] on one machine.
 
 mod blast_radius;
@@ -13,8 +13,9 @@ mod report;
 mod scenario;
 mod series;
 mod shell;
-mod values;
 mod virtual_hosts;
+
+use std::time::Duration;
 
 pub use blast_radius::BlastRadius;
 pub use hosts_file::HostsFile;
@@ -23,8 +24,14 @@ pub use probe::Prober;
 pub use recorder::RunRecorder;
 pub use report::{html, junit};
 pub use scenario::{FaultStep, Probe, Processes, Scenario, Step, StepAction, When, namespace_of_fault};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
 pub use shell::run_to_end;
+use starling_documents::{Problem, read_spec, shown};
+use starling_proto::nearest;
+use starling_traffic::parse_duration;
 pub use virtual_hosts::{HostsKeeper, ProcessChange, VirtualHost, VirtualHosts};
 
 /// The wall clock, in Unix milliseconds. All times of an experiment have this unit.
@@ -35,4 +42,45 @@ pub fn now_ms() -> u64 {
 /// A duration in whole milliseconds.
 pub fn whole_millis(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Deserializes a whole file. Unknown keys are errors.
+pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Problem>> {
+    let in_file = |problem: Problem| {
+        let key = problem.key.trim_start_matches("spec").trim_start_matches('.').to_owned();
+        Problem { key, ..problem }
+    };
+    read_spec(file).map_err(|problems| problems.into_iter().map(in_file).collect())
+}
+
+/// The problem of a name that is none of `known`.
+pub(crate) fn unknown<'k>(
+    key: String,
+    what: &str,
+    name: &str,
+    known: impl Iterator<Item = &'k str>,
+) -> Option<Problem> {
+    let known: Vec<_> = known.collect();
+    let hint = match nearest(name, known.iter().copied()) {
+        _ if known.contains(&name) => return None,
+        Some(meant) => format!("did you mean {meant}?"),
+        None if known.is_empty() => String::new(),
+        None => format!("known: {}", known[..known.len().min(20)].join(", ")),
+    };
+    Some(Problem::new(key, format!("there is no {what} {}", shown(name)), hint))
+}
+
+/// A duration such as `1m30s`.
+pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let duration = value.as_str().and_then(parse_duration);
+    duration.map(Some).ok_or_else(|| D::Error::custom("write a number and a unit, such as 500ms, 30s or 2m"))
+}
+
+/// A share such as `99.5%`, as 0 to 1. The sign is required: 0.99 could mean 99 %.
+pub(crate) fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.trim_end().parse::<f64>().ok());
+    let share = percent.filter(|percent| (0.0..=100.0).contains(percent)).map(|percent| percent / 100.0);
+    share.map(Some).ok_or_else(|| D::Error::custom("write a percentage from 0% to 100%, such as 99.5%"))
 }

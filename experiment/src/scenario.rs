@@ -11,8 +11,8 @@ use starling_proto::ServiceName;
 use starling_traffic::{FAULT_KIND, Fault, FaultBody, format_duration};
 
 use crate::series::Subject;
-use crate::values::{self, duration, percentage, unknown};
 use crate::virtual_hosts::{ProcessChange, VirtualHosts};
+use crate::{duration, percentage, unknown};
 
 /// Maximum timeout of a run. Nodes keep the figures of one hour.
 const MAX_RUN_TIME: Duration = Duration::from_hours(1);
@@ -195,7 +195,7 @@ pub(crate) struct Expectation {
 impl Scenario {
     /// Validates a file. `default_name` applies if it has no `name`.
     pub fn read(file: &Value, default_name: &str) -> Result<Self, Vec<Problem>> {
-        let mut scenario: Self = values::read(file)?;
+        let mut scenario: Self = crate::read_file(file)?;
         for (key, count, limit) in
             [("steps", scenario.steps.len(), MAX_STEPS), ("probes", scenario.probes.len(), MAX_PROBES)]
         {

@@ -29,8 +29,7 @@ use tokio::time::Instant;
 use crate::hosts_file::{AGENT, HostsFile, ServiceSpec, text_of};
 use crate::scenario::Processes;
 use crate::shell::run_to_end;
-use crate::values::unknown;
-use crate::{now_ms, whole_millis};
+use crate::{now_ms, unknown, whole_millis};
 
 /// Variable with the directory of the hosts, for commands that run on them.
 const DIRECTORY_VARIABLE: &str = "CHAOS_DIR";

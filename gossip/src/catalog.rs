@@ -12,28 +12,26 @@
 //! - records that exceed an owner's quota evict its own older ones. Withdrawals have a separate quota; an owner that
 //!   exhausts it starts a new generation, which needs no old withdrawals.
 
-pub mod key;
 mod record;
-mod round_limiter;
 pub mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use prost::Message;
-use starling_proto::mesh::v1;
-use starling_proto::{Generation, NodeId};
-
-use self::key::Key;
-use crate::SigningKey;
 #[cfg(any(test, feature = "raw"))]
 pub(crate) use record::signed_bytes;
 pub use record::{
-    Content, MAX_KEY, MAX_KEYS, MAX_NODE, MAX_NODE_WITHDRAWN, MAX_RECORDS, MAX_VALUE, MAX_VERSION, MAX_WITHDRAWN,
-    NodeRecord, RecordError, ServiceEntry, open, text,
+    Content, Key, KeyError, MAX_KEY, MAX_KEYS, MAX_NODE, MAX_NODE_WITHDRAWN, MAX_RECORDS, MAX_VALUE, MAX_VERSION,
+    MAX_WITHDRAWN, NODE_KEY, NodeRecord, RecordError, ServiceEntry, open, text,
 };
-pub use round_limiter::RoundLimiter;
+use starling_proto::mesh::v1;
+use starling_proto::{Generation, NodeId};
+
+use crate::SigningKey;
 
 /// Records of all nodes, this node included.
 #[derive(Debug)]
@@ -168,7 +166,7 @@ impl Catalog {
     /// The record that describes a node.
     pub fn node_record(&self, owner: NodeId) -> Option<&NodeRecord> {
         let mut records =
-            [&self.nodes, &self.previous].into_iter().filter_map(|nodes| nodes.get(&owner)?.get(key::NODE));
+            [&self.nodes, &self.previous].into_iter().filter_map(|nodes| nodes.get(&owner)?.get(NODE_KEY));
         match &records.next()?.content {
             Content::Node(record) => Some(record),
             _ => None,
@@ -406,6 +404,51 @@ impl NodeValues {
         }
         self.put(record);
         Ok(Change::Changed)
+    }
+}
+
+/// While no records are missing, one round starts in this many periods.
+const PERIODS_PER_IDLE_ROUND: u32 = 20;
+
+/// Limits the anti-entropy rounds of chitchat.
+///
+/// The digest of a round names every member: 18 KB in a mesh of 250, and as much again in the response. Gossip packets
+/// already show whether records are missing. While none are, a round starts only on request, to push a change, or after
+/// `PERIODS_PER_IDLE_ROUND`.
+#[derive(Debug)]
+pub struct RoundLimiter {
+    idle_interval: Duration,
+    behind: bool,
+    requested: BTreeSet<SocketAddr>,
+    last: Option<Instant>,
+}
+
+impl RoundLimiter {
+    /// `round` is chitchat's interval. At first records count as missing.
+    #[must_use]
+    pub fn new(round: Duration) -> Self {
+        Self { idle_interval: round * PERIODS_PER_IDLE_ROUND, behind: true, requested: BTreeSet::new(), last: None }
+    }
+
+    /// Are records missing here?
+    pub const fn set_behind(&mut self, behind: bool) {
+        self.behind = behind;
+    }
+
+    /// Requests a round with this peer.
+    pub fn request(&mut self, to: SocketAddr) {
+        self.requested.insert(to);
+    }
+
+    /// May a round with this peer start?
+    pub fn allow(&mut self, to: SocketAddr, now: Instant) -> bool {
+        let requested = self.requested.remove(&to);
+        let due = self.last.is_none_or(|last| last + self.idle_interval <= now);
+        let allowed = requested || self.behind || due;
+        if allowed {
+            self.last = Some(now);
+        }
+        allowed
     }
 }
 

@@ -21,7 +21,7 @@ use starling_proto::{Generation, MemberIdentity, NodeId, ServiceName, SpiffeId};
 
 use crate::admission::Peer;
 use crate::catalog::wire::{MemberInfo, MemberLookup};
-use crate::catalog::{Catalog, RecordError, key};
+use crate::catalog::{Catalog, NODE_KEY, RecordError};
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::departures::{Departures, Pruned};
@@ -99,7 +99,7 @@ impl Engine {
             sweep_at: now,
             cx,
         };
-        engine.register(key::NODE, &record.encode_to_vec().into());
+        engine.register(NODE_KEY, &record.encode_to_vec().into());
         engine.publisher.publish(&mut engine.cx, &mut engine.health, &engine.detector);
         // The driver reads the first view by `view()`.
         engine.cx.out.retain(|output| !matches!(output, Output::View(_)));

@@ -2,16 +2,13 @@
 //! probe, the suspicion timeout, and the confirmation of down reports. Each is a state machine without I/O, which
 //! `failure_detector` and `membership` drive.
 
-mod flapping;
 mod partition_guard;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use starling_proto::{MemberIdentity, NodeId};
-
-pub(crate) use flapping::FlapDetector;
 pub(crate) use partition_guard::PartitionGuard;
+use starling_proto::{MemberIdentity, NodeId};
 
 /// Maximum of the local health multiplier (Lifeguard: S = 8).
 pub const MAX_HEALTH: u8 = 8;
@@ -337,8 +334,9 @@ impl DownConfirmation {
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// An input, and the timeout in milliseconds after it, with 0, 1 and 3 confirmations before.
     type SuspicionRow = (&'static str, fn(&mut Suspicion, Instant), [u64; 3]);

@@ -7,7 +7,7 @@ use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{EndpointKey, Generation, MemberIdentity, NodeId, ServiceName, decode};
 
-use crate::catalog::key::Key;
+use crate::catalog::Key;
 use crate::{Rejection, SigningKey, verify};
 
 /// Maximum size of a notice's body, in bytes: with its signature it must fit into a datagram.

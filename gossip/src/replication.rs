@@ -14,7 +14,7 @@ use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId};
 
-use crate::catalog::{Change, RecordError, key};
+use crate::catalog::{Change, NODE_KEY, RecordError};
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::discovery::DiscoveredNodes;
@@ -210,7 +210,7 @@ pub(crate) fn on_own_record(cx: &mut Context, key: &str, signed: Result<Bytes, R
         Err(error) => return cx.reject_record(cx.this(), error.to_string()),
     };
     // The node record of a new node reaches the seed by the join and all others by anti-entropy. Services can not wait.
-    if (key != key::NODE || cx.membership.up() > 1)
+    if (key != NODE_KEY || cx.membership.up() > 1)
         && let Ok(value) = v1::SignedValue::decode(encoded.clone())
     {
         if encoded.len() <= MAX_INLINE_RECORD.min(MAX_BODY) {

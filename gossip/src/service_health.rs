@@ -13,8 +13,7 @@ use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{EndpointKey, Generation, NodeId, ServiceName};
 
-use crate::catalog::key::Key;
-use crate::catalog::{Catalog, ServiceEntry};
+use crate::catalog::{Catalog, Key, ServiceEntry};
 use crate::context::Context;
 use crate::notice::HealthChange;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit};

@@ -7,7 +7,6 @@
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use it")]
 
 mod event;
-mod network;
 mod node;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+pub use event::{Network, Plane, Rule, Trace};
+#[cfg(test)]
+pub(crate) use node::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
+pub use node::{Node, Sent, peer, spiffe};
+pub(crate) use node::{Verifier, credential_for, key};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -25,13 +29,6 @@ use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 use self::event::{InFlight, PendingRequest, Purpose, Queue, Request, Response, SimEvent};
 use self::node::keyring;
 use crate::{Config, ConnectedPeer, Engine, Event, Input, Lifeguard, Output, SeedOutcome, Seeds, State, Timings, View};
-pub use event::Trace;
-pub use network::{Network, Plane, Rule};
-#[cfg(test)]
-pub(crate) use node::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
-pub use node::{Node, Sent};
-pub(crate) use node::{Verifier, credential_for, key};
-pub use node::{peer, spiffe};
 
 const GOSSIP_PORT: u16 = 7_946;
 const QUIC_PORT: u16 = 7_947;

@@ -5,15 +5,13 @@
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
 
 mod charts;
-mod counts;
+pub mod counts;
 mod diagnosis;
-pub mod latency_histogram;
 mod mesh;
 mod message;
 mod node_history;
 mod page;
 mod quotas;
-mod routes;
 mod span;
 #[cfg(test)]
 mod testing;
@@ -33,9 +31,10 @@ pub use message::{
     UNKNOWN,
 };
 pub use node_history::{HOUR, History, Sample};
-pub use page::{Page, PageQuery, Selection, View};
+pub use page::{
+    BackendView, FaultState, FaultsReport, MAX_RULES, Page, PageQuery, RuleView, Selection, View, add_counts,
+};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
-pub use routes::{BackendView, FaultState, FaultsReport, MAX_RULES, RuleView, add_counts};
 pub use span::{AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanFilter, SpanKind, SpanRef, StatusPattern};
 pub use timeline::{NodeTimeline, TimelineReport};
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};

@@ -1,17 +1,19 @@
 //! The data of one view of the dashboard. The node filters and sorts, so that a page never loads the whole mesh.
+//! The figures of routes and faults are the sums of the counters that each node reports.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
+use starling_proto::NO_HISTORY;
 
+use crate::LimitView;
 use crate::charts::{Axis, Chart, Charts};
 use crate::diagnosis::{Cause, Diagnosis, Problem, Severity};
-use crate::mesh::{Call, CallStats, Endpoint, EventReport, Member, Mesh, Missing, Traffic, TrafficStats};
-use crate::message::{ALL, EventKind, Pair, SeriesQuery};
+use crate::mesh::{Call, CallStats, Endpoint, EventReport, Member, Mesh, Missing, Response, Traffic, TrafficStats};
+use crate::message::{ALL, EventKind, FaultCount, Pair, SeriesQuery};
 use crate::node_history::{BUCKET, HOUR};
-use crate::{LimitView, RuleView};
 
 /// Maximum number of services on the map. With more, the page offers filters.
 const MAX_DRAWN: usize = 60;
@@ -508,12 +510,121 @@ struct Namespace {
     failing: usize,
 }
 
+/// Maximum number of rules in a view of the dashboard.
+pub const MAX_RULES: usize = 64;
+/// A clock counts as ahead from this many seconds on: a query takes up to two.
+const MIN_CLOCK_AHEAD: u64 = 4;
+/// Maximum number of faults that count in the report of a node.
+const MAX_FAULTS: usize = 2_000;
+
+/// A rule of a route, for the dashboard.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct RuleView {
+    /// Kind, namespace and name of the route.
+    pub route: String,
+    /// Match conditions as text.
+    pub conditions: String,
+    /// Filters as text, without mirrors.
+    pub filters: Vec<String>,
+    /// Backends, then mirrors.
+    pub backends: Vec<BackendView>,
+}
+
+/// A backend or a mirror of a rule.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct BackendView {
+    /// The route, and the key in it.
+    #[serde(skip)]
+    pub id: String,
+    /// Backend name in the route.
+    pub name: String,
+    /// `backend`, `standby` or `mirror`.
+    pub role: &'static str,
+    /// Configured share, 0 to 1.
+    pub share: f64,
+    /// Number of instances.
+    pub endpoints: usize,
+    /// Endpoints that can serve.
+    pub usable: usize,
+    /// See [`BackendCount`](crate::BackendCount).
+    pub requests: u64,
+    /// See [`BackendCount`](crate::BackendCount).
+    pub failed: u64,
+}
+
+/// Adds the counters of all nodes to these rules.
+pub fn add_counts(rules: &mut [RuleView], responses: &[Response]) {
+    let backends = rules.iter_mut().flat_map(|rule| &mut rule.backends);
+    let mut by_id: BTreeMap<String, &mut BackendView> = backends.map(|one| (one.id.clone(), one)).collect();
+    for count in responses.iter().flat_map(|one| &one.report.route_counts).flat_map(|counts| &counts.backends) {
+        if let Some(view) = by_id.get_mut(&count.id) {
+            view.requests = view.requests.saturating_add(count.requests);
+            view.failed = view.failed.saturating_add(count.failed);
+        }
+    }
+}
+
+/// The response of `GET /v1/mesh/faults`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultsReport {
+    /// By namespace and name.
+    pub faults: BTreeMap<String, FaultState>,
+    /// Members that apply routes and faults.
+    pub members: Vec<String>,
+    /// Members that run a version without them.
+    pub unsupported: Vec<String>,
+    /// Members that did not respond.
+    pub missing: Vec<Missing>,
+    /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
+    #[serde(default)]
+    pub clocks_ahead: BTreeMap<String, u64>,
+}
+
+/// A fault on all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultState {
+    /// Requests that it has hit.
+    pub hits: u64,
+    /// Members on which it is in effect.
+    pub running_on: Vec<String>,
+}
+
+impl FaultsReport {
+    /// Merges the responses of the members.
+    pub fn new(responses: &[Response], mut missing: Vec<Missing>) -> Self {
+        let mut merged = Self::default();
+        for Response { node, report, .. } in responses {
+            let Some(counts) = &report.route_counts else {
+                if report.refusal.is_empty() || report.refusal == NO_HISTORY {
+                    merged.unsupported.push(node.clone());
+                } else {
+                    missing.push(Missing { node: node.clone(), reason: report.refusal.clone() });
+                }
+                continue;
+            };
+            merged.members.push(node.clone());
+            merged
+                .clocks_ahead
+                .extend((counts.clock_ahead >= MIN_CLOCK_AHEAD).then(|| (node.clone(), counts.clock_ahead)));
+            for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
+                let state = merged.faults.entry(name.clone()).or_default();
+                state.hits = state.hits.saturating_add(*hits);
+                state.running_on.extend(is_running.then(|| node.clone()));
+            }
+        }
+        Self { missing, ..merged }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use starling_proto::ErrorCode;
 
     use super::*;
     use crate::testing::{Simulation, errors, requests};
+    use crate::{Report, RouteCounts};
 
     fn page(simulation: &Simulation, view: View, q: &str) -> Page {
         let mesh = simulation.merged();
@@ -575,5 +686,22 @@ mod tests {
         assert_eq!(page(&mesh, View::Service, "db").services[0].series.rate[59..], [5.0]);
         let members = page(&mesh, View::Members, "").members;
         assert_eq!((&*members[0].name, &members[0].services[..]), ("b", &["web".to_owned()][..]));
+    }
+
+    #[test]
+    fn hits_are_summed_and_older_nodes_are_named() {
+        let counts = |is_running, hits| Report {
+            route_counts: Some(RouteCounts {
+                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
+                ..RouteCounts::default()
+            }),
+            ..Report::default()
+        };
+        let reports = [counts(true, 2), counts(false, 3), Report::refusal(NO_HISTORY), Report::refusal("busy")];
+        let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
+        let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
+        let merged = FaultsReport::new(&responses, Vec::new());
+        assert_eq!(merged.faults["shop/slow"], FaultState { hits: 5, running_on: vec!["a".to_owned()] });
+        assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message as _;
 use starling_proto::{ErrorCode, Protocol};
 
-use crate::latency_histogram::bucket;
+use crate::counts::bucket;
 use crate::mesh::{Catalog, Endpoint, Member, Mesh, Missing, Response};
 use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
 use crate::{Charts, Counts, History, Sample};

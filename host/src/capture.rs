@@ -13,7 +13,6 @@ mod registration;
 mod resolv_conf;
 mod resolver;
 mod ruleset;
-mod selection;
 mod virtual_ip_listeners;
 
 use std::collections::BTreeSet;
@@ -21,10 +20,6 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
-use crate::dns::VirtualIpRange;
-pub use crate::loopback::{has_address, is_own_address};
-use crate::netns::Netns;
-pub use crate::sock_diag::{PortOwner, find_port_owner};
 pub use nftables::NftError;
 pub use pod::{PodRules, PodSockets};
 pub use redirect::{
@@ -34,9 +29,13 @@ pub use redirect_lease::{AddressFamilies, RedirectLease};
 pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datagrams, withdraw_datagrams};
 pub use resolv_conf::{ResolvConf, is_stub};
 pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
-pub use ruleset::{InstalledRules, is_shut};
-pub use selection::{Remembered, RememberedFile, Selection, network};
+pub use ruleset::{InstalledRules, Remembered, RememberedFile, Selection, is_shut, network};
 pub use virtual_ip_listeners::{ListenerChanges, VirtualIpBindError, VirtualIpListeners};
+
+use crate::dns::VirtualIpRange;
+pub use crate::loopback::{has_address, is_own_address};
+use crate::netns::Netns;
+pub use crate::sock_diag::{PortOwner, find_port_owner};
 
 /// Settings of the traffic capture.
 #[derive(Debug, Clone, PartialEq, Eq)]

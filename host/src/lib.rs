@@ -12,7 +12,6 @@ pub mod dial;
 pub mod dns;
 pub mod fd_limit;
 pub mod fd_store;
-pub mod listen_hint;
 pub mod loopback;
 pub mod memory;
 pub mod netns;

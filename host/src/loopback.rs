@@ -1,7 +1,7 @@
-//! Addresses of this host, and sockets at loopback addresses, which serve programs of this host only.
+//! Listening on this host: its addresses, loopback sockets that serve its programs only, and hints if binding fails.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Once;
 
@@ -62,6 +62,18 @@ pub fn has_address(ip: IpAddr) -> io::Result<bool> {
     Ok(socket.connect((ip, DISCARD)).is_ok() && socket.local_addr()?.ip() == ip)
 }
 
+/// Hint for an address that cannot be bound.
+pub fn listen_hint(address: SocketAddr, error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied if address.port() < 1024 => {
+            "ports below 1024 need the capability CAP_NET_BIND_SERVICE: AmbientCapabilities= of the systemd unit gives it, or \
+             `setcap cap_net_bind_service=+ep` to the program"
+        }
+        io::ErrorKind::AddrNotAvailable => "write an address of this host",
+        _ => "choose another address, or stop the program that has it",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
@@ -96,5 +108,13 @@ mod tests {
         for other in ["192.0.2.1", "2001:db8::1"] {
             assert!(!has_address(other.parse().unwrap()).unwrap(), "{other}");
         }
+    }
+
+    #[test]
+    fn privileged_port_needs_a_capability() {
+        let hint = |port: u16, kind: io::ErrorKind| listen_hint(SocketAddr::from(([0; 4], port)), &kind.into());
+        assert!(hint(443, io::ErrorKind::PermissionDenied).contains("CAP_NET_BIND_SERVICE"));
+        assert!(hint(443, io::ErrorKind::AddrInUse).contains("stop the program"));
+        assert!(hint(8443, io::ErrorKind::AddrNotAvailable).contains("address of this host"));
     }
 }

@@ -1,9 +1,18 @@
 //! Conversion of headers and trailers between HTTP and the hop: which are forwarded, which are removed, and which the
 //! mesh adds.
+//!
+//! `WebSocket` handshakes differ between HTTP versions. HTTP/1.1 proves the handshake with a key (RFC 6455,
+//! section 4.2.2); HTTP/2 needs none (RFC 8441, section 5). Between nodes the HTTP/1.1 form is used.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header;
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{
+    HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
+};
+use rand::RngExt;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 
@@ -354,6 +363,32 @@ pub fn trailers_from_wire(fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidH
     Ok(trailers)
 }
 
+/// Value of `Upgrade` and of `:protocol`.
+pub const WEBSOCKET: &[u8] = b"websocket";
+
+/// Appended to the key before hashing (RFC 6455, section 1.3).
+const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+
+/// Value of `Sec-WebSocket-Accept` for a key.
+pub fn websocket_accept(key: &[u8]) -> HeaderValue {
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, GUID].concat());
+    HeaderValue::try_from(STANDARD.encode(digest)).expect("base64 is printable")
+}
+
+/// Adds the `Sec-WebSocket-Key` and version that HTTP/1.1 requires to a request that arrived over HTTP/2.
+pub fn add_websocket_key(headers: &mut HeaderMap) {
+    let key: [u8; 16] = rand::rng().random();
+    let key = HeaderValue::try_from(STANDARD.encode(key)).expect("base64 is printable");
+    headers.insert(SEC_WEBSOCKET_KEY, key);
+    headers.entry(SEC_WEBSOCKET_VERSION).or_insert(HeaderValue::from_static("13"));
+}
+
+/// Whether the server accepted the key of this request. Removes `Sec-WebSocket-Accept` from the response.
+pub fn is_websocket_accepted(request: &HeaderMap, response: &mut HeaderMap) -> bool {
+    let accept = response.remove(SEC_WEBSOCKET_ACCEPT);
+    request.get(SEC_WEBSOCKET_KEY).is_some_and(|key| accept == Some(websocket_accept(key.as_bytes())))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -505,5 +540,21 @@ mod tests {
         ]);
         let expected = map(&[("starling-error", "upstream-reset"), ("grpc-status", "14")]);
         assert_eq!(trailers_from_wire(to_wire(&received)).unwrap(), expected);
+    }
+
+    #[test]
+    fn accept_value_matches_the_example_of_the_rfc() {
+        assert_eq!(websocket_accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    }
+
+    #[test]
+    fn only_the_accept_value_of_the_sent_key_is_valid() {
+        let mut request = HeaderMap::new();
+        add_websocket_key(&mut request);
+        assert_eq!(request[SEC_WEBSOCKET_VERSION], "13");
+        let mut response = HeaderMap::new();
+        response.insert(SEC_WEBSOCKET_ACCEPT, websocket_accept(request[SEC_WEBSOCKET_KEY].as_bytes()));
+        assert!(is_websocket_accepted(&request, &mut response) && response.is_empty());
+        assert!(!is_websocket_accepted(&request, &mut response));
     }
 }

@@ -13,11 +13,9 @@ pub mod error_response;
 pub mod headers;
 pub mod hop_body;
 pub mod http1;
-pub mod http2_corrections;
-mod rewind;
+pub mod http2_io;
 pub mod stream;
-pub mod websocket;
 
 pub use error_response::Failure;
-pub use rewind::Rewind;
+pub use http2_io::Rewind;
 pub use stream::{Stream, WriteQueue};

@@ -16,7 +16,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{NodeId, ServicePatterns, SpiffeId, decode};
 use webpki::EndEntityCert;
 
-use crate::refusal::RefusedCertificate;
+use crate::certificate::RefusedCertificate;
 use crate::trust::{Role, Trust, unix_time};
 
 /// Maximum size of an encoded credential, in bytes.

@@ -53,22 +53,14 @@ pub(crate) fn write(mut keys: Vec<GroupKey>) -> Zeroizing<String> {
 
 /// A file with an encoded signed statement.
 pub(crate) fn write_statement(signed: &[u8]) -> String {
-    let mut text = String::from("# What an administrator last signed about the group keys. No secret.\n");
-    for byte in signed {
-        write!(text, "{byte:02x}").expect("text grows");
-    }
-    text.push('\n');
-    text
+    format!("# What an administrator last signed about the group keys. No secret.\n{}\n", hex::encode(signed))
 }
 
 /// Reads what [`write_statement`] wrote.
 pub(crate) fn parse_statement(text: &str) -> Option<Vec<u8>> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let (line, None) = (lines.next()?, lines.next()) else { return None };
-    if line.len() % 2 != 0 || !line.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    (0..line.len()).step_by(2).map(|index| u8::from_str_radix(&line[index..index + 2], 16).ok()).collect()
+    hex::decode(line).ok()
 }
 
 /// Reads a PEM file of administrators' public keys.
@@ -106,13 +98,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<GroupKey>, String> {
 }
 
 fn digits(text: &str) -> Option<Zeroizing<[u8; 32]>> {
-    if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
     let mut key = Zeroizing::new([0; 32]);
-    for (byte, index) in key.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&text[index..index + 2], 16).ok()?;
-    }
+    hex::decode_to_slice(text, &mut *key).ok()?;
     Some(key)
 }
 

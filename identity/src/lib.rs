@@ -16,17 +16,15 @@ mod group_key;
 mod join_token;
 mod node_identity;
 pub mod pem;
-pub mod refusal;
 pub mod service_account;
 mod signing_key;
 pub mod trust;
 
 pub use ca::enroller::{CertificateRequest, Enroller};
-pub use certificate::{PeerIdentity, certificate_end};
+pub use certificate::{PeerIdentity, Refusal, Refusals, RefusedCertificate, certificate_end};
 pub use credential::{CredentialError, MAX_CREDENTIAL, VerifiedCredential};
 pub use enrollment::{IdentityFiles, NewIdentity};
 pub use join_token::{Grant, JoinToken, TokenError, TokenRequest};
 pub use node_identity::{Identity, IdentityError, IdentityMismatch, IdentityStore};
-pub use refusal::{Refusal, Refusals, RefusedCertificate};
 pub use signing_key::SigningKey;
 pub use trust::{Trust, TrustError};

@@ -17,12 +17,11 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::ca::{CaError, FileError, name, read, read_documents, temporary_root};
-use crate::certificate::{PeerIdentity, read_root, validity};
+use crate::certificate::{PeerIdentity, Refusal, RefusedCertificate, read_root, validity};
 use crate::credential;
 use crate::enrollment::IdentityFiles;
 use crate::group_key::{self, GroupKey};
 use crate::pem::{self, PemError};
-use crate::refusal::{Refusal, RefusedCertificate};
 use crate::trust::{Role, Trust, unix_time};
 
 const ISSUE_AGAIN: &str = "issue it again: `starling ca issue --force`";

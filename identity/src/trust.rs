@@ -11,9 +11,8 @@ use starling_proto::{NodeId, ServicePatterns, TrustDomain};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::ca::BACKDATE;
-use crate::certificate::{PeerIdentity, read_leaf};
+use crate::certificate::{PeerIdentity, Refusal, RefusedCertificate, read_leaf};
 use crate::credential::{self, CredentialError, VerifiedCredential};
-use crate::refusal::{Refusal, RefusedCertificate};
 
 /// The authorities of one mesh and their limits, and revoked keys. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -1,12 +1,11 @@
-//! The thread that polls all sources, shares the work between them, and saves their positions.
-
-#[cfg(test)]
-mod tests;
+//! The configured sources of log lines, and the thread that polls them, shares the work between them, and saves their
+//! positions.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::mem::take;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -18,9 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
-use crate::line::Line;
+use crate::line::{Line, Pattern};
 use crate::records::{Forward, Found, Query, RETENTION, Records, Sink, unix_millis};
-use crate::source::{ServiceLog, Source};
 use crate::store::{Problem, Store, StoreStatus, create_private};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -271,3 +269,84 @@ impl Drop for Shared {
         }
     }
 }
+
+/// Maximum length of the name of a systemd unit, in bytes.
+const MAX_UNIT_NAME: usize = 255;
+
+/// The log of one service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceLog {
+    /// Name of the service.
+    pub service: String,
+    /// The value of `log`.
+    pub source: Source,
+    /// The value of `log_pattern`.
+    pub pattern: Option<Pattern>,
+}
+
+/// The value of `[[service]] log`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    /// A systemd unit, without the prefix `journal:`.
+    Journal(String),
+    /// An absolute path or glob.
+    Files(String),
+}
+
+impl Source {
+    /// The system service that owns a control group. `None` for slices, containers and units of a user's own systemd.
+    pub fn of_cgroup(cgroup: &Path) -> Option<Self> {
+        let has_type = |name: &str, kind: &str| name.rsplit('.').next() == Some(kind);
+        let unit = cgroup.to_str()?.split('/').find(|name| !name.is_empty() && !has_type(name, "slice"))?;
+        // systemd puts `_` before names that could collide with files of the kernel.
+        let unit = unit.strip_prefix('_').unwrap_or(unit);
+        (has_type(unit, "service") && is_unit(unit) && !unit.starts_with("user@")).then(|| Self::Journal(unit.into()))
+    }
+}
+
+fn is_unit(name: &str) -> bool {
+    (1..=MAX_UNIT_NAME).contains(&name.len())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c))
+}
+
+impl FromStr for Source {
+    type Err = Problem;
+
+    fn from_str(text: &str) -> Result<Self, Problem> {
+        let refuse = |cause: &str, hint: &str| Err(Problem::new(format!("{text:?} {cause}"), hint));
+        if let Some(unit) = text.strip_prefix("journal:") {
+            if !is_unit(unit) {
+                return refuse("does not name a systemd unit", "write one unit, such as \"journal:orders.service\"");
+            }
+            return Ok(Self::Journal(unit.into()));
+        }
+        if !text.starts_with('/') || text.contains('\0') {
+            return refuse(
+                "is neither a journal unit nor an absolute path",
+                "write \"journal:orders.service\" or \"/var/log/orders/*.log\"",
+            );
+        }
+        if text.ends_with('/') {
+            return refuse("is a directory", &format!("name its files, such as \"{text}*.log\""));
+        }
+        if text.contains("**") {
+            return refuse("has `**`, which is not supported", "write one `*` for each directory level");
+        }
+        match glob::Pattern::new(text) {
+            Ok(_) => Ok(Self::Files(text.into())),
+            Err(error) => refuse(&format!("is not a valid glob: {}", error.msg), "write `[[]` for a literal `[`"),
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Journal(unit) => write!(f, "journal:{unit}"),
+            Self::Files(glob) => f.write_str(glob),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

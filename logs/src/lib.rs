@@ -8,11 +8,9 @@ mod follow;
 mod journal;
 mod line;
 mod records;
-mod source;
 mod store;
 
-pub use follow::{Logs, LogsStatus};
+pub use follow::{Logs, LogsStatus, ServiceLog, Source};
 pub use line::{Level, Line, Pattern};
 pub use records::{Found, Query};
-pub use source::{ServiceLog, Source};
 pub use store::{Order, Problem, Store, StoreStatus};

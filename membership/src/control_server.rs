@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::{Command, Commands};
 use crate::counters::{Counters, increment};
-use crate::document_exchange::documents_response;
+use crate::documents::documents_response;
 use crate::enrollment::TokenUses;
 use crate::peers::{MAX_RESPONSE, NOT_ADMITTED, Peers, RequestError, UNKNOWN_REQUEST, connected};
 use crate::remote_read::RemoteReads;

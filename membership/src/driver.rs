@@ -11,7 +11,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
-use starling_gossip::catalog::key::Key;
+use starling_gossip::catalog::Key;
 use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName};
@@ -24,12 +24,10 @@ use crate::command::{
     ChangeKeysError, Command, Commands, JoinReply, LocalUpdates, MembershipError, Observations, Status,
 };
 use crate::config::MembershipConfig;
-use crate::counters::{Counters, increment, increment_by};
+use crate::counters::{Counters, Heartbeat, increment, increment_by};
 use crate::data_dir::{DataDir, DiskWriter, GenerationFile};
-use crate::document_exchange::exchange_documents;
-use crate::documents::Documents;
+use crate::documents::{Documents, exchange_documents};
 use crate::events::EventLog;
-use crate::heartbeat::Heartbeat;
 use crate::joins::{JoinAttempts, Joins};
 use crate::member_index::{MemberIndex, SharedMemberIndex};
 use crate::peers::{Peers, RequestError, join_state};

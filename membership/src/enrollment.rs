@@ -36,7 +36,7 @@ pub(crate) use self::token_exchange::TokenExchange;
 pub(crate) use self::token_uses::TokenUses;
 use crate::counters::increment;
 use crate::data_dir::{ABSENCES, write_atomically};
-use crate::document_exchange::mesh_response;
+use crate::documents::mesh_response;
 use crate::enrollment::rules::Interval;
 use crate::handle::Membership;
 use crate::unix_now;

@@ -23,14 +23,12 @@ use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, Membershi
 use crate::config::MembershipConfig;
 use crate::connectivity::{self, ConnectivityReport};
 use crate::control_server::ControlServer;
-use crate::counters::{Counters, Counts, increment};
+use crate::counters::{Counters, Counts, Heartbeat, increment};
 use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
-use crate::document_exchange::{exchange_across_partition, exchange_documents};
-use crate::documents::{self, Documents};
+use crate::documents::{self, Documents, exchange_across_partition, exchange_documents};
 use crate::driver::{Driver, Shared};
 use crate::enrollment::{TokenExchange, TokenUses};
 use crate::events::{Diagnostic, EventLog};
-use crate::heartbeat::Heartbeat;
 use crate::joins::JoinAttempt;
 use crate::member_index::SharedMemberIndex;
 use crate::peers::Peers;

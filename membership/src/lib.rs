@@ -25,13 +25,11 @@ mod connectivity;
 mod control_server;
 mod counters;
 mod data_dir;
-mod document_exchange;
 mod documents;
 mod driver;
 mod enrollment;
 mod events;
 mod handle;
-mod heartbeat;
 mod joins;
 mod member_index;
 mod nat;
@@ -39,7 +37,6 @@ mod peers;
 mod previous_members;
 mod remote_read;
 mod replication;
-mod resolver;
 
 pub use certificate_history::{CertificateHistory, SeenCertificate};
 pub use command::{ChangeKeysError, MembershipError, Status};
@@ -47,7 +44,7 @@ pub use config::{MembershipConfig, Timings};
 pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
-pub use counters::Counts;
+pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, known_addresses, write_atomically};
 pub use documents::{Documents, DocumentsMerged, LostVersion, Trials};
 pub use enrollment::{
@@ -56,7 +53,6 @@ pub use enrollment::{
 };
 pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;
-pub use heartbeat::Heartbeat;
 pub use joins::{JoinAttempt, JoinOutcome};
 pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
 pub use starling_gossip::Backoff;

@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 use starling_documents::Document;
 use starling_proto::{DNS_SUFFIX, ServiceName, ServicePattern, nearest};
 
+use crate::authorize::{Action, Mode};
 use crate::conditions::{AnyOf, Conditions, Match, Operation, RequestSelector};
-use crate::decision::{Action, Mode};
 use crate::path::PathPattern;
 
 /// Kind of the document.

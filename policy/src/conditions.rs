@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use starling_proto::{ServiceName, ServicePattern, ServicePatterns};
 
-use crate::decision::Action;
+use crate::authorize::Action;
 use crate::path::{ComparablePath, PathPattern, alike, folded};
 
 /// Result of a condition.

@@ -3,21 +3,19 @@
 //! The result never allows more than the original. Rules of an Allow policy that have no counterpart are left out. A
 //! policy that cannot do without them, such as a Deny policy, is not converted.
 
-mod account;
 mod istio;
 mod linkerd;
 mod manifest;
-mod spec;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use manifest::{Gap, Resource, is_policy, list};
+pub use manifest::{Operation, PolicySpec, Rule, Source};
 use serde_json::Value;
 
 use crate::authorization_policy::{AuthorizationPolicy, Effect as ProblemEffect};
-use crate::decision::Action;
-use manifest::{Gap, Resource, is_policy, list};
-pub use spec::{Operation, PolicySpec, Rule, Source};
+use crate::authorize::Action;
 
 /// Result of a conversion.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -14,14 +14,11 @@ mod authorization_policy;
 pub mod authorize;
 mod conditions;
 pub mod convert;
-mod decision;
 mod path;
-mod policies;
 mod service_policy;
 
 pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, Problem, key_hint, read_selector};
+pub use authorize::{Action, Decision, Mode, Reason};
 pub use conditions::{Caller, Match, Request, RequestSelector};
-pub use decision::{Action, Decision, Mode, Reason};
 pub use path::{ComparablePath, PathPattern, comparable, folded, plain_path};
-pub use policies::{Policies, TestFailure, run_tests};
-pub use service_policy::ServicePolicy;
+pub use service_policy::{Policies, ServicePolicy, TestFailure, run_tests};

@@ -14,7 +14,6 @@ pub mod frame;
 pub mod hop_header;
 mod macros;
 pub mod mesh;
-mod nearest;
 mod node;
 mod route;
 mod service;
@@ -26,7 +25,6 @@ pub use endpoint::{
     UnknownProtocol,
 };
 pub use error_code::ErrorCode;
-pub use nearest::nearest;
 pub use node::{
     Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
@@ -46,3 +44,10 @@ pub const SOCKET_MARK: u32 = 0x77;
 
 /// Reason given for a member that is too old for queries of the history. Such a version also ignores routes.
 pub const NO_HISTORY: &str = "its version keeps no history";
+
+/// The most similar word of `known`, for the hints of errors. At most a third of the letters may differ.
+pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let limit = (word.chars().count() / 3).max(1);
+    let similar = known.into_iter().map(|known| (strsim::osa_distance(word, known), known));
+    similar.filter(|(distance, _)| word.len() <= 64 && *distance <= limit).min().map(|(_, known)| known)
+}

@@ -87,15 +87,7 @@ impl FromStr for NodeId {
     type Err = NodeIdError;
 
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
-        if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(NodeIdError::Text);
-        }
-        let mut id = [0; 16];
-        for (byte, digits) in id.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let digits = std::str::from_utf8(digits).map_err(|_| NodeIdError::Text)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| NodeIdError::Text)?;
-        }
-        Ok(Self(id))
+        hex::FromHex::from_hex(text).map(Self).map_err(|_| NodeIdError::Text)
     }
 }
 

@@ -5,7 +5,6 @@
 //! - [`shard`]: the threads that run both; a request never leaves its thread
 //! - [`ProxyState`]: what all shards share
 
-mod downstream_retries;
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
@@ -16,9 +15,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use starling_relay::MAX_REPLAY_BYTES;
-
-pub use downstream_retries::DownstreamRetries;
-pub use state::{NonHttpClients, ProxyState, Routes, StartGate};
+pub use state::{DownstreamRetries, NonHttpClients, ProxyState, Routes, StartGate};
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
 /// parts: a future of 4 KB may begin with 300 used bytes.

@@ -5,7 +5,6 @@ mod attest;
 mod call;
 mod caller;
 mod destination;
-mod detect;
 mod dispatch;
 mod http1;
 mod http2;
@@ -25,6 +24,11 @@ pub(crate) mod udp;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use attest::Attestor;
+pub(crate) use caller::Caller;
+pub use destination::Destination;
+pub use listener::{bind_shared, next_connection};
+pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -34,11 +38,6 @@ use tokio::sync::Semaphore;
 
 pub use crate::state::PassthroughCounts;
 use crate::state::ProxyState;
-pub use attest::Attestor;
-pub(crate) use caller::Caller;
-pub use destination::Destination;
-pub use listener::{bind_shared, next_connection};
-pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
 
 /// Maximum number of copies for mirrors at a time, in each shard.
 const MAX_MIRRORED: usize = 64;

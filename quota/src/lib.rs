@@ -18,13 +18,11 @@ mod service;
 mod simulation;
 #[cfg(test)]
 mod tests;
-mod window;
 
 pub use counters::{MAX_COUNTERS, QuotaResult};
-pub use document::{Limit, QUOTA_KIND, Quota, QuotaBody};
+pub use document::{Limit, Per, QUOTA_KIND, Quota, QuotaBody};
 pub use exchange::{Exchange, Member, RejectedReport};
 pub use key::Attribute;
 pub use meter::{STEP, max_per_second};
 pub use registry::{LimitMetrics, Quotas};
 pub use service::{Admission, Descriptor, Refusal, Request, ServiceQuota, Status};
-pub use window::Per;

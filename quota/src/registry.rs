@@ -10,10 +10,9 @@ use starling_proto::mesh::v1::{CounterReport, LimitReport, SavedQuotas};
 use starling_proto::{NodeId, ServiceName};
 
 use crate::counters::{Group, QuotaResult};
-use crate::document::{Limit, Quota};
+use crate::document::{Limit, Quota, WindowClock};
 use crate::meter::STEP;
 use crate::service::ServiceQuota;
-use crate::window::WindowClock;
 
 /// The quotas of all services.
 #[derive(Debug)]

@@ -11,10 +11,9 @@ use starling_proto::mesh::v1::{Header, LimitReport, QuotaUsage};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId};
 
 use crate::counters::{Counters, Group, Slot};
-use crate::document::Limit;
+use crate::document::{Limit, WindowClock};
 use crate::key::{self, Attribute};
 use crate::meter::{STEP, STEPS_PER_SECOND};
-use crate::window::WindowClock;
 
 /// A node that no longer offers a service reports for this long after its last request.
 const REQUEST_STEPS: u64 = 5 * STEPS_PER_SECOND;

@@ -9,8 +9,6 @@
 pub mod datagrams;
 mod handover;
 mod local;
-mod replay;
-mod slow_readers;
 
 use std::io;
 use std::pin::pin;
@@ -20,6 +18,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+pub use handover::{Handover, HandoverClient, Handovers};
+pub use local::{
+    MAX_REPLAY_BYTES, Replay, SendDataError, SendTimeout, Sink, SlowReaders, Source, http2_ends, send_data,
+    send_data_within, stream_ends,
+};
 use parking_lot::Mutex;
 use starling_http::Failure;
 use starling_proto::ErrorCode;
@@ -30,10 +33,6 @@ use tokio::sync::Notify;
 
 use self::handover::{HopSink, HopSource, Successors};
 use self::local::MAX_BUFFERS;
-pub use handover::{Handover, HandoverClient, Handovers};
-pub use local::{Sink, Source, http2_ends, stream_ends};
-pub use replay::{MAX_REPLAY_BYTES, Replay};
-pub use slow_readers::{SendDataError, SendTimeout, SlowReaders, send_data, send_data_within};
 
 /// Number of bytes after which other tasks of the shard get a turn, even if more are available. Relaying them takes
 /// about 0.1 ms.

@@ -1,12 +1,16 @@
-//! The two directions of a local connection: TCP, TLS, or a stream of HTTP/2.
+//! The local side of a relay: the two directions of a TCP or TLS connection or of an HTTP/2 stream, timeouts for
+//! clients that do not read, and the replay of their first bytes at another endpoint.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::io::IoSlice;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
+use parking_lot::Mutex;
 use socket2::SockRef;
 use starling_http::Stream;
 use starling_http::stream::{MAX_READ_SIZE, into_tls_stream, read_available};
@@ -14,8 +18,7 @@ use starling_transport::edge::EdgeStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-
-use crate::send_data;
+use tokio::time::Instant;
 
 /// Maximum number of buffers in one write to a local connection. Each holds a TLS record or coalesced packets.
 pub(super) const MAX_BUFFERS: usize = 8;
@@ -248,5 +251,211 @@ impl Sink for Http2Sink {
 
     fn abort(mut self) {
         self.stream.send_reset(self.reset_reason);
+    }
+}
+
+/// Number of stalled clients per shard above which [`SHORT_TIMEOUT`] applies. Each keeps up to 1 MiB of its response in
+/// memory.
+const MAX_STALLED: usize = 256;
+/// Timeout while too many clients are stalled.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Counts the stalled clients of a shard: each holds a clone.
+#[derive(Debug, Default)]
+pub struct SlowReaders(Arc<()>);
+
+/// Maximum time for which a client may read nothing of its response.
+#[derive(Debug, Clone, Copy)]
+pub struct SendTimeout<'s> {
+    max: Duration,
+    readers: &'s SlowReaders,
+}
+
+impl SlowReaders {
+    /// The timeout of a client: `max`, or `SHORT_TIMEOUT` while too many clients are stalled.
+    pub const fn timeout(&self, max: Duration) -> SendTimeout<'_> {
+        SendTimeout { max, readers: self }
+    }
+
+    fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
+impl SendTimeout<'_> {
+    /// Waits until the client reads; `None` on timeout.
+    pub async fn wait<T>(&self, reading: impl Future<Output = T>) -> Option<T> {
+        let _stalled = Arc::clone(&self.readers.0);
+        let deadline = Instant::now() + self.max;
+        let mut reading = pin!(reading);
+        loop {
+            let check_at = deadline.min(Instant::now() + SHORT_TIMEOUT);
+            if let Ok(result) = tokio::time::timeout_at(check_at, reading.as_mut()).await {
+                return Some(result);
+            }
+            if check_at == deadline || self.readers.count() > MAX_STALLED {
+                return None;
+            }
+        }
+    }
+}
+
+/// Sends data as fast as the other side reads it, with the end of the stream if `end`.
+pub async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes, end: bool) -> Result<(), h2::Error> {
+    match send_data_within(stream, data, end, None).await {
+        // Cannot happen without a timeout.
+        Ok(()) | Err(SendDataError::Timeout) => Ok(()),
+        Err(SendDataError::Closed(error)) => Err(error),
+    }
+}
+
+/// Like [`send_data`], with an optional timeout for each wait.
+///
+/// # Errors
+/// If the stream is closed, or the timeout passes.
+pub async fn send_data_within(
+    stream: &mut SendStream<Bytes>,
+    mut data: Bytes,
+    end: bool,
+    timeout: Option<SendTimeout<'_>>,
+) -> Result<(), SendDataError> {
+    if data.is_empty() && end {
+        return Ok(stream.send_data(data, true)?);
+    }
+    while !data.is_empty() {
+        stream.reserve_capacity(data.len());
+        let capacity = match stream.capacity() {
+            0 => {
+                let waiting = poll_fn(|cx| stream.poll_capacity(cx));
+                let granted = match timeout {
+                    Some(timeout) => timeout.wait(waiting).await.ok_or(SendDataError::Timeout)?,
+                    None => waiting.await,
+                };
+                granted.ok_or(Reason::CANCEL).map_err(h2::Error::from)??
+            }
+            capacity => capacity,
+        };
+        let piece = data.split_to(capacity.min(data.len()));
+        if !piece.is_empty() {
+            stream.send_data(piece, end && data.is_empty())?;
+        }
+    }
+    Ok(())
+}
+
+/// Why data was not sent on an HTTP/2 stream.
+#[derive(Debug)]
+pub enum SendDataError {
+    /// The stream or its connection is closed.
+    Closed(h2::Error),
+    /// The other side did not read in time.
+    Timeout,
+}
+
+impl From<h2::Error> for SendDataError {
+    fn from(error: h2::Error) -> Self {
+        Self::Closed(error)
+    }
+}
+
+/// Maximum number of bytes of a connection or a request body that are kept for a retry.
+pub const MAX_REPLAY_BYTES: usize = 64 << 10;
+
+/// All bytes of the client. `None` once they are too many, or the service has responded.
+type Recording = Mutex<Option<Vec<u8>>>;
+
+/// A client's connection that outlives a failed relay, until the service has sent a byte or closed its direction.
+#[derive(Debug)]
+pub struct Replay<R, W> {
+    source: R,
+    sink: W,
+    recording: Recording,
+}
+
+impl<R: Source, W: Sink> Replay<R, W> {
+    /// `early`: the bytes that were read from the connection before, or `None` if it must not be replayed.
+    pub fn new((source, sink): (R, W), early: Option<&[u8]>) -> Self {
+        let early = early.filter(|early| early.len() <= MAX_REPLAY_BYTES);
+        Self { source, sink, recording: Mutex::new(early.map(<[u8]>::to_vec)) }
+    }
+
+    /// The two directions, for one relay. If it fails, start another one or call [`Self::abort`].
+    pub fn ends(&mut self) -> (impl Source, impl Sink) {
+        (Recorded(&mut self.source, &self.recording), Recorded(&mut self.sink, &self.recording))
+    }
+
+    /// All bytes that the client has sent; `None` if the connection cannot be replayed.
+    pub fn recorded(&mut self) -> Option<Bytes> {
+        self.recording.get_mut().as_deref().map(Bytes::copy_from_slice)
+    }
+
+    /// Aborts the connection, so that the client does not take the data for complete.
+    pub fn abort(self) {
+        self.sink.abort();
+    }
+}
+
+/// A source that adds to the recording, or a sink that ends it.
+struct Recorded<'r, T>(&'r mut T, &'r Recording);
+
+impl<R: Source> Source for Recorded<'_, R> {
+    async fn next(&mut self) -> io::Result<Bytes> {
+        let bytes = self.0.next().await?;
+        match &mut *self.1.lock() {
+            Some(recorded) if recorded.len() + bytes.len() <= MAX_REPLAY_BYTES => recorded.extend_from_slice(&bytes),
+            recording => *recording = None,
+        }
+        Ok(bytes)
+    }
+}
+
+impl<W: Sink> Sink for Recorded<'_, W> {
+    async fn send(&mut self, bytes: Bytes) -> io::Result<()> {
+        *self.1.lock() = None;
+        self.0.send(bytes).await
+    }
+
+    async fn send_all(&mut self, buffers: &mut Vec<Bytes>) -> io::Result<()> {
+        // A relay also calls this before it reports an error.
+        if !buffers.is_empty() {
+            *self.1.lock() = None;
+        }
+        self.0.send_all(buffers).await
+    }
+
+    async fn end(&mut self) {
+        *self.1.lock() = None;
+        self.0.end().await;
+    }
+
+    fn abort(self) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    /// Number of clients, out of `clients` stalled ones, that timed out after `seconds`.
+    async fn timed_out(clients: usize, seconds: u64) -> usize {
+        let readers = SlowReaders::default();
+        let timeout = readers.timeout(Duration::from_mins(1));
+        let waits =
+            (0..clients).map(|_| tokio::time::timeout(Duration::from_secs(seconds), timeout.wait(pending::<()>())));
+        let timed_out = join_all(waits).await.into_iter().flatten().count();
+        assert_eq!(readers.count(), 0);
+        timed_out
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_is_short_while_too_many_clients_are_stalled() {
+        assert_eq!(timed_out(MAX_STALLED, 59).await, 0);
+        assert_eq!(timed_out(MAX_STALLED, 61).await, MAX_STALLED);
+        assert_eq!(timed_out(MAX_STALLED + 9, 6).await, 9);
+        let readers = SlowReaders::default();
+        assert_eq!(readers.timeout(Duration::ZERO).wait(async { 7 }).await, Some(7));
     }
 }

@@ -8,10 +8,9 @@ use starling_proto::{Breaker, NodeId};
 
 use crate::Timeline;
 use crate::service_stats::ServiceBaseline;
-use crate::sliding_window::{Counts, SlidingWindow};
+use crate::sliding_window::{Counts, SlidingWindow, nanos};
 use crate::sync::Ordering::SeqCst;
 use crate::sync::{AtomicBool, AtomicU32, AtomicU64, Mutex};
-use crate::timeline::nanos;
 
 const SECOND: u64 = 1_000_000_000;
 

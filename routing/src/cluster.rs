@@ -10,15 +10,13 @@ use starling_proto::{
 };
 
 use crate::endpoint_stats::stall_timeout;
-use crate::explain::explain;
-use crate::load_balancing::LoadBalancer;
+use crate::load_balancing::{LoadBalancer, explain};
 use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
 use crate::service_stats::{ServiceBaseline, ServiceStats};
-use crate::sliding_window::Counts;
+use crate::sliding_window::{Counts, nanos};
 use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
-use crate::timeline::nanos;
 use crate::{
     CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, Pick, PickError, PickOptions,
     RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,

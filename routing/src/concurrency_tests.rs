@@ -9,9 +9,8 @@ use starling_proto::mesh::v1;
 use starling_proto::{NodeId, Priority};
 
 use crate::circuit_breaker::{CircuitBreaker, CircuitBreakerPolicy, CircuitBreakerState, RemoteTripOutcome, Trip};
-use crate::hedging::HedgeBudget;
 use crate::retry_budget::{DownstreamReports, DownstreamRetryRate};
-use crate::service_stats::{LatencyMin, ServiceBaseline};
+use crate::service_stats::{HedgeBudget, LatencyMin, ServiceBaseline};
 use crate::sliding_window::Counts;
 use crate::sync::AtomicU32;
 use crate::sync::Ordering::{Relaxed, SeqCst};

@@ -8,9 +8,9 @@ use starling_proto::mesh::v1;
 use crate::circuit_breaker::{CircuitBreaker, CircuitBreakerState, Trip};
 use crate::peak_ewma::PeakEwma;
 use crate::service_stats::ServiceBaseline;
+use crate::sliding_window::nanos;
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicU32, AtomicU64};
-use crate::timeline::nanos;
 use crate::{MAX_TRY_TIMEOUT, Outcome, Timeline};
 
 /// An attempt without a response counts as a failure of the endpoint if it waited this many times the median latency,

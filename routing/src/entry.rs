@@ -11,7 +11,7 @@ use crate::endpoint_stats::LOAD_REPORT_TTL;
 use crate::load_shedding::limit_for_priority;
 use crate::peak_ewma::REPROBE_FACTOR;
 use crate::service_stats::ServiceBaseline;
-use crate::timeline::nanos;
+use crate::sliding_window::nanos;
 use crate::{EndpointStats, Outcome, Timeline, Trip};
 
 /// An endpoint without recent reports is avoided if its last latency was this many times the median.

@@ -28,9 +28,7 @@ mod concurrency_tests;
 mod deadline;
 mod endpoint_stats;
 mod entry;
-mod explain;
 mod health_check;
-mod hedging;
 pub mod ingress;
 mod load_balancing;
 mod load_meter;
@@ -50,7 +48,6 @@ mod sliding_window;
 mod sync;
 #[cfg(test)]
 mod testing;
-mod timeline;
 
 pub use circuit_breaker::{
     CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, MIN_REQUESTS_FOR_OUTLIER,
@@ -65,9 +62,8 @@ pub use deadline::{
 };
 pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
 pub use entry::{Entry, Pick, PickError};
-pub use explain::{Explanation, LastLoadReport};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
-pub use load_balancing::PickOptions;
+pub use load_balancing::{Explanation, LastLoadReport, PickOptions};
 pub use load_meter::LoadMeter;
 pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
 pub use outcome::Outcome;
@@ -80,4 +76,4 @@ pub use retry_policy::{
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};
 pub use session_affinity::{Session, endpoint_tag, rendezvous_distance, unit_hash};
-pub use timeline::Timeline;
+pub use sliding_window::Timeline;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use queue::{FinishedRequest, QueueStats};
 use starling_proto::Priority;
 
+use crate::sliding_window::nanos;
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicU32, AtomicU64};
-use crate::timeline::nanos;
 use crate::{DEFAULT_DEADLINE, Timeline};
-use queue::{FinishedRequest, QueueStats};
 
 mod queue;
 

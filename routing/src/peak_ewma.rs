@@ -1,7 +1,8 @@
-use crate::sync::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::timeline::nanos;
+use crate::sliding_window::nanos;
+use crate::sync::AtomicU64;
+use crate::sync::Ordering::Relaxed;
 
 /// Time constant of the latency estimate: a sample of this age weighs 1/e.
 pub const LATENCY_DECAY: Duration = Duration::from_secs(10);
@@ -148,8 +149,9 @@ const fn float(nanos: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const MS: u64 = 1_000_000;
     const S: u64 = 1_000 * MS;

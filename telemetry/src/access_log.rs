@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use self::line::Clock;
 use super::RequestRecord;
 use crate::config;
-use crate::thread_buffer::{BUFFER_INDEX, MAX_BUFFERS};
+use crate::request_log::{BUFFER_INDEX, MAX_BUFFERS};
 
 /// Maximum time to write the remaining lines when the node stops.
 const MAX_FINAL_WRITE: Duration = Duration::from_secs(2);
@@ -359,8 +359,7 @@ mod tests {
 
     use tempfile::TempDir;
 
-    use super::*;
-    use super::{MAX_BUFFERED, Sink};
+    use super::{MAX_BUFFERED, Sink, *};
     use crate::record::testing::record;
 
     /// Waits for another thread.

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
-use starling_history::latency_histogram::{BOUNDS, Histogram, upper_edge};
+use starling_history::counts::{BOUNDS, Histogram, upper_edge};
 
 use super::route::{Exemplar, RequestCount, Route};
 

@@ -14,7 +14,6 @@ mod record;
 mod request_log;
 mod route;
 mod summary;
-mod thread_buffer;
 mod trace;
 
 use std::collections::BTreeMap;
@@ -24,36 +23,35 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+pub use access_log::{AccessLog, AccessLogCounts};
 use arc_swap::ArcSwapOption;
+pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
+pub use counters::{
+    AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
+    Rejected,
+};
 use counters::{ErrorCounts, occurred};
 use exposition::Exposition;
+pub use exposition::MetricsFormat;
 use metrics::{counter, gauge};
 use metrics_exporter_prometheus::BuildError;
+pub use observer::RequestObserver;
+pub use otlp::Exporter;
 use parking_lot::{Mutex, MutexGuard};
+pub use recent_calls::RecentCall;
 use recent_calls::RecentCalls;
+pub use record::{Peer, RequestRecord};
 use request_log::Details;
+pub use request_log::{KeptTraces, RecentRequests, RequestLog};
+pub use route::{Direction, Route, RouteKey, Routes};
 use starling_config as config;
+pub use starling_history::UNKNOWN;
 use starling_history::{Frame, History, Query, Report};
 use starling_logs::Line;
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 use starling_routing::Outcome;
 use starling_traffic::RouteResult;
 use starling_transport::edge::EdgeError;
-
-pub use access_log::{AccessLog, AccessLogCounts};
-pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
-pub use counters::{
-    AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
-    Rejected,
-};
-pub use exposition::MetricsFormat;
-pub use observer::RequestObserver;
-pub use otlp::Exporter;
-pub use recent_calls::RecentCall;
-pub use record::{Peer, RequestRecord};
-pub use request_log::{KeptTraces, RecentRequests, RequestLog};
-pub use route::{Direction, Route, RouteKey, Routes};
-pub use starling_history::UNKNOWN;
 pub use summary::{RECENT_SECONDS, RouteStats};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError, with_b3_of};
 

@@ -2,17 +2,16 @@
 
 mod client;
 mod encode;
-mod metrics;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
-use ::metrics::counter;
 use bytes::Bytes;
 use client::Client;
 use encode::{Resource, cut, nanos};
+use metrics::counter;
 use starling_config::{Collector, Otlp, Signal};
 use starling_logs::Line;
 use starling_transport::edge::EdgeError;
@@ -164,7 +163,7 @@ impl Exporter {
             let mut is_last = false;
             while !is_last {
                 is_last = stop.run_until_cancelled(sleep(interval)).await.is_none();
-                let requests = metrics::encode(resource, &open_metrics(), started, nanos(SystemTime::now()));
+                let requests = encode::metrics(resource, &open_metrics(), started, nanos(SystemTime::now()));
                 for (body, points) in requests {
                     // Values are cumulative, so the next export replaces one that failed.
                     output.send(&body, points, || false).await;

@@ -5,8 +5,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, UNIX_EPOCH};
 
 use foldhash::fast::RandomState;
@@ -15,7 +15,6 @@ use starling_history::{AttemptRef, SpanRef};
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 
 use crate::route::micros;
-use crate::thread_buffer::{BUFFER_INDEX, MAX_BUFFERS};
 use crate::{Direction, Peer, RequestRecord, Route, SpanId};
 
 /// Maximum size of a buffer, in bytes: about 30,000 requests, which wait for at most a second.
@@ -304,6 +303,16 @@ impl KeptTraces {
         self.records.extend_from_slice(record);
         self.count += 1;
     }
+}
+
+/// Number of buffers of this log and of the access log. Each thread has its own, so that threads rarely share a lock.
+pub(crate) const MAX_BUFFERS: usize = 16;
+
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// Index of this thread's buffer.
+    pub(crate) static BUFFER_INDEX: usize = THREADS.fetch_add(1, Relaxed) % MAX_BUFFERS;
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
 use serde::Serialize;
-use starling_history::latency_histogram::{BOUNDS, Histogram};
+use starling_history::counts::{BOUNDS, Histogram};
 use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
 use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, Protocol, ServiceName};

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::error::Error;
+use crate::Error;
 use crate::proxy::{Listener, Proxies};
 
 /// The release of Toxiproxy that `/version` reports. Clients choose request methods by it.

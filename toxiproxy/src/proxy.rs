@@ -11,7 +11,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use socket2::SockRef;
-use starling_host::listen_hint::listen_hint;
+use starling_host::loopback::listen_hint;
 use starling_host::sock_diag::find_port_owner;
 use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -21,9 +21,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::Error;
-use crate::link::{Abort, Link};
-use crate::toxic::{Stream, Toxic, ToxicFields};
+use crate::Error;
+use crate::link::{Abort, Link, Stream, Toxic, ToxicFields};
 
 const MAX_PROXIES: usize = 1024;
 const MAX_TOXICS_PER_PROXY: usize = 64;

@@ -437,3 +437,12 @@ impl ConnectionCounts {
         self.0[protocol as usize].load(Ordering::Relaxed)
     }
 }
+
+/// A peer to connect to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PoolTarget {
+    /// Name that its certificate must carry.
+    pub spiffe: SpiffeId,
+    /// Address where it accepts connections.
+    pub address: SocketAddr,
+}

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
-use crate::certificate_backoff::DialBackoff;
+use crate::dial_backoff::DialBackoff;
 use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget};
 
 /// Maximum number of concurrent dials.

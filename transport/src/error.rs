@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quinn::ConnectionError;
-use starling_identity::refusal::RefusedCertificate;
+use starling_identity::certificate::RefusedCertificate;
 use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, SpiffeId};
 

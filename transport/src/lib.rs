@@ -13,10 +13,10 @@
 //! Each worker thread has a runtime of its own. Everything except [`Tls`] and [`Port`] belongs to one thread.
 
 mod admission;
-mod certificate_backoff;
 mod connection;
 mod connection_pool;
 mod datagrams;
+mod dial_backoff;
 mod dialer;
 pub mod drain;
 pub mod edge;
@@ -25,7 +25,6 @@ mod limits;
 mod link_faults;
 mod listener;
 mod mux;
-mod pool_target;
 mod port;
 #[cfg(feature = "raw")]
 pub mod raw;
@@ -36,32 +35,28 @@ mod socket;
 mod stream;
 mod tcp;
 mod tls;
-mod udp_reachability;
 
+pub use admission::{Activity, Admission, Place};
+pub use connection::{Connection, ConnectionCounts, OutstandingRequest, PoolTarget};
+pub use connection_pool::ConnectionPool;
+pub use datagrams::{DatagramError, DatagramRecv, DatagramSend};
+pub use dial_backoff::{CertificateBackoff, DialBackoff, TcpOnlyPeers, UdpReachability};
+pub use dialer::{Dialer, DialerError};
+pub use error::{CloseReason, ConnectError, StreamError};
+pub use limits::Limits;
+pub use link_faults::{LinkFault, LinkFaults};
+pub use listener::{Incoming, Listener, ListenerError};
+pub use port::{BindError, Port, ShardSocket};
+pub use raw_connection::TransportProtocol;
+pub use reverse::{RequestDial, ReverseDials};
 pub use starling_identity::{
     CredentialError, Identity, IdentityError, IdentityFiles, IdentityMismatch, IdentityStore, JoinToken,
     MAX_CREDENTIAL, PeerIdentity, Refusal, Refusals, RefusedCertificate, SigningKey, TokenError, TokenRequest, Trust,
     TrustError, VerifiedCredential, ca, certificate_end,
 };
 pub use starling_proto::TransportMode;
-
-pub use admission::{Activity, Admission, Place};
-pub use certificate_backoff::{CertificateBackoff, DialBackoff};
-pub use connection::{Connection, ConnectionCounts, OutstandingRequest};
-pub use connection_pool::ConnectionPool;
-pub use datagrams::{DatagramError, DatagramRecv, DatagramSend};
-pub use dialer::{Dialer, DialerError};
-pub use error::{CloseReason, ConnectError, StreamError};
-pub use limits::Limits;
-pub use link_faults::{LinkFault, LinkFaults};
-pub use listener::{Incoming, Listener, ListenerError};
-pub use pool_target::PoolTarget;
-pub use port::{BindError, Port, ShardSocket};
-pub use raw_connection::TransportProtocol;
-pub use reverse::{RequestDial, ReverseDials};
 pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent};
 pub use tls::{Expected, Tls, TlsError};
-pub use udp_reachability::{TcpOnlyPeers, UdpReachability};
 
 /// Maximum payload of one TLS record on connections over TCP, in bytes.
 pub const TLS_RECORD_PAYLOAD: usize = mux::MAX_PAYLOAD;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, Endpoint, ServerConfig, VarInt};
-use starling_identity::refusal::Refusal;
+use starling_identity::certificate::Refusal;
 use starling_proto::ErrorCode;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncTimer, AsyncUdpSocket, TokioRuntime, UdpPoller};
-use starling_identity::refusal::{Refusal, Refusals};
+use starling_identity::certificate::{Refusal, Refusals};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;

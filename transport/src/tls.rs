@@ -26,7 +26,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{CipherSuite, NamedGroup};
 use starling_identity::PeerIdentity;
-use starling_identity::refusal::{Refusal, Refusals};
+use starling_identity::certificate::{Refusal, Refusals};
 use starling_identity::trust::Role;
 use starling_proto::{NodeId, SpiffeId};
 use tokio::sync::watch;
@@ -34,10 +34,9 @@ use tokio::sync::watch;
 pub use self::verifier::Expected;
 use self::verifier::Verifier;
 pub(crate) use self::verifier::{PeerVerification, RefusedPeer, SERVER_NAME};
-use crate::certificate_backoff::CertificateBackoff;
 use crate::connection::{ConnectionCounts, OpenConnections};
+use crate::dial_backoff::{CertificateBackoff, UdpReachability};
 use crate::limits::Limits;
-use crate::udp_reachability::UdpReachability;
 use crate::{Alpn, Identity, IdentityStore, LinkFaults, ReverseDials, socket};
 
 /// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).

@@ -491,3 +491,22 @@ fn unknown_unit_and_missing_journalctl_are_reported() {
     host.restart();
     host.wait_for_problem("cannot run journalctl");
 }
+
+#[test]
+fn valid_source_is_displayed_as_written_and_invalid_one_is_refused() {
+    for text in ["journal:orders@1.service", "/var/log/pods/shop_orders-*/*/*.log"] {
+        assert_eq!(text.parse::<Source>().unwrap().to_string(), text);
+    }
+    for text in ["", "journal:", "journal:a b", "orders.log", "/var/log/", "/var/**/a.log", "/var/[a.log"] {
+        assert!(text.parse::<Source>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn only_cgroup_of_system_service_has_a_unit() {
+    let unit = |cgroup| Source::of_cgroup(Path::new(cgroup)).map(|source| source.to_string());
+    assert_eq!(unit("/system.slice/web.service/worker").unwrap(), "journal:web.service");
+    for cgroup in ["/", "/system.slice", "/system.slice/docker-1.scope", "/user.slice/user@1.service/a.service"] {
+        assert_eq!(unit(cgroup), None);
+    }
+}

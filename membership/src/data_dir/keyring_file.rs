@@ -7,11 +7,10 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
-use starling_gossip::log;
 use starling_proto::mesh::v1::KeyringState;
 use zeroize::Zeroizing;
 
-use super::file::{if_writable, read_limited, write_secret_atomically};
+use super::file::{if_writable, log_record, read_limited, read_log, write_secret_atomically};
 
 /// Maximum size in bytes. A longer file was not written by a node; a record has less than 500 bytes.
 const MAX_FILE: u64 = 1 << 20;
@@ -35,7 +34,7 @@ impl KeyringFile {
         let file = if_writable(file)?;
         let length = std::fs::metadata(path).map_or(0, |about| about.len());
         let bytes = Zeroizing::new(read_limited(path, MAX_FILE)?);
-        let stored = log::read(&bytes);
+        let stored = read_log(&bytes);
         let states: Vec<KeyringState> =
             stored.payloads.iter().filter_map(|payload| KeyringState::decode(*payload).ok()).collect();
         let mut this = Self { path: path.to_owned(), file, epochs: states.last().map(epochs).unwrap_or_default() };
@@ -75,7 +74,7 @@ fn epochs(state: &KeyringState) -> Vec<u32> {
 
 fn record(state: &KeyringState) -> io::Result<Zeroizing<Vec<u8>>> {
     let payload = Zeroizing::new(state.encode_to_vec());
-    log::record(&payload).map(Zeroizing::new).ok_or_else(|| io::Error::other("a statement that is too long"))
+    log_record(&payload).map(Zeroizing::new).ok_or_else(|| io::Error::other("a statement that is too long"))
 }
 
 #[cfg(test)]

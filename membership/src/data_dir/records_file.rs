@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
-use starling_gossip::log;
 use starling_proto::NodeId;
 use starling_proto::mesh::v1::SignedValue;
 
-use super::file::{if_writable, read_limited, write_atomically};
+use super::file::{if_writable, log_record, read_limited, read_log, write_atomically};
 
 /// Maximum size in bytes. A longer file was not written by a node; the values of 500 nodes use less than half.
 const MAX_FILE: u64 = 80 << 20;
@@ -48,7 +47,7 @@ impl RecordsFile {
     /// Opens or creates the file. Returns its values. An incomplete last record is removed.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<SignedValue>)> {
         let bytes = read_limited(path, MAX_FILE)?;
-        let stored = log::read(&bytes);
+        let stored = read_log(&bytes);
         let mut values: BTreeMap<RecordId, SignedValue> = BTreeMap::new();
         for stored in stored.payloads.iter().filter_map(|payload| StoredRecord::decode(*payload).ok()) {
             match stored.value {
@@ -88,7 +87,7 @@ impl RecordsFile {
         }
         for (owner, key) in before.into_keys() {
             let gone = StoredRecord { value: None, owner: owner.to_bytes(), key };
-            lines.extend(log::record(&gone.encode_to_vec()).unwrap_or_default());
+            lines.extend(log_record(&gone.encode_to_vec()).unwrap_or_default());
         }
         self.length += lines.len() as u64;
         let Some(mut file) = self.file.take().filter(|_| !self.is_stale()) else { return self.rewrite(values) };
@@ -128,7 +127,7 @@ fn signature_and_length(value: &SignedValue, record: &[u8]) -> (Bytes, u64) {
 
 fn record(value: &SignedValue) -> Vec<u8> {
     let stored = StoredRecord { value: Some(value.clone()), ..StoredRecord::default() };
-    log::record(&stored.encode_to_vec()).unwrap_or_default()
+    log_record(&stored.encode_to_vec()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -216,7 +215,7 @@ mod tests {
             ..StoredRecord::default()
         };
         let good = record(&value(1, "a", 1));
-        let log = [log::record(&odd.encode_to_vec()).unwrap(), log::record(b"\xff").unwrap(), good].concat();
+        let log = [log_record(&odd.encode_to_vec()).unwrap(), log_record(b"\xff").unwrap(), good].concat();
         fs::write(&path, [&log, &b"\xff\xff\xff\xff and more"[..]].concat()).unwrap();
         assert_eq!(open(&path).1, [value(1, "a", 1)]);
     }

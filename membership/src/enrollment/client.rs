@@ -30,9 +30,9 @@ use starling_transport::{
 use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;
-use crate::document_exchange::{enroll_request, mesh_request};
+use crate::documents::{enroll_request, mesh_request};
+use crate::joins::Resolver;
 use crate::peers::RequestError;
-use crate::resolver::Resolver;
 use crate::unix_now;
 
 /// Timeout of a connection. An enroller may be far away.

@@ -15,7 +15,7 @@ use starling::admin::{
     HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport,
     MembersReport, MeshView, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest,
     RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, Source,
-    StatusReport, TokenReport, WhyReport, hex,
+    StatusReport, TokenReport, WhyReport,
 };
 use starling_history::Span;
 use starling_proto::mesh::v1::KeyringState;
@@ -152,12 +152,12 @@ impl Source for Agent {
                         epoch: key.epoch,
                         state: if key.epoch == keys.in_use() { "in-use" } else { "accepted" }.to_owned(),
                         since: key.since,
-                        digest: hex::encode(&key.digest),
+                        digest: hex::encode(key.digest),
                         missing: Vec::new(),
                     })
                     .collect(),
                 members: mesh.peers(this).chain([host]).map(holder).collect(),
-                signed: keys.signed().map(|signed| hex::encode(&signed.encode_to_vec())),
+                signed: keys.signed().map(|signed| hex::encode(signed.encode_to_vec())),
             }
         };
         Ok(self.read(report))
@@ -165,7 +165,7 @@ impl Source for Agent {
 
     async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, KeyringError> {
         let known = self.read(|mesh, this| mesh.hosts[this].group_keys());
-        Ok(known.into_iter().map(|(epoch, key)| GroupKeyReport { epoch, key: hex::encode(&key) }).collect())
+        Ok(known.into_iter().map(|(epoch, key)| GroupKeyReport { epoch, key: hex::encode(key) }).collect())
     }
 
     async fn change_keyring(&self, state: Bytes) -> Result<KeyringReport, KeyringError> {

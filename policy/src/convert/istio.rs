@@ -2,10 +2,11 @@
 
 use serde_json::Value;
 
-use super::account::Accounts;
-use super::manifest::{Gap, Resource, alternatives, filled, list, only, selected_services, service_name, text};
-use super::spec::{Operation, PolicySpec, Rule, Source};
-use crate::decision::{Action, Mode};
+use super::manifest::{
+    Accounts, Gap, Operation, PolicySpec, Resource, Rule, Source, alternatives, filled, list, only, selected_services,
+    service_name, text,
+};
+use crate::authorize::{Action, Mode};
 use crate::path::PathPattern;
 
 /// Namespace whose policies apply to the whole mesh, unless `meshConfig.rootNamespace` is set.

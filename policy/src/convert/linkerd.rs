@@ -3,10 +3,11 @@
 
 use serde_json::Value;
 
-use super::account::Accounts;
-use super::manifest::{Gap, Resource, alternatives, fields, list, only, selected_services, text, text_or};
-use super::spec::{Operation, PolicySpec, Rule, Source};
-use crate::decision::{Action, Mode};
+use super::manifest::{
+    Accounts, Gap, Operation, PolicySpec, Resource, Rule, Source, alternatives, fields, list, only, selected_services,
+    text, text_or,
+};
+use crate::authorize::{Action, Mode};
 use crate::path::PathPattern;
 
 const GROUP: &str = "policy.linkerd.io";

@@ -19,7 +19,7 @@ use starling_http::error_response::ErrorFormat;
 use starling_http::headers::{ForwardedHeaders, TimeLeft};
 use starling_http::hop_body::{COALESCE_THRESHOLD, HopBodyError, coalesce};
 use starling_http::http1::{is_target, is_token, is_value, path_and_query};
-use starling_http::{Failure, error_response, headers, websocket};
+use starling_http::{Failure, error_response, headers};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
@@ -383,7 +383,7 @@ fn request(
 fn switched_head(inbound: &InboundRequest, headers: &mut HeaderMap) -> v1::ResponseHead {
     let key = inbound.head.headers.iter().find(|field| field.name.eq_ignore_ascii_case(b"sec-websocket-key"));
     if let Some(key) = key {
-        headers.insert(header::SEC_WEBSOCKET_ACCEPT, websocket::accept_value(&key.value));
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, headers::websocket_accept(&key.value));
     }
     let load = Some(inbound.load());
     let status = StatusCode::SWITCHING_PROTOCOLS.as_u16().into();

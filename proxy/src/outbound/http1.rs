@@ -15,10 +15,12 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body::Body;
 use http_body_util::BodyExt;
+pub(crate) use reader::Http1Body;
+pub(super) use reader::Reader as Http1Reader;
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
+use starling_http::headers::WEBSOCKET;
 use starling_http::http1::{Head, is_token};
-use starling_http::websocket::WEBSOCKET;
 use starling_http::{Failure, Stream, headers};
 use starling_proto::ErrorCode;
 use starling_telemetry::Rejected;
@@ -36,8 +38,6 @@ use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
 use crate::state::NonHttpBehavior;
-pub(crate) use reader::Http1Body;
-pub(super) use reader::Reader as Http1Reader;
 
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
 /// close at once could lose a request that is on its way.

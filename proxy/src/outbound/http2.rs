@@ -17,9 +17,9 @@ use http_body::Body;
 use starling_config::Limits;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBodyError;
-use starling_http::http2_corrections::{HeaderCorrections, MalformedStreams};
+use starling_http::http2_io::{HeaderCorrections, MalformedStreams};
 use starling_http::stream::into_tls_stream;
-use starling_http::{Failure, Rewind, Stream, error_response, headers, websocket};
+use starling_http::{Failure, Rewind, Stream, error_response, headers};
 use starling_proto::ErrorCode;
 use starling_relay::{SendDataError, send_data_within};
 use starling_telemetry::Rejected;
@@ -325,8 +325,8 @@ fn to_http1_upgrade(parts: &mut Parts) -> HeaderMap {
     let protocol = parts.extensions.get::<h2::ext::Protocol>().map_or("", h2::ext::Protocol::as_str);
     let protocol = Bytes::from(protocol.to_ascii_lowercase());
     parts.method = Method::GET;
-    if protocol == websocket::WEBSOCKET {
-        websocket::add_key(&mut parts.headers);
+    if protocol == headers::WEBSOCKET {
+        headers::add_websocket_key(&mut parts.headers);
     }
     parts.extensions.insert(SwitchTo { protocol, body: Bytes::new() });
     parts.headers.clone()
@@ -335,7 +335,7 @@ fn to_http1_upgrade(parts: &mut Parts) -> HeaderMap {
 /// Converts the head of a response that opens a tunnel to HTTP/2.
 fn tunnel_head(mut head: Response<()>, request_headers: &HeaderMap, is_upgrade: bool) -> Result<Response<()>, Failure> {
     let is_websocket = request_headers.contains_key(http::header::SEC_WEBSOCKET_KEY);
-    if is_upgrade && is_websocket && !websocket::is_accepted(request_headers, head.headers_mut()) {
+    if is_upgrade && is_websocket && !headers::is_websocket_accepted(request_headers, head.headers_mut()) {
         let what = "the application's Sec-WebSocket-Accept does not fit the key (RFC 6455, section 4.1)";
         return Err(Failure::new(ErrorCode::UpstreamProtocol, what));
     }

@@ -8,8 +8,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use starling_identity::certificate::PeerIdentity;
-use starling_identity::refusal::{Refusal, RefusedCertificate};
+use starling_identity::certificate::{PeerIdentity, Refusal, RefusedCertificate};
 use starling_identity::trust::{Role, Trust};
 use starling_proto::{NodeId, SpiffeId};
 
