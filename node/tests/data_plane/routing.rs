@@ -43,6 +43,9 @@ async fn same_zone_is_preferred_and_a_higher_tier_comes_last() {
     for (name, zone, expected) in [("web-1", "eu-1a", "near"), ("web-2", "eu-1b", "far")] {
         let web = mesh.node(name).with_listener("orders").in_zone(zone).start();
         web.wait_for_endpoints("orders", 3).await;
+        // An endpoint is avoided until the connection to its node is open.
+        wait_for("the first response from its zone", async { while web.call(get("/")).await.body != expected {} })
+            .await;
         let mut near = 0;
         for _ in 0..40 {
             near += usize::from(web.call(get("/")).await.body == expected);
