@@ -139,11 +139,20 @@ async fn get_is_retried_after_408_on_an_idle_connection() {
 async fn post_is_not_retried_after_408() {
     let backend = times_out_second_request().await;
     let (_mesh, _orders, web) = pair(backend.address).await;
-    let mut statuses = Vec::new();
-    for _ in 0..4 {
-        statuses.push(web.call(post("/", "four")).await.status.as_u16());
+    let status = async || web.call(post("/", "four")).await.status.as_u16();
+    for _ in 0..2 {
+        // A POST that comes late gets a new connection, and 200. So would a retry: the 408 would never arrive.
+        let other_status = async {
+            loop {
+                let status = status().await;
+                if status != 200 {
+                    return status;
+                }
+            }
+        };
+        assert_eq!(status().await, 200);
+        assert_eq!(wait_for("a POST on a reused connection", other_status).await, 408);
     }
-    assert_eq!(statuses, [200, 408, 200, 408]);
 }
 
 const FORGED: [(&str, &str); 5] = [
