@@ -129,9 +129,12 @@ impl Session {
             _ => (if choice.is_multiple_of(2) { http1 } else { http2 }, Kind::Upgrade),
         };
         self.counters = self.counters.of(kind);
-        let Ok(stream) = TcpStream::connect(to).await else {
-            self.counters.violation(format!("the agent at {to} accepts no connection"));
-            return tokio::time::sleep(Duration::from_secs(1)).await;
+        let stream = match TcpStream::connect(to).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                self.counters.violation(format!("the agent at {to} accepts no connection: {error}"));
+                return tokio::time::sleep(Duration::from_secs(1)).await;
+            }
         };
         match kind {
             Kind::Http1 => http1::run_client(self, stream).await,
