@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """order.py PROGRAM RESTING LOADED: the symbols of PROGRAM in the order in which they should lie: what nodes run that start, answer and rest, then what they run under load, the busiest first.
 
-The kernel maps a program in pieces of 64 KiB around what is touched. RESTING is a directory of what callgrind wrote (`bench/train.py rest`): it sees what has no counters, too, such as what is
+The kernel maps a program in pieces of 64 KiB around what is touched. RESTING is a directory of what callgrind wrote (`tests/bench/train.py rest`): it sees what has no counters, too, such as what is
 written in C. LOADED is a profile as text (`llvm-profdata merge --text`).
 """
 import collections

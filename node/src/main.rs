@@ -1,7 +1,7 @@
-//! The `starling` binary. [`starling::cli`] has its commands.
+//! The `starling` binary. [`starling_cli`] has its commands.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    starling::cli::run()
+    starling_cli::run()
 }

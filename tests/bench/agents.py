@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 
-BUILD_LAUNCHER = pathlib.Path(__file__).resolve().parent.parent / "launcher/build"
+BUILD_LAUNCHER = pathlib.Path(__file__).resolve().parents[2] / "chaos/launcher/build"
 # Second byte of each agent's VIP range. The launcher's own range is too small for 1,000 services.
 VIP_BLOCKS = itertools.count(1)
 

@@ -9,7 +9,7 @@ It takes what run.py takes (see its --help), and besides its tests these:
   browser           closed loop, requests with the fields of a browser; bytes on the wire between the nodes, a request
   http2             HTTP/2 in, 8 connections of 16 streams; left out by those who take none without TLS
   grpc, grpc_stream 32 calls at a time of one message, and of 1,000 one after the other; requests are messages here. $BENCH_GRPC is the program of
-                    bench/grpc. HAProxy and Envoy only
+                    tests/bench/grpc. HAProxy and Envoy only
   body1k, body100k, body10m   answers of so many bytes, 8 at a time
   mixed, mixed1g    2,000 requests a second beside a bulk transfer that takes all it can get, or 1 Gbit/s (p50 and p99 beside those of `rate`)
   where, where1     as `sat` and `low`, sampled by perf: what the kernel, libraries and the proxies' own code take of each request, and how often a

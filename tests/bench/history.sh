@@ -4,8 +4,8 @@
 # Needs h2load (nghttp2-client), valgrind and jq.
 set -euo pipefail
 starling=$(realpath "$1")
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-launcher=$(launcher/build)
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+launcher=$(chaos/launcher/build)
 work=$(mktemp -d)
 agent=
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$work"' EXIT

@@ -9,7 +9,7 @@
 #   EXPORT=off                        no access log and no spans: the defaults of Starling, and what the peers do
 #   VS=haproxy-h2                     the peers to compare with; empty: none
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 peers=$(realpath "${STARLING_PEERS:-../shared/peers}")
 [ -x "$peers/run.py" ] || { echo "hop.sh: no run.py in $peers: set STARLING_PEERS" >&2; exit 2; }
 
@@ -23,7 +23,7 @@ trap 'rm -rf "$work"' EXIT
 IFS=, read -ra others <<<"${VS-haproxy-h2}"
 "$peers/setup.sh" "${others[@]:-direct}" >/dev/null
 
-launcher=$(launcher/build)
+launcher=$(chaos/launcher/build)
 for name in a b; do
   echo "mesh.carrier = \"${CARRIER:-auto}\"" >"$work/$name.toml"
   [ "${EXPORT:-on}" = off ] || cat >>"$work/$name.toml" <<END
@@ -52,11 +52,11 @@ END
 node() {
   local services=("${@:3}")
   local flags="--ip $2 --own-host ${services[*]/#/--service=} --config node.shards=\$THREADS --config \"\$(cat $work/$1.toml)\""
-  echo "sh -c 'setsid -f python3 bench/otlp_sink.py \$\$; exec $launcher $starling $work $1 $flags'"
+  echo "sh -c 'setsid -f python3 tests/bench/otlp_sink.py \$\$; exec $launcher $starling $work $1 $flags'"
 }
 a=$(node a 10.77.0.1 web)
 b=$(node b 10.77.0.2 backend backend-tcp iperf grpc)
 target=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)
 cargo build --release --locked --quiet -p starling-bench-grpc
-BENCH_GRPC=$target/release/starling-bench-grpc STARLING_PEERS=$peers bench/compare.py --name starling --a-cmd "$a" --b-cmd "$b" --vs "${VS-haproxy-h2}" \
+BENCH_GRPC=$target/release/starling-bench-grpc STARLING_PEERS=$peers tests/bench/compare.py --name starling --a-cmd "$a" --b-cmd "$b" --vs "${VS-haproxy-h2}" \
   --entry 127.0.0.1:8080 --tcp-entry 127.0.0.1:8081 --tcphttp-entry 127.0.0.1:8082 "$@"

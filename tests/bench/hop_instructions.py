@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""hop_instructions.py STARLING [--routes] [--quota]: instructions that a request costs two nodes, as lines for bench/instructions.
+"""hop_instructions.py STARLING [--routes] [--quota]: instructions that a request costs two nodes, as lines for tests/bench/instructions.
 
 Two agents run under callgrind on loopback, with all on that is on by default and an access log. One connection sends one request after the other. Counted is what the
 tasks that carry requests do, and QUIC's; not gossip and the like, which goes by time, and time passes slowly here.

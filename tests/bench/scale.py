@@ -2,7 +2,7 @@
 """scale.py STARLING [ROUNDS [SERVICES...]]: what a request costs the calling node in a mesh of so many services (10 and 1,000), what they cost in memory and while nothing is asked, and how soon a node is up.
 
 Each mesh is of agents on loopback: a caller, and a serving node for each 250 services. Nodes start one after the other, each once the caller knows all services of the one before. Then all callers have the
-same load in turns, ROUNDS (8) times each: so what the machine does meanwhile meets them alike. What many endpoints of one service cost is counted by bench/instructions: a node offers one instance of a
+same load in turns, ROUNDS (8) times each: so what the machine does meanwhile meets them alike. What many endpoints of one service cost is counted by tests/bench/instructions: a node offers one instance of a
 service. Needs h2load (nghttp2-client).
 """
 import pathlib

@@ -3,7 +3,7 @@
 train.py rest STARLING DIRECTORY: two agents start, answer a little and rest, under callgrind, which writes there what they ran.
 
 The loads are HTTP/1.1 with few fields and with a browser's, kept connections and new ones, uploads and downloads, HTTP/2 in and out, gRPC, opaque TCP both ways. Takes a minute. Needs h2load
-(nghttp2-client), and valgrind for `rest`; GRPC is the program of bench/grpc.
+(nghttp2-client), and valgrind for `rest`; GRPC is the program of tests/bench/grpc.
 """
 import asyncio
 import os

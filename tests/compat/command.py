@@ -1,4 +1,4 @@
-"""The command line of compat/run."""
+"""The command line of tests/compat/run."""
 import argparse
 import importlib
 import json
@@ -32,21 +32,21 @@ def main(argv):
         return 0
     unknown = [name for name in told.suites if name not in SUITES]
     if unknown:
-        print(f"compat/run: no suite {' '.join(unknown)}; there are {' '.join(SUITES)}", file=sys.stderr)
+        print(f"tests/compat/run: no suite {' '.join(unknown)}; there are {' '.join(SUITES)}", file=sys.stderr)
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: sys.exit(130))
     try:
         return measure(told)
     except Trouble as trouble:
-        print(f"compat/run: {trouble}", file=sys.stderr)
+        print(f"tests/compat/run: {trouble}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
 
 
 def arguments(argv):
-    parser = argparse.ArgumentParser(prog="compat/run", description=sys.modules["__main__"].__doc__)
+    parser = argparse.ArgumentParser(prog="tests/compat/run", description=sys.modules["__main__"].__doc__)
     parser.add_argument("suites", nargs="*", help="all if none is named")
     parser.add_argument("--list", action="store_true", help="which suites there are")
     only = parser.add_mutually_exclusive_group()
@@ -69,11 +69,11 @@ def say(words):
 
 def starling():
     """The program under test: STARLING_BIN, or cargo's debug build, which tests have built already. Also sets LAUNCHER_BIN."""
-    os.environ["LAUNCHER_BIN"] = install.run([HERE.parent / "launcher/build"], limit_s=900).strip()
+    os.environ["LAUNCHER_BIN"] = install.run([HERE.parents[1] / "chaos/launcher/build"], limit_s=900).strip()
     told = os.environ.get("STARLING_BIN")
     if told:
         return pathlib.Path(told).resolve(strict=True)
-    root = HERE.parent
+    root = HERE.parents[1]
     if subprocess.run(["cargo", "build", "--quiet", "-p", "starling"], cwd=root, check=False).returncode != 0:
         raise Trouble("starling could not be built; STARLING_BIN names one that is")
     target = json.loads(install.run(["cargo", "metadata", "--format-version", "1", "--no-deps"], cwd=root))["target_directory"]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_admin::{Client, ClientError};
 use starling_history::{EventKind, HOUR};
 use starling_proto::ServiceName;
-use starling_traffic::{Fault, Links};
+use starling_routes::{Fault, Links};
 
 /// The endpoints of all services, as they were before the faults hid some of them.
 #[derive(Debug, Default)]
@@ -112,7 +112,7 @@ impl BlastRadius {
 mod tests {
     use serde_json::{Value, json};
     use starling_documents::DocumentName;
-    use starling_traffic::FaultBody;
+    use starling_routes::FaultBody;
 
     use super::*;
 

@@ -31,7 +31,7 @@ pub use series::{CallSeries, Figures, Subject};
 pub use shell::run_to_end;
 use starling_documents::{Problem, read_spec, shown};
 use starling_proto::nearest;
-use starling_traffic::parse_duration;
+use starling_routes::parse_duration;
 pub use virtual_hosts::{HostsKeeper, ProcessChange, VirtualHost, VirtualHosts};
 
 /// The wall clock, in Unix milliseconds. All times of an experiment have this unit.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_traffic::format_duration;
+use starling_routes::format_duration;
 
 use crate::recorder::NodeRecord;
 use crate::scenario::{Expectation, Scenario};

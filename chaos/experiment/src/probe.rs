@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use starling_admin::Client;
 use starling_documents::shown;
 use starling_history::Counts;
-use starling_traffic::format_duration;
+use starling_routes::format_duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use starling_documents::{DocumentName, Problem, shown};
 use starling_proto::ServiceName;
-use starling_traffic::{FAULT_KIND, Fault, FaultBody, format_duration};
+use starling_routes::{FAULT_KIND, Fault, FaultBody, format_duration};
 
 use crate::series::Subject;
 use crate::virtual_hosts::{ProcessChange, VirtualHosts};

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use starling_admin::Client;
 use starling_documents::Problem;
 use starling_launcher::{Host, Mesh, NamespaceId, Net, NodeConfig, QUIC_PORT, namespace_of, process_ids};
-use starling_traffic::format_duration;
+use starling_routes::format_duration;
 use tokio::time::Instant;
 
 use crate::hosts_file::{AGENT, HostsFile, ServiceSpec, text_of};

@@ -13,7 +13,7 @@ use toml::{Table, Value};
 pub const GOSSIP_PORT: u16 = 7946;
 /// Default of `mesh.quic_port`.
 pub const QUIC_PORT: u16 = 7947;
-/// Second byte of the loopback addresses. `compat/places.py` uses 100 to 179.
+/// Second byte of the loopback addresses. `tests/compat/places.py` uses 100 to 179.
 const BLOCKS: Range<u8> = 180..250;
 /// A process reserves a block by binding this UDP port on 127.BLOCK.255.254. It is below the ephemeral ports.
 const RESERVATION_PORT: u16 = 20_009;

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::{Mesh, Node, NodeConfig, Process, free_address, loopback_address};
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -17,7 +18,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use starling_launcher::{Mesh, Node, NodeConfig, Process, free_address, loopback_address};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 

@@ -9,6 +9,7 @@
 //! The launcher uses only the command line and the admin API of `starling`, so it also works with released versions.
 
 mod config;
+pub mod demo;
 mod host;
 mod namespaces;
 mod process;

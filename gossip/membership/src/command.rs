@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_connection::DialerError;
 use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome, StatementError};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
-use starling_transport::DialerError;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 

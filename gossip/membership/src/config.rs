@@ -2,9 +2,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use starling_connection::Tls;
 use starling_gossip::{Backoff, Config};
-use starling_proto::{NodeAddress, Seed};
-use starling_transport::{IdentityStore, Tls, TransportMode};
+use starling_identity::IdentityStore;
+use starling_proto::{NodeAddress, Seed, TransportMode};
 
 /// Parameters of [`crate::Membership::start`].
 pub struct MembershipConfig {

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::seq::IteratorRandom;
+use starling_connection::ConnectError;
 use starling_gossip::{HeldKey, Input, Member, State, View};
+use starling_identity::Refusal;
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
-use starling_transport::{ConnectError, Refusal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use starling_connection::{Connection, RecvHalf, SendHalf, StreamError};
 use starling_gossip::Engine;
 use starling_gossip::catalog::wire;
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
-use starling_transport::{Connection, RecvHalf, SendHalf, StreamError};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::{Command, Commands};

@@ -9,14 +9,15 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use starling_connection::ConnectError;
 use starling_documents::{
     Arrivals, Document, DocumentError, DocumentName, Hash, HostTime, Page, Period, PublicKey, Revocation, Store,
 };
+use starling_identity::{Identity, IdentityStore, Refusal, Trust};
 use starling_proto::mesh::v1::{
     self, DocumentExchange, SignedDocument, control_request, control_response, enroll_request, enroll_response,
 };
 use starling_proto::{ErrorCode, NodeId};
-use starling_transport::{ConnectError, Identity, IdentityStore, Refusal, Trust};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::command::{Command, Commands};
@@ -529,7 +530,7 @@ fn revoked_enrollers(store: &Store) -> impl Iterator<Item = &Document> {
 
 /// Sends a request without a certificate.
 pub(crate) async fn enroll_request(
-    connection: &starling_transport::Connection,
+    connection: &starling_connection::Connection,
     kind: enroll_request::Kind,
 ) -> Result<enroll_response::Kind, RequestError> {
     let exchange = async {

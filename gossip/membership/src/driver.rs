@@ -11,11 +11,11 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
+use starling_connection::Tls;
 use starling_gossip::catalog::Key;
 use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName};
-use starling_transport::Tls;
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
+use starling_connection::{Activity, Admission, Connection, RecvHalf};
 use starling_documents::{MeshSpec, PublicKey, Store};
 use starling_gossip::View;
 use starling_identity::enrollment::{self, Binding, CHALLENGE, Proof, VerifiedEnrollment};
 use starling_identity::service_account::{Pod, PodTokenError};
-use starling_identity::{CertificateRequest, Enroller, SigningKey};
+use starling_identity::{CertificateRequest, Enroller, IdentityStore, SigningKey};
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
 use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, decode};
-use starling_transport::{Activity, Admission, Connection, IdentityStore, RecvHalf};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

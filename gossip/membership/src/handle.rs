@@ -8,13 +8,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use prost::Message as _;
+use starling_connection::{Connection, Dialer, Limits};
 use starling_gossip::{
     BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, Services, SigningKey,
     VerifiedCredential as Verified, View, previous_services,
 };
+use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
-use starling_transport::{Connection, Dialer, Identity, IdentityStore, Limits};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use hickory_resolver::config::{LookupIpStrategy, ResolverOpts};
 use parking_lot::Mutex;
 use rand::RngExt;
+use starling_connection::ConnectError;
 use starling_gossip::{SeedOutcome, Seeds};
 use starling_host::dns::HostResolver;
+use starling_identity::{Refusal, RefusedCertificate};
 use starling_proto::{NodeId, Seed};
-use starling_transport::{ConnectError, Refusal, RefusedCertificate};
 
 use crate::command::Command;
 use crate::config::MembershipConfig;
@@ -419,7 +420,7 @@ impl Resolver {
 #[cfg(test)]
 mod tests {
     use JoinOutcome::{Admitted, Refused, Unreachable, Untrusted};
-    use starling_transport::RefusedCertificate;
+    use starling_identity::RefusedCertificate;
 
     use super::*;
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_connection::Connection;
 use starling_gossip::Input;
 use starling_proto::NodeId;
 use starling_proto::mesh::v1::{self, control_push};
-use starling_transport::Connection;
 
 use crate::member_index::SharedMemberIndex;
 

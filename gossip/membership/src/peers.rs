@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::RngExt;
-use starling_gossip::{ConnectedPeer, Engine};
-use starling_identity::PeerIdentity;
-use starling_proto::mesh::v1::{self, control_request, control_response};
-use starling_proto::{ErrorCode, NodeId};
-use starling_transport::{
-    Alpn, CertificateBackoff, CloseReason, ConnectError, Connection, Dialer, Expected, PoolTarget, Refusal,
-    RefusedCertificate, StreamError, TransportMode, TransportProtocol,
+use starling_connection::{
+    Alpn, CertificateBackoff, CloseReason, ConnectError, Connection, Dialer, Expected, PoolTarget, StreamError,
+    TransportProtocol,
 };
+use starling_gossip::{ConnectedPeer, Engine};
+use starling_identity::{PeerIdentity, Refusal, RefusedCertificate};
+use starling_proto::mesh::v1::{self, control_request, control_response};
+use starling_proto::{ErrorCode, NodeId, TransportMode};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;

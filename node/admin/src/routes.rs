@@ -458,14 +458,18 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 
 macro_rules! module {
     ($name:literal) => {
-        (concat!("/", $name), "text/javascript; charset=utf-8", include_str!(concat!("../dashboard/", $name)))
+        (
+            concat!("/", $name),
+            "text/javascript; charset=utf-8",
+            include_str!(concat!("../../observability/dashboard/web/", $name)),
+        )
     };
 }
 
 /// Path, media type and content.
 const FILES: &[(&str, &str, &str)] = &[
-    ("/", "text/html; charset=utf-8", include_str!("../dashboard/index.html")),
-    ("/style.css", "text/css; charset=utf-8", include_str!("../dashboard/style.css")),
+    ("/", "text/html; charset=utf-8", include_str!("../../observability/dashboard/web/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("../../observability/dashboard/web/style.css")),
     module!("api.js"),
     module!("charts.js"),
     module!("dom.js"),

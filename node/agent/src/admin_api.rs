@@ -23,12 +23,12 @@ use starling_admin::{
     SeenCertificateReport, Server, ServiceChange, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport,
     WhyReport,
 };
+use starling_balancing::Cluster;
 use starling_gossip::{State as MemberState, View};
 use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
-use starling_routing::Cluster;
 use starling_telemetry::{Exporter, MetricsFormat, RECENT_SECONDS, RecentCall, RouteStats};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

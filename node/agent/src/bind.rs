@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use starling_admin::ListenerReport;
 use starling_config::{ConfigError, Key, Listen, Loaded, Namespace};
+use starling_connection::{BindError, Port, ShardSocket};
 use starling_host::dns::VirtualIpRange;
 use starling_host::fd_store::FdStore;
 use starling_host::loopback::listen_hint;
@@ -14,7 +15,6 @@ use starling_host::netns::Netns;
 use starling_host::{capture, loopback};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener, bind_shared};
 use starling_proxy::shard::{BoundListener, UdpSocketConfig};
-use starling_transport::{BindError, Port, ShardSocket};
 use tokio_util::sync::CancellationToken;
 
 use crate::listeners::{self, BOUND, ListenerSpec, Traffic, bind_tcp, bind_udp, problem};

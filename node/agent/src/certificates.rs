@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use starling_config::{Loaded, Problem};
-use starling_transport::Identity;
-use starling_transport::edge::{CertificateFile, EdgeServer};
+use starling_connection::edge::{CertificateFile, EdgeServer};
+use starling_identity::Identity;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::{IdentityManager, renewal_time};

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_admin::{CheckReport, CheckState};
+use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_gossip::{State as MemberState, View};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
 use starling_proxy::inbound::{Readiness, Resolver};
-use starling_routing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

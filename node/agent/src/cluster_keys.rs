@@ -13,10 +13,10 @@ use http::{Request, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use starling_config::Pods;
+use starling_connection::edge::{EdgeClient, EdgeProtocol};
 use starling_host::dial;
+use starling_identity::ca;
 use starling_membership::{PodRules, PodRulesSource};
-use starling_transport::ca;
-use starling_transport::edge::{EdgeClient, EdgeProtocol};
 
 /// Age at which downloaded keys are downloaded again, so that removed ones stop working.
 const MAX_AGE: Duration = Duration::from_mins(5);

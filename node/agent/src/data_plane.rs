@@ -7,10 +7,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
+use starling_balancing::Clusters;
 use starling_config::{Config, Egress, Service};
+use starling_connection::edge::EdgeClient;
+use starling_connection::{ConnectionPool, Incoming, Limits, Tls, drain};
 use starling_gossip::{Member, State, View};
 use starling_host::dns::VirtualIpTable;
 use starling_host::fd_limit;
+use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
 use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName};
 use starling_proxy::inbound::{Application, EndpointSettings, LocalInstance, LocalServices};
@@ -19,10 +23,7 @@ use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
 use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState, Routes};
-use starling_routing::Clusters;
 use starling_telemetry::Telemetry;
-use starling_transport::edge::EdgeClient;
-use starling_transport::{ConnectionPool, IdentityStore, Incoming, Limits, Tls, drain};
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_balancing::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
 use starling_config::Probe;
 use starling_membership::{Membership, MembershipError};
 use starling_proto::{CHECK_FAILS_LABEL, Protocol};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::health_check::{self, HealthCheckError};
 use starling_proxy::inbound::{LocalInstance, Readiness, Resolver};
-use starling_routing::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

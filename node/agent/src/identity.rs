@@ -15,10 +15,10 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 use starling_admin::{ChangeReport, ReloadError};
 use starling_documents::{Hash, MeshSpec};
+use starling_identity::ca::name;
+use starling_identity::{Identity, IdentityFiles, IdentityMismatch, SigningKey};
 use starling_membership::{EnrollClient, EnrollError, RenewRequest, known_addresses, renew_own_certificate};
 use starling_proto::Seed;
-use starling_transport::ca::name;
-use starling_transport::{Identity, IdentityFiles, IdentityMismatch, SigningKey};
 use tokio_util::sync::CancellationToken;
 
 use crate::state::State;
@@ -569,7 +569,7 @@ mod tests {
     fn unwritten_certificate_overrides_the_older_one_on_disk() {
         let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
         let mut known = known(dir.path());
-        let files = IdentityFiles::of_certificate(b"renewed", &starling_transport::SigningKey::generate());
+        let files = IdentityFiles::of_certificate(b"renewed", &starling_identity::SigningKey::generate());
         let found = FileStamps::of(dir.path());
         assert!(known.on_unwritten(found.clone(), files.clone(), "the disk is full".to_owned(), now));
         assert!(!known.on_unwritten(found.clone(), files, "the disk is full".to_owned(), now));

@@ -50,7 +50,10 @@ pub use reload::{ConfigSource, MAX_INSTANCES, ReadConfig};
 pub use starling_admin::CheckReport;
 use starling_admin::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
+use starling_connection::Tls;
+use starling_connection::drain::{self, DrainSignal};
 use starling_host::dns::VirtualIpTable;
+use starling_identity::{Identity, IdentityFiles, IdentityStore};
 use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
@@ -58,8 +61,6 @@ use starling_proxy::ProxyState;
 pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
 use starling_proxy::shard::ShardError;
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
-use starling_transport::drain::{self, DrainSignal};
-use starling_transport::{Identity, IdentityFiles, IdentityStore, Tls};
 use state::{ClockOffset, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
@@ -394,7 +395,7 @@ fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
         let entries = clusters.cluster(&instance.service).map_or(&[][..], |cluster| cluster.entries());
         !entries
             .iter()
-            .map(starling_routing::Entry::endpoint)
+            .map(starling_balancing::Entry::endpoint)
             .any(|other| other.key.node != this && other.healthy && !other.draining)
     })
 }

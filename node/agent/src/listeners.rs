@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use socket2::{Domain, Socket, Type};
 use starling_admin::{ChangeReport, ListenerReport};
 use starling_config::{ConfigError, Egress, Key, Listen, Loaded};
+use starling_connection::edge::{EdgeClient, EdgeError, EdgeProtocol, EdgeServer};
 use starling_host::fd_store::{FdStore, overlaps};
 use starling_host::loopback;
 use starling_host::loopback::listen_hint;
@@ -15,7 +16,6 @@ use starling_proto::{Protocol, ServiceName};
 use starling_proxy::ingress::{Ingress, IngressConnection, IngressTarget};
 use starling_proxy::outbound::{Destination, ListenerConfig, ListenerKind, ListenerRoute, LiveListener, bind_shared};
 use starling_proxy::shard::{BoundListener, UdpSocketConfig};
-use starling_transport::edge::{EdgeClient, EdgeError, EdgeProtocol, EdgeServer};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

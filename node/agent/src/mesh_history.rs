@@ -11,6 +11,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use prost::Message as _;
 use starling_admin::{ErrorResponse, Found, LogKind, LogLine, LogsQuery, Members, RequestsQuery, search_bounds};
+use starling_balancing::{CircuitBreakerState, Entry};
 use starling_config::Config;
 use starling_gossip::Certificate;
 use starling_history::{
@@ -20,7 +21,6 @@ use starling_history::{
 use starling_logs::{Level, Order};
 use starling_membership::{HistoryReader, RemoteReadError};
 use starling_proto::VERSION_LABEL;
-use starling_routing::{CircuitBreakerState, Entry};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 

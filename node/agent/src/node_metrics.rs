@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use starling_admin::HopReport;
+use starling_balancing::CircuitBreakerState;
+use starling_connection::{TcpOnlyPeers, Tls, TransportProtocol};
 use starling_gossip::{Counters, Liveness, Rejection, Sizes};
 use starling_membership::Status;
 use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
-use starling_routing::CircuitBreakerState;
-use starling_transport::{TcpOnlyPeers, Tls, TransportProtocol};
 use tokio::sync::watch;
 
 use crate::state::State;
@@ -287,7 +287,7 @@ mod tests {
             publish_watchdog(&watchdog);
         });
         let text = telemetry.render();
-        let guide = include_str!("../../docs/reference/metrics.md");
+        let guide = include_str!("../../../docs/reference/metrics.md");
         let mut seen = 0;
         for line in
             text.lines().filter(|line| line.starts_with("starling_gossip_") || line.starts_with("starling_process_"))

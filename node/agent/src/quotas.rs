@@ -16,7 +16,7 @@ use starling_membership::{Membership, write_atomically};
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName};
 use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
-use starling_traffic::{Filter, Route, RouteTable, Rule};
+use starling_routes::{Filter, Route, RouteTable, Rule};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;

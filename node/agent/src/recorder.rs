@@ -18,8 +18,8 @@ use starling_logs::{Logs, Order, ServiceLog, Source, Store};
 use starling_membership::Membership;
 use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
+use starling_routes::{FAULT_KIND, Fault, RouteTable};
 use starling_telemetry::Telemetry;
-use starling_traffic::{FAULT_KIND, Fault, RouteTable};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use starling_admin::{ChangeReport, Registration, ReloadError, ReloadReport, ServiceChange};
 use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded, Service};
+use starling_connection::edge::EdgeClient;
+use starling_identity::{Identity, IdentityFiles};
 use starling_membership::{MembershipError, write_atomically};
 use starling_proto::{Endpoint, ServiceName};
 use starling_proxy::inbound::LocalInstance;
 use starling_proxy::outbound::Attestor;
 use starling_telemetry::AccessLog;
-use starling_transport::edge::EdgeClient;
-use starling_transport::{Identity, IdentityFiles};
 use tracing::level_filters::LevelFilter;
 
 use crate::cluster_keys::ClusterKeys;

@@ -11,13 +11,13 @@ use starling_admin::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EndpointReport, HolderReport, IdentityReport,
     KeyReportLine, KeyringReport, ReportedLoad, SeenCertificateReport, SettingReport, TokenReport, TrialReport,
 };
+use starling_balancing::{CircuitBreakerState, Cluster, Explanation, RoutePolicy};
 use starling_config::{Defaults, status_codes};
 use starling_documents::{Document, Hash, PublicKey, Store, TrialDocument};
 use starling_gossip::{KeyReport, Member, State as MemberState, View};
 use starling_membership::SeenCertificate;
 use starling_proto::mesh::v1::{self, KeyringStatement};
-use starling_proto::{Breaker, NodeId, Route};
-use starling_routing::{CircuitBreakerState, Cluster, Explanation, RoutePolicy};
+use starling_proto::{Breaker, NodeId, RouteSettings};
 
 use crate::identity::{IdentityManager, renewal_time};
 use crate::state::State;
@@ -61,7 +61,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
 /// The route settings for requests from this node to a service, each with its origin.
 pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<SettingReport> {
     let policy = cluster.policy();
-    let origin = |has: fn(&Route) -> bool| match cluster.declared_routes() {
+    let origin = |has: fn(&RouteSettings) -> bool| match cluster.declared_routes() {
         (local, _) if has(local) => "route",
         (_, declared) if has(declared) => "service",
         _ => "default",
@@ -71,7 +71,7 @@ pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<Sett
         value,
         from: from.to_owned(),
     };
-    let time = |name: &str, value: Option<Duration>, default: Duration, has: fn(&Route) -> bool| {
+    let time = |name: &str, value: Option<Duration>, default: Duration, has: fn(&RouteSettings) -> bool| {
         let from = if value.is_some() { origin(has) } else { "defaults" };
         setting(name, duration(value.unwrap_or(default)), from)
     };
@@ -96,7 +96,7 @@ pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<Sett
 /// Formats a duration in the syntax of the configuration.
 fn duration(time: Duration) -> String {
     match time.as_millis() {
-        _ if time == Route::NO_TIMEOUT => "off".to_owned(),
+        _ if time == RouteSettings::NO_TIMEOUT => "off".to_owned(),
         0 => "off".to_owned(),
         millis if millis.is_multiple_of(1_000) => format!("{}s", millis / 1_000),
         millis => format!("{millis}ms"),
@@ -312,7 +312,7 @@ mod tests {
     fn settings_are_formatted_as_in_the_configuration() {
         assert_eq!(duration(Duration::from_secs(90)), "90s");
         assert_eq!(duration(Duration::from_millis(1_500)), "1500ms");
-        assert_eq!([Duration::ZERO, Route::NO_TIMEOUT].map(duration), ["off", "off"]);
+        assert_eq!([Duration::ZERO, RouteSettings::NO_TIMEOUT].map(duration), ["off", "off"]);
         assert_eq!(status_codes(&RetryOn::try_new([503, 500], [14]).unwrap()), "[500, 503, \"unavailable\"]");
         let breaker = Breaker::On {
             failures: Some(3),

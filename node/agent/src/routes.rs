@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use metrics::{counter, gauge};
 use rand::seq::IteratorRandom;
 use starling_admin::CheckReport;
+use starling_connection::{LinkFault, LinkFaults};
 use starling_documents::{Period, Store, TrialDocument};
 use starling_gossip::{Member, View};
 use starling_history::{BackendCount, BackendView, FaultCount, MAX_RULES, RouteCounts, RuleView};
 use starling_membership::{Membership, Trials};
-use starling_proto::{LinkEffect, Route as Settings, ServiceName};
+use starling_proto::{LinkEffect, RouteSettings, ServiceName};
 use starling_proxy::ProxyState;
-use starling_traffic::{
+use starling_routes::{
     Backend, FAULT_KIND, Fault, Filter, LINK_LEAD_TIME, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
 };
-use starling_transport::{LinkFault, LinkFaults};
 use tokio::sync::watch;
 
 use crate::check::list;
@@ -83,7 +83,7 @@ pub(crate) fn publish_metrics(table: &RouteTable) {
 }
 
 /// Warns of unreadable documents, running faults, and settings of `[[route]]` that hide those of a rule.
-pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, Settings>) -> Vec<CheckReport> {
+pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, RouteSettings>) -> Vec<CheckReport> {
     let unreadable: Vec<_> = table.unreadable().map(|(name, problem)| format!("{name} ({problem})")).collect();
     let running: Vec<_> =
         table.running_faults().map(|fault| format!("{} ({fault})", Fault::label(&fault.name))).collect();

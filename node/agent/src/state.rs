@@ -11,13 +11,13 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_admin::ListenerReport;
 use starling_config::{Config, Host, Loaded};
+use starling_connection::edge::EdgeServer;
+use starling_connection::{ConnectionPool, Tls};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName};
 use starling_proxy::ProxyState;
-use starling_transport::edge::EdgeServer;
-use starling_transport::{ConnectionPool, Tls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

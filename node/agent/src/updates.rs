@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use starling_balancing as routing;
 use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
 use starling_gossip::{BreakerEvent, Services, View};
 use starling_history::EventKind;
@@ -15,7 +16,6 @@ use starling_proto::{Endpoint, EndpointKey, NodeId, ServiceName};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::PolicyTrial;
 use starling_quota::{QUOTA_KIND, Quota};
-use starling_routing as routing;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 

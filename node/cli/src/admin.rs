@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use starling_documents::{
     Administrator, Authorization, Change, DefaultAction, Document, MeshDocument, MeshSpec, REVOCATION_KIND, Role, Store,
 };
+use starling_identity::ca::{self, CaError, MeshChange};
 use starling_policy::KIND;
-use starling_transport::ca::{self, CaError, MeshChange};
 
 use super::args::{Global, path};
 use super::documents::{KnownArguments, OutArguments, Signing, present, store_of};

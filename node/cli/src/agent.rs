@@ -10,7 +10,7 @@ use clap::Args;
 use sd_notify::NotifyState;
 use starling_agent::{ConfigSource, Node, Programs, StartError, Unfinished};
 use starling_host::fd_limit;
-use starling_transport::{Identity, IdentityFiles};
+use starling_identity::{Identity, IdentityFiles};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;

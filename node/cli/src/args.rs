@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use starling_identity::SigningKey;
 use starling_proto::ServiceName;
-use starling_transport::SigningKey;
 
 use super::failure::{Exit, Failure};
 use super::output::{Format, Graph};

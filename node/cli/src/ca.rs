@@ -11,8 +11,8 @@ use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
 use starling_documents::{Authority, Hash, MeshSpec, Store};
+use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
 use starling_proto::{ServiceNameError, ServicePattern, TrustDomain};
-use starling_transport::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
 use zeroize::Zeroizing;
 
 use super::admin::OwnerArguments;

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use starling_experiment::{HostsFile, HostsKeeper, Scenario, VirtualHost, VirtualHosts};
 use starling_proto::ServiceName;
-use starling_traffic::format_duration;
+use starling_routes::format_duration;
 
 use super::agent::ShutdownSignals;
 use super::args::{Global, duration, path, service};

@@ -3,8 +3,8 @@
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-use starling_transport::ca::{self, FileWarning};
-use starling_transport::{Identity, IdentityFiles};
+use starling_identity::ca::{self, FileWarning};
+use starling_identity::{Identity, IdentityFiles};
 
 use super::args::{Configuration, Global};
 use super::failure::{Exit, Failure};

@@ -34,7 +34,7 @@ fn seconds(text: &str) -> Result<u64, String> {
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen_with_hangup()?;
     let stop = signals.next();
-    let Some(name) = starling_demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else {
+    let Some(name) = starling_launcher::demo::run(Duration::from_secs(arguments.seconds) / PHASES, stop).await? else {
         return Ok(());
     };
     Err(Failure::ended_by(name, ": all processes of the demo were stopped"))
@@ -57,6 +57,6 @@ pub(super) struct ServiceArguments {
 
 pub(super) async fn serve(arguments: ServiceArguments) -> Result<(), Failure> {
     let ServiceArguments { name, host, listen, next, next_address } = arguments;
-    let service = starling_demo::Service { name, host, next: next.zip(next_address) };
+    let service = starling_launcher::demo::Service { name, host, next: next.zip(next_address) };
     Ok(service.run(listen).await?)
 }

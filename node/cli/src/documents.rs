@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use starling_documents::{
     Document, DocumentName, Draft, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, MeshSpec, Store, TRIAL_KIND,
 };
+use starling_identity::SigningKey;
+use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use starling_proto::{TrustDomain, text_file};
-use starling_transport::SigningKey;
-use starling_transport::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use tokio::time::Instant;
 
 use super::args::{Global, path};

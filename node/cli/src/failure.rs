@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use starling_transport::ca::CaError;
+use starling_identity::ca::CaError;
 
 use super::output::counted;
 use starling_admin::ClientError;

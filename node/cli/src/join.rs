@@ -17,12 +17,12 @@ use starling_admin::TokenReport;
 use starling_config as config;
 use starling_config::{Config, Host};
 use starling_documents::{Hash, Revocation};
+use starling_identity::{Identity, IdentityFiles, JoinToken, TokenRequest, ca};
 use starling_membership::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, known_addresses,
     renew_own_certificate,
 };
-use starling_proto::{NodeId, Seed, ServicePattern, text_file};
-use starling_transport::{Identity, IdentityFiles, JoinToken, TokenRequest, TransportMode, ca};
+use starling_proto::{NodeId, Seed, ServicePattern, TransportMode, text_file};
 
 use super::args::{Global, duration, path};
 use super::documents::{OutArguments, SignerArguments, unix_now};
@@ -93,7 +93,7 @@ fn read_token(text: &str) -> Result<JoinToken, Failure> {
         "-" => text_file::read(io::stdin(), MAX_TOKEN_FILE)?,
         text => text.to_owned(),
     };
-    text.parse().map_err(|error: starling_transport::TokenError| {
+    text.parse().map_err(|error: starling_identity::TokenError| {
         Failure::new(Exit::Failed, error.to_string(), "`starling token create` prints a token")
     })
 }

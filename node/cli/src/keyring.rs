@@ -11,8 +11,8 @@ use prost::Message as _;
 use serde_json::json;
 use starling_admin::{KeyReportLine, KeyringReport};
 use starling_gossip::{ChangeError, KeyringStatement, StatementError};
+use starling_identity::ca::{Administrator, CaError};
 use starling_proto::mesh::v1::{GroupKey, KeyringState, SignedKeyring};
-use starling_transport::ca::{Administrator, CaError};
 use tokio::time::Instant;
 
 use super::args::{Global, duration, path};
@@ -473,7 +473,7 @@ impl SignedStatement {
 
 #[cfg(test)]
 mod tests {
-    use starling_transport::ca;
+    use starling_identity::ca;
     use tempfile::TempDir;
 
     use super::*;

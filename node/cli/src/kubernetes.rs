@@ -12,13 +12,13 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use starling_agent::{Node, Programs};
 use starling_documents::Hash;
+use starling_identity::{IdentityFiles, ca};
 use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::node_agent::{self, Ending, NodeAgent};
 use starling_kubernetes::sidecar::Sidecar;
 use starling_kubernetes::{gateway, webhook};
 use starling_proto::{Seed, ServicePattern, TrustDomain};
-use starling_transport::{IdentityFiles, ca};
 use tracing::level_filters::LevelFilter;
 
 use super::agent::{self, Prepared, ShutdownSignals, block_on, start_log};

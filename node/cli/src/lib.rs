@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn every_command_is_documented() {
-        let guide = include_str!("../../docs/reference/cli.md");
+        let guide = include_str!("../../../docs/reference/cli.md");
         for verb in Cli::command().get_subcommands().filter(|verb| !verb.is_hide_set()) {
             assert!(
                 guide.contains(&format!("`starling {}", verb.get_name())),

@@ -12,7 +12,7 @@ use starling_documents::{DocumentName, Problem, PublicKey, REVOCATION_KIND, Stor
 use starling_policy::{AuthorizationPolicy, Effect, KIND, Policies, key_hint, run_tests};
 use starling_proto::{ServiceName, ServicePattern, nearest, text_file};
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody};
-use starling_traffic::{
+use starling_routes::{
     ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Rights, Route,
     RouteBody,
 };

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use starling_policy::{Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::{ServiceName, ServicePatterns};
-use starling_traffic::Rule;
+use starling_routes::Rule;
 
 use super::args::{Global, path};
 use super::documents::store_with_trials;

@@ -11,7 +11,7 @@ use starling_documents::{DefaultAction, Document, DocumentName, Hash, MESH_KIND,
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 use starling_policy::{KIND, Policies};
 use starling_quota::QUOTA_KIND;
-use starling_traffic::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE};
+use starling_routes::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE};
 
 use super::admin::OwnerArguments;
 use super::args::Global;

@@ -6,8 +6,8 @@ use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
+use starling_identity::ca::{self, RemoveRequest};
 use starling_proto::NodeId;
-use starling_transport::ca::{self, RemoveRequest};
 
 use super::args::Global;
 use super::documents::{

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use starling_documents::{DocumentName, Store};
 use starling_proto::ServiceName;
-use starling_traffic::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPLIT_BY};
+use starling_routes::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPLIT_BY};
 
 use super::args::{Global, service};
 use super::failure::{Exit, Failure};

@@ -8,7 +8,7 @@ use starling_config::default;
 use starling_documents::Store;
 use starling_policy::{Caller, Policies, comparable};
 use starling_proto::{Protocol, ServiceName, ServicePatterns};
-use starling_traffic::{Request, RouteTable, ServiceRoutes};
+use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use super::args::{Global, service};
 use super::documents::{agent_documents, store_with_trials};

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use starling_balancing::ingress::prefix_of_pattern;
 use starling_proto::{Protocol, Seed, ServiceName, SplitBy, SplitKey, TransportMode};
-use starling_routing::ingress::prefix_of_pattern;
 
 use super::agent::Listen;
 use super::config::Config;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use starling_proto::{Route, ServiceName};
+use starling_proto::{RouteSettings, ServiceName};
 
 use super::agent::{Admin, Capture, Defaults, Dns, Identity, Limits, Log, Mesh, Node, Proxy, Quota, Telemetry};
 use super::edge::{Egress, Ingress};
@@ -36,7 +36,7 @@ keys! {
         /// `[[egress]]`
         egresses: Vec<Egress> = tables("none").key("egress");
         /// `[[route]]`
-        routes: BTreeMap<ServiceName, Route> = route::routes().key("route");
+        routes: BTreeMap<ServiceName, RouteSettings> = route::routes().key("route");
         /// `[capture]`
         capture: Capture = section();
         /// `[quota]`
@@ -81,8 +81,8 @@ mod tests {
     use std::path::PathBuf;
     use std::time::Duration;
 
+    use starling_balancing::ConcurrencyLimit;
     use starling_proto::{Balance, Breaker, Priority, Protocol, RetryOn, Seed, TransportMode};
-    use starling_routing::ConcurrencyLimit;
     use tracing::level_filters::LevelFilter;
 
     use super::*;
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!((config.dns.suffix.as_str(), config.dns.vip_range.to_string().as_str()), ("mesh", "127.77.0.0/16"));
         assert_eq!(config.proxy.http, Some(Listen { address: "127.0.0.1:4140".parse().unwrap(), explicit: false }));
         assert_eq!(config.log.access, None);
-        assert_eq!(config.defaults.timeout, Route::NO_TIMEOUT);
+        assert_eq!(config.defaults.timeout, RouteSettings::NO_TIMEOUT);
         // Kubernetes kills after 30 s, and leaving the mesh takes up to 3 s more.
         assert_eq!(config.defaults.drain_timeout, Duration::from_secs(25));
         // Load balancers keep idle connections for up to 10 minutes.
@@ -120,8 +120,8 @@ mod tests {
         let route = &config.routes[&"events".parse().unwrap()];
         let all =
             [defaults.timeout, defaults.try_timeout, limits.body_timeout, limits.send_timeout, limits.idle_timeout];
-        assert_eq!(all, [Route::NO_TIMEOUT; 5]);
-        assert_eq!([route.timeout, route.try_timeout], [Some(Route::NO_TIMEOUT); 2]);
+        assert_eq!(all, [RouteSettings::NO_TIMEOUT; 5]);
+        assert_eq!([route.timeout, route.try_timeout], [Some(RouteSettings::NO_TIMEOUT); 2]);
     }
 
     const EVERY_KEY: &str = r#"
@@ -311,7 +311,7 @@ resolv_conf = "resolv.conf"
                 tier: 0,
                 limit: ConcurrencyLimit::default(),
                 health: None,
-                route: Route::default(),
+                route: RouteSettings::default(),
             }]
         );
         let web: ServiceName = "web".parse().unwrap();
@@ -344,7 +344,7 @@ resolv_conf = "resolv.conf"
 
     #[test]
     fn every_error_code_is_documented_with_its_status() {
-        let page = include_str!("../../docs/reference/headers-and-errors.md");
+        let page = include_str!("../../../docs/reference/headers-and-errors.md");
         for code in starling_proto::ErrorCode::ALL {
             let row = format!("| `{code}` | {} |", code.status());
             assert!(page.contains(&row), "docs/reference/headers-and-errors.md lacks {code}");
@@ -423,15 +423,15 @@ open_max = "10s"
             open: Some(Duration::from_millis(500)),
             open_max: None,
         };
-        let route = Route {
+        let route = RouteSettings {
             timeout: Some(Duration::from_secs(2)),
             retry_on: Some(RetryOn::try_new([503], [14]).unwrap()),
             breaker: Some(breaker),
             priority: Some(Priority::High),
-            ..Route::default()
+            ..RouteSettings::default()
         };
         assert_eq!(orders.route, route);
-        let of_stock = Route {
+        let of_stock = RouteSettings {
             try_timeout: Some(Duration::from_millis(300)),
             retries: Some(0),
             repeatable: Some(true),
@@ -440,16 +440,16 @@ open_max = "10s"
             balance: Some(Balance::LeastRequest),
             breaker: Some(Breaker::Off),
             slow_start: Some(Duration::ZERO),
-            ..Route::default()
+            ..RouteSettings::default()
         };
-        let of_orders = Route {
+        let of_orders = RouteSettings {
             breaker: Some(Breaker::On {
                 failures: None,
                 success_percent: Some(50),
                 open: None,
                 open_max: Some(Duration::from_secs(10)),
             }),
-            ..Route::default()
+            ..RouteSettings::default()
         };
         let routes = [("stock", of_stock), ("orders", of_orders)].map(|(name, route)| (name.parse().unwrap(), route));
         assert_eq!(config.routes, BTreeMap::from(routes));
@@ -492,7 +492,7 @@ open_max = "10s"
     /// `UPDATE_REFERENCE=1 cargo test -p starling-config reference` writes the tables.
     #[test]
     fn reference_has_the_tables_of_all_sections() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
         let page = std::fs::read_to_string(path).unwrap();
         let names = page.split(START).skip(1).map(|rest| rest.split_once(" -->").unwrap().0);
         let names: Vec<&str> = names.collect();
@@ -539,7 +539,7 @@ open_max = "10s"
 
     #[test]
     fn reference_names_the_keys_that_need_a_restart() {
-        let page = include_str!("../../docs/reference/configuration.md");
+        let page = include_str!("../../../docs/reference/configuration.md");
         let section = page.split("\n## ").find(|section| section.starts_with("Reload")).unwrap();
         for SectionRows { name, rows, .. } in sections("", &SCHEMA) {
             for row in rows {

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use starling_balancing::ConcurrencyLimit;
+use starling_balancing::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
 use starling_proto::{Protocol, ServiceName};
-use starling_routing::ConcurrencyLimit;
-use starling_routing::ingress::{HostPattern, PathPrefix, Route, RouteError};
 
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid};
@@ -29,7 +29,7 @@ keys! {
             files.into_iter().map(|CertificateFiles { cert, key }| (cert, key)).collect()
         });
         /// `[[ingress.route]]`: routes by host and path.
-        routes: Vec<Route> = schema::tables("none").key("route");
+        routes: Vec<IngressRule> = schema::tables("none").key("route");
         /// Service that gets all connections, instead of routes.
         service: Option<ServiceName> = schema::service().optional("none").check(|section, service| {
             const HINT: &str = "write service = \"front\" for all connections, or [[ingress.route]] with host, path and service";
@@ -58,7 +58,7 @@ keys! {
 }
 
 keys! {
-    Route {
+    IngressRule {
         /// `shop.example`, or `*.shop.example` for all names one label below.
         host: HostPattern = Type::new("string", |raw| {
             read::text(raw)?.parse().map_err(|error: RouteError| invalid(error.to_string(), "write a host name such as \"shop.example\""))
@@ -130,7 +130,7 @@ keys! {
         // Not adaptive: other nodes also send requests there, so response times say little about the queue of this node.
         limit: ConcurrencyLimit = limit_type().default("off");
         /// Timeouts, retries and load balancing for this service.
-        route: starling_proto::Route = schema::table().map(Option::unwrap_or_default);
+        route: starling_proto::RouteSettings = schema::table().map(Option::unwrap_or_default);
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_proto::{Protocol, Route, ServiceName, ServiceNameError};
+use starling_proto::{Protocol, RouteSettings, ServiceName, ServiceNameError};
 
 use super::problem::Source;
 use super::raw::{Raw, Value};
@@ -358,9 +358,9 @@ pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
     Err(invalid(cause, hint))
 }
 
-/// A duration, or [`Route::NO_TIMEOUT`] for `"off"`.
+/// A duration, or [`RouteSettings::NO_TIMEOUT`] for `"off"`.
 pub(crate) fn timeout(raw: &Raw) -> Read<Duration> {
-    or_off(raw, Route::NO_TIMEOUT, "is not a duration", |raw| {
+    or_off(raw, RouteSettings::NO_TIMEOUT, "is not a duration", |raw| {
         duration(raw).map_err(|Invalid { cause, hint }| {
             let off = if cause.ends_with("is out of range") { ", or \"off\" for none" } else { "" };
             Invalid { cause, hint: hint + off }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-use starling_proto::{Balance, Breaker, Priority, RetryOn, Route, ServiceName};
-use starling_routing::{CircuitBreakerPolicy, MAX_ATTEMPTS, RoutePolicy};
+use starling_balancing::{CircuitBreakerPolicy, MAX_ATTEMPTS, RoutePolicy};
+use starling_proto::{Balance, Breaker, Priority, RetryOn, RouteSettings, ServiceName};
 
 use super::raw::{Raw, Value};
 use super::read::{Read, invalid};
@@ -33,18 +33,18 @@ const GRPC_CODES: [&str; 16] = [
     "unauthenticated",
 ];
 
-// Unset keys stay `None`, also in gossip. `starling_routing` applies the defaults.
+// Unset keys stay `None`, also in gossip. `starling_balancing` applies the defaults.
 keys! {
-    Route {
+    RouteSettings {
         /// Maximum time from the request to the headers of its response. `"off"`: unlimited.
         timeout: Option<Duration> = schema::timeout().optional("`defaults.timeout` of the calling node");
         /// A safe request without a response after this time is sent to another endpoint as well. `"off"`: never.
         try_timeout: Option<Duration> = schema::timeout().optional("`defaults.try_timeout` of the calling node");
         /// Maximum number of retries of a failed request. See [Retries](#retries).
-        retries: Option<u32> = schema::integer(0..=Route::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));
+        retries: Option<u32> = schema::integer(0..=RouteSettings::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));
         /// Responses that are retried, besides failures of the mesh. HTTP codes from 400 to 599; `[]`: none.
         retry_on: Option<RetryOn> = Type::new("list of HTTP status codes and gRPC codes", read_retry_on)
-            .optional(code(status_codes(&starling_routing::retry_on())));
+            .optional(code(status_codes(&starling_balancing::retry_on())));
         /// Allow every request to be processed twice, whatever its method.
         repeatable: Option<bool> = schema::boolean().optional(code(false));
         /// Maximum retries per 100 requests over 10 seconds. `0`: no retries.
@@ -121,7 +121,7 @@ fn breaker_off(raw: &Raw) -> Read<Breaker> {
 }
 
 keys! {
-    /// `[[route]]`, without the keys of [`Route`].
+    /// `[[route]]`, without the keys of [`RouteSettings`].
     #[derive(Debug, Clone, PartialEq)]
     struct RouteService {
         /// Service that the settings apply to. One `[[route]]` for each service.
@@ -130,15 +130,15 @@ keys! {
 }
 
 /// `[[route]]`: settings of this node for the requests that it sends, by service.
-pub(crate) fn routes() -> Field<'static, BTreeMap<ServiceName, Route>> {
+pub(crate) fn routes() -> Field<'static, BTreeMap<ServiceName, RouteSettings>> {
     fn with_service_default(row: Row) -> Row {
         let default = if row.default == "required" { row.default } else { "that of the service".to_owned() };
         Row { default, keys: row.keys.into_iter().map(with_service_default).collect(), ..row }
     }
-    let rows = <(RouteService, Route)>::rows().into_iter().map(with_service_default).collect();
+    let rows = <(RouteService, RouteSettings)>::rows().into_iter().map(with_service_default).collect();
     let field = Field::new("list of tables", "none", move |section, key| {
         let mut routes = BTreeMap::new();
-        let read: Vec<(RouteService, Route)> = section.tables(key);
+        let read: Vec<(RouteService, RouteSettings)> = section.tables(key);
         let keys = |index: usize| section.diagnostics.key(&format!("route[{index}].service"));
         for (index, (RouteService { service }, route)) in read.iter().enumerate() {
             if let Some(first) = read[..index].iter().position(|(other, _)| other.service == *service).map(keys) {

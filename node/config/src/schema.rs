@@ -358,7 +358,7 @@ pub(crate) fn duration() -> Type<Duration> {
     Type::new("duration", read::duration)
 }
 
-/// A duration, or [`starling_proto::Route::NO_TIMEOUT`].
+/// A duration, or [`starling_proto::RouteSettings::NO_TIMEOUT`].
 pub(crate) fn timeout() -> Type<Duration> {
     Type::new("duration or `\"off\"`", read::timeout)
 }

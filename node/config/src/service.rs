@@ -6,9 +6,9 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd;
+use starling_balancing::ConcurrencyLimit;
 use starling_logs::{Pattern, Source as LogSource};
-use starling_proto::{Protocol, Route, ServiceName, SplitBy, SplitByError};
-use starling_routing::ConcurrencyLimit;
+use starling_proto::{Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
 
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid, text};
@@ -61,7 +61,7 @@ keys! {
         /// Maximum number of concurrent requests to the program. See [Concurrency limit](#concurrency-limit).
         limit: ConcurrencyLimit = limit_type().default("adaptive");
         /// Timeouts, retries and load balancing for this service: [`[service.route]`](#serviceroute).
-        route: Route = schema::table().map(Option::unwrap_or_default);
+        route: RouteSettings = schema::table().map(Option::unwrap_or_default);
     }
 }
 

@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn store_of_the_unit_holds_eight_addresses_and_its_names_fit_the_environment() {
-        let unit = include_str!("../../deploy/systemd/starling.service");
+        let unit = include_str!("../../../deploy/systemd/starling.service");
         let size = unit.lines().find_map(|line| line.strip_prefix("FileDescriptorStoreMax=")).unwrap();
         let size: usize = size.parse().unwrap();
         let (virtual_ips, dns) = (512, 2);

@@ -9,8 +9,8 @@ use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
+use starling_identity::ca::{self, EnrollerRequest};
 use starling_proto::TrustDomain;
-use starling_transport::ca::{self, EnrollerRequest};
 
 use crate::api::{Cluster, Kind};
 

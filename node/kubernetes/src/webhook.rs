@@ -16,8 +16,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use kube::api::{DynamicObject, PostParams};
 use serde_json::{Value, json};
-use starling_transport::edge::{EdgeProtocol, EdgeServer};
-use starling_transport::{ca, certificate_end};
+use starling_connection::edge::{EdgeProtocol, EdgeServer};
+use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 

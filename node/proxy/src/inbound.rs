@@ -18,16 +18,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::relay::{Handover, Side, http2_ends, record_end, relay, relay_switched, stream_ends};
 use bytes::Bytes;
+use starling_balancing::ConcurrencyPermit;
+use starling_connection::drain::DrainHold;
+use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::{Failure, Stream};
+use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol, frame};
-use starling_relay::{Handover, Side, http2_ends, record_end, relay, relay_switched, stream_ends};
-use starling_routing::ConcurrencyPermit;
 use starling_telemetry::{ByteCounts, RequestObserver};
-use starling_transport::drain::DrainHold;
-use starling_transport::{Connection, PeerIdentity, RecvHalf, SendHalf};
 
 use self::context::{IncomingStream, Slot};
 use self::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};

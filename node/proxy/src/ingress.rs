@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use http::Request;
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
+use starling_balancing::ingress::{self, IngressRule, NoRoute};
+use starling_connection::edge::EdgeServer;
 use starling_http::headers;
-use starling_routing::ingress::{self, NoRoute, Route};
 use starling_telemetry::Rejected;
-use starling_transport::edge::EdgeServer;
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
 
@@ -27,7 +27,7 @@ pub struct Ingress {
 #[derive(Debug)]
 pub enum IngressTarget {
     /// Routes HTTP requests by host and path. The most specific route applies.
-    Routes(Vec<Route>),
+    Routes(Vec<IngressRule>),
     /// Forwards all bytes to one service.
     Service(Destination),
 }

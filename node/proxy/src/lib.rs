@@ -8,13 +8,15 @@
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
+mod relay;
 pub mod shard;
 mod state;
 
 use std::future::Future;
 use std::pin::Pin;
 
-use starling_relay::MAX_REPLAY_BYTES;
+use crate::relay::MAX_REPLAY_BYTES;
+pub use relay::Handovers;
 pub use state::{DownstreamRetries, NonHttpClients, ProxyState, Routes, StartGate};
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused

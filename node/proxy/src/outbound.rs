@@ -24,6 +24,7 @@ pub(crate) mod udp;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::relay::{SendTimeout, SlowReaders};
 pub use attest::Attestor;
 pub(crate) use caller::Caller;
 pub use destination::Destination;
@@ -32,8 +33,7 @@ pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListe
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use starling_relay::{SendTimeout, SlowReaders};
-use starling_transport::{Admission, ConnectionPool};
+use starling_connection::{Admission, ConnectionPool};
 use tokio::sync::Semaphore;
 
 pub use crate::state::PassthroughCounts;

@@ -6,7 +6,7 @@
 //! - [`datagrams`]: UDP flows
 //! - [`SlowReaders`]: timeouts for clients that do not read
 
-pub mod datagrams;
+pub(crate) mod datagrams;
 mod handover;
 mod local;
 
@@ -18,17 +18,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-pub use handover::{Handover, HandoverClient, Handovers};
-pub use local::{
+pub use handover::Handovers;
+pub(crate) use handover::{Handover, HandoverClient};
+pub(crate) use local::{
     MAX_REPLAY_BYTES, Replay, SendDataError, SendTimeout, Sink, SlowReaders, Source, http2_ends, send_data,
     send_data_within, stream_ends,
 };
 use parking_lot::Mutex;
+use starling_connection::drain::DrainHold;
+use starling_connection::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
-use starling_transport::drain::DrainHold;
-use starling_transport::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use tokio::sync::Notify;
 
 use self::handover::{HopSink, HopSource, Successors};
@@ -48,7 +49,7 @@ const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The program at the local end of a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub(crate) enum Side {
     /// It has opened the connection.
     Client,
     /// It has accepted the connection.
@@ -57,7 +58,7 @@ pub enum Side {
 
 /// Why a relay failed.
 #[derive(Debug, thiserror::Error)]
-pub enum RelayError {
+pub(crate) enum RelayError {
     /// The local connection failed.
     #[error("local connection: {0}")]
     Local(#[source] io::Error),
@@ -72,7 +73,7 @@ pub enum RelayError {
 impl RelayError {
     /// Code for the access log.
     #[must_use]
-    pub fn code(&self) -> ErrorCode {
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Local(_) => ErrorCode::Cancelled,
             Self::Hop(error) => error.code(),
@@ -89,7 +90,7 @@ impl From<RelayError> for Failure {
 
 /// Records the end of a relay. Returns the error code of a failure. A client or an application that closes its
 /// connection early is not a failure: many protocols end like that.
-pub fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<Failure>>) -> Option<ErrorCode> {
+pub(crate) fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<Failure>>) -> Option<ErrorCode> {
     match result.map_err(Into::into) {
         Err(failure) if failure.code != ErrorCode::Cancelled => {
             observer.fail(failure.code, &failure);
@@ -103,7 +104,7 @@ pub fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<F
 }
 
 /// Relays bytes after an application has switched to another protocol, and records the end.
-pub async fn relay_switched(
+pub(crate) async fn relay_switched(
     ends: (impl Source, impl Sink),
     early: Bytes,
     streams: (SendHalf, RecvHalf),
@@ -124,7 +125,7 @@ pub async fn relay_switched(
 ///
 /// # Errors
 /// The first error.
-pub async fn relay(
+pub(crate) async fn relay(
     side: Side,
     (mut source, mut sink): (impl Source, impl Sink),
     early: Bytes,
@@ -363,7 +364,7 @@ async fn last_pause(drain_hold: &DrainHold, counts: &ByteCounts, has_responded: 
 mod tests {
     use std::cell::Cell;
 
-    use starling_transport::drain;
+    use starling_connection::drain;
     use tokio::time::{Instant, sleep};
 
     use super::*;

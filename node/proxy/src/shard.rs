@@ -8,8 +8,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use metrics::gauge;
+use starling_connection::{ConnectionPool, Dialer, Incoming, Limits, Listener, PoolTarget, ShardSocket, Tls};
 use starling_proto::{ErrorCode, Generation, Liveness, NodeId, NodeStatus, ServiceDirectory, ServiceName, SpiffeId};
-use starling_transport::{ConnectionPool, Dialer, Incoming, Limits, Listener, PoolTarget, ShardSocket, Tls};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};

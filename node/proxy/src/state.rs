@@ -6,20 +6,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::relay::Handovers;
+use crate::relay::datagrams::FlowSettings;
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
+use starling_balancing::{Cluster, Clusters, DownstreamRetryRate};
 use starling_config as config;
+use starling_connection::drain::DrainWatch;
 use starling_host::dns::VirtualIpTable;
 use starling_http::bulk_prediction::BulkPredictor;
+use starling_identity::IdentityStore;
 use starling_proto::mesh::v1;
 use starling_proto::{Protocol, ServiceName, Services};
-use starling_relay::Handovers;
-use starling_relay::datagrams::FlowSettings;
-use starling_routing::{Cluster, Clusters, DownstreamRetryRate};
+use starling_routes::{RouteTable, ServiceRoutes, baggage};
 use starling_telemetry::{ContextPropagation, Telemetry};
-use starling_traffic::{RouteTable, ServiceRoutes, baggage};
-use starling_transport::IdentityStore;
-use starling_transport::drain::DrainWatch;
 use tokio::sync::{Notify, watch};
 
 use crate::inbound::LocalServices;

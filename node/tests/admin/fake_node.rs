@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use starling::admin::{
+use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
     IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, Members, MembersReport, MeshView,
     RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
@@ -240,7 +240,7 @@ impl Source for FakeNode {
         if state.is_empty() { Err(KeyringError::Malformed) } else { Err(KeyringError::Stale(4)) }
     }
 
-    async fn change_services(&self, _: starling::admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
+    async fn change_services(&self, _: starling_admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
         self.reload().await
     }
 

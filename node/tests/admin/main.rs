@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fake_node::FakeNode;
-use starling::admin::{AdminError, Server, Source};
-use starling::config::{Admin, Listen};
+use starling_admin::{AdminError, Server, Source};
+use starling_config::{Admin, Listen};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::Message as _;
-use starling::admin::{
+use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
     HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport,
     MembersReport, MeshView, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest,
@@ -237,7 +237,7 @@ impl Source for Agent {
         unreachable!("{UNUSED}")
     }
 
-    async fn change_services(&self, _: starling::admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
+    async fn change_services(&self, _: starling_admin::ServiceChange) -> Result<ReloadReport, ReloadError> {
         unreachable!("{UNUSED}")
     }
 

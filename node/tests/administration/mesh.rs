@@ -6,7 +6,7 @@ use std::time::{Instant, SystemTime};
 
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
-use starling::admin::SeenCertificateReport;
+use starling_admin::SeenCertificateReport;
 use starling_documents::{Document, Merged, Revocations, Store};
 use starling_gossip::Keyring;
 use starling_identity::trust::{Role, unix_time};

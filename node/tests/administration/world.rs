@@ -9,8 +9,8 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use serde_json::Value as Json;
-use starling::admin::Server;
-use starling::config::Admin;
+use starling_admin::Server;
+use starling_config::Admin;
 use starling_documents::{DefaultAction, PublicKey, Signer as _};
 use starling_gossip::Keyring;
 use starling_identity::{Identity, SigningKey};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
-use starling_transport::edge::{EdgeClient, EdgeProtocol, EdgeServer};
+use starling_connection::edge::{EdgeClient, EdgeProtocol, EdgeServer};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::Response;
-use starling::admin::{CheckReport, CheckState, Client, ClientError};
+use starling_admin::{CheckReport, CheckState, Client, ClientError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 

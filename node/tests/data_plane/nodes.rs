@@ -9,15 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
-use starling::admin::{DocumentsPart, EndpointReport, Source};
-use starling::app::{Node, Unfinished};
-use starling::config;
-use starling::config::{Host, Sources};
+use starling_admin::{DocumentsPart, EndpointReport, Source};
+use starling_agent::{Node, Unfinished};
+use starling_config::{Host, Sources};
+use starling_connection::Tls;
 use starling_documents::{Document, DocumentName, PublicKey};
+use starling_identity::Identity;
+use starling_identity::ca::{self, Administrator};
 use starling_launcher::{Mesh, NodeConfig, QUIC_PORT, metric};
 use starling_membership::Membership;
-use starling_transport::ca::Administrator;
-use starling_transport::{Identity, Tls, ca};
 use tokio::sync::oneshot;
 
 use crate::client::{FullResponse, call};
@@ -270,7 +270,7 @@ impl NodeSetup {
 impl TestNode {
     fn start(setup: NodeSetup, identity: Identity) -> Self {
         let sources = Sources { file: Some(setup.node.config().to_owned()), ..Sources::default() };
-        let loaded = config::load(&sources, &Host::detect()).unwrap();
+        let loaded = starling_config::load(&sources, &Host::detect()).unwrap();
         let (started, start) = std::sync::mpsc::channel();
         let (stop, stopped) = oneshot::channel::<oneshot::Sender<_>>();
         std::thread::spawn(move || {

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use starling_connection::{
+    Alpn, ConnectError, Connection, Dialer, Frame, Incoming, Limits, Listener, RecvHalf, SendHalf, StreamError, Tls,
+};
+use starling_identity::IdentityStore;
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT, loopback_address};
 use starling_membership::{Backoff, Membership, MembershipConfig, Timings};
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, NodeAddress, Seed, frame};
-use starling_transport::{
-    Alpn, ConnectError, Connection, Dialer, Frame, IdentityStore, Incoming, Limits, Listener, RecvHalf, SendHalf,
-    StreamError, Tls, TransportMode,
-};
+use starling_proto::{ErrorCode, NodeAddress, Seed, TransportMode, frame};
 use tokio::io::AsyncReadExt;
 
 use crate::backend::{Backend, read_head};

@@ -284,7 +284,7 @@ async fn clients_of_a_restarted_node_wait_for_a_stopped_host() {
     expect(&mut connection, "PING\r\nQUIT\r\n").await;
 }
 
-/// Shorter than the timeouts of the node (80 s) and of its connection (20 s). `starling-chaos reach` measures the exact time.
+/// Shorter than the timeouts of the node (80 s) and of its connection (20 s). `starling-testbed reach` measures the exact time.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(15);
 
 /// Responds at once, or holds requests while `gate` is closed. Counts the requests of both kinds.

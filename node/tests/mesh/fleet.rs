@@ -6,14 +6,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::sys::socket::{Shutdown, SockaddrStorage, connect, getsockname, shutdown};
+use starling_connection::{Alpn, Connection, Dialer, Incoming, Limits, Listener, Tls};
 use starling_gossip::{State, View};
+use starling_identity::{Identity, IdentityStore};
 use starling_launcher::{GOSSIP_PORT, Mesh, QUIC_PORT, loopback_address};
 use starling_membership::{Backoff, Membership, MembershipConfig, MembershipError, Timings};
 use starling_proto::mesh::v1::{self, control_request, control_response};
-use starling_proto::{NodeAddress, Seed};
-use starling_transport::{
-    Alpn, Connection, Dialer, Identity, IdentityStore, Incoming, Limits, Listener, Tls, TransportMode,
-};
+use starling_proto::{NodeAddress, Seed, TransportMode};
 use tokio::sync::oneshot;
 
 /// Timeout of each wait. Long enough for a slow and busy machine.

@@ -1,5 +1,5 @@
 //! Membership and gossip between nodes in one process, over real sockets on loopback. These tests do not check timing: the gossip
-//! simulator and `starling-chaos reach` do.
+//! simulator and `starling-testbed reach` do.
 
 mod fleet;
 mod keys;

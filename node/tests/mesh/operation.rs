@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling::watchdog::Watchdog;
+use starling_agent::watchdog::Watchdog;
 use starling_gossip::{HeldKey, Liveness, State};
 use starling_membership::{DiagnosticKind, Heartbeat};
 

@@ -144,7 +144,7 @@ async fn control_requests_are_served_only_for_members() {
         panic!("no pong")
     };
     assert_eq!(pong.identity.unwrap().node_id, owner);
-    let outsider = starling_transport::Tls::try_new(&fleet.identity("outsider")).unwrap();
+    let outsider = starling_connection::Tls::try_new(&fleet.identity("outsider")).unwrap();
     for kind in [pull(), Some(Request::Ping(v1::Ping::default()))] {
         let Some(Response::Error(error)) = send(&outsider, kind).await else { panic!("expected an error") };
         assert_eq!(error.code, "not-admitted");
@@ -173,12 +173,12 @@ async fn forged_control_messages_are_refused_and_counted() {
         garbage.write_raw(vec![0xff; 64].into()).await.unwrap();
         garbage.finish().unwrap();
         let stopped = garbage.stopped().await;
-        assert!(stopped.is_ok() || stopped == Err(starling_transport::StreamError::Reset(ErrorCode::Cancelled)));
+        assert!(stopped.is_ok() || stopped == Err(starling_connection::StreamError::Reset(ErrorCode::Cancelled)));
     };
     push(&b.tls, b"not chitchat").await;
     eventually("refused", || refused(&a.membership, "chitchat", "not-chitchat") == 1).await;
     let outsider = fleet.identity("outsider");
-    push(&starling_transport::Tls::try_new(&outsider).unwrap(), b"anything").await;
+    push(&starling_connection::Tls::try_new(&outsider).unwrap(), b"anything").await;
     eventually("refused", || refused(&a.membership, "chitchat", "not-admitted") == 1).await;
     eventually("refused", || refused(&a.membership, "control", "malformed") == 2).await;
     assert_eq!(alive(&a.membership.view().load()), 2);

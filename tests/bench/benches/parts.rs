@@ -1,4 +1,4 @@
-//! Instructions of the parts of a request's way, under valgrind. `bench/instructions` holds them against `bench/instructions.tsv`.
+//! Instructions of the parts of a request's way, under valgrind. `tests/bench/instructions` holds them against `tests/bench/instructions.tsv`.
 #![allow(missing_docs, reason = "the harness makes public items")]
 
 use std::hint::black_box;

@@ -9,17 +9,17 @@ use http::HeaderMap;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::json;
+use starling_balancing::{
+    Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, MAX_TRY_TIMEOUT,
+    Outcome, Timeline,
+};
 use starling_documents::DocumentName;
 use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::SavedQuotas;
 use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName, SpiffeId};
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody, Quotas, ServiceQuota};
-use starling_routing::{
-    Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, MAX_TRY_TIMEOUT,
-    Outcome, Timeline,
-};
-use starling_traffic::{ChoiceOptions, HTTP_ROUTE, Rights, Route, RouteTable, Selection, StickyKey};
+use starling_routes::{ChoiceOptions, HTTP_ROUTE, Rights, Route, RouteTable, Selection, StickyKey};
 
 /// A service, what its caller knows of it, and what the serving node knows of an instance.
 #[derive(Debug)]
@@ -274,7 +274,7 @@ impl Routes {
     pub fn choose(&mut self) -> Option<usize> {
         let (target, headers) = (self.path.as_bytes(), &self.headers);
         let request =
-            starling_traffic::Request { caller: None, method: "GET", target, authority: None, headers, is_grpc: false };
+            starling_routes::Request { caller: None, method: "GET", target, authority: None, headers, is_grpc: false };
         let Selection::Rule(route, index) = self.table.service(&self.service)?.select(&request, |_| true) else {
             return None;
         };

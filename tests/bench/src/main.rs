@@ -1,4 +1,4 @@
-//! How long the decisions of one request take, beside the instructions that `bench/instructions` counts: CPU time of this machine.
+//! How long the decisions of one request take, beside the instructions that `tests/bench/instructions` counts: CPU time of this machine.
 
 use std::time::Instant;
 

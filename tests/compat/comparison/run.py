@@ -1,4 +1,4 @@
-"""The command line of compat/compare, inside a network namespace of its own."""
+"""The command line of tests/compat/compare, inside a network namespace of its own."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def say(words: str) -> None:
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="compat/compare")
+    parser = argparse.ArgumentParser(prog="tests/compat/compare")
     parser.add_argument("cases", nargs="*")
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--keep", type=pathlib.Path)
@@ -99,7 +99,7 @@ def main() -> int:
         return 0
     cases = [case for case in CASES.values() if not options.cases or any(fnmatch.fnmatch(case.name, wanted) for wanted in options.cases)]
     if not cases:
-        say(f"compat/compare: no case {' '.join(options.cases)}; --list shows all")
+        say(f"tests/compat/compare: no case {' '.join(options.cases)}; --list shows all")
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
     work = pathlib.Path(tempfile.mkdtemp(prefix="starling-compare-"))
@@ -113,7 +113,7 @@ def main() -> int:
             say(words)
         return 1 if report(found, print) + len(troubles) else 0
     except Trouble as trouble:
-        say(f"compat/compare: {trouble}")
+        say(f"tests/compat/compare: {trouble}")
         return 1
     finally:
         processes.close()

@@ -15,7 +15,6 @@ use recorder::{Outage, Recorder};
 use run::{Run, RunEvent, plan};
 use serde::Serialize;
 
-use crate::usage::memory;
 pub use scenario::{Bound, Dials, Direction, EngineSettings, Fault, FaultKind, Network, Scenario, Span};
 pub use starling_gossip::sim::Plane;
 
@@ -205,7 +204,7 @@ fn cpu_time() -> Option<Duration> {
 
 /// CPU use per node since `before`, in percent of a core over `span` of virtual time, and memory per node.
 fn since(before: Option<Duration>, nodes: usize, span: Duration) -> BTreeMap<String, f64> {
-    let resident = memory(std::process::id(), "VmRSS") as f64 / f64::from(1 << 20);
+    let resident = starling_launcher::memory(std::process::id(), "status", "VmRSS") as f64 / f64::from(1 << 20);
     let mut cost = BTreeMap::from([("cost.mib_a_node".to_owned(), resident / nodes as f64)]);
     if let (Some(before), Some(now)) = (before, cpu_time())
         && !span.is_zero()
@@ -356,6 +355,6 @@ impl Samples {
 }
 
 /// Percentile by the nearest-rank method.
-pub(crate) fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
+pub fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
     sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied().filter(|value| value.is_finite())
 }

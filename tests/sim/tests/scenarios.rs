@@ -1,6 +1,6 @@
 //! The simulator: reproducibility, scenario files, and small versions of the large scenarios.
 
-use starling_chaos::sim::{Report, Scenario, simulate};
+use starling_sim::{Report, Scenario, simulate};
 
 fn scenario(text: &str) -> Scenario {
     Scenario::try_new(text, None).unwrap()

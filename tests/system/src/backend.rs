@@ -58,11 +58,11 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Starts `starling-chaos backend` with `more` arguments. Does not wait until it listens.
+    /// Starts `starling-testbed backend` with `more` arguments. Does not wait until it listens.
     #[track_caller]
     pub fn start_on(host: &Host, listen: &str, capacity: Capacity, seed: u64, more: &[&str]) -> Self {
         let (tally, control) = (host.next_file("tally"), host.next_file("mood.sock"));
-        let mut program = Program::new(binary::starling_chaos());
+        let mut program = Program::new(binary::starling_testbed());
         let mean = (capacity.mean.as_secs_f64() * 1000.0).to_string();
         program.args(["backend", "--listen", listen, "--workers", &capacity.workers.to_string(), "--mean-ms", &mean]);
         program.args(["--seed", &seed.to_string()]).arg("--tally").arg(&tally).arg("--control").arg(&control);
@@ -165,7 +165,7 @@ impl FromStr for Behavior {
     }
 }
 
-/// Options of `starling-chaos backend`.
+/// Options of `starling-testbed backend`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct BackendOptions {
     /// Listen address.

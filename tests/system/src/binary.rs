@@ -16,12 +16,12 @@ pub fn starling() -> PathBuf {
     FOUND.clone()
 }
 
-/// Path of `starling-chaos`: `$STARLING_CHAOS_BIN`, or built like [`starling`].
-pub fn starling_chaos() -> PathBuf {
+/// Path of `starling-testbed`: `$STARLING_TESTBED_BIN`, or built like [`starling`].
+pub fn starling_testbed() -> PathBuf {
     static FOUND: LazyLock<PathBuf> = LazyLock::new(|| {
-        let itself = || env::current_exe().ok().filter(|exe| exe.file_name() == Some(OsStr::new("starling-chaos")));
-        let found = from_env("STARLING_CHAOS_BIN").or_else(itself);
-        found.unwrap_or_else(|| build("starling-chaos", "bin", "starling-chaos"))
+        let itself = || env::current_exe().ok().filter(|exe| exe.file_name() == Some(OsStr::new("starling-testbed")));
+        let found = from_env("STARLING_TESTBED_BIN").or_else(itself);
+        found.unwrap_or_else(|| build("starling-testbed", "bin", "starling-testbed"))
     });
     FOUND.clone()
 }
@@ -66,7 +66,7 @@ fn build(package: &str, kind: &str, binary: &str) -> PathBuf {
 /// other features, and rebuild its dependencies.
 fn already_built(kind: &str, binary: &str) -> Option<PathBuf> {
     static SOURCES: LazyLock<Option<SystemTime>> =
-        LazyLock::new(|| newest_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..")));
+        LazyLock::new(|| newest_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")));
     let this = env::current_exe().ok()?;
     let mut profile = this.parent()?;
     if ["deps", "examples"].iter().any(|directory| profile.ends_with(directory)) {

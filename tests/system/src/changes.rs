@@ -18,7 +18,7 @@ pub const CLIENT: &str = "import socket\ns = socket.create_connection(('127.0.0.
 const POLICY: &str =
     "{ apiVersion: starling/v1, kind: AuthorizationPolicy, metadata: { name: db }, spec: { services: [db] } }";
 
-/// Options of `starling-chaos changes`.
+/// Options of `starling-testbed changes`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ChangesOptions {
     /// Number of nodes; the last one has the server, the others have clients.

@@ -46,7 +46,7 @@ const COMPLETED_DIVISOR: u64 = 3;
 /// Additional failures that are allowed, for small samples.
 const TOLERANCE: u64 = 5;
 
-/// Options of `starling-chaos churn`.
+/// Options of `starling-testbed churn`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct ChurnOptions {
     /// Number of requests, including TCP connections.

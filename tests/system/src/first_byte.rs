@@ -32,7 +32,7 @@ const MAX_MEDIAN_ROUND_TRIPS: f64 = 2.0;
 /// A direct connection needs two round trips, and the mesh may add one.
 const MAX_ROUND_TRIPS: f64 = 3.0;
 
-/// Options of `starling-chaos first-byte`.
+/// Options of `starling-testbed first-byte`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct FirstByteOptions {
     /// Round-trip time between the agents, in milliseconds.

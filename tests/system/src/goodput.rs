@@ -32,7 +32,7 @@ const WORKERS: usize = 2;
 /// A later response counts as lost.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// Options of `starling-chaos goodput`.
+/// Options of `starling-testbed goodput`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct GoodputOptions {
     /// Proxies to compare.

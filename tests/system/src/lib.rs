@@ -9,7 +9,7 @@
 //! - [`backend`]: servers with a known capacity and injectable faults
 //! - [`binary`]: the programs under test
 //!
-//! Each other public module is the subcommand of `starling-chaos` with the same name.
+//! Each other public module is the subcommand of `starling-testbed` with the same name.
 //!
 //! A holder process keeps the namespaces of a host. It kills all processes in them when the [`Net`] is dropped or its process
 //! dies, even by SIGKILL. The namespaces have no names, so runs do not collide and leave nothing behind.
@@ -30,7 +30,6 @@ pub mod reach;
 pub mod roll;
 pub mod routes;
 pub mod serf;
-pub mod sim;
 pub mod storm;
 pub mod upgrade;
 mod usage;

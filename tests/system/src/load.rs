@@ -20,8 +20,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::sim::percentile;
 use crate::{Host, Process, Program, binary};
+use starling_sim::percentile;
 
 /// Limits memory: each request leaves a record of about 60 bytes.
 const MAX_REQUESTS: u64 = 2_000_000;
@@ -79,7 +79,7 @@ impl OpenLoop {
     /// Starts the load as a process on a host.
     #[track_caller]
     pub fn start_on(&self, host: &Host) -> RunningLoad {
-        let mut program = Program::new(binary::starling_chaos());
+        let mut program = Program::new(binary::starling_testbed());
         program.args(["load", "--rate", &self.rate.to_string(), "--seconds", &self.duration.as_secs_f64().to_string()]);
         program.args(["--timeout", &self.timeout.as_secs_f64().to_string(), "--url", &self.url.to_string()]);
         if self.keep_alive {

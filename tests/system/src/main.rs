@@ -1,4 +1,4 @@
-//! The binary `starling-chaos`.
+//! The binary `starling-testbed`.
 
 use std::fmt::Display;
 use std::io::{Read, Write};
@@ -8,22 +8,22 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use serde::Serialize;
-use starling_chaos::backend::{self, BackendOptions};
-use starling_chaos::changes::{self, ChangesOptions};
-use starling_chaos::churn::{self, ChurnOptions};
-use starling_chaos::first_byte::{self, FirstByteOptions};
-use starling_chaos::goodput::{self, GoodputOptions};
-use starling_chaos::offer::{OfferOptions, offer};
-use starling_chaos::prequal::{self, PrequalOptions};
-use starling_chaos::quotas::{self, QuotasOptions};
-use starling_chaos::reach::{self, Part};
-use starling_chaos::roll::{self, RollOptions};
-use starling_chaos::routes::{self, RoutesOptions};
-use starling_chaos::serf::{self, Comparison};
-use starling_chaos::sim::{self, Scenario};
-use starling_chaos::storm::{self, StormOptions};
-use starling_chaos::upgrade::{self, UpgradeOptions};
-use starling_chaos::{Net, OpenLoop, Program};
+use starling_sim::Scenario;
+use starling_testbed::backend::{self, BackendOptions};
+use starling_testbed::changes::{self, ChangesOptions};
+use starling_testbed::churn::{self, ChurnOptions};
+use starling_testbed::first_byte::{self, FirstByteOptions};
+use starling_testbed::goodput::{self, GoodputOptions};
+use starling_testbed::offer::{OfferOptions, offer};
+use starling_testbed::prequal::{self, PrequalOptions};
+use starling_testbed::quotas::{self, QuotasOptions};
+use starling_testbed::reach::{self, Part};
+use starling_testbed::roll::{self, RollOptions};
+use starling_testbed::routes::{self, RoutesOptions};
+use starling_testbed::serf::{self, Comparison};
+use starling_testbed::storm::{self, StormOptions};
+use starling_testbed::upgrade::{self, UpgradeOptions};
+use starling_testbed::{Net, OpenLoop, Program};
 
 /// Fault and load tests for Starling.
 #[derive(Parser)]
@@ -96,7 +96,7 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Sim {
-    /// A file, or the name of one in `chaos/scenarios`.
+    /// A file, or the name of one in `tests/sim/scenarios`.
     scenario: String,
     /// Seed of the first run; equal seeds give equal results.
     #[arg(long, default_value_t = 1)]
@@ -172,7 +172,7 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("starling-chaos: {error:#}");
+            eprintln!("starling-testbed: {error:#}");
             ExitCode::FAILURE
         }
     }
@@ -245,13 +245,13 @@ fn compare_with_serf(options: &Serf) -> anyhow::Result<()> {
 fn simulate(sim: &Sim) -> anyhow::Result<()> {
     let path = match Path::new(&sim.scenario) {
         path if path.extension().is_some() => path.to_owned(),
-        name => Path::new("chaos/scenarios").join(name).with_extension("toml"),
+        name => Path::new("tests/sim/scenarios").join(name).with_extension("toml"),
     };
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let mut scenario = Scenario::try_new(&text, sim.nodes).with_context(|| path.display().to_string())?;
     scenario.runs = sim.runs.unwrap_or(scenario.runs);
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let report = sim::simulate(&name, &scenario, sim.seed);
+    let report = starling_sim::simulate(&name, &scenario, sim.seed);
     print_report(&report, sim.json, report.passed(), "a limit is exceeded")
 }
 

@@ -25,7 +25,7 @@ use crate::{Host, Program};
 /// Further failures are recorded without a reason.
 const MAX_REPORTED_FAILURES: usize = 5_000;
 
-/// Options of `starling-chaos offer`.
+/// Options of `starling-testbed offer`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct OfferOptions {
     /// Target: an address, whose connections are reused, or `NAME:PORT`, which is resolved and connected to for each request.
@@ -85,7 +85,7 @@ struct Sender {
     deadline: Duration,
 }
 
-/// Starts `starling-chaos offer` on a host. The load starts at `begin`, or immediately.
+/// Starts `starling-testbed offer` on a host. The load starts at `begin`, or immediately.
 #[track_caller]
 pub(crate) fn start_offer(
     host: &Host,
@@ -96,7 +96,7 @@ pub(crate) fn start_offer(
     begin: Option<SystemTime>,
 ) -> RunningLoad {
     let phase_list: Vec<String> = phases.iter().map(ToString::to_string).collect();
-    let mut program = Program::new(binary::starling_chaos());
+    let mut program = Program::new(binary::starling_testbed());
     program.args(["offer", "--to", to, "--stretches", &phase_list.join(",")]);
     program.args(["--deadline-ms", &deadline.as_millis().to_string(), "--seed", &seed.to_string()]);
     if let Some(begin) = begin {

@@ -36,7 +36,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Required reduction of p99, as a share.
 const MIN_P99_GAIN: f64 = 0.28;
 
-/// Options of `starling-chaos prequal`.
+/// Options of `starling-testbed prequal`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PrequalOptions {
     /// Requests per second, which is 90 % of the capacity that the antagonists leave.

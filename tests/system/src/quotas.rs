@@ -23,7 +23,7 @@ const JOBS: u16 = 7002;
 /// Seconds after a failure from which the stated part of the limit must apply.
 const SETTLE_SECONDS: u64 = 8;
 
-/// Options of `starling-chaos quotas`.
+/// Options of `starling-testbed quotas`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct QuotasOptions {
     /// The limit, in requests per second. Three times as many are sent.

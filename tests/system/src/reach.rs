@@ -425,7 +425,7 @@ fn connection_flood(count: u32) -> FloodReport {
     }
     let (before, _) = run_loads(&mut mesh, &calls);
     let resident = mesh.agent(TARGET).resident();
-    let program = mesh.net().accessible_to_all(&binary::example("starling-transport", "silent_strangers"));
+    let program = mesh.net().accessible_to_all(&binary::example("starling-connection", "silent_strangers"));
     let node = format!("{}:7947", mesh.host(TARGET).address());
     let command = format!("ulimit -n 20000; exec {} {node} {ingress} {count}", program.display());
     let strangers = mesh.host(ATTACKER).spawn(Program::new("sh").args(["-c", &command]));

@@ -27,7 +27,7 @@ const BY_NAME_DIVISOR: f64 = 4.0;
 /// The load is stopped when the restarts are done.
 const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
 
-/// Options of `starling-chaos roll`.
+/// Options of `starling-testbed roll`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct RollOptions {
     /// Requests per second of each of the two clients.

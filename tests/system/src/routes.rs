@@ -20,7 +20,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Runs for each state of the mirror, in turns.
 const MIRROR_ROUNDS: usize = 5;
 
-/// Options of `starling-chaos routes`.
+/// Options of `starling-testbed routes`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct RoutesOptions {
     /// Requests per second.

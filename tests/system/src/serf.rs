@@ -36,7 +36,7 @@ const UDP_IP_HEADER_BYTES: u64 = 28;
 /// The program that measures serf.
 const SERF_BENCH: &str = "serf_bench.py";
 
-/// Options of `starling-chaos serf`.
+/// Options of `starling-testbed serf`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Plan {
     /// Number of agents.

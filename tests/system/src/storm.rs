@@ -25,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// Requests that may reach a tier per client request.
 pub const MAX_AMPLIFICATION: f64 = 1.2;
 
-/// Options of `starling-chaos storm`.
+/// Options of `starling-testbed storm`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct StormOptions {
     /// Requests per second.

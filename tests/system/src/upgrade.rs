@@ -50,7 +50,7 @@ metadata: { name: orders }
 spec: { service: orders, limits: [{ requests: 0, per: day, to: [{ paths: [/limited] }] }] }
 ";
 
-/// Options of `starling-chaos upgrade`.
+/// Options of `starling-testbed upgrade`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct UpgradeOptions {
     /// The older program.

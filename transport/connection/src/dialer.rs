@@ -19,7 +19,8 @@ use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
 use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
-use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, TransportMode, UdpReachability};
+use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, UdpReachability};
+use starling_proto::TransportMode;
 
 /// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network.
 const QUIC_HEAD_START: Duration = Duration::from_millis(200);

@@ -49,12 +49,6 @@ pub use listener::{Incoming, Listener, ListenerError};
 pub use port::{BindError, Port, ShardSocket};
 pub use raw_connection::TransportProtocol;
 pub use reverse::{RequestDial, ReverseDials};
-pub use starling_identity::{
-    CredentialError, Identity, IdentityError, IdentityFiles, IdentityMismatch, IdentityStore, JoinToken,
-    MAX_CREDENTIAL, PeerIdentity, Refusal, Refusals, RefusedCertificate, SigningKey, TokenError, TokenRequest, Trust,
-    TrustError, VerifiedCredential, ca, certificate_end,
-};
-pub use starling_proto::TransportMode;
 pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent};
 pub use tls::{Expected, Tls, TlsError};
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use quinn::{IdleTimeout, TransportConfig, VarInt};
 
-use crate::{Alpn, TransportMode};
+use crate::Alpn;
+use starling_proto::TransportMode;
 
 /// Limits of a listener, a dialer and their connections.
 #[derive(Debug, Clone)]

@@ -37,7 +37,8 @@ pub(crate) use self::verifier::{PeerVerification, RefusedPeer, SERVER_NAME};
 use crate::connection::{ConnectionCounts, OpenConnections};
 use crate::dial_backoff::{CertificateBackoff, UdpReachability};
 use crate::limits::Limits;
-use crate::{Alpn, Identity, IdentityStore, LinkFaults, ReverseDials, socket};
+use crate::{Alpn, LinkFaults, ReverseDials, socket};
+use starling_identity::{Identity, IdentityStore};
 
 /// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).
 const WINDOW_OF_OWN_STREAMS: VarInt = VarInt::from_u32(0x05);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fixture::{Pair, soon};
-use starling_transport::TransportMode;
+use starling_proto::TransportMode;
 
 #[path = "transport/fixture.rs"]
 #[allow(dead_code, reason = "shared with the other tests")]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{Generation, NodeId, Route, ServiceName, SpiffeId};
+use crate::{Generation, NodeId, RouteSettings, ServiceName, SpiffeId};
 
 /// Label of a service instance whose program responds, but reports in its health check that it is unhealthy. A label,
 /// since released nodes refuse catalog records with unknown fields.
@@ -125,7 +125,7 @@ pub struct Endpoint {
     /// Failover tier: lower ones are used first.
     pub tier: u8,
     /// Route settings published by its owner.
-    pub route: Arc<Route>,
+    pub route: Arc<RouteSettings>,
 }
 
 impl Endpoint {

@@ -3,7 +3,7 @@
 //! - [`mesh`]: protobuf messages, compiled from `mesh/v1/*.proto`
 //! - [`NodeId`], [`Generation`], [`NodeAddress`], [`MemberIdentity`]: nodes and their addresses
 //! - [`ServiceName`], [`ServicePattern`], [`ServicePatterns`], [`SpiffeId`], [`TrustDomain`]: names
-//! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`Route`]: settings for requests to it
+//! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`RouteSettings`]: settings for requests to it
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
 
@@ -30,7 +30,7 @@ pub use node::{
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
 pub use route::{
-    Balance, Breaker, Priority, RetryOn, Route, RouteError, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,
+    Balance, Breaker, Priority, RetryOn, RouteError, RouteSettings, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,
     VERSION_LABEL,
 };
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};

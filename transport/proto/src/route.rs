@@ -19,12 +19,12 @@ pub const VERSION_LABEL: &str = "version";
 
 /// Route settings; `None`: not set, so that settings with lower precedence or the default apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Route {
-    /// Timeout of a whole request: 1 ms to 24 h, or [`Route::NO_TIMEOUT`].
+pub struct RouteSettings {
+    /// Timeout of a whole request: 1 ms to 24 h, or [`RouteSettings::NO_TIMEOUT`].
     pub timeout: Option<Duration>,
-    /// Timeout of one attempt: 1 ms to 24 h, or [`Route::NO_TIMEOUT`].
+    /// Timeout of one attempt: 1 ms to 24 h, or [`RouteSettings::NO_TIMEOUT`].
     pub try_timeout: Option<Duration>,
-    /// Maximum number of retries: 0 to [`Route::MAX_RETRIES`].
+    /// Maximum number of retries: 0 to [`RouteSettings::MAX_RETRIES`].
     pub retries: Option<u32>,
     /// Response statuses that are retried.
     pub retry_on: Option<RetryOn>,
@@ -108,7 +108,7 @@ pub struct RouteError {
     pub max: u32,
 }
 
-impl Route {
+impl RouteSettings {
     /// Maximum number of retries of a request.
     pub const MAX_RETRIES: u32 = 2;
     /// No timeout. Encoded as the longest one, since released nodes refuse catalog records with unknown fields.
@@ -276,8 +276,8 @@ fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
-impl From<&Route> for v1::Route {
-    fn from(route: &Route) -> Self {
+impl From<&RouteSettings> for v1::Route {
+    fn from(route: &RouteSettings) -> Self {
         Self {
             timeout_ms: route.timeout.map(millis),
             try_timeout_ms: route.try_timeout.map(millis),
@@ -311,7 +311,7 @@ impl From<&Route> for v1::Route {
     }
 }
 
-impl TryFrom<&v1::Route> for Route {
+impl TryFrom<&v1::Route> for RouteSettings {
     type Error = RouteError;
 
     /// # Errors
@@ -452,7 +452,7 @@ mod tests {
         prop_oneof![Just(Breaker::Off), on]
     }
 
-    fn some_route() -> impl Strategy<Value = Route> {
+    fn some_route() -> impl Strategy<Value = RouteSettings> {
         let retry_on = (prop::collection::vec(400u32..600, 0..5), prop::collection::vec(1u32..17, 0..5))
             .prop_map(|(http, grpc)| RetryOn::try_new(http, grpc).unwrap());
         let balance = prop_oneof![Just(Balance::Load), Just(Balance::LeastRequest)];
@@ -465,7 +465,7 @@ mod tests {
                 prop::option::of(prop::sample::select(&Priority::ALL[..])),
             ),
         )
-            .prop_map(|(times, choice, rest)| Route {
+            .prop_map(|(times, choice, rest)| RouteSettings {
                 timeout: times.0,
                 try_timeout: times.1,
                 retries: times.2,
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn value_out_of_range_is_named() {
-        let bad = |route: v1::Route| Route::try_from(&route).unwrap_err().to_string();
+        let bad = |route: v1::Route| RouteSettings::try_from(&route).unwrap_err().to_string();
         assert_eq!(bad(v1::Route { timeout_ms: Some(0), ..Default::default() }), "timeout_ms is 0, not 1 to 86400000");
         assert_eq!(bad(v1::Route { retries: Some(3), ..Default::default() }), "retries is 3, not 0 to 2");
         let retry_on = v1::RetryOn { http: vec![200], grpc: vec![] };
@@ -500,19 +500,23 @@ mod tests {
     #[test]
     fn unknown_value_counts_as_unset() {
         let newer = v1::Route { balance: Some(77), priority: Some(77), ..Default::default() };
-        assert!(Route::try_from(&newer).unwrap().is_empty());
+        assert!(RouteSettings::try_from(&newer).unwrap().is_empty());
         assert_eq!(Priority::from_number(77), Priority::Normal);
     }
 
     #[test]
     fn unset_values_come_from_the_second_route() {
         let on = |failures, success_percent| Breaker::On { failures, success_percent, open: None, open_max: None };
-        let caller = Route { retries: Some(0), breaker: Some(on(Some(3), None)), ..Route::default() };
-        let owner =
-            Route { retries: Some(2), hedge: Some(true), breaker: Some(on(None, Some(50))), ..Route::default() };
+        let caller = RouteSettings { retries: Some(0), breaker: Some(on(Some(3), None)), ..RouteSettings::default() };
+        let owner = RouteSettings {
+            retries: Some(2),
+            hedge: Some(true),
+            breaker: Some(on(None, Some(50))),
+            ..RouteSettings::default()
+        };
         let both = caller.or(&owner);
         assert_eq!((both.retries, both.hedge, both.breaker), (Some(0), Some(true), Some(on(Some(3), Some(50)))));
-        let off = Route { breaker: Some(Breaker::Off), ..Route::default() };
+        let off = RouteSettings { breaker: Some(Breaker::Off), ..RouteSettings::default() };
         assert_eq!(off.or(&owner).breaker, Some(Breaker::Off));
         assert_eq!(caller.or(&off).breaker, Some(on(Some(3), None)), "who says how it trips wants it");
     }
@@ -530,7 +534,7 @@ mod tests {
     proptest! {
         #[test]
         fn route_round_trips(route in some_route()) {
-            prop_assert_eq!(Route::try_from(&v1::Route::from(&route)), Ok(route));
+            prop_assert_eq!(RouteSettings::try_from(&v1::Route::from(&route)), Ok(route));
         }
 
         #[test]

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, NodeId, Protocol, Route, ServiceName, ServiceNameError, SpiffeId, decode};
+use starling_proto::{
+    Endpoint, EndpointKey, NodeId, Protocol, RouteSettings, ServiceName, ServiceNameError, SpiffeId, decode,
+};
 
 use crate::verify;
 
@@ -180,7 +182,7 @@ pub struct ServiceEntry {
     /// Failover priority: lower tiers are used first.
     pub tier: u8,
     /// Timeouts, retries and limits for requests.
-    pub route: Arc<Route>,
+    pub route: Arc<RouteSettings>,
 }
 
 impl ServiceEntry {
@@ -250,7 +252,7 @@ fn read_service(service: ServiceName, instance: u32, bytes: Bytes) -> Result<Con
         return Err(body("ServiceRecord.weight", format!("is over {MAX_WEIGHT}")));
     }
     let tier = u8::try_from(record.tier).map_err(|_| body("ServiceRecord.tier", "is over 255"))?;
-    let route = record.route.as_ref().map_or_else(|| Ok(Route::default()), Route::try_from);
+    let route = record.route.as_ref().map_or_else(|| Ok(RouteSettings::default()), RouteSettings::try_from);
     let route = route.map_err(|error| body("ServiceRecord.route", error.to_string()))?;
     plain("ServiceRecord.zone", &record.zone)?;
     for (name, value) in &record.labels {

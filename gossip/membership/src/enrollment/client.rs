@@ -12,21 +12,20 @@ use prost::Message;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rustls_pki_types::CertificateDer;
+use starling_connection::{
+    CloseReason, ConnectError, Connection, Dialer, DialerError, Expected, Limits, StreamError, Tls, TlsError,
+};
 use starling_documents::{Document, Hash, MeshSpec, PublicKey, Signer, Store};
 use starling_identity::ca::{CaError, name, read, read_documents};
 use starling_identity::certificate::{PeerIdentity, read_name_and_services, validity};
 use starling_identity::enrollment::{Binding, EnrollmentKeys, sign};
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{
-    CertificateRequest, Enroller, IdentityFiles, JoinToken, NewIdentity, Refusal, RefusedCertificate, SigningKey,
-    Trust, pem, service_account,
+    CertificateRequest, Enroller, Identity, IdentityFiles, JoinToken, NewIdentity, Refusal, RefusedCertificate,
+    SigningKey, Trust, pem, service_account,
 };
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
-use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TrustDomain};
-use starling_transport::{
-    CloseReason, ConnectError, Connection, Dialer, DialerError, Expected, Identity, Limits, StreamError, Tls, TlsError,
-    TransportMode,
-};
+use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, TrustDomain};
 use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;

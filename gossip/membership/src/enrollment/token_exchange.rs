@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use prost::Message;
 use starling_documents::PublicKey;
 use starling_gossip::Input;
+use starling_identity::IdentityStore;
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_proto::mesh::v1::{self, TokenUse, control_request, control_response};
 use starling_proto::{Generation, NodeId};
-use starling_transport::IdentityStore;
 use tokio::task::JoinSet;
 
 use super::rules::{self, PodGrant, Refused, UsedToken};

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use starling_admin::{CheckReport, CheckState, TokenReport};
 use starling_documents::{DocumentName, MeshDocument, Store};
+use starling_identity::{Refusal, RefusedCertificate};
 use starling_membership::{ConnectivityReport, Diagnostic, DiagnosticKind, JoinAttempt, JoinOutcome, LostVersion};
 use starling_policy::Policies;
 use starling_proto::{NodeId, ServiceName};
-use starling_transport::{Refusal, RefusedCertificate};
 
 use super::connectivity;
 use crate::certificates::{Certificate, Finding};
@@ -466,7 +466,7 @@ pub(crate) fn list(names: &[String]) -> String {
 mod tests {
     use std::time::Instant;
 
-    use starling_transport::edge::CertificateFile;
+    use starling_connection::edge::CertificateFile;
 
     use super::*;
     use crate::certificates::Kind;

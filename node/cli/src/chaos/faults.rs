@@ -12,7 +12,7 @@ use starling_documents::{Document, DocumentName};
 use starling_experiment::{BlastRadius, VirtualHosts, namespace_of_fault, now_ms, whole_millis};
 use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_proto::{ServiceName, nearest};
-use starling_traffic::{FAULT_KIND, Fault, LINK_LEAD_TIME, RouteTable, format_duration};
+use starling_routes::{FAULT_KIND, Fault, LINK_LEAD_TIME, RouteTable, format_duration};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

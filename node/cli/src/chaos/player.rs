@@ -17,7 +17,7 @@ use starling_experiment::{
     StepRun, Subject, VirtualHosts, When, html, junit, now_ms, run_to_end,
 };
 use starling_history::FaultsReport;
-use starling_traffic::{Fault, format_duration};
+use starling_routes::{Fault, format_duration};
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 
 use super::faults::{HEALING_TIMEOUT, Injector};

@@ -44,14 +44,14 @@ pub use record::{Peer, RequestRecord};
 use request_log::Details;
 pub use request_log::{KeptTraces, RecentRequests, RequestLog};
 pub use route::{Direction, Route, RouteKey, Routes};
+use starling_balancing::Outcome;
 use starling_config as config;
+use starling_connection::edge::EdgeError;
 pub use starling_history::UNKNOWN;
 use starling_history::{Frame, History, Query, Report};
 use starling_logs::Line;
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
-use starling_routing::Outcome;
-use starling_traffic::RouteResult;
-use starling_transport::edge::EdgeError;
+use starling_routes::RouteResult;
 pub use summary::{RECENT_SECONDS, RouteStats};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError, with_b3_of};
 

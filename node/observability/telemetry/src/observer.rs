@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
 use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
-use starling_traffic::BackendCounts;
+use starling_routes::BackendCounts;
 
 use crate::request_log::{Details, FailedAttempt};
 use crate::route::LiveBytes;

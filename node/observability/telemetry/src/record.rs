@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::Method;
 use starling_proto::{ErrorCode, Protocol, ServiceName, SpiffeId};
-use starling_traffic::BackendCounts;
+use starling_routes::BackendCounts;
 
 use super::Direction;
 use super::trace::Hop;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use starling_proto::{
-    Endpoint, EndpointKey, IndexMap, NodeId, Priority, Route, SPLIT_BY_LABEL, ServiceName, SplitBy, VERSION_LABEL,
+    Endpoint, EndpointKey, IndexMap, NodeId, Priority, RouteSettings, SPLIT_BY_LABEL, ServiceName, SplitBy,
+    VERSION_LABEL,
 };
 
 use crate::endpoint_stats::stall_timeout;
@@ -75,9 +76,9 @@ pub struct Cluster {
     /// Zone of this node; empty if unknown.
     pub(crate) zone: Arc<str>,
     /// Route settings of this node's configuration.
-    local_route: Route,
+    local_route: RouteSettings,
     /// Route settings that the service's owners publish.
-    owner_route: Route,
+    owner_route: RouteSettings,
     policy: RoutePolicy,
     split_by: Option<SplitBy>,
     healthy: HealthyCount,
@@ -105,7 +106,7 @@ impl Cluster {
     pub(crate) fn new(
         service: ServiceName,
         source: Arc<[Endpoint]>,
-        local_route: Option<&Route>,
+        local_route: Option<&RouteSettings>,
         zone: Arc<str>,
         previous: Option<&Self>,
         (timeline, now): (Timeline, u64),
@@ -263,7 +264,7 @@ impl Cluster {
     /// Route settings of this node's configuration and of the service's owners. The first take precedence;
     /// [`Self::policy`] has the merged result.
     #[must_use]
-    pub const fn declared_routes(&self) -> (&Route, &Route) {
+    pub const fn declared_routes(&self) -> (&RouteSettings, &RouteSettings) {
         (&self.local_route, &self.owner_route)
     }
 

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use starling_proto::{Endpoint, EndpointKey, IndexMap, Route, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, IndexMap, RouteSettings, ServiceName};
 
 use crate::sync::{AtomicBool, Ordering::SeqCst};
 use crate::{Cluster, Timeline, Trip};
@@ -14,7 +14,7 @@ pub struct Clusters {
     /// Zone of this node; empty if unknown.
     zone: Arc<str>,
     /// Route settings of this node's configuration.
-    local_routes: Arc<BTreeMap<ServiceName, Route>>,
+    local_routes: Arc<BTreeMap<ServiceName, RouteSettings>>,
     /// Sorted by name.
     by_service: IndexMap<ServiceName, Arc<Cluster>>,
     /// Services with routes or faults.
@@ -45,7 +45,7 @@ impl Clusters {
 
     /// Sets the route settings of this node's configuration, which take precedence over those of the services' owners.
     #[must_use]
-    pub fn with_routes(self, local_routes: BTreeMap<ServiceName, Route>) -> Self {
+    pub fn with_routes(self, local_routes: BTreeMap<ServiceName, RouteSettings>) -> Self {
         Self { local_routes: Arc::new(local_routes), ..self }
     }
 
@@ -69,7 +69,7 @@ impl Clusters {
     #[must_use]
     pub fn reroute(
         &self,
-        routes: BTreeMap<ServiceName, Route>,
+        routes: BTreeMap<ServiceName, RouteSettings>,
         services: &BTreeMap<ServiceName, Arc<[Endpoint]>>,
         now: Instant,
     ) -> Self {
@@ -78,7 +78,7 @@ impl Clusters {
 
     fn rebuild_with(
         &self,
-        local_routes: Arc<BTreeMap<ServiceName, Route>>,
+        local_routes: Arc<BTreeMap<ServiceName, RouteSettings>>,
         services: &BTreeMap<ServiceName, Arc<[Endpoint]>>,
         now: Instant,
     ) -> Self {
@@ -132,7 +132,7 @@ impl Clusters {
 
     /// Route settings of this node's configuration for a service.
     #[must_use]
-    pub fn local_route(&self, service: &ServiceName) -> Option<&Route> {
+    pub fn local_route(&self, service: &ServiceName) -> Option<&RouteSettings> {
         self.local_routes.get(service)
     }
 
@@ -205,7 +205,7 @@ mod tests {
         let offered = BTreeMap::from(["orders", "stock"].map(|name| (service(name), vec![endpoint(name, 1)].into())));
         let first = Clusters::new(now).rebuild(&offered, now);
         let timeout = Some(std::time::Duration::from_secs(7));
-        let routes = BTreeMap::from([(service("orders"), Route { timeout, ..Route::default() })]);
+        let routes = BTreeMap::from([(service("orders"), RouteSettings { timeout, ..RouteSettings::default() })]);
         let second = first.reroute(routes, &offered, now);
         let cluster = |clusters: &Clusters, name| Arc::clone(clusters.cluster(&service(name)).unwrap());
         assert_eq!(cluster(&second, "orders").policy().timeout, timeout);

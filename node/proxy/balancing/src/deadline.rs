@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use starling_proto::Route;
+use starling_proto::RouteSettings;
 
 /// Assumed timeout of a request without a deadline: for TCP connects and the concurrency limit.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
@@ -36,10 +36,10 @@ impl Deadline {
         Self::undeclared(DEFAULT_DEADLINE, now)
     }
 
-    /// A configured timeout from now, not declared by the caller. [`Route::NO_TIMEOUT`] means no deadline.
+    /// A configured timeout from now, not declared by the caller. [`RouteSettings::NO_TIMEOUT`] means no deadline.
     #[must_use]
     pub fn undeclared(timeout: Duration, now: Instant) -> Self {
-        Self { at: (timeout < Route::NO_TIMEOUT).then(|| now + timeout), response_end: None }
+        Self { at: (timeout < RouteSettings::NO_TIMEOUT).then(|| now + timeout), response_end: None }
     }
 
     /// A timeout that the caller declared (`starling-timeout`), from now.
@@ -53,7 +53,8 @@ impl Deadline {
     /// declared: the previous hop enforces the deadline of the body.
     #[must_use]
     pub fn from_hop(deadline_ms: u32, now: Instant) -> Self {
-        let timeout = if deadline_ms == 0 { Route::NO_TIMEOUT } else { Duration::from_millis(deadline_ms.into()) };
+        let timeout =
+            if deadline_ms == 0 { RouteSettings::NO_TIMEOUT } else { Duration::from_millis(deadline_ms.into()) };
         Self::undeclared(timeout, now)
     }
 
@@ -121,14 +122,14 @@ impl Deadline {
     }
 
     /// When to try another endpoint if this attempt has no response: after half of the remaining time, at most `most`
-    /// (usually [`MAX_TRY_TIMEOUT`]). `None` if half is too short to split, or if `most` is [`Route::NO_TIMEOUT`].
+    /// (usually [`MAX_TRY_TIMEOUT`]). `None` if half is too short to split, or if `most` is [`RouteSettings::NO_TIMEOUT`].
     ///
     /// At that time [`RetryState::on_failure`](crate::RetryState::on_failure) decides on
     /// [`TryTimeout`](starling_proto::ErrorCode::TryTimeout). Without a retry the attempt continues until the deadline.
     #[must_use]
     pub fn attempt_deadline(self, most: Duration, now: Instant) -> Option<Instant> {
         let half = self.remaining(now) / 2;
-        (half >= MIN_TRY_TIMEOUT && most < Route::NO_TIMEOUT).then(|| now + half.min(most))
+        (half >= MIN_TRY_TIMEOUT && most < RouteSettings::NO_TIMEOUT).then(|| now + half.min(most))
     }
 
     /// Timeout for a connection: [`FAILOVER_CONNECT_TIMEOUT`] if another endpoint could be tried, else
@@ -255,7 +256,7 @@ mod tests {
         let deadline = Deadline::declared(ms(1_500), now);
         assert_eq!(deadline.to_hop_millis(now + Duration::from_micros(300_900)), 1_199);
         assert_eq!(deadline.to_hop_millis(now + ms(2_000)), 1);
-        let unlimited = Deadline::undeclared(Route::NO_TIMEOUT, now);
+        let unlimited = Deadline::undeclared(RouteSettings::NO_TIMEOUT, now);
         assert_eq!((Deadline::from_hop(0, now), unlimited.to_hop_millis(now)), (unlimited, 0));
         assert_eq!(Deadline::from_hop(70, now), Deadline::undeclared(ms(70), now));
         assert!(deadline.is_declared() && !Deadline::from_hop(70, now).is_declared());
@@ -292,7 +293,7 @@ mod tests {
     #[test]
     fn unlimited_request_still_has_attempt_timeouts() {
         let now = epoch();
-        let unlimited = Deadline::undeclared(Route::NO_TIMEOUT, now);
+        let unlimited = Deadline::undeclared(RouteSettings::NO_TIMEOUT, now);
         let years = now + Duration::from_hours(24 * 365 * 10);
         assert_eq!(
             (unlimited.at(), unlimited.is_expired(years), unlimited.remaining(years)),
@@ -300,7 +301,7 @@ mod tests {
         );
         assert!(!unlimited.cannot_finish(Some(Duration::from_hours(1)), years));
         assert_eq!(unlimited.attempt_deadline(MAX_TRY_TIMEOUT, now), Some(now + MAX_TRY_TIMEOUT));
-        assert_eq!(unlimited.attempt_deadline(Route::NO_TIMEOUT, now), None);
+        assert_eq!(unlimited.attempt_deadline(RouteSettings::NO_TIMEOUT, now), None);
         assert_eq!(unlimited.connect_timeout(false, now), CONNECT_TIMEOUT);
         let second = Deadline::undeclared(ms(1_000), now);
         assert_eq!((unlimited.earliest(second), second.earliest(unlimited)), (second, second));

@@ -12,7 +12,7 @@ const MAX_DECODINGS: usize = 4;
 
 /// Requests that go to one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
+pub struct IngressRule {
     /// Hosts that it matches.
     pub host: HostPattern,
     /// Paths that it matches.
@@ -187,11 +187,11 @@ fn is_port(text: &str) -> bool {
 ///
 /// # Errors
 /// If no route matches, or another program might find another route.
-pub fn choose<'a>(routes: &'a [Route], authority: &str, path: &[u8]) -> Result<&'a ServiceName, NoRoute> {
+pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Result<&'a ServiceName, NoRoute> {
     let host = host_of(authority).ok_or(NoRoute::InvalidHost)?;
     let path = KnownPath::new(path);
-    let rank = |route: &Route| (route.host.rank(), route.path.comparable.len());
-    let mut best: Option<(&Route, bool)> = None;
+    let rank = |route: &IngressRule| (route.host.rank(), route.path.comparable.len());
+    let mut best: Option<(&IngressRule, bool)> = None;
     for route in routes.iter().filter(|route| route.host.matches(host)) {
         let is_certain = match route.path.matches(&path) {
             Some(false) => continue,
@@ -294,8 +294,8 @@ mod tests {
 
     use super::*;
 
-    fn route(host: &str, path: &str, service: &str) -> Route {
-        Route { host: host.parse().unwrap(), path: path.parse().unwrap(), service: service.parse().unwrap() }
+    fn route(host: &str, path: &str, service: &str) -> IngressRule {
+        IngressRule { host: host.parse().unwrap(), path: path.parse().unwrap(), service: service.parse().unwrap() }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use starling_proto::{Balance, Breaker, Endpoint, Priority, RetryOn, Route};
+use starling_proto::{Balance, Breaker, Endpoint, Priority, RetryOn, RouteSettings};
 
 use crate::{DEFAULT_RETRY_PERCENT, RetryPolicy};
 
@@ -9,7 +9,7 @@ use crate::{DEFAULT_RETRY_PERCENT, RetryPolicy};
 pub const SLOW_START: Duration = Duration::from_secs(30);
 
 /// Settings for requests to one service, merged from this node's configuration, the service owners' and the defaults.
-/// [`Route`] documents the fields.
+/// [`RouteSettings`] documents the fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct RoutePolicy {
@@ -28,12 +28,12 @@ pub struct RoutePolicy {
 
 impl Default for RoutePolicy {
     fn default() -> Self {
-        Self::from(&Route::default())
+        Self::from(&RouteSettings::default())
     }
 }
 
-impl From<&Route> for RoutePolicy {
-    fn from(route: &Route) -> Self {
+impl From<&RouteSettings> for RoutePolicy {
+    fn from(route: &RouteSettings) -> Self {
         let usual = RetryPolicy::default();
         let retry_percent = route.retry_percent.unwrap_or(DEFAULT_RETRY_PERCENT);
         Self {
@@ -70,13 +70,13 @@ pub fn retry_on() -> RetryOn {
 /// Route settings that the owners of a service publish. If they differ, as during a rollout, the most common ones apply. On
 /// a tie those of `previous` stay, so that a mistake on one of two hosts does not reach the other; a caller that knows
 /// none takes the longest timeout.
-pub(crate) fn owner_route(endpoints: &[Endpoint], previous: Option<&Route>) -> Route {
-    let count_same = |route: &Route| endpoints.iter().filter(|other| *other.route == *route).count();
-    let preference = |route: &Route| {
+pub(crate) fn owner_route(endpoints: &[Endpoint], previous: Option<&RouteSettings>) -> RouteSettings {
+    let count_same = |route: &RouteSettings| endpoints.iter().filter(|other| *other.route == *route).count();
+    let preference = |route: &RouteSettings| {
         let timeout = route.timeout.unwrap_or(Duration::MAX);
         (previous != Some(route), Reverse(timeout), format!("{route:?}"))
     };
-    let mut most: Option<(usize, &Route)> = None;
+    let mut most: Option<(usize, &RouteSettings)> = None;
     for endpoint in endpoints {
         let route = &*endpoint.route;
         if most.is_some_and(|(_, known)| known == route) {
@@ -89,7 +89,7 @@ pub(crate) fn owner_route(endpoints: &[Endpoint], previous: Option<&Route>) -> R
             most = Some((count, route));
         }
     }
-    most.map_or_else(Route::default, |(_, route)| route.clone())
+    most.map_or_else(RouteSettings::default, |(_, route)| route.clone())
 }
 
 #[cfg(test)]
@@ -100,7 +100,10 @@ mod tests {
     use crate::testing::endpoint;
 
     fn saying(n: u8, retries: u32) -> Endpoint {
-        Endpoint { route: Arc::new(Route { retries: Some(retries), ..Route::default() }), ..endpoint("orders", n) }
+        Endpoint {
+            route: Arc::new(RouteSettings { retries: Some(retries), ..RouteSettings::default() }),
+            ..endpoint("orders", n)
+        }
     }
 
     #[test]
@@ -116,7 +119,7 @@ mod tests {
     #[test]
     fn tie_keeps_previous_settings_or_takes_the_longest_timeout() {
         let timeout = |n, millis| {
-            let route = Route { timeout: Some(Duration::from_millis(millis)), ..Route::default() };
+            let route = RouteSettings { timeout: Some(Duration::from_millis(millis)), ..RouteSettings::default() };
             Endpoint { route: Arc::new(route), ..endpoint("orders", n) }
         };
         let (usual, short) = (timeout(1, 2_000), timeout(2, 20));

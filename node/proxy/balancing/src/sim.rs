@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use starling_proto::mesh::v1;
-use starling_proto::{Balance, Endpoint, Route};
+use starling_proto::{Balance, Endpoint, RouteSettings};
 
 use crate::testing::{cluster_in, endpoint, epoch, node, service};
 use crate::{Cluster, Clusters, LoadMeter, Outcome, Pick, Timeline};
@@ -305,7 +305,7 @@ impl Run {
     fn new(scenario: &Scenario, chooser: Chooser) -> Self {
         let start = epoch();
         let balance = if chooser == Chooser::LeastRequest { Balance::LeastRequest } else { Balance::Load };
-        let route = Route { balance: Some(balance), hedge: Some(scenario.hedge), ..Route::default() };
+        let route = RouteSettings { balance: Some(balance), hedge: Some(scenario.hedge), ..RouteSettings::default() };
         let wishes = BTreeMap::from([(service("orders"), route)]);
         let n = u8::try_from(scenario.cores.len()).unwrap();
         let zone = |n| if usize::from(n) < scenario.home { "here" } else { "there" };
@@ -532,7 +532,7 @@ mod tests {
     use std::time::Duration;
 
     use starling_proto::mesh::v1;
-    use starling_proto::{Balance, Route};
+    use starling_proto::{Balance, RouteSettings};
 
     use super::{Chooser, Discipline, Event, Figures, Ordered, Run, Scenario, Spread};
     use crate::testing::{cluster_in, endpoint, epoch, rng, service};
@@ -712,7 +712,10 @@ mod tests {
             all.into_iter().enumerate().filter(|(at, _)| only.is_none_or(|only| *at == only)).map(|(_, one)| one)
         {
             let start = epoch();
-            let wishes = BTreeMap::from([(service("orders"), Route { balance: Some(balance), ..Route::default() })]);
+            let wishes = BTreeMap::from([(
+                service("orders"),
+                RouteSettings { balance: Some(balance), ..RouteSettings::default() },
+            )]);
             let endpoints = (0..n).map(|n| endpoint("orders", n)).collect();
             let cluster = cluster_in(&Clusters::new(start).with_routes(wishes), endpoints, start);
             let (mut rng, mut now, mut under_way) = (rng(1), start, VecDeque::new());

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use starling_proto::testing::endpoint;
-use starling_proto::{Endpoint, ErrorCode, NodeId, ServiceName};
-use starling_routing::{
+use starling_balancing::{
     Cluster, Clusters, Deadline, FailedAttempt, Outcome, Pick, RetryDecision, RetryPolicy, RetryState,
 };
+use starling_proto::testing::endpoint;
+use starling_proto::{Endpoint, ErrorCode, NodeId, ServiceName};
 
 const MS: Duration = Duration::from_millis(1);
 /// The time between requests.

@@ -10,9 +10,9 @@ use h2::Reason;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use serde::Serialize;
+use starling_connection::{CloseReason, ConnectError, StreamError};
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_transport::{CloseReason, ConnectError, StreamError};
 
 use crate::headers;
 use crate::headers::{GRPC_STATUS, STARLING_ERROR};

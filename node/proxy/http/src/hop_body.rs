@@ -6,9 +6,9 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame as BodyFrame, SizeHint};
+use starling_connection::{Frame, RecvHalf, StreamError};
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_transport::{Frame, RecvHalf, StreamError};
 
 use crate::headers;
 

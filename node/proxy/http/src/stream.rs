@@ -13,14 +13,14 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use socket2::SockRef;
-use starling_transport::edge::EdgeStream;
+use starling_connection::edge::EdgeStream;
 use tokio::io::{AsyncWrite, Interest};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 /// Maximum size of one read, in bytes: about 64 KiB. A multiple of the record size of a hop over TCP, so that no small
 /// record is needed for the rest.
-pub const MAX_READ_SIZE: usize = 4 * starling_transport::TLS_RECORD_PAYLOAD;
+pub const MAX_READ_SIZE: usize = 4 * starling_connection::TLS_RECORD_PAYLOAD;
 /// With less free capacity than this, a new buffer is allocated, in bytes.
 const MIN_CAPACITY: usize = 4 * 1024;
 

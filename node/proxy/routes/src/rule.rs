@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use starling_proto::{Endpoint, RetryOn, Route as Settings, ServiceName};
-use starling_routing::{Availability, Cluster, Clusters, rendezvous_distance, unit_hash};
+use starling_balancing::{Availability, Cluster, Clusters, rendezvous_distance, unit_hash};
+use starling_proto::{Endpoint, RetryOn, RouteSettings, ServiceName};
 
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
@@ -197,15 +197,15 @@ impl RuleReader<'_> {
     }
 }
 
-fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: RetrySpec) -> Settings {
+fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: RetrySpec) -> RouteSettings {
     let [timeout, try_timeout] =
         [("timeouts.request", &timeouts.request), ("timeouts.backendRequest", &timeouts.backend_request)]
             .map(|(key, text)| validation.duration(key, text.as_deref()));
     if timeout.zip(try_timeout).is_some_and(|(whole, one)| !whole.is_zero() && one > whole) {
         validation.error("timeouts.backendRequest", "it is longer than timeouts.request", "");
     }
-    if retry.attempts.is_some_and(|attempts| attempts > Settings::MAX_RETRIES) {
-        let cause = format!("this counts as {}, the maximum number of retries", Settings::MAX_RETRIES);
+    if retry.attempts.is_some_and(|attempts| attempts > RouteSettings::MAX_RETRIES) {
+        let cause = format!("this counts as {}, the maximum number of retries", RouteSettings::MAX_RETRIES);
         validation.warn("retry.attempts", cause, "");
     }
     if validation.duration("retry.backoff", retry.backoff.as_deref()).is_some() {
@@ -214,16 +214,17 @@ fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: Re
     let retry_on = retry.codes.and_then(|codes| {
         let cause = "POST, PATCH and gRPC calls that may have run are not retried, whatever their status";
         validation.warn("retry.codes", cause, "repeatable = true in [service.route] allows it");
-        let grpc = starling_routing::retry_on().grpc().map(u32::from).collect::<Vec<_>>();
+        let grpc = starling_balancing::retry_on().grpc().map(u32::from).collect::<Vec<_>>();
         validation.check("retry.codes", RetryOn::try_new(codes, grpc).map_err(|_| "a code is 400 to 599"))
     });
-    let limited = |time: Duration| if time.is_zero() { Settings::NO_TIMEOUT } else { time.min(Settings::NO_TIMEOUT) };
-    Settings {
+    let limited =
+        |time: Duration| if time.is_zero() { RouteSettings::NO_TIMEOUT } else { time.min(RouteSettings::NO_TIMEOUT) };
+    RouteSettings {
         timeout: timeout.map(limited),
         try_timeout: try_timeout.map(limited),
-        retries: retry.attempts.map(|attempts| attempts.min(Settings::MAX_RETRIES)),
+        retries: retry.attempts.map(|attempts| attempts.min(RouteSettings::MAX_RETRIES)),
         retry_on,
-        ..Settings::default()
+        ..RouteSettings::default()
     }
 }
 
@@ -240,7 +241,7 @@ pub struct Rule {
     /// The [`candidates`], if they are the same for all callers.
     common_candidates: Option<(BackendSet, Option<usize>)>,
     /// Timeouts and retries. `try_timeout` ends an attempt.
-    pub settings: Settings,
+    pub settings: RouteSettings,
     /// At least one of the settings is set.
     pub has_settings: bool,
     /// Counts the responses that no backend gives.

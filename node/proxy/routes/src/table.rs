@@ -301,7 +301,7 @@ impl ServiceRoutes {
 
 #[cfg(test)]
 mod tests {
-    //! Matching and rewriting of unusual requests. `chaos/tests/suite/route_cases.yaml` has the ordinary ones.
+    //! Matching and rewriting of unusual requests. `tests/system/tests/system/route_cases.yaml` has the ordinary ones.
 
     use serde_json::{Value, json};
 

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use starling_connection::edge::EdgeClient;
 use starling_host::dial;
 use starling_host::dns::HostResolver;
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::{InvalidFraming, InvalidResponse};
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
-use starling_transport::edge::EdgeClient;
 use tokio::net::TcpStream;
 
 /// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue

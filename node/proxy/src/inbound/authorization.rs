@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::Method;
 use starling_http::Failure;
+use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
 use starling_policy::{Caller, Decision, Reason, Request, comparable};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::{AuthorizationResult, DecidedBy, Direction, Peer, RequestRecord, Telemetry};
-use starling_transport::PeerIdentity;
 
 use super::local_services::LocalInstance;
 

@@ -11,8 +11,9 @@ use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use starling_connection::{RecvHalf, SendHalf};
+use starling_identity::PeerIdentity;
 use starling_proto::{ServiceName, ServiceNameError};
-use starling_transport::{PeerIdentity, RecvHalf, SendHalf};
 
 use super::application::Resolver;
 use super::authorization::AdmittedStream;

@@ -4,13 +4,13 @@ use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
+use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
+use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
 use starling_http::http1::{Piece, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
-use starling_routing::{ConcurrencyPermit, Outcome, is_idempotent};
 use starling_telemetry::RequestObserver;
-use starling_transport::{Frame, RecvHalf, SendHalf, StreamError};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::inbound::application::{ExchangeError, LocalError};

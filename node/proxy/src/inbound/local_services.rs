@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use parking_lot::RwLock;
+use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
 use starling_policy::{Decision, Policies, Reason, ServicePolicy};
 use starling_proto::mesh::v1;
-use starling_proto::{Protocol, Route, ServiceName};
+use starling_proto::{Protocol, RouteSettings, ServiceName};
 use starling_quota::{Quotas, ServiceQuota};
-use starling_routing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use tokio::sync::watch;
 
 use crate::inbound::application::Application;
@@ -217,7 +217,7 @@ pub struct EndpointSettings {
     /// Failover tier: clients use the lowest tier that is available.
     pub tier: u8,
     /// Timeouts, retries and other settings for requests to the service.
-    pub route: Route,
+    pub route: RouteSettings,
 }
 
 /// Counts a request as in flight until it is dropped.

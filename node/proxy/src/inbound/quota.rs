@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use starling_connection::SendHalf;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_policy::Caller;
@@ -11,7 +12,6 @@ use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 use starling_quota::{Refusal, Request, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
-use starling_transport::SendHalf;
 
 use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 

@@ -5,15 +5,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
-use starling_http::error_response::ErrorFormat;
-use starling_http::{Failure, error_response, headers};
+use starling_balancing::{ConcurrencyPermit, Deadline, Outcome};
+use starling_connection::drain::DrainHold;
+use starling_connection::{RecvHalf, SendHalf};
+use starling_http::error_response::{self, ErrorFormat};
+use starling_http::{Failure, headers};
+use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
-use starling_routing::{ConcurrencyPermit, Deadline, Outcome};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest};
-use starling_transport::drain::DrainHold;
-use starling_transport::{PeerIdentity, RecvHalf, SendHalf};
 
 use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use starling_connection::RecvHalf;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_proto::mesh::v1;
 use starling_telemetry::{ByteCounts, RequestObserver};
-use starling_transport::RecvHalf;
 use tokio::sync::Notify;
 
 use crate::MAX_REPLAY_BYTES;

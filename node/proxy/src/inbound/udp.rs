@@ -6,14 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::relay::{datagrams, record_end};
 use bytes::Bytes;
+use starling_balancing::ConcurrencyPermit;
+use starling_connection::{RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_relay::{datagrams, record_end};
-use starling_routing::ConcurrencyPermit;
 use starling_telemetry::{ByteCounts, RequestObserver};
-use starling_transport::{RecvHalf, SendHalf};
 use tokio::net::UdpSocket;
 
 use crate::inbound::application::Application;

@@ -15,18 +15,18 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use starling_balancing::{
+    Availability, Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy,
+    RetryState, Session,
+};
+use starling_connection::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::BulkPrediction;
 use starling_http::{Failure, headers};
 use starling_proto::error_code::Processed;
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
-use starling_routing::{
-    Availability, Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy,
-    RetryState, Session,
-};
 use starling_telemetry::RequestObserver;
-use starling_transport::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::RequestHeadBuilder;
@@ -748,9 +748,9 @@ impl Drop for PendingAttempt<'_> {
 
 #[cfg(test)]
 mod tests {
+    use starling_balancing::Clusters;
     use starling_proto::testing::endpoint;
     use starling_proto::{ServiceName, Services};
-    use starling_routing::Clusters;
 
     use super::*;
 

@@ -11,16 +11,16 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
+use starling_balancing::{
+    Cluster, Deadline, Outcome, RetryPolicy, RetryState, RoutePolicy, parse_grpc_timeout, parse_timeout,
+};
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
-use starling_proto::{ErrorCode, Priority, Route, ServiceName};
-use starling_routing::{
-    Cluster, Deadline, Outcome, RetryPolicy, RetryState, RoutePolicy, parse_grpc_timeout, parse_timeout,
-};
+use starling_proto::{ErrorCode, Priority, RouteSettings, ServiceName};
+use starling_routes::baggage;
 use starling_telemetry::{Hop, InheritedContext, RequestObserver};
-use starling_traffic::baggage;
 
 use crate::outbound::attempts::{AttemptResponse, Attempts, Failover, NoResponse, OutboundRequest, TimeLimits};
 use crate::outbound::request_body::{ReplayBody, RequestBody};
@@ -50,7 +50,7 @@ pub(super) struct Target<'t> {
     pub(super) to: &'t Destination,
     pub(super) cluster: Arc<Cluster>,
     /// Timeouts and retries of the rule that has chosen them.
-    pub(super) settings: Option<&'t Route>,
+    pub(super) settings: Option<&'t RouteSettings>,
     pub(super) failover: Failover,
     /// A copy for a mirror adds nothing to the retry budget, and counts in no quota.
     pub(super) is_mirrored: bool,
@@ -129,12 +129,22 @@ impl<'c> Call<'c> {
     }
 
     /// The deadline that the request has at this cluster, with these settings of a rule.
-    pub(super) fn deadline(&self, cluster: &Cluster, settings: Option<&Route>, parts: &Parts) -> Option<Instant> {
+    pub(super) fn deadline(
+        &self,
+        cluster: &Cluster,
+        settings: Option<&RouteSettings>,
+        parts: &Parts,
+    ) -> Option<Instant> {
         self.options(cluster, settings, parts).ok()?.deadline.at()
     }
 
     /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
-    fn options(&self, cluster: &Cluster, settings: Option<&Route>, parts: &Parts) -> Result<RequestOptions, String> {
+    fn options(
+        &self,
+        cluster: &Cluster,
+        settings: Option<&RouteSettings>,
+        parts: &Parts,
+    ) -> Result<RequestOptions, String> {
         let mut options = if let Some(settings) = settings {
             let clusters = self.context.state.clusters.load();
             let (backend, owner) = cluster.declared_routes();
@@ -147,7 +157,7 @@ impl<'c> Call<'c> {
         };
         // The timeout begins anew at the end of a request body.
         if let delayed @ 1.. = self.delayed.load(Relaxed)
-            && options.timeout < Route::NO_TIMEOUT
+            && options.timeout < RouteSettings::NO_TIMEOUT
         {
             options.timeout = options.timeout.saturating_sub(Duration::from_millis(delayed.into()));
         }

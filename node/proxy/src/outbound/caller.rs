@@ -8,11 +8,11 @@ use bytes::Bytes;
 use http::Version;
 use http::request::Parts;
 use http::uri::PathAndQuery;
+use starling_connection::Activity;
 use starling_host::netns::Netns;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::{Protocol, ServiceName};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
-use starling_transport::Activity;
 use tokio::net::TcpStream;
 
 use crate::outbound::session::AuthenticatedConnection;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use http::Uri;
 use http::uri::Authority;
+use starling_balancing::Entry;
 use starling_host::capture;
 use starling_proto::ServiceName;
-use starling_routing::Entry;
 
 use crate::outbound::Context;
 

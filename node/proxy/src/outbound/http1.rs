@@ -17,6 +17,7 @@ use http_body::Body;
 use http_body_util::BodyExt;
 pub(crate) use reader::Http1Body;
 pub(super) use reader::Reader as Http1Reader;
+use starling_connection::drain::{DrainHold, DrainWatch};
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
 use starling_http::headers::WEBSOCKET;
@@ -24,7 +25,6 @@ use starling_http::http1::{Head, is_token};
 use starling_http::{Failure, Stream, headers};
 use starling_proto::ErrorCode;
 use starling_telemetry::Rejected;
-use starling_transport::drain::{DrainHold, DrainWatch};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 

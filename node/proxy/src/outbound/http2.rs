@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
+use crate::relay::{SendDataError, send_data_within};
 use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
@@ -15,15 +16,14 @@ use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 use starling_config::Limits;
-use starling_http::error_response::ErrorFormat;
+use starling_connection::drain::DrainHold;
+use starling_http::error_response::{self, ErrorFormat};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http2_io::{HeaderCorrections, MalformedStreams};
 use starling_http::stream::into_tls_stream;
-use starling_http::{Failure, Rewind, Stream, error_response, headers};
+use starling_http::{Failure, Rewind, Stream, headers};
 use starling_proto::ErrorCode;
-use starling_relay::{SendDataError, send_data_within};
 use starling_telemetry::Rejected;
-use starling_transport::drain::DrainHold;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 

@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::Uri;
 use socket2::{Domain, Socket, Type};
+use starling_connection::drain::DrainWatch;
+use starling_connection::{Activity, Admission, Place};
 use starling_host::{capture, dial, fd_limit, loopback};
 use starling_http::Stream;
 use starling_http::http1::HTTP2_PREFACE;
 use starling_http::stream::read_available;
 use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::Rejected;
-use starling_transport::drain::DrainWatch;
-use starling_transport::{Activity, Admission, Place};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::ingress::{IngressConnection, IngressTarget};

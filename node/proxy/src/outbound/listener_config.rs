@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
+use starling_connection::edge::EdgeServer;
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
-use starling_transport::edge::EdgeServer;
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;

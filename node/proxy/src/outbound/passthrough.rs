@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use socket2::SockRef;
 use starling_config::UnknownDestination;
+use starling_connection::drain::DrainHold;
 use starling_host::dial;
 use starling_host::dial::OutgoingConnection;
 use starling_host::netns::Netns;
 use starling_http::Rewind;
-use starling_transport::drain::DrainHold;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 

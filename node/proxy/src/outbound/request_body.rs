@@ -12,13 +12,13 @@ use h2::RecvStream;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use starling_connection::{SendHalf, StreamError};
 use starling_http::headers;
 use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::InvalidFraming;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 use starling_telemetry::{BytesRead, Rejected};
-use starling_transport::{SendHalf, StreamError};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::MAX_REPLAY_BYTES;
@@ -28,7 +28,7 @@ use crate::outbound::http1::{Http1Body, Http1Reader};
 const MAX_REPLAY_PIECES: usize = 64;
 
 /// Bytes that a remote node accepts on a stream before it reads any (`stream_window` of
-/// [`starling_transport::Limits`]). It reads the body once it has reached its program, so a longer transfer shows that
+/// [`starling_connection::Limits`]). It reads the body once it has reached its program, so a longer transfer shows that
 /// the program accepts the body.
 const HOP_STREAM_WINDOW: usize = 1 << 20;
 /// Maximum size of the buffer until then, in bytes. Includes pieces that wait to be sent.
@@ -674,7 +674,7 @@ mod tests {
 
     #[test]
     fn unaccepted_body_is_buffered_up_to_stream_window() {
-        assert_eq!(HOP_STREAM_WINDOW, starling_transport::Limits::default().stream_window as usize);
+        assert_eq!(HOP_STREAM_WINDOW, starling_connection::Limits::default().stream_window as usize);
         let request_body = ReplayBody::new(body(&[1_000; 1_000]));
         assert_eq!(drain(&request_body), 1_000_000);
         assert!(request_body.is_replayable());

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use starling_balancing::{Outcome, Pick};
+use starling_connection::OutstandingRequest;
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_http::{Failure, error_response, headers};
 use starling_proto::mesh::v1;
-use starling_routing::{Outcome, Pick};
 use starling_telemetry::RequestObserver;
-use starling_transport::OutstandingRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 

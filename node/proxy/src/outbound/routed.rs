@@ -9,17 +9,17 @@ use http::header::{CONTENT_LENGTH, HOST, LOCATION};
 use http::request::Parts;
 use http::{HeaderValue, Response, Uri};
 use http_body_util::BodyExt;
+use starling_balancing::{Cluster, Clusters, Outcome, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::headers::{GRPC_STATUS, STARLING_MIRRORED, STARLING_PRIORITY, STARLING_RETRIES};
 use starling_http::http1::RawTarget;
 use starling_proto::{Endpoint, ErrorCode};
-use starling_routing::{Cluster, Clusters, Outcome, is_idempotent};
-use starling_telemetry::RequestObserver;
-use starling_traffic::{
+use starling_routes::{
     Backend, Choice, ChoiceError, ChoiceOptions, Fault, FaultAction, Filter, Mirror, Redirect, Request, Rewrite, Route,
     RouteResult, RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
 };
+use starling_telemetry::RequestObserver;
 
 use crate::outbound::attempts::Failover;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use starling_balancing::{Cluster, DownstreamRetryRate, Entry, Pick, PickOptions, Session};
+use starling_connection::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 use starling_http::Failure;
 use starling_proto::error_code::Processed;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, ServiceName};
-use starling_routing::{Cluster, DownstreamRetryRate, Entry, Pick, PickOptions, Session};
-use starling_transport::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 
 use crate::outbound::Context;
 

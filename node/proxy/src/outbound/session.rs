@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::Rng;
+use starling_balancing::{Session, endpoint_tag};
 use starling_proto::{Endpoint, SplitBy, SplitKey};
-use starling_routing::{Session, endpoint_tag};
 
 use crate::ingress::FORWARDED_FOR;
 use crate::outbound::{Caller, Context};

@@ -4,22 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::relay::{Handover, HandoverClient, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends};
 use bytes::Bytes;
 use http::HeaderMap;
 use rand::Rng;
+use starling_balancing::{
+    Cluster, DEFAULT_DEADLINE, Deadline, FailedAttempt, Outcome, Pick, RetryDecision, RetryState, Session,
+};
+use starling_connection::drain::DrainHold;
+use starling_connection::{Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, ErrorCode, Protocol, Route, frame};
-use starling_relay::{
-    Handover, HandoverClient, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends,
-};
-use starling_routing::{
-    Cluster, DEFAULT_DEADLINE, Deadline, FailedAttempt, Outcome, Pick, RetryDecision, RetryState, Session,
-};
+use starling_proto::{Endpoint, ErrorCode, Protocol, RouteSettings, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
-use starling_transport::drain::DrainHold;
-use starling_transport::{Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 
 use crate::outbound::select::ReconnectWait;
 use crate::outbound::{Caller, Context, Destination, select, session};
@@ -90,7 +88,7 @@ impl Opener {
         cluster.budget().on_request(now);
         // Opening a connection is always limited in time, even if requests are not.
         let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
-        let timeout = if timeout == Route::NO_TIMEOUT { DEFAULT_DEADLINE } else { timeout };
+        let timeout = if timeout == RouteSettings::NO_TIMEOUT { DEFAULT_DEADLINE } else { timeout };
         Self {
             context: Arc::clone(context),
             caller: caller.clone(),

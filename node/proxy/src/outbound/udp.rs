@@ -9,12 +9,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use crate::relay::{datagrams, record_end};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_connection::Activity;
 use starling_proto::{Protocol, ServiceName};
-use starling_relay::{datagrams, record_end};
 use starling_telemetry::{ByteCounts, DroppedDatagram};
-use starling_transport::Activity;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
+use starling_connection::drain::DrainHold;
+use starling_connection::{DatagramError, DatagramRecv, DatagramSend, RecvHalf, SendHalf, StreamError};
 use starling_telemetry::{ByteCounts, DatagramTransport, DroppedDatagram, Telemetry};
-use starling_transport::drain::DrainHold;
-use starling_transport::{DatagramError, DatagramRecv, DatagramSend, RecvHalf, SendHalf, StreamError};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use crate::ActivityTracker;
+use crate::relay::ActivityTracker;
 
 /// Maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM_BYTES: usize = u16::MAX as usize;
@@ -30,7 +30,7 @@ thread_local! {
 
 /// Receives the next datagram. `receive` reads it into the buffer and returns its length with additional data.
 /// Cancel-safe.
-pub async fn receive<R>(
+pub(crate) async fn receive<R>(
     socket: &UdpSocket,
     receive: impl Fn(&mut [u8]) -> io::Result<(usize, R)> + Send,
 ) -> io::Result<(Bytes, R)> {
@@ -56,7 +56,7 @@ pub async fn receive<R>(
 
 /// State of the node when a flow begins.
 #[derive(Debug, Clone, Copy)]
-pub struct FlowSettings<'t> {
+pub(crate) struct FlowSettings<'t> {
     /// Counts sent and dropped datagrams.
     pub telemetry: &'t Telemetry,
     /// Time without a datagram after which the flow ends (`limits.flow_timeout`).
@@ -66,13 +66,13 @@ pub struct FlowSettings<'t> {
 }
 
 /// Datagrams from a local application.
-pub trait Source: Send {
+pub(crate) trait Source: Send {
     /// Receives the next datagram; `None` if the application is gone. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
 /// Datagrams to a local application.
-pub trait Sink: Send {
+pub(crate) trait Sink: Send {
     /// Sends a datagram, or drops it. Breaks if the application is gone.
     fn deliver(&mut self, datagram: Bytes) -> impl Future<Output = ControlFlow<()>> + Send;
 }
@@ -82,7 +82,7 @@ pub trait Sink: Send {
 ///
 /// `drain_hold` delays the end of the node only while datagrams arrive, and not at all once the node drains: each query
 /// to a DNS server is a flow, and there is always another one.
-pub async fn relay(
+pub(crate) async fn relay(
     FlowSettings { telemetry, idle_timeout, is_draining }: FlowSettings<'_>,
     counts: &ByteCounts,
     (mut source, mut sink): (impl Source, impl Sink),

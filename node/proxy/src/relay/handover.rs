@@ -15,15 +15,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_connection::{Connection, ConnectionPool, MalformedStream, PoolTarget, RecvHalf, SendHalf, StreamError};
 use starling_http::stream::MAX_READ_SIZE;
 use starling_proto::mesh::v1;
 use starling_proto::{SpiffeId, frame};
 use starling_telemetry::{ByteCounts, Telemetry};
-use starling_transport::{Connection, ConnectionPool, MalformedStream, PoolTarget, RecvHalf, SendHalf, StreamError};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::ActivityTracker;
+use crate::relay::ActivityTracker;
 
 /// Number of bytes relayed, in both directions, that justifies another handshake.
 const MIN_RELAYED: u64 = 16 << 20;
@@ -37,7 +37,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HANDOVERS: usize = 256;
 
 /// The part that this node has in the handover of a relay.
-pub enum Handover {
+pub(crate) enum Handover {
     /// The node of the client, which starts the handover.
     Client(Box<HandoverClient>),
     /// The node of the server.
@@ -52,7 +52,7 @@ pub enum Handover {
 }
 
 /// What the client's node needs to start a handover.
-pub struct HandoverClient {
+pub(crate) struct HandoverClient {
     /// The handovers of this node.
     pub handovers: Arc<Handovers>,
     /// Dials the dedicated connection.
@@ -199,7 +199,7 @@ impl Handovers {
     }
 
     /// Passes a stream to the relay that it continues. Returns it if there is no such relay.
-    pub fn assign(&self, caller: &SpiffeId, relay: u64, stream: Halves) -> Option<Halves> {
+    pub(crate) fn assign(&self, caller: &SpiffeId, relay: u64, stream: Halves) -> Option<Halves> {
         let waiting = self.waiting.lock().remove(&(caller.clone(), relay));
         match waiting {
             Some(waiting) => waiting.send(stream).err(),

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use parking_lot::Mutex;
 use socket2::SockRef;
+use starling_connection::edge::EdgeStream;
 use starling_http::Stream;
 use starling_http::stream::{MAX_READ_SIZE, into_tls_stream, read_available};
-use starling_transport::edge::EdgeStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -24,13 +24,13 @@ use tokio::time::Instant;
 pub(super) const MAX_BUFFERS: usize = 8;
 
 /// Reads from a local connection.
-pub trait Source: Send {
+pub(crate) trait Source: Send {
     /// Reads the next bytes; empty at the end of the connection.
     fn next(&mut self) -> impl Future<Output = io::Result<Bytes>> + Send;
 }
 
 /// Writes to a local connection.
-pub trait Sink: Send {
+pub(crate) trait Sink: Send {
     /// Writes all bytes.
     fn send(&mut self, bytes: Bytes) -> impl Future<Output = io::Result<()>> + Send;
 
@@ -52,7 +52,7 @@ pub trait Sink: Send {
 }
 
 /// The two directions of a connection.
-pub fn stream_ends(stream: Stream) -> (impl Source, impl Sink) {
+pub(crate) fn stream_ends(stream: Stream) -> (impl Source, impl Sink) {
     match stream {
         Stream::Plain(stream) => {
             let (source, sink) = tcp_ends(stream);
@@ -216,7 +216,11 @@ impl Sink for EdgeSink {
 /// The two directions of an HTTP/2 stream. If the other side of the relay fails, the stream is reset with
 /// `reset_reason`: `CONNECT_ERROR` after CONNECT (RFC 9113, section 8.5), `CANCEL` for a WebSocket (RFC 8441, section
 /// 5).
-pub const fn http2_ends(recv: RecvStream, send: SendStream<Bytes>, reset_reason: Reason) -> (impl Source, impl Sink) {
+pub(crate) const fn http2_ends(
+    recv: RecvStream,
+    send: SendStream<Bytes>,
+    reset_reason: Reason,
+) -> (impl Source, impl Sink) {
     (Http2Source(recv), Http2Sink { stream: send, reset_reason })
 }
 
@@ -262,18 +266,18 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts the stalled clients of a shard: each holds a clone.
 #[derive(Debug, Default)]
-pub struct SlowReaders(Arc<()>);
+pub(crate) struct SlowReaders(Arc<()>);
 
 /// Maximum time for which a client may read nothing of its response.
 #[derive(Debug, Clone, Copy)]
-pub struct SendTimeout<'s> {
+pub(crate) struct SendTimeout<'s> {
     max: Duration,
     readers: &'s SlowReaders,
 }
 
 impl SlowReaders {
     /// The timeout of a client: `max`, or `SHORT_TIMEOUT` while too many clients are stalled.
-    pub const fn timeout(&self, max: Duration) -> SendTimeout<'_> {
+    pub(crate) const fn timeout(&self, max: Duration) -> SendTimeout<'_> {
         SendTimeout { max, readers: self }
     }
 
@@ -284,7 +288,7 @@ impl SlowReaders {
 
 impl SendTimeout<'_> {
     /// Waits until the client reads; `None` on timeout.
-    pub async fn wait<T>(&self, reading: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn wait<T>(&self, reading: impl Future<Output = T>) -> Option<T> {
         let _stalled = Arc::clone(&self.readers.0);
         let deadline = Instant::now() + self.max;
         let mut reading = pin!(reading);
@@ -301,7 +305,7 @@ impl SendTimeout<'_> {
 }
 
 /// Sends data as fast as the other side reads it, with the end of the stream if `end`.
-pub async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes, end: bool) -> Result<(), h2::Error> {
+pub(crate) async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes, end: bool) -> Result<(), h2::Error> {
     match send_data_within(stream, data, end, None).await {
         // Cannot happen without a timeout.
         Ok(()) | Err(SendDataError::Timeout) => Ok(()),
@@ -313,7 +317,7 @@ pub async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes, end: bool) -
 ///
 /// # Errors
 /// If the stream is closed, or the timeout passes.
-pub async fn send_data_within(
+pub(crate) async fn send_data_within(
     stream: &mut SendStream<Bytes>,
     mut data: Bytes,
     end: bool,
@@ -345,7 +349,7 @@ pub async fn send_data_within(
 
 /// Why data was not sent on an HTTP/2 stream.
 #[derive(Debug)]
-pub enum SendDataError {
+pub(crate) enum SendDataError {
     /// The stream or its connection is closed.
     Closed(h2::Error),
     /// The other side did not read in time.
@@ -359,14 +363,14 @@ impl From<h2::Error> for SendDataError {
 }
 
 /// Maximum number of bytes of a connection or a request body that are kept for a retry.
-pub const MAX_REPLAY_BYTES: usize = 64 << 10;
+pub(crate) const MAX_REPLAY_BYTES: usize = 64 << 10;
 
 /// All bytes of the client. `None` once they are too many, or the service has responded.
 type Recording = Mutex<Option<Vec<u8>>>;
 
 /// A client's connection that outlives a failed relay, until the service has sent a byte or closed its direction.
 #[derive(Debug)]
-pub struct Replay<R, W> {
+pub(crate) struct Replay<R, W> {
     source: R,
     sink: W,
     recording: Recording,
@@ -374,23 +378,23 @@ pub struct Replay<R, W> {
 
 impl<R: Source, W: Sink> Replay<R, W> {
     /// `early`: the bytes that were read from the connection before, or `None` if it must not be replayed.
-    pub fn new((source, sink): (R, W), early: Option<&[u8]>) -> Self {
+    pub(crate) fn new((source, sink): (R, W), early: Option<&[u8]>) -> Self {
         let early = early.filter(|early| early.len() <= MAX_REPLAY_BYTES);
         Self { source, sink, recording: Mutex::new(early.map(<[u8]>::to_vec)) }
     }
 
     /// The two directions, for one relay. If it fails, start another one or call [`Self::abort`].
-    pub fn ends(&mut self) -> (impl Source, impl Sink) {
+    pub(crate) fn ends(&mut self) -> (impl Source, impl Sink) {
         (Recorded(&mut self.source, &self.recording), Recorded(&mut self.sink, &self.recording))
     }
 
     /// All bytes that the client has sent; `None` if the connection cannot be replayed.
-    pub fn recorded(&mut self) -> Option<Bytes> {
+    pub(crate) fn recorded(&mut self) -> Option<Bytes> {
         self.recording.get_mut().as_deref().map(Bytes::copy_from_slice)
     }
 
     /// Aborts the connection, so that the client does not take the data for complete.
-    pub fn abort(self) {
+    pub(crate) fn abort(self) {
         self.sink.abort();
     }
 }

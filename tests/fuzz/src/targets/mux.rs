@@ -1,7 +1,7 @@
 //! Streams over TCP, where UDP does not pass.
 
 use bytes::Bytes;
-use starling_transport::raw::{self, MuxOutcome};
+use starling_connection::raw::{self, MuxOutcome};
 
 use super::{Run, Target, letter, of_answer};
 

@@ -14,7 +14,7 @@ use starling_policy::{PathPattern, comparable};
 use starling_proto::mesh::v1::{CounterReport, LimitReport, QuotaCount, QuotaReport, QuotaReports, SavedQuotas};
 use starling_proto::{Generation, NodeId};
 use starling_quota::{Descriptor, Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, STEP};
-use starling_traffic::{
+use starling_routes::{
     FAULT_KIND, Fault, FaultBody, Filter, GRPC_ROUTE, HTTP_ROUTE, Request, Rights, Route, RouteBody, RouteTable,
     Selection, baggage,
 };

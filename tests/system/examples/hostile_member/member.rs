@@ -8,13 +8,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use starling_connection::{Alpn, Connection, Dialer, Limits, Tls};
 use starling_gossip::{
     Config, ConnectedPeer, CredentialVerifier, Engine, Input, Keyring, Lifeguard, Output, SigningKey, Timings,
     VerifiedCredential, raw,
 };
+use starling_identity::{Identity, Trust};
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
-use starling_transport::{Alpn, Connection, Dialer, Identity, Limits, Tls, Trust};
 use tokio::net::UdpSocket;
 
 use crate::{GOSSIP_PORT, QUIC_PORT};

@@ -170,7 +170,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The client's `[[route]]`. By default it retries the same statuses as the other proxies (`chaos/peers`).
+    /// The client's `[[route]]`. By default it retries the same statuses as the other proxies (`tests/system/peers`).
     fn route_of(&self, service: &str) -> Table {
         let mut route = Table::new();
         route.insert("retry_on".to_owned(), [500, 502, 503, 504].map(Value::Integer).to_vec().into());

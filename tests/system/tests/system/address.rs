@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use starling_chaos::{MeshPlan, wait_until};
+use starling_testbed::{MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 

@@ -11,12 +11,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use starling::capture::{
+use starling_host::capture::{
     AddressFamilies, CaptureConfig, RedirectLease, Registrar, Selection, VirtualIpListeners, answer_probe, install,
     is_probe, original_destination, redirect_works, status, uninstall,
 };
-use starling::dns::{DnsServer, Upstreams, VirtualIpRange, VirtualIpTable, Zone};
-use starling_chaos::{Host, Net, Output, Process, Program, wait_until};
+use starling_host::dns::{DnsServer, Upstreams, VirtualIpRange, VirtualIpTable, Zone};
+use starling_testbed::{Host, Net, Output, Process, Program, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

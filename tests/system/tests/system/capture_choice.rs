@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, NodeConfig, Output, Process, Program, binary, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, NodeConfig, Output, Process, Program, binary, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, OpenLoop, Report, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, OpenLoop, Report, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// This limit and the next are three times the documented ones, because tests run in parallel.

@@ -1,4 +1,4 @@
-//! Convergence and traffic of chitchat with many nodes. `gossip/tests/chitchat.rs` checks its messages.
+//! Convergence and traffic of chitchat with many nodes. `gossip/engine/tests/chitchat.rs` checks its messages.
 //!
 //! Chitchat has its own clock and randomness, so it runs on tokio's paused time instead of in the simulator.
 

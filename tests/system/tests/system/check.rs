@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, Program, binary, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Program, binary, wait_until};
 
 use crate::carrier::{block, unblock};
 

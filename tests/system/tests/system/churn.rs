@@ -1,6 +1,6 @@
-//! A short run of `starling-chaos churn`, which covers every way in which a connection can end.
+//! A short run of `starling-testbed churn`, which covers every way in which a connection can end.
 
-use starling_chaos::churn::{self, ChurnOptions};
+use starling_testbed::churn::{self, ChurnOptions};
 
 #[test]
 fn churn_causes_no_mismatched_response_and_no_leak() {

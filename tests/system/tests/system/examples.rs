@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use starling_chaos::{binary, wait_until};
+use starling_testbed::{binary, wait_until};
 use tempfile::TempDir;
 
 /// The expected output: the last `text` block of a README.
@@ -20,7 +20,7 @@ fn expected(readme: &str) -> &str {
 }
 
 fn example(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples").join(name)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, OpenLoop, Output, Process, Program, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, OpenLoop, Output, Process, Program, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 const URL: &str = "http://127.0.0.1:9001/";

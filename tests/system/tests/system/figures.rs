@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use starling_chaos::sim::Scenario;
+use starling_sim::Scenario;
 
 fn benchmarks_page() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/benchmarks.md")).unwrap()
@@ -39,7 +39,7 @@ fn scenarios_of_a_row_are_read() {
     let of_row = |row| of_row(row).collect::<Vec<_>>();
     assert_eq!(of_row("| a | b | `just sim crash-ten --nodes 500` |"), ["crash-ten"]);
     assert_eq!(of_row("| a | `just sim idle`, `just sim weather` |"), ["idle", "weather"]);
-    assert!(of_row("| catalog | `cargo test -p starling-chaos` |").is_empty());
+    assert!(of_row("| catalog | `cargo test -p starling-testbed` |").is_empty());
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! A short run of `starling-chaos first-byte`. It checks that the measurement is valid, not its latency.
+//! A short run of `starling-testbed first-byte`. It checks that the measurement is valid, not its latency.
 
 use std::time::Duration;
 
-use starling_chaos::first_byte::{self, FirstByteOptions};
+use starling_testbed::first_byte::{self, FirstByteOptions};
 
 #[test]
 fn all_greetings_pass_through_the_relay() {

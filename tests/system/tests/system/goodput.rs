@@ -1,11 +1,11 @@
-//! Short runs of `starling-chaos goodput`, `storm` and `roll`. They check the accounting; the limits need an idle machine.
+//! Short runs of `starling-testbed goodput`, `storm` and `roll`. They check the accounting; the limits need an idle machine.
 
 use std::time::Duration;
 
-use starling_chaos::backend::Behavior;
-use starling_chaos::goodput::{self, Fault, Figures, Peer, Plan, Programs, Settings};
-use starling_chaos::roll::{self, Part, RollOptions};
-use starling_chaos::storm;
+use starling_testbed::backend::Behavior;
+use starling_testbed::goodput::{self, Fault, Figures, Peer, Plan, Programs, Settings};
+use starling_testbed::roll::{self, Part, RollOptions};
+use starling_testbed::storm;
 
 fn short_run(fault: Fault) -> Figures {
     let times = [1, 2, 1].map(Duration::from_secs);

@@ -4,8 +4,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use starling_chaos::backend::{Backend, Behavior, Capacity};
-use starling_chaos::{MeshOfHosts, MeshPlan, OpenLoop, RunningLoad, wait_until};
+use starling_testbed::backend::{Backend, Behavior, Capacity};
+use starling_testbed::{MeshOfHosts, MeshPlan, OpenLoop, RunningLoad, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 /// A node shares its result for 2 s, so asking more often only costs CPU time.

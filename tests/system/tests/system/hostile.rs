@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, Process, Program, binary, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, Process, Program, binary, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Memory growth of an agent during an attack, in bytes.
@@ -147,7 +147,7 @@ fn unauthenticated_datagrams_are_refused_and_counted() {
     let starling = binary::starling();
     let init = ["ca", "init", "--trust-domain", "demo.example", "--dir", text(&other)];
     mesh.host(2).run(&starling, init).expect_success("ca init");
-    let stranger = mesh.net().accessible_to_all(&binary::example("starling-transport", "stranger"));
+    let stranger = mesh.net().accessible_to_all(&binary::example("starling-connection", "stranger"));
     let requests = Requests::start(&mesh);
 
     let captured = mesh.host(1).directory().join("caught");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, Process, Program, binary, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Process, Program, binary, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 const ATTACK_SECONDS: u64 = 40;
@@ -105,7 +105,7 @@ fn counts(mesh: &MeshOfHosts, number: usize) -> BTreeMap<String, u64> {
 
 /// Starts the attacker, and waits until it has joined.
 fn start_hostile(mesh: &MeshOfHosts) -> Process {
-    let program = mesh.net().accessible_to_all(&binary::example("starling-chaos", "hostile_member"));
+    let program = mesh.net().accessible_to_all(&binary::example("starling-testbed", "hostile_member"));
     let victims: Vec<String> = (0..HONEST).map(|number| mesh.host(number).address().to_string()).collect();
     let mut hostile = Program::new(program);
     hostile.arg(mesh.host(COMPROMISED).directory().join("identity"));

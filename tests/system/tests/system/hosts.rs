@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use starling_chaos::{Host, Net, OpenLoop, Process, Program, binary, wait_until};
+use starling_testbed::{Host, Net, OpenLoop, Process, Program, binary, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -172,7 +172,7 @@ fn nothing_stays_behind_even_after_a_panic() {
 
 #[test]
 fn the_hosts_of_a_killed_process_end_with_it() {
-    let mut owner = Command::new(binary::starling_chaos())
+    let mut owner = Command::new(binary::starling_testbed())
         .args(["hosts", "--hold"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -200,7 +200,7 @@ fn an_ordinary_user_can_have_hosts_too() {
         } else {
             &["--"]
         })
-        .arg(binary::starling_chaos())
+        .arg(binary::starling_testbed())
         .args(["hosts"])
         .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
         .output()

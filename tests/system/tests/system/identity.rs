@@ -9,7 +9,7 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPai
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::json;
-use starling_chaos::{MeshOfHosts, MeshPlan, OpenLoop, Output, Process, Program, changes, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, OpenLoop, Output, Process, Program, changes, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -201,7 +201,7 @@ server.serve_forever()
 #[test]
 fn pod_that_has_lost_its_key_joins_again_with_a_token_of_the_next_signing_key() {
     let (old, new) = (Cluster::new("old"), Cluster::new("new"));
-    let (certificate, key) = starling_transport::ca::self_signed("127.0.0.1", Duration::from_hours(1)).unwrap();
+    let (certificate, key) = starling_identity::ca::self_signed("127.0.0.1", Duration::from_hours(1)).unwrap();
     let mut mesh = MeshPlan::new("pod-again", 3).seeds(1).prepare(|number, node| {
         if number == 0 {
             node.set("identity.pods.issuer", Cluster::ISSUER).set("identity.pods.keys", old.key_set());

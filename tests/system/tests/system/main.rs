@@ -34,7 +34,6 @@ mod restart;
 mod route_cases;
 mod serf;
 mod shut_ports;
-mod sim;
 mod socks5;
 mod trial;
 mod virtual_hosts;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling_chaos::{MeshOfHosts, MeshPlan, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 const BEHIND_NAT: &str = "ip address add 10.99.0.3/32 dev lo

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, Process, Program, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Process, Program, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";

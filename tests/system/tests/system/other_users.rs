@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, wait_until};
 
 use super::resolvers::DNS_SERVER;
 

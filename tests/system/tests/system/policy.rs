@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, Output, Process, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Output, Process, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const WEB_TO_ORDERS: &str = "http://127.0.0.1:9001";

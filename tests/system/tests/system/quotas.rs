@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use starling_chaos::{MeshOfHosts, MeshPlan, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -1,10 +1,10 @@
-//! The measurements of `starling-chaos reach`, without their time limits, which need an idle machine.
+//! The measurements of `starling-testbed reach`, without their time limits, which need an idle machine.
 
 use std::fs;
 use std::time::Duration;
 
-use starling_chaos::reach::{self, FailoverReport, Fault};
-use starling_chaos::{MeshOfHosts, MeshPlan, wait_until};
+use starling_testbed::reach::{self, FailoverReport, Fault};
+use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling_chaos::{MeshOfHosts, MeshPlan, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

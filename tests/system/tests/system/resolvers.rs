@@ -5,7 +5,7 @@
 use std::fs;
 use std::time::Duration;
 
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, NodeConfig, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, NodeConfig, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

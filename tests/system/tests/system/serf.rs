@@ -1,8 +1,8 @@
-//! A short run of `starling-chaos serf` without Serf, which checks that the results are plausible.
+//! A short run of `starling-testbed serf` without Serf, which checks that the results are plausible.
 
 use std::time::Duration;
 
-use starling_chaos::serf::{Plan, measure};
+use starling_testbed::serf::{Plan, measure};
 
 #[test]
 fn small_mesh_gives_plausible_results() {

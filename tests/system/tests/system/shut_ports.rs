@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use starling_chaos::{MeshOfHosts, MeshPlan, Process, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Process, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling_chaos::{Host, MeshOfHosts, MeshPlan, Output, Process, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, Output, Process, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 

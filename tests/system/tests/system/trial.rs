@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use starling_chaos::{MeshOfHosts, MeshPlan, Output, Process, Program, wait_until};
+use starling_testbed::{MeshOfHosts, MeshPlan, Output, Process, Program, wait_until};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Duration of a trial that expires, in seconds.
@@ -70,7 +70,7 @@ fn trial_ends_on_time_although_its_host_restarted_and_its_author_is_cut_off() {
     run(&mesh, 0, &["apply", "-f", &open]).expect_success("the version before is applied");
     let (began, seconds) = (Instant::now(), format!("{TRIAL}s"));
     let mut author = Program::new("env");
-    author.arg(format!("STARLING_ADMIN={}", mesh.node(0).socket().display())).arg(starling_chaos::binary::starling());
+    author.arg(format!("STARLING_ADMIN={}", mesh.node(0).socket().display())).arg(starling_testbed::binary::starling());
     author.args(["apply", "-f", &tried, "--for", &seconds, "--wait", "--dir", &mesh.ca()]);
     let mut author = mesh.host(0).spawn(&author);
     wait_until(CONVERGENCE_TIMEOUT, "the trial is in effect", || author.log().contains("trying"));

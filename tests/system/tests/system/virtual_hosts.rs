@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use serde_json::Value;
-use starling_chaos::{Output, Process, binary, wait_until};
+use starling_testbed::{Output, Process, binary, wait_until};
 use tempfile::TempDir;
 
 use crate::examples::{assert_cleaned_up, processes_of};

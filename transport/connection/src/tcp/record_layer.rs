@@ -219,10 +219,10 @@ mod tests {
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
     use super::*;
-    use crate::tcp::tls_stream;
-    use crate::tcp::tls_stream::HandshakeOutput;
+    use crate::tcp::tls_stream::{self, HandshakeOutput};
     use crate::tls::{Expected, PeerVerification, SERVER_NAME};
-    use crate::{Alpn, Identity, Tls, ca};
+    use crate::{Alpn, Tls};
+    use starling_identity::{Identity, ca};
 
     fn tls(dir: &TempDir) -> Tls {
         let (authority, out) = (dir.path().join("ca"), dir.path().join("node"));

@@ -6,13 +6,13 @@ macro_rules! over_each_carrier {
         mod over_quic {
             $(#[tokio::test]
             async fn $name() {
-                super::$name(starling_transport::TransportMode::Quic).await;
+                super::$name(starling_proto::TransportMode::Quic).await;
             })+
         }
         mod over_tcp {
             $(#[tokio::test]
             async fn $name() {
-                super::$name(starling_transport::TransportMode::Tcp).await;
+                super::$name(starling_proto::TransportMode::Tcp).await;
             })+
         }
     };

@@ -3,8 +3,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use starling_connection::{ConnectError, ConnectionPool, Limits, PoolTarget};
 use starling_proto::{ErrorCode, SpiffeId};
-use starling_transport::{ConnectError, ConnectionPool, Limits, PoolTarget};
 use tokio::sync::watch;
 
 use crate::fixture::{Mesh, ask, soon, start_node, until};

@@ -2,9 +2,9 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use prost::Message;
+use starling_identity::{CredentialError, MAX_CREDENTIAL, Refusal};
 use starling_proto::NodeId;
 use starling_proto::mesh::v1;
-use starling_transport::{CredentialError, MAX_CREDENTIAL, Refusal};
 
 use crate::fixture::Mesh;
 
@@ -65,7 +65,7 @@ fn modified_credential_is_refused() {
 fn credential_expires_with_its_certificate_and_is_valid_in_one_mesh() {
     let (mesh, other) = (Mesh::new(), Mesh::new());
     let identity = mesh.identity("web-1", &[]);
-    let refused = |trust: &starling_transport::Trust, now| match trust.verify_credential(&identity.credential(), now) {
+    let refused = |trust: &starling_identity::Trust, now| match trust.verify_credential(&identity.credential(), now) {
         Err(CredentialError::Certificate(refused)) => refused.reason,
         outcome => panic!("{outcome:?}"),
     };

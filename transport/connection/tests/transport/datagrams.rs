@@ -1,7 +1,8 @@
 //! Datagrams of a stream.
 
 use bytes::Bytes;
-use starling_transport::{DatagramError, TransportMode};
+use starling_connection::DatagramError;
+use starling_proto::TransportMode;
 
 use crate::fixture::{Pair, soon};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair};
-use starling_transport::edge::{EdgeProtocol, EdgeServer};
+use starling_connection::edge::{EdgeProtocol, EdgeServer};
 
 /// A root, and the certificate of `shop.example` with its key.
 fn shop() -> (Certificate, Certificate, KeyPair) {

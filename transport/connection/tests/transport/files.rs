@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
-use starling_transport::{Identity, ca};
+use starling_identity::{Identity, ca};
 
 use crate::fixture::Mesh;
 use crate::hostile;

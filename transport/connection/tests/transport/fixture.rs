@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use starling_proto::{ServicePattern, SpiffeId};
-use starling_transport::{
-    Alpn, Connection, Dialer, Identity, Incoming, Limits, Listener, RecvHalf, SendHalf, Tls, TransportMode, ca,
-};
+use starling_connection::{Alpn, Connection, Dialer, Incoming, Limits, Listener, RecvHalf, SendHalf, Tls};
+use starling_identity::{Identity, ca};
+use starling_proto::{ServicePattern, SpiffeId, TransportMode};
 use tempfile::TempDir;
 
 /// Far above any expected time; only a bug waits this long.
@@ -176,7 +175,7 @@ pub(crate) async fn serve(mut listener: Listener, answer: impl Fn() -> Vec<u8> +
 }
 
 /// Sends one request to [`serve`] and returns the response.
-pub(crate) async fn ask(connection: &Connection) -> Result<Vec<u8>, starling_transport::StreamError> {
+pub(crate) async fn ask(connection: &Connection) -> Result<Vec<u8>, starling_connection::StreamError> {
     let (mut send, mut recv) = connection.open().await?;
     send.write_raw(bytes::Bytes::from_static(b"?")).await?;
     send.finish()?;

@@ -1,9 +1,11 @@
 use std::net::UdpSocket;
 use std::time::{Duration, SystemTime};
 
-use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType, string::Ia5String};
-use starling_proto::ErrorCode;
-use starling_transport::{Alpn, ConnectError, Dialer, Identity, Incoming, Limits, Refusal, Tls, TransportMode, ca};
+use rcgen::string::Ia5String;
+use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
+use starling_connection::{Alpn, ConnectError, Dialer, Incoming, Limits, Tls};
+use starling_identity::{Identity, Refusal, ca};
+use starling_proto::{ErrorCode, TransportMode};
 
 use crate::both_protocols::over_each_carrier;
 use crate::fixture::{CONNECT, DOMAIN, Mesh, Pair, ask, connect, listener, serve, soon, start_node, until};

@@ -3,7 +3,8 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use starling_transport::{Alpn, CloseReason, Limits, Listener, Port, Tls, TransportMode};
+use starling_connection::{Alpn, CloseReason, Limits, Listener, Port, Tls};
+use starling_proto::TransportMode;
 use tokio::sync::oneshot;
 
 use crate::fixture::{CONNECT, Mesh, ask, serve, soon};

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::thread::{self, JoinHandle, ThreadId};
 
-use starling_transport::{Alpn, Dialer, Limits, Listener, Port, Tls, TransportMode};
+use starling_connection::{Alpn, Dialer, Limits, Listener, Port, Tls};
+use starling_proto::TransportMode;
 use tokio::sync::oneshot;
 
 use crate::fixture::{CONNECT, Mesh, ask, serve, soon};

@@ -1,7 +1,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_transport::{Alpn, Connection, Dialer, Incoming, TransportMode};
+use starling_connection::{Alpn, Connection, Dialer, Incoming};
+use starling_proto::TransportMode;
 
 use crate::fixture::{CONNECT, Mesh, ask, connect, soon, until};
 use crate::relay::Relay;

@@ -2,11 +2,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use starling_proto::ErrorCode;
+use starling_connection::{Alpn, CloseReason, Frame, Incoming, Limits, MalformedStream, StreamError};
 use starling_proto::error_code::Processed;
 use starling_proto::frame::{MAX_HEAD, MAX_TRAILERS};
 use starling_proto::mesh::v1;
-use starling_transport::{Alpn, CloseReason, Frame, Incoming, Limits, MalformedStream, StreamError, TransportMode};
+use starling_proto::{ErrorCode, TransportMode};
 
 use crate::both_protocols::over_each_carrier;
 use crate::fixture::{CONNECT, Mesh, Pair, connect, listener, soon, start_node, until};

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_transport::{
-    Alpn, ConnectError, Connection, ConnectionPool, Dialer, Limits, PoolTarget, Refusal, Tls, TransportMode,
-    TransportProtocol,
+use starling_connection::{
+    Alpn, ConnectError, Connection, ConnectionPool, Dialer, Limits, PoolTarget, Tls, TransportProtocol,
 };
+use starling_identity::Refusal;
+use starling_proto::TransportMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -44,7 +44,7 @@ export async function simulatedMesh(nodes, services, ...flags) {
 /** The shop with customers, and `starling dashboard` with the key of its owner. */
 export async function openShop() {
   const env = { STARLING, SHOP_ORDERS: `${PROGRAMS}/shop-orders` };
-  const [flags, work] = await start(sourcePath('../../examples/shop/run.sh'), ['--stay'], /^starling dashboard (--admin (.*)\/a.sock .*)/, env);
+  const [flags, work] = await start(sourcePath('../../../../examples/shop/run.sh'), ['--stay'], /^starling dashboard (--admin (.*)\/a.sock .*)/, env);
   const [address] = await start(STARLING, ['dashboard', '--no-open', ...flags.split(' ')], /^(http:.*)/);
   return { address, signal: (program, name) => process.kill(Number(readFileSync(`${work}/${program}.pid`, 'utf8')), name) };
 }

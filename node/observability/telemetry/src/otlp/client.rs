@@ -13,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTracePartialSuccess, ExportTraceServiceResponse};
 use prost::Message;
 use starling_config::{Collector, OtlpProtocol};
+use starling_connection::edge::{EdgeClient, EdgeError, EdgeProtocol};
 use starling_host::dial;
-use starling_transport::edge::{EdgeClient, EdgeError, EdgeProtocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 

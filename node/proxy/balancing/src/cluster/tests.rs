@@ -3,7 +3,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use rand::RngExt;
 use starling_proto::mesh::v1;
-use starling_proto::{CHECK_FAILS_LABEL, Route};
+use starling_proto::{CHECK_FAILS_LABEL, RouteSettings};
 
 use super::*;
 use crate::testing::{chosen, cluster, cluster_in, endpoint, epoch, node, rng, service, tell};
@@ -241,7 +241,7 @@ fn busy_endpoint_gets_no_hedged_requests() {
 #[test]
 fn fast_first_response_does_not_make_all_endpoints_busy() {
     let (mut now, mut rng) = (epoch(), rng(5));
-    let routes = [(service("orders"), Route { hedge: Some(true), ..Route::default() })];
+    let routes = [(service("orders"), RouteSettings { hedge: Some(true), ..RouteSettings::default() })];
     let clusters = Clusters::new(now).with_routes(routes.into());
     let cluster = cluster_in(&clusters, (1..=4).map(|n| endpoint("orders", n)).collect(), now);
     for number in 0..600 {

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use starling_proto::Route;
+use starling_proto::RouteSettings;
 use starling_proto::mesh::v1;
 
 use super::*;
@@ -308,7 +308,8 @@ fn endpoint_that_fails_fast_attracts_no_load() {
 fn stalled_endpoint_is_skipped() {
     let start = epoch();
     for balance in [Balance::Load, Balance::LeastRequest] {
-        let wishes = BTreeMap::from([(service("orders"), Route { balance: Some(balance), ..Route::default() })]);
+        let wishes =
+            BTreeMap::from([(service("orders"), RouteSettings { balance: Some(balance), ..RouteSettings::default() })]);
         let endpoints = (1..=5).map(|n| endpoint("orders", n)).collect();
         let cluster = &cluster_in(&Clusters::new(start).with_routes(wishes), endpoints, start);
         // Endpoint 1 is the fastest, then stops responding.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use starling_routing::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, RetryBudget, Timeline};
+use starling_balancing::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, RetryBudget, Timeline};
 
 /// Failures from second 15 on.
 #[derive(Debug, Clone, Copy)]

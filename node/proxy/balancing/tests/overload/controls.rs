@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, Timeline};
 use starling_proto::Priority;
-use starling_routing::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, Timeline};
 
 pub trait Control {
     type Token;

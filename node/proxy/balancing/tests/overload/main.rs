@@ -1,5 +1,5 @@
 //! Load shedding under many kinds of load, on virtual time, compared with other algorithms. Source of the figures in
-//! docs/decisions/0024: `cargo test --release -p starling-routing --test overload -- --ignored --nocapture`.
+//! docs/decisions/0024: `cargo test --release -p starling-balancing --test overload -- --ignored --nocapture`.
 
 // Simulation results need no exact conversions.
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, unreachable_pub)]

@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
+use starling_balancing::Outcome;
 use starling_proto::testing::endpoint;
-use starling_routing::Outcome;
 
 use super::*;
 use crate::Route;

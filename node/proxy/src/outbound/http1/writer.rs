@@ -6,19 +6,19 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
+use crate::relay::SendTimeout;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
-use http::header::HeaderMap;
+use http::header::{self, HeaderMap};
 use http::response::Parts;
-use http::{Response, StatusCode, Version, header};
+use http::{Response, StatusCode, Version};
 use http_body::{Body, Frame};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
+use starling_connection::drain::DrainHold;
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::put_header;
 use starling_http::{Stream, WriteQueue};
-use starling_relay::SendTimeout;
-use starling_transport::drain::DrainHold;
 use tokio::time::Instant;
 
 use crate::outbound::http1::reader::Reader;
