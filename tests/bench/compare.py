@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
-"""The hop beside other proxies in one interleaved run: run.py of $STARLING_PEERS, with more tests and one table in Markdown.
+"""Compares Starling with other proxies in one interleaved run, and prints a Markdown table. hop.sh prepares and starts it.
 
-  compare.py --name starling --a-cmd ... --b-cmd ... --vs haproxy-h2,envoy-h2 [--tests ...] [--markdown FILE]
-
-It takes what run.py takes (see its --help), and besides its tests these:
+Tests:
+  sat, low          closed loop over 32 connections, or one
+  rate              open loop, 2,000 requests a second
+  conn, connop      a new connection for each request, proxied as HTTP or as opaque TCP
+  bulk, bulkr       one TCP upload, or download
   c256              closed loop over 256 connections
   rate1k            as `rate`, but 1,000 requests a second
   browser           closed loop, requests with the fields of a browser; bytes on the wire between the nodes, a request
@@ -19,8 +21,6 @@ Where `direct` is among the others, the table tells what each pair adds to its l
 With --control, the last pair runs a second time under the name `control`: the difference between the two is the noise of the run.
 """
 import argparse
-import contextlib
-import dataclasses
 import json
 import os
 import pathlib
@@ -29,17 +29,16 @@ import subprocess
 import sys
 import time
 
-PEERS = pathlib.Path(os.environ.get("STARLING_PEERS", "../shared/peers")).resolve()
+PEERS = pathlib.Path(__file__).resolve().with_name("peers")
 sys.path.insert(0, str(PEERS))
 import accounting  # noqa: E402
 import loads  # noqa: E402
 import run  # noqa: E402
-from pair import NODE_A, NODE_B, Pair  # noqa: E402
-from workdir import WORK, log  # noqa: E402
+from pair import BODIES, NODE_A, NODE_B  # noqa: E402
+from workdir import log  # noqa: E402
 
 import where  # noqa: E402
 
-BODIES = {"1k": 1_000, "100k": 100_000, "10m": 10_000_000}
 HOLD = pathlib.Path(__file__).with_name("hold_connections.py").resolve()
 BROWSER = {
     "User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
@@ -53,56 +52,7 @@ BROWSER = {
 }
 
 GRPC_PORT = 9100
-# How others send gRPC to a service that speaks HTTP/2: (file, what is said there before, what is said instead).
-GRPC_WAYS = {
-    "haproxy": ("b.cfg", [
-        ("  default_backend app\n", "  use_backend grpc if { req.hdr(content-type) -m beg application/grpc }\n  default_backend app\n"),
-        ("\nbackend app\n", f"\nbackend grpc\n  mode http\n  server app 127.0.0.1:{GRPC_PORT} proto h2\nbackend app\n"),
-    ]),
-    "envoy": ("b.yaml", [
-        ("routes: [", "routes: [{match: {prefix: /, grpc: {}}, route: {cluster: grpc, timeout: 0s}}, "),
-        ("  clusters:\n", f"""  clusters:
-  - name: grpc
-    type: STATIC
-    connect_timeout: 5s
-    load_assignment: {{cluster_name: grpc, endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{socket_address: {{address: 127.0.0.1, port_value: {GRPC_PORT}}}}}}}}}]}}]}}
-    typed_extension_protocol_options:
-      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
-        "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-        explicit_http_config: {{http2_protocol_options: {{}}}}
-"""),
-    ]),
-}
-
-
-def render(self, family, name, original=Pair.render):
-    """The backend also serves files of the sizes that are measured, and some proxies know the way to a gRPC service."""
-    original(self, family, name)
-    if family in GRPC_WAYS:
-        file, changes = GRPC_WAYS[family]
-        conf = WORK / "conf" / name / file
-        text = conf.read_text()
-        for before, instead in changes:
-            text = text.replace(before, instead, 1)
-        conf.write_text(text)
-    if family != "backend":
-        return
-    bodies = WORK / "bodies"
-    bodies.mkdir(exist_ok=True)
-    for body, size in BODIES.items():
-        if not (bodies / body).exists():
-            (bodies / body).write_bytes(os.urandom(size))
-    bodies.chmod(0o755)
-    for parent in bodies.parents:  # its workers are no root
-        with contextlib.suppress(PermissionError):
-            parent.chmod(parent.stat().st_mode | 0o001)
-    conf = WORK / "conf" / name / "nginx.conf"
-    text = conf.read_text()
-    places = "".join(f"location = /{body} {{ root {bodies}; }}\n" for body in BODIES)
-    conf.write_text(text.replace("location / {", places + "location / {", 1))
-
-
-Pair.render = render
+GRPC_PROXIES = ("haproxy", "envoy")
 
 
 def wire_bytes():
@@ -117,23 +67,9 @@ def wire_bytes():
     return total
 
 
-def closed(pair, address, options, conns, path="/", headers=None, secs=None):
-    """wrk as run.py uses it, with a path and header fields."""
-    secs = secs or options.secs
-    command = ["wrk", "-t1", f"-c{conns}", f"-d{secs}s", "--latency", "--timeout", "20s", "-s", str(PEERS / "wrk.lua")]
-    for name, value in {**({"Host": pair.peer.host} if pair.peer.host else {}), **(headers or {})}.items():
-        command += ["-H", f"{name}: {value}"]
-    output, delta = loads.measure(pair, [*command, f"http://{address}{path}"], secs)
-    report = loads.parse(output)
-    figures = {key: report[key] for key in ("requests", "p50", "p99", "p999")}
-    figures["rps"] = report["requests"] * 1e6 / report["duration_us"]
-    figures["errors"] = sum(number for key, number in report.items() if key.startswith("err_"))
-    return loads.with_cost(figures, delta, report["requests"]), report
-
-
 def c256(pair, address, options):
-    closed(pair, address, options, 256, secs=1)
-    return closed(pair, address, options, 256)[0]
+    loads.wrk(pair, address, 256, 1)
+    return loads.wrk(pair, address, 256, options.secs)
 
 
 def rate1k(pair, address, options):
@@ -141,10 +77,10 @@ def rate1k(pair, address, options):
 
 
 def browser(pair, address, options):
-    closed(pair, address, options, options.conns, headers=BROWSER, secs=1)
+    loads.wrk(pair, address, options.conns, 1, headers=BROWSER)
     before = wire_bytes()
-    figures, report = closed(pair, address, options, options.conns, headers=BROWSER)
-    return figures | {"wire": (wire_bytes() - before) / max(1, report["requests"])}
+    figures = loads.wrk(pair, address, options.conns, options.secs, headers=BROWSER)
+    return figures | {"wire": (wire_bytes() - before) / max(1, figures["requests"])}
 
 
 def http2(pair, address, options):
@@ -162,7 +98,7 @@ def grpc(messages):
         host = "10.77.0.2" if pair.peer.name == "direct" else "127.0.0.1"
         address = {"starling": "127.0.0.1:8083", "direct": f"{host}:{GRPC_PORT}"}.get(pair.peer.name, address)
         program = os.environ.get("BENCH_GRPC")
-        if not program or pair.peer.conf not in ("", *GRPC_WAYS):
+        if not program or pair.peer.conf not in ("", *GRPC_PROXIES):
             return {"contended": False}
         service = pair.spawn(NODE_B, [program, "serve", f"{host}:{GRPC_PORT}"])
         try:
@@ -184,11 +120,11 @@ def grpc(messages):
 
 def body(size):
     def test(pair, address, options):
-        closed(pair, address, options, 8, f"/{size}", secs=1)
+        loads.wrk(pair, address, 8, 1, f"/{size}")
         before = wire_bytes()
-        figures, report = closed(pair, address, options, 8, f"/{size}")
-        figures["gbps"] = report["requests"] * BODIES[size] * 8 / report["duration_us"] / 1e3
-        return figures | {"wire": (wire_bytes() - before) / max(1, report["requests"])}
+        figures = loads.wrk(pair, address, 8, options.secs, f"/{size}")
+        figures["gbps"] = figures["requests"] * BODIES[size] * 8 / figures["duration_us"] / 1e3
+        return figures | {"wire": (wire_bytes() - before) / max(1, figures["requests"])}
     return test
 
 
@@ -214,23 +150,23 @@ def mixed(bandwidth):
 def sampled(conns):
     """Where the time of both proxies goes."""
     def test(pair, address, options):
-        closed(pair, address, options, conns, secs=1)
+        loads.wrk(pair, address, conns, 1)
         table = accounting.processes()
         pids = {name: accounting.tree(pair.groups[name], table) for name in ("A", "B") if name in pair.groups}
         with where.sampled(pids) as found:
-            figures, report = closed(pair, address, options, conns)
+            figures = loads.wrk(pair, address, conns, options.secs)
         for name in pids:
             cost = figures.get(f"{name}_us_per_req", 0)
             figures |= {f"{name}_{place}": share * cost for place, share in found.shares[name].items()}
-            figures |= {f"{name}_{count}": number / max(1, report["requests"]) for count, number in found.counts[name].items()}
+            figures |= {f"{name}_{count}": number / max(1, figures["requests"]) for count, number in found.counts[name].items()}
         return figures
     return test
 
 
 def idle(count):
     def test(pair, address, options):
-        command = [sys.executable, str(HOLD), address, str(count), pair.peer.host]
-        holder = pair.spawn(NODE_A, command, stdout=subprocess.PIPE, text=True)
+        command = [sys.executable, str(HOLD), address, str(count)]
+        holder = pair.spawn(NODE_A, command, stdout=subprocess.PIPE)
         try:
             line = holder.stdout.readline()
             held = re.match(r"held (\d+)", line)
@@ -265,38 +201,5 @@ run.MEASURES |= {f"{name}_{place}": f"{name} {place} us/request" for name in "AB
 run.MEASURES |= {f"{name}_{count}": f"{name} {count}/request" for name in "AB" for count in where.COUNTS}
 
 
-def markdown(tests, names):
-    """One line for each figure; the first one's figure over each other's in brackets."""
-    lines = ["| test | figure | " + " | ".join(names) + " |", "| --- | --- |" + " ---: |" * len(names)]
-    for test, measures in tests.items():
-        for key, row in measures.items():
-            if key in run.COUNTS and not any(row["median"].values()):
-                continue
-            cells = []
-            for name in names:
-                cell, ratio = run.cell(row["median"].get(name)), row["ratio"].get(name)
-                cells.append(f"{cell} ({ratio:.2f})" if ratio else cell)
-            lines.append(f"| {test} | {(run.MEASURES | run.COUNTS)[key]} | " + " | ".join(cells) + " |")
-            direct = row["median"].get("direct")
-            if direct and test in ("rate", "rate1k") and key in ("p50", "p99", "p999"):
-                added = [None if (median := row["median"].get(name)) is None else median - direct for name in names]
-                lines.append(f"| | added to {run.MEASURES[key]} | " + " | ".join(map(run.cell, added)) + " |")
-    return "\n".join(lines) + "\n"
-
-
-def with_control(options: argparse.Namespace) -> argparse.Namespace:
-    options.pairs.append(dataclasses.replace(options.pairs[-1], name="control"))
-    return options
-
-
 if __name__ == "__main__":
-    if "--control" in sys.argv:
-        sys.argv.remove("--control")
-        run.arguments = lambda original=run.arguments: with_control(original())
-    if "--markdown" in sys.argv:
-        at = sys.argv.index("--markdown")
-        target = pathlib.Path(sys.argv[at + 1]).resolve()
-        del sys.argv[at : at + 2]
-        printed = run.print_table
-        run.print_table = lambda tests, names: (printed(tests, names), target.write_text(markdown(tests, names)))
-    run.main()
+    run.main(__doc__)

@@ -1,17 +1,18 @@
 #!/bin/bash
-# hop.sh [run.py arguments]: the cost of the hop, two starling nodes beside HAProxy (h2 between) in one interleaved run.
+# hop.sh [compare.py arguments]: the cost of the hop, two starling nodes beside HAProxy (h2 between) in one interleaved run.
 #
 # Everything is on, as a user would run it: access log to a file, metrics, trace context, spans sampled at 1% and sent
-# to a collector. Needs root (network namespaces) and the measuring tools of $STARLING_PEERS, set up by its setup.sh.
-#   STARLING_PEERS=../shared/peers    the directory with run.py
-#   STARLING_BIN=...                  a build of starling; without it the one that users are given is made (deploy/release/build)
+# to a collector. Needs root (network namespaces). peers/setup.sh installs the other proxies and the load generators.
+#   STARLING_BIN=...                  a build of starling; default: the profile-guided build (deploy/release/build)
 #   CARRIER=auto                      what the hop runs over: auto, quic, tcp
 #   EXPORT=off                        no access log and no spans: the defaults of Starling, and what the peers do
 #   VS=haproxy-h2                     the peers to compare with; empty: none
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-peers=$(realpath "${STARLING_PEERS:-../shared/peers}")
-[ -x "$peers/run.py" ] || { echo "hop.sh: no run.py in $peers: set STARLING_PEERS" >&2; exit 2; }
+case " $* " in *" --help "* | *" -h "*) exec tests/bench/compare.py --help ;; esac
+
+IFS=, read -ra others <<<"${VS-haproxy-h2}"
+tests/bench/peers/setup.sh "${others[@]:-direct}" >/dev/null
 
 starling=${STARLING_BIN:-}
 if [ -z "$starling" ]; then
@@ -19,9 +20,6 @@ if [ -z "$starling" ]; then
 fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-# Only now that the programs are there, so that a missing one is named by its own set-up.
-IFS=, read -ra others <<<"${VS-haproxy-h2}"
-"$peers/setup.sh" "${others[@]:-direct}" >/dev/null
 
 launcher=$(chaos/launcher/build)
 for name in a b; do
@@ -48,7 +46,7 @@ service = [
 ]
 END
 
-# node NAME ADDRESS SERVICE...: the command for a span collector, and the agent in the foreground. run.py sets THREADS for each proxy.
+# node NAME ADDRESS SERVICE...: the command for a span collector, and the agent in the foreground. peers/pair.py sets THREADS for each proxy.
 node() {
   local services=("${@:3}")
   local flags="--ip $2 --own-host ${services[*]/#/--service=} --config node.shards=\$THREADS --config \"\$(cat $work/$1.toml)\""
@@ -56,7 +54,9 @@ node() {
 }
 a=$(node a 10.77.0.1 web)
 b=$(node b 10.77.0.2 backend backend-tcp iperf grpc)
-target=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)
-cargo build --release --locked --quiet -p starling-bench-grpc
-BENCH_GRPC=$target/release/starling-bench-grpc STARLING_PEERS=$peers tests/bench/compare.py --name starling --a-cmd "$a" --b-cmd "$b" --vs "${VS-haproxy-h2}" \
-  --entry 127.0.0.1:8080 --tcp-entry 127.0.0.1:8081 --tcphttp-entry 127.0.0.1:8082 "$@"
+if [[ $* == *grpc* && -z ${BENCH_GRPC:-} ]]; then
+  cargo build --release --locked --quiet -p starling-bench-grpc
+  BENCH_GRPC=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)/release/starling-bench-grpc
+  export BENCH_GRPC
+fi
+tests/bench/compare.py --starling "$a" "$b" --vs "${VS-haproxy-h2}" "$@"

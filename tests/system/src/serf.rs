@@ -1,15 +1,14 @@
 //! Compares the gossip of Starling with Serf, with one agent per host.
 //!
-//! `serf_bench.py` of the peers directory measures Serf. This module takes the same steps for Starling: it starts the first agent,
+//! `tests/bench/peers/serf_bench.py` measures Serf. This module takes the same steps for Starling: it starts the first agent,
 //! then the others at a fixed pace, and polls until each lists all as alive. Then it measures an idle minute, and kills members
 //! one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, fmt, fs, thread};
+use std::{fmt, thread};
 
 use anyhow::{Context, ensure};
 use clap::builder::TypedValueParser as _;
@@ -18,7 +17,7 @@ use starling_launcher::Node;
 
 pub use super::usage::Lock;
 use crate::load::seconds;
-use crate::usage::{Machine, cpu_seconds, memory, network_counters, process_tree, proportional_memory};
+use crate::usage::{Machine, cpu_seconds, memory, network_counters, proportional_memory};
 use crate::{MeshOfHosts, MeshPlan};
 
 /// Agents that have not joined by then count as behind.
@@ -384,11 +383,10 @@ impl Status {
     }
 }
 
-/// Directory of `serf_bench.py`: `$STARLING_PEERS`, or `../shared/peers`.
+/// Directory of `serf_bench.py`, in the checkout that this program was built from.
 pub fn find() -> anyhow::Result<PathBuf> {
-    let named = env::var_os("STARLING_PEERS").filter(|path| !path.is_empty());
-    let directory = named.map_or_else(|| PathBuf::from("../shared/peers"), PathBuf::from);
-    ensure!(directory.join(SERF_BENCH).is_file(), "no {SERF_BENCH} in {}: set STARLING_PEERS", directory.display());
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../bench/peers");
+    ensure!(directory.join(SERF_BENCH).is_file(), "no {SERF_BENCH} in {}", directory.display());
     Ok(directory)
 }
 
@@ -396,42 +394,20 @@ pub fn find() -> anyhow::Result<PathBuf> {
 pub fn measure_serf(plan: &Plan, peers: &Path) -> anyhow::Result<Figures> {
     let set_up = Command::new(peers.join("setup.sh")).arg("serf").stdout(Stdio::null()).status();
     ensure!(set_up.context("setup.sh")?.success(), "serf could not be set up");
-    let report = tempfile::NamedTempFile::new()?;
+
     // If this process is killed, the script gets SIGTERM and stops its agents.
-    let mut bench = Command::new("setpriv")
-        .args(["--pdeathsig", "TERM", "--", "python3"])
+    let output = Command::new("setpriv")
+        .args(["--pdeathsig", "TERM", "--"])
         .arg(peers.join(SERF_BENCH))
         .arg(plan.agents.to_string())
         .args(["--idle", &plan.idle.as_secs().to_string(), "--kills", &plan.kills.to_string()])
         .args(["--stagger", &plan.pace.as_secs_f64().to_string()])
-        .arg("--json")
-        .arg(report.path())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
+        .stderr(Stdio::inherit())
+        .output()
         .context(SERF_BENCH)?;
-    let mut memory = None;
-    for line in bench.stderr.take().map(BufReader::new).into_iter().flat_map(BufRead::lines).map_while(Result::ok) {
-        eprintln!("serf: {line}");
-        // The script reports only resident memory. Its first kill directly follows the idle measurement.
-        if line.contains("killed") && memory.is_none() {
-            memory = proportional(bench.id());
-        }
-    }
-    ensure!(bench.wait()?.success(), "{SERF_BENCH} failed; see its output above");
-    let text = fs::read_to_string(report.path())?;
-    let mut figures: Figures = serde_json::from_str(&text).with_context(|| format!("output of {SERF_BENCH}"))?;
-    figures.idle.proportional_kb_per_agent = memory;
-    Ok(figures)
-}
+    ensure!(output.status.success(), "{SERF_BENCH} failed; see its output above");
 
-/// Mean PSS of the Serf agents below a process, in KiB.
-fn proportional(bench: u32) -> Option<f64> {
-    let is_serf = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "serf");
-    let agents = process_tree(&[bench]).into_iter().filter(is_serf);
-    let sizes: Vec<u64> = agents.map(proportional_memory).filter(|size| *size > 0).collect();
-    (!sizes.is_empty()).then(|| sizes.iter().sum::<u64>() as f64 / 1_024.0 / sizes.len() as f64)
+    serde_json::from_slice(&output.stdout).with_context(|| format!("output of {SERF_BENCH}"))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::{fs, io};
 const TICKS_PER_SECOND: f64 = 100.0;
 /// Parent of all kernel threads.
 const KTHREADD: u32 = 2;
-/// Abstract socket that the tools of the peers directory also use as their lock. The kernel frees it when its process exits.
+/// Abstract socket that the tools in `tests/bench/peers` also use as their lock. The kernel frees it when its process exits.
 const LOCK_NAME: &[u8] = b"starling-peers";
 const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,11 +38,6 @@ pub(crate) fn network_counters(pid: u32, file: &str, section: &str) -> BTreeMap<
     let (names, numbers) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let numbers = numbers.split_whitespace().map(|number| number.parse().unwrap_or(0));
     names.split_whitespace().map(str::to_owned).zip(numbers).collect()
-}
-
-/// The given processes and all their descendants.
-pub(crate) fn process_tree(roots: &[u32]) -> BTreeSet<u32> {
-    descendants(&all_processes(), roots)
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -192,7 +187,7 @@ mod tests {
         let table = [(1, process(0)), (5, process(1)), (6, process(5)), (7, process(1)), (8, process(6))].into();
         assert_eq!(descendants(&table, &[5]), [5, 6, 8].into());
         assert_eq!(descendants(&table, &[7, 6, 99]), [6, 7, 8].into());
-        assert!(process_tree(&[std::process::id()]).contains(&std::process::id()));
+        assert!(descendants(&all_processes(), &[std::process::id()]).contains(&std::process::id()));
     }
 
     #[test]
