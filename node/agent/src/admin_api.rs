@@ -29,7 +29,7 @@ use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
-use starling_telemetry::{Exporter, MetricsFormat, RECENT_SECONDS, RecentCall, RouteStats};
+use starling_telemetry::{EdgeStats, Exporter, MetricsFormat, RECENT_SECONDS, RecentCall};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -217,7 +217,7 @@ impl Source for AdminApi {
 
     fn routes(&self) -> Vec<RouteStatReport> {
         let success = |requests: u64, failed: u64| (requests > 0).then(|| 1.0 - failed as f64 / requests as f64);
-        let report = |stats: RouteStats| RouteStatReport {
+        let report = |stats: EdgeStats| RouteStatReport {
             direction: stats.direction.as_str().to_owned(),
             src: stats.src,
             dst: stats.dst,

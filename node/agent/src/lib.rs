@@ -10,7 +10,9 @@ mod data_plane;
 mod dns;
 mod health;
 mod identity;
+mod link_faults;
 mod listeners;
+mod memory;
 mod mesh_history;
 mod node_metrics;
 mod quotas;
@@ -129,7 +131,7 @@ impl Node {
         }
         tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
-        tokio::spawn(routes::follow_link_faults(
+        tokio::spawn(link_faults::follow_link_faults(
             Arc::clone(&proxy),
             Arc::clone(tls.link_faults()),
             membership.clone(),
@@ -146,7 +148,7 @@ impl Node {
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));
         tokio::spawn(Arc::clone(&vips).keep_persisted());
-        tokio::spawn(data_plane::release_free_memory(stop.clone()));
+        tokio::spawn(memory::release_free_memory(stop.clone()));
         let redirects = Redirects::new(&bound, &config);
         tokio::spawn(Arc::clone(&redirects).keep_active());
         let watchdog = start_watchdog(&membership, &stop)?;

@@ -18,9 +18,10 @@ use starling_history::{
     Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, RuleView, Service, Span, SpanFilter, SpanKind,
     SpanRef, UNKNOWN,
 };
-use starling_logs::{Level, Order};
+use starling_logs::Level;
 use starling_membership::{HistoryReader, RemoteReadError};
 use starling_proto::VERSION_LABEL;
+use starling_store::Order;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 

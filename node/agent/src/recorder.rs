@@ -14,11 +14,12 @@ use starling_config::Config;
 use starling_documents::{DocumentName, Hash, MESH_KIND};
 use starling_gossip::{Member, State as MemberState, View};
 use starling_history::{Event, EventKind, Frame, HOUR};
-use starling_logs::{Logs, Order, ServiceLog, Source, Store};
+use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
 use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
 use starling_routes::{FAULT_KIND, Fault, RouteTable};
+use starling_store::{Order, Store};
 use starling_telemetry::Telemetry;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
@@ -201,7 +202,7 @@ impl Recorder {
         gauge!("starling_history_bytes", "place" => "memory").set(memory as f64);
         gauge!("starling_history_bytes", "place" => "disk")
             .set((history.bytes + traces.bytes + logs.store.bytes) as f64);
-        let lost = |store: &starling_logs::StoreStatus| store.evicted_records + store.unwritten_records;
+        let lost = |store: &starling_store::StoreStatus| store.evicted_records + store.unwritten_records;
         for (kind, count) in [
             ("pairs", merged),
             ("events", events),

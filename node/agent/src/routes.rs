@@ -1,27 +1,18 @@
 //! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Instant;
 
 use metrics::{counter, gauge};
-use rand::seq::IteratorRandom;
 use starling_admin::CheckReport;
-use starling_connection::{LinkFault, LinkFaults};
 use starling_documents::{Period, Store, TrialDocument};
-use starling_gossip::{Member, View};
 use starling_history::{BackendCount, BackendView, FaultCount, MAX_RULES, RouteCounts, RuleView};
-use starling_membership::{Membership, Trials};
-use starling_proto::{LinkEffect, RouteSettings, ServiceName};
+use starling_membership::Trials;
+use starling_proto::{RouteSettings, ServiceName};
 use starling_proxy::ProxyState;
-use starling_routes::{
-    Backend, FAULT_KIND, Fault, Filter, LINK_LEAD_TIME, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
-};
-use tokio::sync::watch;
+use starling_routes::{Backend, FAULT_KIND, Fault, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes};
 
 use crate::check::list;
-use crate::recorder::wall_ms;
 
 /// The times of all faults that end by themselves.
 pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
@@ -177,79 +168,4 @@ pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
         backends: destinations((route, index, rule)).map(backend).collect(),
     };
     rules(&table, service).map(view).collect()
-}
-
-/// Number of members on the other side to which each node brings the deletion of a fault. They pass it on.
-const MAX_NOTIFIED_MEMBERS: usize = 3;
-
-/// Keeps `links` current with the faults in `documents` and with the members. Runs until the membership ends.
-///
-/// Turns the faults of links, which name zones and hosts, into addresses for the transport and gossip.
-pub(crate) async fn follow_link_faults(
-    proxy: Arc<ProxyState>,
-    links: Arc<LinkFaults>,
-    membership: Membership,
-    mut documents: watch::Receiver<Arc<Store>>,
-) {
-    let (mut faults, mut applied) = (Vec::<(Arc<Fault>, Instant)>::new(), Vec::<(Arc<Fault>, _, _)>::new());
-    let mut views = membership.subscribe();
-    loop {
-        documents.mark_unchanged();
-        let start = |fault: &Arc<Fault>| {
-            let known = faults.iter().find(|(known, _)| Arc::ptr_eq(known, fault));
-            (Arc::clone(fault), known.map_or_else(|| Instant::now() + time_to_start(fault), |(_, start)| *start))
-        };
-        let running =
-            |(fault, is_running): (&Arc<Fault>, bool)| (is_running && fault.links.is_some()).then(|| start(fault));
-        faults = proxy.routes.load().faults().filter_map(running).collect();
-        let (view, now) = (Arc::clone(&views.borrow_and_update()), Instant::now());
-        let begun = faults.iter().filter(|(_, start)| *start <= now);
-        let effects: Vec<_> = begun
-            .flat_map(|(fault, _)| effects(fault, &view).map(move |(to, effect)| (Arc::clone(fault), to, effect)))
-            .collect();
-        // Most views change only the load of members, and must not reset the limits of bandwidth.
-        let key = |(fault, to, _): &(Arc<Fault>, IpAddr, LinkEffect)| (Arc::as_ptr(fault).addr(), *to);
-        if !effects.iter().map(key).eq(applied.iter().map(key)) {
-            let mut by_address: BTreeMap<IpAddr, Vec<LinkFault>> = BTreeMap::new();
-            for (fault, to, effect) in &effects {
-                by_address.entry(*to).or_default().push(LinkFault::new(*effect, Arc::clone(&fault.hits)));
-            }
-            links.set(by_address);
-            let table = proxy.routes.load();
-            let is_deleted = |fault: &Fault| table.faults().all(|(known, _)| known.name != fault.name);
-            let reopened: BTreeSet<_> =
-                applied.iter().filter(|(fault, ..)| is_deleted(fault)).map(|(_, to, _)| *to).collect();
-            let others = view.members.values().filter(|one| reopened.contains(&one.address.ip.to_canonical()));
-            for member in others.sample(&mut rand::rng(), MAX_NOTIFIED_MEMBERS) {
-                membership.end_partition_at(member.address.quic());
-            }
-            applied = effects;
-        }
-        let next_start = faults.iter().map(|(_, start)| *start).filter(|start| *start > now).min();
-        let changed = tokio::select! {
-            changed = documents.changed() => changed,
-            changed = views.changed(), if !faults.is_empty() => changed,
-            () = tokio::time::sleep_until(next_start.unwrap_or(now).into()), if next_start.is_some() => Ok(()),
-        };
-        if changed.is_err() {
-            return;
-        }
-    }
-}
-
-/// Time until the start that the signer meant. A clock that is behind delays it by at most the lead time.
-fn time_to_start(fault: &Fault) -> Duration {
-    let remaining = Duration::from_millis(fault.until.unwrap_or(0).saturating_sub(wall_ms()));
-    (remaining + LINK_LEAD_TIME).saturating_sub(fault.duration.unwrap_or_default()).min(LINK_LEAD_TIME)
-}
-
-/// The addresses to which a fault affects what this node sends.
-fn effects<'v>(fault: &'v Fault, view: &'v View) -> impl Iterator<Item = (IpAddr, LinkEffect)> + 'v {
-    let host = |member: &'v Member| (&*member.name, &*member.zone);
-    let this = view.members.get(&view.this);
-    view.members.values().filter_map(move |peer| {
-        let (this, address) = (this?, peer.address.ip.to_canonical());
-        Some((address, fault.links.as_ref()?.effect(host(this), host(peer))?))
-            .filter(|_| peer.address.ip != this.address.ip)
-    })
 }

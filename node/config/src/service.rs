@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::unistd;
 use starling_balancing::ConcurrencyLimit;
-use starling_logs::{Pattern, Source as LogSource};
+use starling_logs::{LogProblem, Pattern, Source as LogSource};
 use starling_proto::{Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
 
 use super::raw::{Raw, Value};
@@ -248,7 +248,7 @@ fn read_log(raw: &Raw) -> Read<Option<LogSource>> {
     read::or_off(raw, None, "is not a log", |raw| text(raw)?.parse().map(Some).map_err(log_problem))
 }
 
-fn log_problem(starling_logs::Problem { text, hint }: starling_logs::Problem) -> Invalid {
+fn log_problem(LogProblem { text, hint }: LogProblem) -> Invalid {
     invalid(text, hint)
 }
 

@@ -8,7 +8,7 @@ use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
 use starling_balancing::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::headers;
-use starling_telemetry::Rejected;
+use starling_proto::Rejected;
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
 

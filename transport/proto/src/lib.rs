@@ -15,6 +15,7 @@ pub mod hop_header;
 mod macros;
 pub mod mesh;
 mod node;
+mod rejected;
 mod route;
 mod service;
 pub mod testing;
@@ -29,6 +30,7 @@ pub use node::{
     Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
+pub use rejected::Rejected;
 pub use route::{
     Balance, Breaker, Priority, RetryOn, RouteError, RouteSettings, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,
     VERSION_LABEL,

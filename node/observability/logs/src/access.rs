@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use nix::unistd::{AccessFlags, Gid, Group, User, access, getegid, geteuid};
 
-use crate::store::Problem;
+use crate::problem::LogProblem;
 
 /// The kubelet makes links from these directories to the files of the container runtime.
 const KUBELET_DIRECTORIES: [&str; 2] = ["/var/log/pods", "/var/log/containers"];
@@ -98,7 +98,7 @@ fn permission_hint(path: &Path) -> String {
     format!("run `sudo setfacl -R -m u:{user}:rX,d:u:{user}:rX '{quoted}'`")
 }
 
-pub(crate) fn read_problem(path: &Path, error: &io::Error) -> Problem {
+pub(crate) fn read_problem(path: &Path, error: &io::Error) -> LogProblem {
     let hint = match (error.kind(), error.raw_os_error()) {
         (io::ErrorKind::PermissionDenied, _) => {
             // A private /tmp is empty, not forbidden.
@@ -108,7 +108,7 @@ pub(crate) fn read_problem(path: &Path, error: &io::Error) -> Problem {
         (_, None) => "set `log` to the real path of the log files, or to a glob that matches only them".into(),
         _ => "check the file and its file system".into(),
     };
-    Problem::new(format!("cannot read {}: {error}", path.display()), hint)
+    LogProblem::new(format!("cannot read {}: {error}", path.display()), hint)
 }
 
 /// The error of a directory that cannot be entered. The expansion of a glob takes it as empty.
@@ -117,7 +117,7 @@ pub(crate) fn denied(directory: &Path) -> Option<io::Error> {
     (error.kind() == io::ErrorKind::PermissionDenied).then_some(error)
 }
 
-pub(crate) fn no_match_problem(glob: &str) -> Problem {
+pub(crate) fn no_match_problem(glob: &str) -> LogProblem {
     let path = Path::new(glob);
     let hint = if path.is_dir() {
         format!("this is a directory; name its files, such as \"{glob}/*.log\"")
@@ -125,7 +125,7 @@ pub(crate) fn no_match_problem(glob: &str) -> Problem {
         let sandbox = sandbox_hint(path).map(|hint| format!("; {hint}")).unwrap_or_default();
         format!("check the path, and that the program has started{sandbox}")
     };
-    Problem::new(format!("no file matches {glob}"), hint)
+    LogProblem::new(format!("no file matches {glob}"), hint)
 }
 
 #[cfg(test)]

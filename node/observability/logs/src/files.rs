@@ -1,6 +1,5 @@
 //! Follows the files that match a glob, through rotation and restarts.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -9,14 +8,15 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use jiff::fmt::temporal::DateTimeParser;
 use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
+use starling_store::checksum;
 
 use crate::access::{denied, fixed_directory, no_match_problem, open_log, read_problem};
+use crate::container;
 use crate::line::RawLine;
+use crate::problem::LogProblem;
 use crate::records::{Loss, RETENTION, Sink, extend_line, unix_millis};
-use crate::store::{Problem, checksum};
 
 const MAX_OPEN_FILES: usize = 128;
 const MAX_MATCHES: usize = 10_000;
@@ -194,7 +194,7 @@ pub(crate) struct Files {
     polls: u32,
     polls_until_scan: usize,
     is_denied: bool,
-    problem: Option<Problem>,
+    problem: Option<LogProblem>,
 }
 
 impl Files {
@@ -227,7 +227,7 @@ impl Files {
         FilePositions { files, skip_before: self.skip_before }
     }
 
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    pub(crate) fn problem(&self) -> Option<LogProblem> {
         self.problem.clone()
     }
 
@@ -356,7 +356,7 @@ impl Files {
         for (index, entry) in glob::glob(&self.glob).into_iter().flatten().enumerate() {
             if index == MAX_MATCHES {
                 let text = format!("more than {MAX_MATCHES} files match {}", self.glob);
-                self.problem = Some(Problem::new(text, "delete old files or narrow the glob"));
+                self.problem = Some(LogProblem::new(text, "delete old files or narrow the glob"));
                 break;
             }
             match entry {
@@ -480,14 +480,6 @@ struct Splitter {
     is_discarding: bool,
 }
 
-/// A line, or a part of one, as a container runtime writes it.
-struct Part<'a> {
-    at: u64,
-    is_stderr: bool,
-    is_last: bool,
-    text: Cow<'a, [u8]>,
-}
-
 impl Splitter {
     /// Continues in the middle of a line, and discards the rest of it.
     fn within_line() -> Self {
@@ -538,7 +530,7 @@ impl Splitter {
     fn add_line(&mut self, line: &[u8], sink: &mut Sink<'_>) {
         // The byte order marks of UTF-8 and UTF-16.
         let ([0xEF, 0xBB, 0xBF, line @ ..] | [0xFF, 0xFE, line @ ..] | [0xFE, 0xFF, line @ ..] | line) = line;
-        let Some(part) = cri_part(line).or_else(|| docker_part(line)) else {
+        let Some(part) = container::parse(line) else {
             return sink.push(self.at, RawLine::DEFAULT_PRIORITY, line);
         };
         let (started, joined) = &mut self.parts[usize::from(part.is_stderr)];
@@ -554,47 +546,4 @@ impl Splitter {
             sink.push(*started, RawLine::DEFAULT_PRIORITY, &take(joined));
         }
     }
-}
-
-fn parse_time(text: &[u8]) -> Option<u64> {
-    DateTimeParser::new().parse_timestamp(text).ok()?.as_millisecond().try_into().ok()
-}
-
-/// `2026-01-02T10:00:00.123456789Z stdout F text`. The tag is `P` for all parts but the last.
-fn cri_part(line: &[u8]) -> Option<Part<'_>> {
-    if line.get(10) != Some(&b'T') {
-        return None;
-    }
-    let (time, rest) = line.split_at(memchr::memchr(b' ', line)?);
-    let stderr = rest.strip_prefix(b" stderr ");
-    let mut fields = stderr.or_else(|| rest.strip_prefix(b" stdout "))?.splitn(2, |&byte| byte == b' ');
-    let is_last = match fields.next()? {
-        [b'F'] | [b'F', b':', ..] => true,
-        [b'P'] | [b'P', b':', ..] => false,
-        _ => return None,
-    };
-    let text = fields.next().unwrap_or_default().into();
-    Some(Part { at: parse_time(time)?, is_stderr: stderr.is_some(), is_last, text })
-}
-
-/// `{"log":"text\n","stream":"stdout","time":"2026-01-02T10:00:00Z"}`. Only the last part ends with a newline.
-fn docker_part(line: &[u8]) -> Option<Part<'_>> {
-    #[derive(Deserialize)]
-    struct Entry<'a> {
-        log: String,
-        stream: &'a str,
-        time: &'a str,
-    }
-    if !line.starts_with(b"{\"log\":\"") {
-        return None;
-    }
-    let entry: Entry<'_> = serde_json::from_slice(line).ok()?;
-    let mut text = entry.log.into_bytes();
-    let is_last = text.pop_if(|byte| *byte == b'\n').is_some();
-    Some(Part {
-        at: parse_time(entry.time.as_bytes())?,
-        is_stderr: entry.stream == "stderr",
-        is_last,
-        text: text.into(),
-    })
 }

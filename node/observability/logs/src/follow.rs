@@ -14,12 +14,13 @@ use std::{fmt, fs};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_store::{Store, StoreStatus, create_private};
 
 use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
 use crate::line::{Line, Pattern};
+use crate::problem::LogProblem;
 use crate::records::{Forward, Found, Query, RETENTION, Records, Sink, unix_millis};
-use crate::store::{Problem, Store, StoreStatus, create_private};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Work of one poll, in bytes. The sources with a backlog share it.
@@ -38,7 +39,7 @@ pub struct LogsStatus {
     /// Size and losses of the store.
     pub store: StoreStatus,
     /// Problems by service.
-    pub problems: Vec<(String, Problem)>,
+    pub problems: Vec<(String, LogProblem)>,
 }
 
 /// The logs of a host's programs. Drop ends the thread and saves the positions.
@@ -54,7 +55,7 @@ struct Shared {
     programs: Programs,
     records: Records,
     sources: Mutex<Sources>,
-    problems: Mutex<Vec<(String, Problem)>>,
+    problems: Mutex<Vec<(String, LogProblem)>>,
 }
 
 #[derive(Default)]
@@ -310,10 +311,10 @@ fn is_unit(name: &str) -> bool {
 }
 
 impl FromStr for Source {
-    type Err = Problem;
+    type Err = LogProblem;
 
-    fn from_str(text: &str) -> Result<Self, Problem> {
-        let refuse = |cause: &str, hint: &str| Err(Problem::new(format!("{text:?} {cause}"), hint));
+    fn from_str(text: &str) -> Result<Self, LogProblem> {
+        let refuse = |cause: &str, hint: &str| Err(LogProblem::new(format!("{text:?} {cause}"), hint));
         if let Some(unit) = text.strip_prefix("journal:") {
             if !is_unit(unit) {
                 return refuse("does not name a systemd unit", "write one unit, such as \"journal:orders.service\"");

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::join_group_hint;
 use crate::line::RawLine;
+use crate::problem::LogProblem;
 use crate::records::{Loss, RETENTION, Sink, extend_line};
-use crate::store::Problem;
 
 /// Capacity of the pipe. It limits what `journalctl` can write between two polls, and thereby its CPU time.
 const PIPE_BYTES: i32 = 1 << 20;
@@ -190,7 +190,7 @@ pub(crate) struct Journal {
     unit_check: Option<Process>,
     polls_until_unit_check: Option<u32>,
     is_unit_unknown: bool,
-    problem: Option<Problem>,
+    problem: Option<LogProblem>,
 }
 
 impl Journal {
@@ -217,10 +217,10 @@ impl Journal {
         self.position.clone()
     }
 
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    pub(crate) fn problem(&self) -> Option<LogProblem> {
         let text = || format!("systemd has no unit {}", self.unit);
         let hint = "find its name with `systemctl list-units --all`";
-        self.problem.clone().or_else(|| self.is_unit_unknown.then(|| Problem::new(text(), hint)))
+        self.problem.clone().or_else(|| self.is_unit_unknown.then(|| LogProblem::new(text(), hint)))
     }
 
     pub(crate) fn poll(&mut self, sink: &mut Sink<'_>) {
@@ -287,7 +287,7 @@ impl Journal {
             }
             Err(error) => {
                 let hint = "install systemd's journalctl, or set `log` to the path of the program's log files";
-                self.problem = Some(Problem::new(format!("cannot run journalctl: {error}"), hint));
+                self.problem = Some(LogProblem::new(format!("cannot run journalctl: {error}"), hint));
                 self.polls_until_start = MAX_RETRY_POLLS;
             }
         }
@@ -320,7 +320,7 @@ impl Journal {
             return;
         }
         let cause = self.stderr.lines().last().unwrap_or("no message");
-        self.problem = Some(Problem::new(format!("journalctl ended: {cause}"), "run `journalctl --verify`"));
+        self.problem = Some(LogProblem::new(format!("journalctl ended: {cause}"), "run `journalctl --verify`"));
         // The entry after the cursor is unreadable. Start after it: by 1 ms at first, ten times as far at each failure.
         if cause.contains("Bad message") || cause.contains("cursor") {
             let step = 10_u64.saturating_pow(self.failures.saturating_add(1));
@@ -329,17 +329,17 @@ impl Journal {
     }
 
     /// Without rights, `journalctl` may keep running and show only the entries of the agent's own user.
-    fn access_problem(&self) -> Option<Problem> {
+    fn access_problem(&self) -> Option<LogProblem> {
         if ["insufficient permissions", "not seeing messages", "Permission denied"]
             .iter()
             .any(|text| self.stderr.contains(text))
         {
             let text =
                 format!("cannot read the journal of {}: the agent is not in the group systemd-journal", self.unit);
-            return Some(Problem::new(text, join_group_hint("systemd-journal")));
+            return Some(LogProblem::new(text, join_group_hint("systemd-journal")));
         }
         let hint = "check `Storage=` in journald.conf; in a container, mount /var/log/journal and /etc/machine-id";
-        self.stderr.contains("No journal files were found").then(|| Problem::new("there are no journal files", hint))
+        self.stderr.contains("No journal files were found").then(|| LogProblem::new("there are no journal files", hint))
     }
 
     /// Asks systemd about the unit until it is known or has written an entry.

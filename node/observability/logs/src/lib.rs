@@ -3,14 +3,15 @@
 //! All times are Unix milliseconds. All I/O blocks. Lines are stored as written and parsed only when they are searched.
 
 mod access;
+mod container;
 mod files;
 mod follow;
 mod journal;
 mod line;
+mod problem;
 mod records;
-mod store;
 
 pub use follow::{Logs, LogsStatus, ServiceLog, Source};
 pub use line::{Level, Line, Pattern};
+pub use problem::LogProblem;
 pub use records::{Found, Query};
-pub use store::{Order, Problem, Store, StoreStatus};

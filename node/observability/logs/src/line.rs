@@ -10,7 +10,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::store::Problem;
+use crate::problem::LogProblem;
 
 /// Field names, in lower case and without punctuation.
 const MESSAGE_KEYS: [&str; 5] = ["message", "msg", "body", "event", "m"];
@@ -85,11 +85,11 @@ impl Level {
 }
 
 impl FromStr for Level {
-    type Err = Problem;
+    type Err = LogProblem;
 
-    fn from_str(text: &str) -> Result<Self, Problem> {
+    fn from_str(text: &str) -> Result<Self, LogProblem> {
         Self::of_name(text)
-            .ok_or_else(|| Problem::new(format!("{text:?} is not a log level"), "use debug, info, warning or error"))
+            .ok_or_else(|| LogProblem::new(format!("{text:?} is not a log level"), "use debug, info, warning or error"))
     }
 }
 
@@ -106,17 +106,17 @@ impl PartialEq for Pattern {
 impl Eq for Pattern {}
 
 impl FromStr for Pattern {
-    type Err = Problem;
+    type Err = LogProblem;
 
-    fn from_str(text: &str) -> Result<Self, Problem> {
+    fn from_str(text: &str) -> Result<Self, LogProblem> {
         let hint = r"use the groups trace_id, level or message, such as '^(?<level>\w+) (?<message>.*)'";
         let regex = Regex::new(text).map_err(|error| {
             let error = error.to_string();
             let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-            Problem::new(format!("the pattern is not a valid regular expression: {cause}"), hint)
+            LogProblem::new(format!("the pattern is not a valid regular expression: {cause}"), hint)
         })?;
         if !regex.capture_names().flatten().any(|name| ["trace_id", "level", "message"].contains(&name)) {
-            return Err(Problem::new("the pattern has no group named trace_id, level or message", hint));
+            return Err(LogProblem::new("the pattern has no group named trace_id, level or message", hint));
         }
         Ok(Self(regex))
     }

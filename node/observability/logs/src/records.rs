@@ -11,9 +11,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::RwLock;
 use regex::bytes::{Regex, RegexBuilder};
+use starling_store::{Order, Store};
 
 use crate::line::{Level, Line, Pattern, RawLine, trace_id};
-use crate::store::{Order, Store};
 
 /// Age at which lines expire, in milliseconds.
 pub(crate) const RETENTION: u64 = 60 * 60 * 1000;

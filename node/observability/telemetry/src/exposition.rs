@@ -1,4 +1,4 @@
-//! Metrics in the text formats of Prometheus and `OpenMetrics`: help texts, the series of routes, and those of the process.
+//! Metrics in the text formats of Prometheus and `OpenMetrics`: help texts, the series of edges, and those of the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Write};
@@ -11,15 +11,15 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
 use starling_history::counts::{BOUNDS, Histogram, upper_edge};
 
-use super::route::{Exemplar, RequestCount, Route};
+use super::edge::{Edge, Exemplar, RequestCount};
 
 /// Time after which a time series without updates is omitted.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Maximum number of series of a node. 1,000 routes have about 30,000, and 1,500 services 10,500.
+/// Maximum number of series of a node. 1,000 edges have about 30,000, and 1,500 services 10,500.
 const MAX_SERIES: usize = 50_000;
-/// Upper bound of the series of one route.
-const MAX_ROUTE_SERIES: usize = 200;
+/// Upper bound of the series of one edge.
+const MAX_EDGE_SERIES: usize = 200;
 
 /// Text format of metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +141,7 @@ const HELP: &[(&str, &str)] = &[
 /// Metrics of one node in the Prometheus text format. Each node of a process has its own recorder; none is global.
 ///
 /// Handles of the exporter stop counting after [`IDLE_TIMEOUT`] without use, so none is kept. Request handling counts
-/// in the atomics of [`Route`], which [`Exposition::render`] writes to the text directly.
+/// in the atomics of [`Edge`], which [`Exposition::render`] writes to the text directly.
 #[derive(Debug)]
 pub(crate) struct Exposition {
     recorder: PrometheusRecorder,
@@ -174,7 +174,7 @@ impl Exposition {
     }
 
     /// Renders all metrics. `publish` runs first, with this node's recorder.
-    pub(crate) fn render(&self, format: MetricsFormat, routes: &[Arc<Route>], publish: impl FnOnce()) -> String {
+    pub(crate) fn render(&self, format: MetricsFormat, edges: &[Arc<Edge>], publish: impl FnOnce()) -> String {
         self.with(publish);
         let mut text = self.handle.render();
         write_process(&mut text, self.started);
@@ -182,9 +182,9 @@ impl Exposition {
             Families { format, by_name: BTreeMap::new(), room: MAX_SERIES - 1, omitted: 0, is_omitting: false };
         // The gauges of each service of the mesh come last, so they are the first that do not fit.
         let mut of_services = families.add_text(&text, |line| !line.contains("dst=\""));
-        for route in routes {
-            families.is_omitting = families.room < MAX_ROUTE_SERIES;
-            families.add_route(route);
+        for edge in edges {
+            families.is_omitting = families.room < MAX_EDGE_SERIES;
+            families.add_edge(edge);
         }
         families.is_omitting = false;
         of_services.sort_unstable();
@@ -206,7 +206,7 @@ struct Families<'a> {
     /// Number of series that still fit, and of those that did not.
     room: usize,
     omitted: usize,
-    /// A route is left out as a whole: a part of a histogram would be wrong.
+    /// An edge is left out as a whole: a part of a histogram would be wrong.
     is_omitting: bool,
 }
 
@@ -274,11 +274,11 @@ impl<'a> Families<'a> {
         text
     }
 
-    fn add_route(&mut self, route: &Route) {
+    fn add_edge(&mut self, edge: &Edge) {
         // Service names are DNS labels and need no escapes.
-        let services = format!(r#"src="{}",dst="{}""#, route.key.src_label(), route.key.dst_label());
-        let labels = format!(r#"direction="{}",{services}"#, route.key.direction.as_str());
-        let mut requests: Vec<_> = route.requests().collect();
+        let services = format!(r#"src="{}",dst="{}""#, edge.key.src_label(), edge.key.dst_label());
+        let labels = format!(r#"direction="{}",{services}"#, edge.key.direction.as_str());
+        let mut requests: Vec<_> = edge.requests().collect();
         // `rate` does not see the first value of a series, so the failures of a method start at 0.
         for method in requests.iter().map(|counter| counter.method).collect::<BTreeSet<_>>() {
             for tls in [false, true] {
@@ -292,18 +292,18 @@ impl<'a> Families<'a> {
             let request = format_args!(r#"method="{method}",status_class="{status_class}",tls="{tls}""#);
             self.counter("starling_requests_total", format_args!(r#"{labels},route="default",{request}"#), count);
         }
-        for (error, count) in route.errors.met() {
+        for (error, count) in edge.errors.met() {
             self.counter("starling_errors_total", format_args!(r#"{labels},error="{}""#, error.as_str()), count);
         }
-        for (result, count) in route.audited() {
+        for (result, count) in edge.audited() {
             self.counter("starling_audited_total", format_args!(r#"{services},result="{result}""#), count);
         }
-        if route.latency.sum_nanos() > 0 {
-            self.counter("starling_retries_total", &labels, route.retries());
-            let exemplars = if self.format == MetricsFormat::OpenMetrics { route.exemplars() } else { BTreeMap::new() };
-            self.add_durations(&labels, &route.latency, &exemplars);
+        if edge.latency.sum_nanos() > 0 {
+            self.counter("starling_retries_total", &labels, edge.retries());
+            let exemplars = if self.format == MetricsFormat::OpenMetrics { edge.exemplars() } else { BTreeMap::new() };
+            self.add_durations(&labels, &edge.latency, &exemplars);
         }
-        let tcp = route.tcp();
+        let tcp = edge.tcp();
         if tcp.connections > 0 {
             self.counter("starling_tcp_connections_total", &labels, tcp.connections);
             self.sample("starling_tcp_open_connections", "gauge", format_args!("{{{labels}}} {}", tcp.open));
@@ -375,19 +375,19 @@ mod tests {
 
     use super::MetricsFormat::Prometheus;
     use super::*;
-    use crate::{Direction, RouteKey};
+    use crate::{Direction, EdgeKey};
 
-    fn route(src: &str, dst: &str) -> Arc<Route> {
-        Arc::new(Route::new(RouteKey { direction: Direction::Outbound, src: src.parse().ok(), dst: dst.parse().ok() }))
+    fn edge(src: &str, dst: &str) -> Arc<Edge> {
+        Arc::new(Edge::new(EdgeKey { direction: Direction::Outbound, src: src.parse().ok(), dst: dst.parse().ok() }))
     }
 
     #[test]
     fn requests_have_all_labels() {
-        let (metrics, route) = (Exposition::try_new().unwrap(), route("web", "orders.shop"));
-        (0..3).for_each(|_| route.on_request(&Method::GET, 200, true, Duration::from_millis(2)));
-        route.on_request(&Method::POST, 503, false, Duration::from_millis(700));
-        route.on_retries(2);
-        let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {
+        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "orders.shop"));
+        (0..3).for_each(|_| edge.on_request(&Method::GET, 200, true, Duration::from_millis(2)));
+        edge.on_request(&Method::POST, 503, false, Duration::from_millis(700));
+        edge.on_retries(2);
+        let text = metrics.render(Prometheus, std::slice::from_ref(&edge), || {
             gauge!("starling_members", "state" => "alive").set(3.0);
         });
         for line in [
@@ -410,9 +410,9 @@ mod tests {
 
     #[test]
     fn failures_start_at_zero() {
-        let route = route("web", "orders");
-        route.on_request(&Method::GET, 200, true, Duration::from_millis(2));
-        let text = Exposition::try_new().unwrap().render(Prometheus, &[route], || {});
+        let edge = edge("web", "orders");
+        edge.on_request(&Method::GET, 200, true, Duration::from_millis(2));
+        let text = Exposition::try_new().unwrap().render(Prometheus, &[edge], || {});
         for tls in [false, true] {
             assert!(text.contains(&format!("method=\"GET\",status_class=\"5xx\",tls=\"{tls}\"}} 0\n")), "{text}");
         }
@@ -420,13 +420,13 @@ mod tests {
 
     #[test]
     fn series_above_the_limit_are_omitted_and_counted() {
-        let route = route("web", "orders");
+        let edge = edge("web", "orders");
         for (method, class) in
             [Method::GET, Method::PUT, Method::POST].iter().flat_map(|method| (0..12).map(move |n| (method, n)))
         {
-            route.on_request(method, class / 2 * 100, class % 2 == 0, Duration::from_millis(2));
+            edge.on_request(method, class / 2 * 100, class % 2 == 0, Duration::from_millis(2));
         }
-        let text = Exposition::try_new().unwrap().render(Prometheus, &vec![route; 1_000], || {
+        let text = Exposition::try_new().unwrap().render(Prometheus, &vec![edge; 1_000], || {
             gauge!("starling_ready").set(1.0);
             (0..500).for_each(|n| gauge!("starling_endpoints", "dst" => format!("s{n}")).set(1.0));
         });
@@ -437,23 +437,23 @@ mod tests {
 
     #[test]
     fn counter_is_the_same_on_every_scrape() {
-        let (metrics, route) = (Exposition::try_new().unwrap(), route("web", "orders"));
+        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "orders"));
         for n in 1..4 {
-            route.on_request(&Method::GET, 200, true, Duration::from_millis(2));
+            edge.on_request(&Method::GET, 200, true, Duration::from_millis(2));
             metrics.upkeep();
-            let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {});
+            let text = metrics.render(Prometheus, std::slice::from_ref(&edge), || {});
             assert!(text.contains(&format!("tls=\"true\"}} {n}\n")), "{text}");
         }
     }
 
     #[test]
-    fn samples_of_all_routes_follow_one_help_and_type_line() {
-        let routes = [route("web", "db"), route("web", "orders")];
-        for route in &routes {
-            route.on_error(starling_proto::ErrorCode::Denied);
-            route.on_audited(false);
+    fn samples_of_all_edges_follow_one_help_and_type_line() {
+        let edges = [edge("web", "db"), edge("web", "orders")];
+        for edge in &edges {
+            edge.on_error(starling_proto::ErrorCode::Denied);
+            edge.on_audited(false);
         }
-        let text = Exposition::try_new().unwrap().render(Prometheus, &routes, || {});
+        let text = Exposition::try_new().unwrap().render(Prometheus, &edges, || {});
         let expected = r#"# HELP starling_audited_total Requests and connections whose result audited policies would change.
 # TYPE starling_audited_total counter
 starling_audited_total{src="web",dst="db",result="would-deny"} 1
@@ -473,17 +473,17 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
 
     #[test]
     fn open_connections_and_their_bytes_are_counted() {
-        let (metrics, route) = (Exposition::try_new().unwrap(), route("web", "db"));
+        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "db"));
         let counts = [(); 2].map(|()| Arc::<crate::ByteCounts>::default());
         for (key, counts) in counts.iter().enumerate() {
-            route.on_start(starling_proto::Protocol::Tcp);
-            route.follow(key, crate::route::LiveBytes::Connection(Arc::clone(counts)));
+            edge.on_start(starling_proto::Protocol::Tcp);
+            edge.follow(key, crate::edge::LiveBytes::Connection(Arc::clone(counts)));
             counts.sent.store(5, std::sync::atomic::Ordering::Relaxed);
             counts.received.store(1_000, std::sync::atomic::Ordering::Relaxed);
         }
-        route.unfollow(0);
-        route.on_end(starling_proto::Protocol::Tcp);
-        let text = metrics.render(Prometheus, std::slice::from_ref(&route), || {});
+        edge.unfollow(0);
+        edge.on_end(starling_proto::Protocol::Tcp);
+        let text = metrics.render(Prometheus, std::slice::from_ref(&edge), || {});
         for (name, value) in
             [("open_connections", 1), ("read_bytes_total", 10), ("write_bytes_total", 2_000), ("connections_total", 2)]
         {

@@ -6,13 +6,13 @@
 mod access_log;
 mod context_propagation;
 mod counters;
+mod edge;
 mod exposition;
 mod observer;
 mod otlp;
 mod recent_calls;
 mod record;
 mod request_log;
-mod route;
 mod summary;
 mod trace;
 
@@ -28,9 +28,9 @@ use arc_swap::ArcSwapOption;
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
-    Rejected,
 };
 use counters::{ErrorCounts, occurred};
+pub use edge::{Direction, Edge, EdgeKey, Edges};
 use exposition::Exposition;
 pub use exposition::MetricsFormat;
 use metrics::{counter, gauge};
@@ -43,28 +43,27 @@ use recent_calls::RecentCalls;
 pub use record::{Peer, RequestRecord};
 use request_log::Details;
 pub use request_log::{KeptTraces, RecentRequests, RequestLog};
-pub use route::{Direction, Route, RouteKey, Routes};
 use starling_balancing::Outcome;
 use starling_config as config;
 use starling_connection::edge::EdgeError;
 pub use starling_history::UNKNOWN;
 use starling_history::{Frame, History, Query, Report};
 use starling_logs::Line;
-use starling_proto::{ErrorCode, ServiceName, SpiffeId};
+use starling_proto::{ErrorCode, Rejected, ServiceName, SpiffeId};
 use starling_routes::RouteResult;
-pub use summary::{RECENT_SECONDS, RouteStats};
+pub use summary::{EdgeStats, RECENT_SECONDS};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError, with_b3_of};
 
 /// Eighths of `telemetry.memory` for the history and for recent requests. The rest is for buffers and compression.
 const HISTORY_EIGHTHS: usize = 4;
 const REQUEST_LOG_EIGHTHS: usize = 1;
-/// Interval at which routes learn their usual latency, in seconds.
+/// Interval at which edges learn their usual latency, in seconds.
 const USUAL_INTERVAL: u64 = 10;
 
 /// Telemetry of one node.
 pub struct Telemetry {
     exposition: Exposition,
-    routes: Routes,
+    edges: Edges,
     history: Mutex<History>,
     /// Unix second of the start, and of the last tick.
     started: u64,
@@ -123,7 +122,7 @@ impl Telemetry {
         let memory = usize::try_from(settings.memory).unwrap_or(usize::MAX);
         Ok(Self {
             exposition: Exposition::try_new()?,
-            routes: Routes::default(),
+            edges: Edges::default(),
             history: Mutex::new(History::new(now, memory / 8 * HISTORY_EIGHTHS)),
             started: now,
             second: AtomicU64::new(now),
@@ -168,17 +167,17 @@ impl Telemetry {
 
     /// The same for one that `policies` denied. Every member may read their names.
     pub fn on_denied(&self, record: &RequestRecord, policies: &str) {
-        policies.clone_into(&mut self.routes.of_record(record).denied_by.lock());
+        policies.clone_into(&mut self.edges.of_record(record).denied_by.lock());
         self.on_request(record);
     }
 
     fn on_unopened(&self, record: &RequestRecord, details: Details<'_>) {
-        let route = self.routes.of_record(record);
+        let edge = self.edges.of_record(record);
         if record.method.is_none() {
-            route.unopened.fetch_add(1, Relaxed);
-            route.set_protocol(record.protocol);
+            edge.unopened.fetch_add(1, Relaxed);
+            edge.set_protocol(record.protocol);
         }
-        self.on_finished(&route, record, details);
+        self.on_finished(&edge, record, details);
     }
 
     fn on_attempt_failed(&self, service: &ServiceName, node: &SpiffeId, error: ErrorCode) {
@@ -190,29 +189,29 @@ impl Telemetry {
         }
     }
 
-    fn on_finished(&self, route: &Route, record: &RequestRecord, details: Details<'_>) {
+    fn on_finished(&self, edge: &Edge, record: &RequestRecord, details: Details<'_>) {
         let status = status(record);
         let mut is_failed = status >= 500;
         if let Some(method) = &record.method {
-            route.on_request(method, status, record.endpoint.is_some(), record.duration);
+            edge.on_request(method, status, record.endpoint.is_some(), record.duration);
         }
         if let Some(error) = record.error {
-            route.on_error(error);
-            is_failed |= record.method.is_none() && route.on_connection_error(error);
+            edge.on_error(error);
+            is_failed |= record.method.is_none() && edge.on_connection_error(error);
             is_failed |= matches!(error, ErrorCode::Denied | ErrorCode::Refused);
-            route.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
+            edge.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
         }
         if details.is_stream || details.is_retry {
-            route.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
-            route.received_retries.fetch_add(details.is_retry.into(), Relaxed);
+            edge.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
+            edge.received_retries.fetch_add(details.is_retry.into(), Relaxed);
         }
         if let Some(counts) = &record.backend {
             counts.add(if is_failed { RouteResult::Failure } else { RouteResult::Success });
         }
-        route.on_retries(record.attempts.saturating_sub(1).into());
-        self.requests.write(route, record, is_failed, details);
+        edge.on_retries(record.attempts.saturating_sub(1).into());
+        self.requests.write(edge, record, is_failed, details);
         if record.direction == Direction::Inbound {
-            self.recent_calls.record(record, std::ptr::from_ref(route).addr());
+            self.recent_calls.record(record, std::ptr::from_ref(edge).addr());
         }
         if let Some(spans) = &self.otlp.spans
             && record.trace.is_some_and(|hop| hop.context.is_sampled())
@@ -237,16 +236,16 @@ impl Telemetry {
 
     /// Records a request or connection that audited policies would deny, or allow.
     pub fn on_audited(&self, would_allow: bool, src: Option<&ServiceName>, dst: &ServiceName) {
-        self.routes.route(Direction::Inbound, src, dst).on_audited(would_allow);
+        self.edges.edge(Direction::Inbound, src, dst).on_audited(would_allow);
     }
 
     /// Calls of the last hour and open connections, and whether there were more than could be stored.
     #[must_use]
     pub fn recent_calls(&self, now: SystemTime) -> (Vec<RecentCall>, bool) {
         let (mut calls, is_incomplete) = self.recent_calls.all(now);
-        let is_open = |route: &&Arc<Route>| route.key.direction == Direction::Inbound && route.tcp().open > 0;
-        for route in self.routes.all().iter().filter(is_open) {
-            let RouteKey { src, dst: Some(dst), .. } = route.key.clone() else { continue };
+        let is_open = |edge: &&Arc<Edge>| edge.key.direction == Direction::Inbound && edge.tcp().open > 0;
+        for edge in self.edges.all().iter().filter(is_open) {
+            let EdgeKey { src, dst: Some(dst), .. } = edge.key.clone() else { continue };
             if !calls.iter().any(|call| call.method.is_none() && call.src == src && call.dst == dst) {
                 calls.push(RecentCall { src, dst, method: None, path: String::new(), last: now });
             }
@@ -309,19 +308,19 @@ impl Telemetry {
 
     /// Completes a second of the history. `second`: Unix time on a clock that does not jump.
     pub fn tick(&self, second: u64) {
-        let (routes, failed) = (self.routes.all(), std::mem::take(&mut *self.failed_attempts.lock()));
+        let (edges, failed) = (self.edges.all(), std::mem::take(&mut *self.failed_attempts.lock()));
         let mut history = self.history.lock();
-        history.tick(second, routes.iter().filter_map(|route| route.sample(second)));
+        history.tick(second, edges.iter().filter_map(|edge| edge.sample(second)));
         for ((service, node), (error, count)) in failed {
             history.add_failed_attempts(&service.to_string(), node.node(), error, count);
         }
         if self.second.swap(second, Relaxed) / USUAL_INTERVAL != second / USUAL_INTERVAL {
-            for route in &routes {
-                route.set_usual_p99(history.usual_p99(&route.id));
+            for edge in &edges {
+                edge.set_usual_p99(history.usual_p99(&edge.id));
             }
         }
         drop(history);
-        self.routes.remove_idle(|route| route.is_idle(second));
+        self.edges.remove_idle(|edge| edge.is_idle(second));
         self.requests.tick(second);
         self.exposition.upkeep();
         self.recent_calls.tick();
@@ -335,9 +334,9 @@ impl Telemetry {
     /// Responds to a query of the history. `is_own`: it comes from this node.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
         let mut report = self.history.lock().report(query, is_own);
-        for route in self.routes.all().iter().filter(|route| route.id.inbound) {
-            if let Ok(at) = report.routes.binary_search_by(|reported| reported.id.cmp(&route.id)) {
-                report.routes[at].refused_by.clone_from(&route.denied_by.lock());
+        for edge in self.edges.all().iter().filter(|edge| edge.id.inbound) {
+            if let Ok(at) = report.routes.binary_search_by(|reported| reported.id.cmp(&edge.id)) {
+                report.routes[at].refused_by.clone_from(&edge.denied_by.lock());
             }
         }
         report
@@ -361,11 +360,11 @@ impl Telemetry {
         &self.requests
     }
 
-    /// Statistics of each route, sorted by destination, then source.
+    /// Statistics of each edge, sorted by destination, then source.
     #[must_use]
-    pub fn stats(&self) -> Vec<RouteStats> {
+    pub fn stats(&self) -> Vec<EdgeStats> {
         let (history, uptime) = (self.history.lock(), self.second.load(Relaxed).saturating_sub(self.started));
-        self.routes.all().iter().map(|route| RouteStats::new(route, &history, uptime)).collect()
+        self.edges.all().iter().map(|edge| EdgeStats::new(edge, &history, uptime)).collect()
     }
 
     /// All metrics in the Prometheus text format, version 0.0.4.
@@ -377,7 +376,7 @@ impl Telemetry {
     /// All metrics.
     #[must_use]
     pub fn render_as(&self, format: MetricsFormat) -> String {
-        self.exposition.render(format, &self.routes.all(), || {
+        self.exposition.render(format, &self.edges.all(), || {
             self.publish();
             self.observers.lock().iter().for_each(|observer| observer());
         })
@@ -426,7 +425,7 @@ impl Telemetry {
         }
         counter!("starling_hedges_turned_away_total").absolute(self.hedges_turned_away.load(Relaxed));
         counter!("starling_tcp_handovers_total").absolute(self.handed_over.load(Relaxed));
-        gauge!("starling_udp_flows").set(self.routes.all().iter().map(|route| route.open_flows()).sum::<u64>() as f64);
+        gauge!("starling_udp_flows").set(self.edges.all().iter().map(|edge| edge.open_flows()).sum::<u64>() as f64);
         for (by, count) in occurred(DatagramTransport::ALL, &self.datagrams) {
             counter!("starling_udp_sent_total", "by" => by.as_str()).absolute(count);
         }
@@ -545,18 +544,18 @@ mod tests {
                 } else {
                     _ = counts.sent.fetch_add(7, Relaxed);
                 }
-                let route = report(&telemetry, second);
-                assert_eq!((route.open, route.window.bytes_in, route.window.bytes_out), (1, 5, 7), "{protocol}");
+                let edge = report(&telemetry, second);
+                assert_eq!((edge.open, edge.window.bytes_in, edge.window.bytes_out), (1, 5, 7), "{protocol}");
             }
             drop(observer);
-            let route = report(&telemetry, 4);
-            assert_eq!((route.open, route.window.bytes_in, route.window.bytes_out), (0, 0, 0), "{protocol}");
+            let edge = report(&telemetry, 4);
+            assert_eq!((edge.open, edge.window.bytes_in, edge.window.bytes_out), (0, 0, 0), "{protocol}");
             assert_eq!(telemetry.render().contains("starling_requests_total{"), protocol.is_http());
         }
     }
 
     #[test]
-    fn route_that_made_room_comes_back_without_a_jump() {
+    fn edge_that_made_room_comes_back_without_a_jump() {
         let telemetry = telemetry(None);
         let call = |dst: &str| telemetry.on_request(&RequestRecord { dst: dst.parse().unwrap(), ..record() });
         (0..500).for_each(|_| call("a"));
@@ -565,8 +564,8 @@ mod tests {
             telemetry.tick(START + second);
         }
         call("a");
-        let route = report(&telemetry, 3_602);
-        assert_eq!((&*route.id.pair.destination, route.window.requests, telemetry.routes.all().len()), ("a", 1, 1));
+        let edge = report(&telemetry, 3_602);
+        assert_eq!((&*edge.id.pair.destination, edge.window.requests, telemetry.edges.all().len()), ("a", 1, 1));
     }
 
     #[test]
@@ -596,7 +595,7 @@ mod tests {
         telemetry.on_refused(ErrorCode::Refused);
         telemetry.on_refused(ErrorCode::HopProtocol);
         telemetry.on_refused(ErrorCode::Refused);
-        telemetry.on_rejected(crate::counters::Rejected::BareLineFeed);
+        telemetry.on_rejected(Rejected::BareLineFeed);
         let text = telemetry.render();
         for line in [
             "starling_refused_total{reason=\"refused\"} 2",

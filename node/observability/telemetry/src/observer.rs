@@ -10,9 +10,9 @@ use rand::Rng;
 use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
 use starling_routes::BackendCounts;
 
+use crate::edge::LiveBytes;
 use crate::request_log::{Details, FailedAttempt};
-use crate::route::LiveBytes;
-use crate::{ByteCounts, BytesRead, Direction, Hop, RequestRecord, Route, Telemetry, TraceContext};
+use crate::{ByteCounts, BytesRead, Direction, Edge, Hop, RequestRecord, Telemetry, TraceContext};
 
 /// A response that lasts this long is a stream.
 const STREAM_DURATION: Duration = Duration::from_secs(30);
@@ -31,11 +31,11 @@ struct Running {
     switched: bool,
     discarded: bool,
     request_body: Option<Arc<dyn BytesRead>>,
-    /// The route in which it counts as open. An outbound request has none until its service is known to exist.
-    route: Option<Arc<Route>>,
+    /// The edge in which it counts as open. An outbound request has none until its service is known to exist.
+    edge: Option<Arc<Edge>>,
     /// The request counts as waiting for its response.
     is_waiting: bool,
-    /// The route reads its byte counters.
+    /// The edge reads its byte counters.
     is_followed: bool,
     is_retry: bool,
     failed_attempts: Vec<FailedAttempt>,
@@ -55,7 +55,7 @@ impl RequestObserver {
             switched: false,
             discarded: false,
             request_body: None,
-            route: None,
+            edge: None,
             is_waiting: false,
             is_followed: false,
             is_retry: false,
@@ -89,10 +89,10 @@ impl RequestObserver {
         running.record.backend = Some(Arc::clone(counts));
         if running.record.dst != *service {
             running.stop_waiting();
-            if let Some(route) = running.route.take() {
-                route.on_end(running.record.protocol);
+            if let Some(edge) = running.edge.take() {
+                edge.on_end(running.record.protocol);
                 if std::mem::take(&mut running.is_followed) {
-                    route.unfollow(running.key());
+                    edge.unfollow(running.key());
                 }
             }
             running.record.dst = service.clone();
@@ -104,7 +104,7 @@ impl RequestObserver {
         let record = &mut self.0.record;
         record.attempts += 1;
         record.endpoint = Some(endpoint.spiffe.clone());
-        if self.0.route.is_none() {
+        if self.0.edge.is_none() {
             self.0.open();
         }
     }
@@ -149,8 +149,8 @@ impl RequestObserver {
     /// Records bytes of the response body sent to the caller.
     pub fn on_response_data(&mut self, bytes: usize) {
         self.0.record.bytes_out += bytes as u64;
-        if let Some(route) = &self.0.route {
-            route.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
+        if let Some(edge) = &self.0.edge {
+            edge.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
@@ -214,19 +214,19 @@ impl RequestObserver {
 impl Running {
     fn open(&mut self) {
         let RequestRecord { direction, src, dst, protocol, .. } = &self.record;
-        let route = self.telemetry.routes.route(*direction, src.as_ref(), dst);
-        route.on_start(*protocol);
-        (self.route, self.is_waiting) = (Some(route), protocol.is_http());
+        let edge = self.telemetry.edges.edge(*direction, src.as_ref(), dst);
+        edge.on_start(*protocol);
+        (self.edge, self.is_waiting) = (Some(edge), protocol.is_http());
         self.follow();
     }
 
     fn stop_waiting(&mut self) {
-        if let (true, Some(route)) = (std::mem::take(&mut self.is_waiting), &self.route) {
-            route.waiting.fetch_sub(1, Ordering::Relaxed);
+        if let (true, Some(edge)) = (std::mem::take(&mut self.is_waiting), &self.edge) {
+            edge.waiting.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Lets the route read the byte counters of all that may stay open for long. That takes a lock, which plain HTTP
+    /// Lets the edge read the byte counters of all that may stay open for long. That takes a lock, which plain HTTP
     /// requests are spared.
     fn follow(&mut self) {
         let (counts, protocol) = (self.counts.as_ref(), self.record.protocol);
@@ -238,8 +238,8 @@ impl Running {
             }
             _ => return,
         };
-        if let (Some(route), Some(live)) = (&self.route, live) {
-            route.follow(self.key(), live);
+        if let (Some(edge), Some(live)) = (&self.edge, live) {
+            edge.follow(self.key(), live);
             self.is_followed = true;
         }
     }
@@ -274,12 +274,12 @@ impl Drop for Running {
                 record.status = ErrorCode::Cancelled.status();
             }
         }
-        if let Some(route) = &self.route {
-            route.on_end(record.protocol);
+        if let Some(edge) = &self.edge {
+            edge.on_end(record.protocol);
             if self.is_followed {
-                route.unfollow(key);
+                edge.unfollow(key);
             } else if record.bytes_in > 0 {
-                route.bytes_in.fetch_add(record.bytes_in, Ordering::Relaxed);
+                edge.bytes_in.fetch_add(record.bytes_in, Ordering::Relaxed);
             }
         }
         if self.discarded {
@@ -289,8 +289,8 @@ impl Drop for Running {
         let is_long_response = record.duration >= STREAM_DURATION && record.error.is_none() && record.status < 500;
         let is_stream = self.switched || is_cut_response || is_long_response;
         let details = Details { is_stream, is_retry: self.is_retry, failed_attempts: &self.failed_attempts };
-        match &self.route {
-            Some(route) => self.telemetry.on_finished(route, record, details),
+        match &self.edge {
+            Some(edge) => self.telemetry.on_finished(edge, record, details),
             None => self.telemetry.on_unopened(record, details),
         }
     }

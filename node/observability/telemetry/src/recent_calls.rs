@@ -121,10 +121,10 @@ impl RecentCalls {
         }
     }
 
-    /// Records a finished request or connection. `route`: a number for its services.
-    pub(crate) fn record(&self, record: &RequestRecord, route: usize) {
+    /// Records a finished request or connection. `edge`: a number for its services.
+    pub(crate) fn record(&self, record: &RequestRecord, edge: usize) {
         let mut hasher = self.hasher.build_hasher();
-        hasher.write_usize(route);
+        hasher.write_usize(edge);
         hasher.write(record.method.as_ref().map_or("", Method::as_str).as_bytes());
         let mut whole = hasher.clone();
         whole.write(&record.target);

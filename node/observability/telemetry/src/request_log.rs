@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use starling_history::{AttemptRef, SpanRef};
 use starling_proto::{ErrorCode, ServiceName, SpiffeId};
 
-use crate::route::micros;
-use crate::{Direction, Peer, RequestRecord, Route, SpanId};
+use crate::edge::micros;
+use crate::{Direction, Edge, Peer, RequestRecord, SpanId};
 
 /// Maximum size of a buffer, in bytes: about 30,000 requests, which wait for at most a second.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
@@ -133,7 +133,7 @@ impl RequestLog {
         Self { buffers: Default::default(), ring: Mutex::new(ring), not_kept: AtomicU64::new(0) }
     }
 
-    pub(crate) fn write(&self, route: &Route, record: &RequestRecord, is_failed: bool, details: Details<'_>) {
+    pub(crate) fn write(&self, edge: &Edge, record: &RequestRecord, is_failed: bool, details: Details<'_>) {
         let (duration, hop) = (micros(record.duration), record.trace.as_ref());
         let id = |id: SpanId| u64::from_be_bytes(id.to_bytes());
         let peer = match &record.peer {
@@ -159,7 +159,7 @@ impl RequestLog {
             protocol: record.protocol,
             attempts: u8::try_from(record.attempts).unwrap_or(u8::MAX),
             is_inbound: record.direction == Direction::Inbound,
-            is_slow: route.is_slow(duration) && record.method.is_some() && !details.is_stream,
+            is_slow: edge.is_slow(duration) && record.method.is_some() && !details.is_stream,
             is_failed,
             is_sampled: hop.is_some_and(|hop| hop.context.is_sampled()),
             source: record.src.as_ref().map_or("", ServiceName::path).as_bytes(),
@@ -179,18 +179,18 @@ impl RequestLog {
         let start = buffer.records.len();
         span.encode(&mut buffer.records);
         if span.is_failed || span.is_slow || span.is_retried() {
-            if buffer.kept_traces.len() >= MAX_KEPT_TRACES || !route.may_keep_trace() {
+            if buffer.kept_traces.len() >= MAX_KEPT_TRACES || !edge.may_keep_trace() {
                 self.not_kept.fetch_add(1, Relaxed);
                 return;
             }
             buffer.kept_traces.push(span.trace);
-            route.on_trace_kept(record);
+            edge.on_trace_kept(record);
             if span.trace == 0 {
                 buffer.kept_records.extend_from_slice(&buffer.records[start..]);
             }
         } else if span.is_sampled && buffer.kept_traces.len() < MAX_KEPT_TRACES / 2 {
             buffer.kept_traces.push(span.trace);
-            route.on_trace_kept(record);
+            edge.on_trace_kept(record);
         }
     }
 
@@ -322,17 +322,17 @@ mod tests {
 
     use super::*;
     use crate::record::testing::record;
-    use crate::{Hop, RouteKey, Sampler};
+    use crate::{EdgeKey, Hop, Sampler};
 
-    fn route() -> Route {
-        Route::new(RouteKey { direction: Direction::Outbound, src: None, dst: "orders".parse().ok() })
+    fn edge() -> Edge {
+        Edge::new(EdgeKey { direction: Direction::Outbound, src: None, dst: "orders".parse().ok() })
     }
 
     /// Writes a request of the trace with this number.
-    fn write(log: &RequestLog, route: &Route, trace: u64, target: &'static str, is_failed: bool) {
+    fn write(log: &RequestLog, edge: &Edge, trace: u64, target: &'static str, is_failed: bool) {
         let hop = Hop::below(None, Sampler::of_share(0.0), &mut SmallRng::seed_from_u64(trace));
         let record = RequestRecord { trace: Some(hop), target: target.into(), ..record() };
-        log.write(route, &record, is_failed, Details::default());
+        log.write(edge, &record, is_failed, Details::default());
     }
 
     fn paths(records: &[u8]) -> Vec<String> {
@@ -341,19 +341,19 @@ mod tests {
 
     #[test]
     fn failed_request_is_kept_with_the_earlier_calls_of_its_trace() {
-        let (log, route) = (RequestLog::new(100, 1 << 20), route());
-        write(&log, &route, 1, "/child?token=secret", false);
-        write(&log, &route, 2, "/unrelated", false);
+        let (log, edge) = (RequestLog::new(100, 1 << 20), edge());
+        write(&log, &edge, 1, "/child?token=secret", false);
+        write(&log, &edge, 2, "/unrelated", false);
         log.tick(101);
-        write(&log, &route, 1, "/parent", true);
+        write(&log, &edge, 1, "/parent", true);
         (105..=115).for_each(|second| log.tick(second));
         assert_eq!(paths(&log.take_kept(false).records), ["/child", "/parent"]);
         assert_eq!(log.take_kept(true).count, 0, "nothing is kept twice");
     }
 
     #[test]
-    fn flood_of_failures_leaves_room_for_other_routes_and_is_counted() {
-        let (log, flooded, other) = (RequestLog::new(100, 1 << 20), route(), route());
+    fn flood_of_failures_leaves_room_for_other_edges_and_is_counted() {
+        let (log, flooded, other) = (RequestLog::new(100, 1 << 20), edge(), edge());
         (0..1_000).for_each(|trace| write(&log, &flooded, trace, "/flood", true));
         write(&log, &other, 5_000, "/rare", true);
         let kept = paths(&log.take_kept(true).records);
@@ -362,10 +362,10 @@ mod tests {
 
     #[test]
     fn reader_that_stops_costs_nothing_and_learns_what_it_missed() {
-        let (log, route) = (RequestLog::new(100, 10_000), route());
+        let (log, edge) = (RequestLog::new(100, 10_000), edge());
         let cursor = log.recent(None).cursor;
         for second in 0..100 {
-            (0..10).for_each(|n| write(&log, &route, second * 10 + n, "/", second == 0 && n == 0));
+            (0..10).for_each(|n| write(&log, &edge, second * 10 + n, "/", second == 0 && n == 0));
             log.tick(100 + second / 20);
             assert!(log.usage().0 <= 10_000);
         }

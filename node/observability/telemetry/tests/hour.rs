@@ -6,8 +6,8 @@ use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use starling_history::{HOUR, Query};
-use starling_logs::Store;
 use starling_proto::{Protocol, ServiceName};
+use starling_store::Store;
 use starling_telemetry::{Direction, Hop, RequestRecord, Telemetry};
 
 const START: u64 = 1_800_000_000;

@@ -7,9 +7,8 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
-use starling_proto::Protocol;
+use starling_proto::{Protocol, Rejected};
 use starling_routes::baggage;
-use starling_telemetry::Rejected;
 
 use crate::ingress::ExternalRequest;
 use crate::outbound::call::{Call, Target, replayable};

@@ -20,11 +20,10 @@ pub(super) use reader::Reader as Http1Reader;
 use starling_connection::drain::{DrainHold, DrainWatch};
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
-use starling_http::headers::WEBSOCKET;
+use starling_http::headers::{self, WEBSOCKET};
 use starling_http::http1::{Head, is_token};
-use starling_http::{Failure, Stream, headers};
-use starling_proto::ErrorCode;
-use starling_telemetry::Rejected;
+use starling_http::{Failure, Stream};
+use starling_proto::{ErrorCode, Rejected};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 

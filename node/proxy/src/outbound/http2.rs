@@ -22,8 +22,7 @@ use starling_http::hop_body::HopBodyError;
 use starling_http::http2_io::{HeaderCorrections, MalformedStreams};
 use starling_http::stream::into_tls_stream;
 use starling_http::{Failure, Rewind, Stream, headers};
-use starling_proto::ErrorCode;
-use starling_telemetry::Rejected;
+use starling_proto::{ErrorCode, Rejected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 

@@ -16,8 +16,7 @@ use starling_host::{capture, dial, fd_limit, loopback};
 use starling_http::Stream;
 use starling_http::http1::HTTP2_PREFACE;
 use starling_http::stream::read_available;
-use starling_proto::{ErrorCode, Protocol};
-use starling_telemetry::Rejected;
+use starling_proto::{ErrorCode, Protocol, Rejected};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::ingress::{IngressConnection, IngressTarget};

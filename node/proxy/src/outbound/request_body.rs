@@ -16,9 +16,9 @@ use starling_connection::{SendHalf, StreamError};
 use starling_http::headers;
 use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::InvalidFraming;
-use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_telemetry::{BytesRead, Rejected};
+use starling_proto::{ErrorCode, Rejected};
+use starling_telemetry::BytesRead;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::MAX_REPLAY_BYTES;

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_http::Failure;
-use starling_proto::{ErrorCode, Protocol};
-use starling_telemetry::Rejected;
+use starling_proto::{ErrorCode, Protocol, Rejected};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -4,13 +4,13 @@
 use std::mem::MaybeUninit;
 
 use bytes::{Buf, Bytes, BytesMut};
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::Authority;
-use http::{Method, Request, Uri, Version, header};
+use http::{Method, Request, Uri, Version};
 use memchr::{memchr, memchr3, memrchr};
 use starling_config::{Limits, MAX_HEADER_FIELDS};
-use starling_telemetry::Rejected;
+use starling_proto::Rejected;
 
 use crate::headers;
 use crate::http1::{Payload, RawTarget, encode_target, range_in};

@@ -14,7 +14,8 @@ use starling_config::Limits;
 use starling_host::netns::Netns;
 use starling_http::http1::{HTTP2_PREFACE, Head, HeadScan, Payload, Piece};
 use starling_http::{Stream, headers};
-use starling_telemetry::{Rejected, Telemetry};
+use starling_proto::Rejected;
+use starling_telemetry::Telemetry;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 

@@ -1,4 +1,4 @@
-//! Counters by route (direction, caller and called service), and the table of all routes.
+//! Counters by edge (direction, caller and called service), and the table of all edges.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,18 +28,18 @@ const STATUS_CLASSES: [&str; 6] = ["0xx", "1xx", "2xx", "3xx", "4xx", "5xx"];
 /// Server errors: failures in success rates.
 const FAILED_CLASS: usize = 5;
 
-/// A request is slow if it takes longer than 99 % of those of its route usually do, within these bounds.
+/// A request is slow if it takes longer than 99 % of those of its edge usually do, within these bounds.
 const MIN_SLOW: Duration = Duration::from_millis(25);
 const MAX_SLOW: Duration = Duration::from_secs(1);
 /// The same while the usual latency is unknown.
 const DEFAULT_SLOW: Duration = Duration::from_millis(250);
-/// Maximum number of failed, slow or retried requests of a route whose traces are kept, per second.
+/// Maximum number of failed, slow or retried requests of an edge whose traces are kept, per second.
 const MAX_KEPT_TRACES: u64 = 10;
 
-/// Maximum number of separate routes. Further ones are counted together with destination `other`.
-const MAX_ROUTES: usize = 1_000;
-/// Maximum number of routes to services that no node offers. Clients can invent any number of names.
-const MAX_UNKNOWN_ROUTES: usize = 50;
+/// Maximum number of separate edges. Further ones are counted together with destination `other`.
+const MAX_EDGES: usize = 1_000;
+/// Maximum number of edges to services that no node offers. Clients can invent any number of names.
+const MAX_UNKNOWN_EDGES: usize = 50;
 
 /// Direction of a request, seen from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -85,18 +85,18 @@ pub(crate) fn micros(time: Duration) -> u64 {
     time.as_secs().saturating_mul(1_000_000).saturating_add(time.subsec_micros().into())
 }
 
-/// Identifies a route: source, destination and direction.
+/// Identifies an edge: source, destination and direction.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RouteKey {
+pub struct EdgeKey {
     /// Direction.
     pub direction: Direction,
     /// Calling service; `None` if unknown, or the node itself.
     pub src: Option<ServiceName>,
-    /// Called service; `None` for all routes over the limit.
+    /// Called service; `None` for all edges over the limit.
     pub dst: Option<ServiceName>,
 }
 
-impl RouteKey {
+impl EdgeKey {
     /// Label of the caller.
     pub fn src_label(&self) -> String {
         label(self.src.as_ref(), UNKNOWN)
@@ -112,11 +112,11 @@ fn label(service: Option<&ServiceName>, none: &str) -> String {
     service.map_or_else(|| none.to_owned(), ToString::to_string)
 }
 
-/// Counters of one route. A request costs some atomic additions, without formatting or locks. Prometheus metrics are
+/// Counters of one edge. A request costs some atomic additions, without formatting or locks. Prometheus metrics are
 /// derived on each scrape, and the history once a second.
 #[derive(Debug)]
-pub struct Route {
-    pub(crate) key: RouteKey,
+pub struct Edge {
+    pub(crate) key: EdgeKey,
     /// The key with names as text.
     pub(crate) id: RouteId,
     /// Protocol of the last call, as its place in [`Protocol::ALL`].
@@ -235,8 +235,8 @@ pub(crate) struct TcpCount {
     pub write_bytes: u64,
 }
 
-impl Route {
-    pub(crate) fn new(key: RouteKey) -> Self {
+impl Edge {
+    pub(crate) fn new(key: EdgeKey) -> Self {
         let pair = Pair { source: key.src_label(), destination: key.dst_label() };
         Self {
             id: RouteId { pair, inbound: key.direction == Direction::Inbound },
@@ -359,7 +359,7 @@ impl Route {
         sum
     }
 
-    /// Whether a request of this many microseconds is slower than nearly all of this route.
+    /// Whether a request of this many microseconds is slower than nearly all of this edge.
     pub(crate) fn is_slow(&self, micros: u64) -> bool {
         micros > self.slow_after.load(Relaxed)
     }
@@ -417,7 +417,7 @@ impl Route {
         self.counts(self.bytes()).since(&sampled.totals)
     }
 
-    /// Whether it has had no traffic for an hour, and may make room for another route.
+    /// Whether it has had no traffic for an hour, and may make room for another edge.
     pub(crate) fn is_idle(&self, second: u64) -> bool {
         let sampled = self.sampled.lock();
         sampled.checksum != 0 && sampled.second + HOUR <= second
@@ -494,25 +494,25 @@ impl Route {
     }
 }
 
-/// All routes of this node. Each request looks one up, so the list is replaced as a whole when a route is added:
+/// All edges of this node. Each request looks one up, so the list is replaced as a whole when an edge is added:
 /// lookups need no lock and no copy.
 #[derive(Debug, Default)]
-pub struct Routes {
+pub struct Edges {
     /// Sorted as in [`place`].
-    known: ArcSwap<Vec<Arc<Route>>>,
-    /// Routes that were created for a service that no node offered. Locked while `known` is replaced.
-    unknown: Mutex<Vec<Weak<Route>>>,
+    known: ArcSwap<Vec<Arc<Edge>>>,
+    /// Edges that were created for a service that no node offered. Locked while `known` is replaced.
+    unknown: Mutex<Vec<Weak<Edge>>>,
 }
 
-impl Routes {
-    /// The route of a request; created if new.
+impl Edges {
+    /// The edge of a request; created if new.
     #[must_use]
-    pub fn route(&self, direction: Direction, src: Option<&ServiceName>, dst: &ServiceName) -> Arc<Route> {
+    pub fn edge(&self, direction: Direction, src: Option<&ServiceName>, dst: &ServiceName) -> Arc<Edge> {
         self.find_or_add(direction, src, dst, true)
     }
 
-    /// The route of a finished request.
-    pub(crate) fn of_record(&self, record: &RequestRecord) -> Arc<Route> {
+    /// The edge of a finished request.
+    pub(crate) fn of_record(&self, record: &RequestRecord) -> Arc<Edge> {
         let is_offered = record.error != Some(ErrorCode::NoSuchService);
         self.find_or_add(record.direction, record.src.as_ref(), &record.dst, is_offered)
     }
@@ -523,67 +523,67 @@ impl Routes {
         src: Option<&ServiceName>,
         dst: &ServiceName,
         is_offered: bool,
-    ) -> Arc<Route> {
+    ) -> Arc<Edge> {
         let known = self.known.load();
         match place(&known, direction, src, Some(dst)) {
             Ok(at) => known[at].clone(),
-            Err(_) => self.add(RouteKey { direction, src: src.cloned(), dst: Some(dst.clone()) }, is_offered),
+            Err(_) => self.add(EdgeKey { direction, src: src.cloned(), dst: Some(dst.clone()) }, is_offered),
         }
     }
 
-    /// All routes.
-    pub fn all(&self) -> Vec<Arc<Route>> {
+    /// All edges.
+    pub fn all(&self) -> Vec<Arc<Edge>> {
         self.known.load().to_vec()
     }
 
-    /// Makes room for new routes once a limit is reached. Before that, counters are never reset.
-    pub(crate) fn remove_idle(&self, is_idle: impl Fn(&Route) -> bool) {
+    /// Makes room for new edges once a limit is reached. Before that, counters are never reset.
+    pub(crate) fn remove_idle(&self, is_idle: impl Fn(&Edge) -> bool) {
         let mut unknown = self.unknown.lock();
         let known = self.known.load();
-        unknown.retain(|route| route.strong_count() > 0);
-        let is_unknown = |route: &Arc<Route>| unknown.iter().any(|other| other.as_ptr() == Arc::as_ptr(route));
-        let is_removed = |route: &Arc<Route>| {
-            (known.len() >= MAX_ROUTES || (unknown.len() >= MAX_UNKNOWN_ROUTES && is_unknown(route))) && is_idle(route)
+        unknown.retain(|edge| edge.strong_count() > 0);
+        let is_unknown = |edge: &Arc<Edge>| unknown.iter().any(|other| other.as_ptr() == Arc::as_ptr(edge));
+        let is_removed = |edge: &Arc<Edge>| {
+            (known.len() >= MAX_EDGES || (unknown.len() >= MAX_UNKNOWN_EDGES && is_unknown(edge))) && is_idle(edge)
         };
         if known.iter().any(is_removed) {
-            self.known.store(Arc::new(known.iter().filter(|route| !is_removed(route)).cloned().collect()));
+            self.known.store(Arc::new(known.iter().filter(|edge| !is_removed(edge)).cloned().collect()));
         }
     }
 
     #[cold]
-    fn add(&self, mut key: RouteKey, is_offered: bool) -> Arc<Route> {
+    fn add(&self, mut key: EdgeKey, is_offered: bool) -> Arc<Edge> {
         let mut unknown = self.unknown.lock();
         let known = self.known.load();
         let mut found = place(&known, key.direction, key.src.as_ref(), key.dst.as_ref());
-        if found.is_err() && (known.len() >= MAX_ROUTES || (!is_offered && unknown.len() >= MAX_UNKNOWN_ROUTES)) {
-            key = RouteKey { direction: key.direction, src: None, dst: None };
+        if found.is_err() && (known.len() >= MAX_EDGES || (!is_offered && unknown.len() >= MAX_UNKNOWN_EDGES)) {
+            key = EdgeKey { direction: key.direction, src: None, dst: None };
             found = place(&known, key.direction, None, None);
         }
         match found {
             Ok(at) => known[at].clone(),
             Err(at) => {
-                let route = Arc::new(Route::new(key));
-                if !is_offered && route.key.dst.is_some() {
-                    unknown.push(Arc::downgrade(&route));
+                let edge = Arc::new(Edge::new(key));
+                if !is_offered && edge.key.dst.is_some() {
+                    unknown.push(Arc::downgrade(&edge));
                 }
-                let mut routes = known.to_vec();
-                routes.insert(at, route.clone());
-                self.known.store(Arc::new(routes));
-                route
+                let mut edges = known.to_vec();
+                edges.insert(at, edge.clone());
+                self.known.store(Arc::new(edges));
+                edge
             }
         }
     }
 }
 
-/// Position of a route in the list, or where to insert it.
+/// Position of an edge in the list, or where to insert it.
 fn place(
-    known: &[Arc<Route>],
+    known: &[Arc<Edge>],
     direction: Direction,
     src: Option<&ServiceName>,
     dst: Option<&ServiceName>,
 ) -> Result<usize, usize> {
-    known.binary_search_by(|route| {
-        let key = &route.key;
+    known.binary_search_by(|edge| {
+        let key = &edge.key;
         key.dst.as_ref().cmp(&dst).then_with(|| key.src.as_ref().cmp(&src)).then_with(|| key.direction.cmp(&direction))
     })
 }
@@ -593,45 +593,45 @@ mod tests {
     use super::*;
     use crate::record::testing::record;
 
-    fn route() -> Route {
-        Route::new(RouteKey { direction: Direction::Outbound, src: None, dst: "orders".parse().ok() })
+    fn edge() -> Edge {
+        Edge::new(EdgeKey { direction: Direction::Outbound, src: None, dst: "orders".parse().ok() })
     }
 
     #[test]
     fn unknown_method_and_status_share_a_label() {
-        let route = route();
+        let edge = edge();
         let invented = Method::from_bytes(b"BREW").unwrap();
         for (method, status) in [(Method::GET, 204), (invented, 700), (Method::PATCH, 499), (Method::HEAD, 0)] {
-            route.on_request(&method, status, true, Duration::from_millis(1));
+            edge.on_request(&method, status, true, Duration::from_millis(1));
         }
-        let seen: Vec<_> = route.requests().map(|c| (c.method, c.status_class, c.tls, c.count)).collect();
+        let seen: Vec<_> = edge.requests().map(|c| (c.method, c.status_class, c.tls, c.count)).collect();
         let expected =
             [("GET", "2xx", true, 1), ("HEAD", "0xx", true, 1), ("PATCH", "4xx", true, 1), ("other", "5xx", true, 1)];
         assert_eq!(seen, expected);
-        assert_eq!(route.totals(), (4, 1));
+        assert_eq!(edge.totals(), (4, 1));
     }
 
     #[test]
     fn local_responses_are_counted_separately() {
-        let route = route();
-        route.on_request(&Method::GET, 503, false, Duration::ZERO);
-        route.on_request(&Method::GET, 200, true, Duration::ZERO);
-        let tls: Vec<_> = route.requests().map(|counter| (counter.status_class, counter.tls)).collect();
+        let edge = edge();
+        edge.on_request(&Method::GET, 503, false, Duration::ZERO);
+        edge.on_request(&Method::GET, 200, true, Duration::ZERO);
+        let tls: Vec<_> = edge.requests().map(|counter| (counter.status_class, counter.tls)).collect();
         assert_eq!(tls, [("2xx", true), ("5xx", false)]);
     }
 
     #[test]
-    fn route_is_idle_after_an_hour_without_requests_or_connections() {
-        let route = route();
+    fn edge_is_idle_after_an_hour_without_requests_or_connections() {
+        let edge = edge();
         let is_idle_at = |second: u64| {
-            drop(route.sample(second));
-            route.is_idle(second)
+            drop(edge.sample(second));
+            edge.is_idle(second)
         };
-        assert!(!route.is_idle(10 * HOUR), "a new route waits for its first sample");
+        assert!(!edge.is_idle(10 * HOUR), "a new edge waits for its first sample");
         assert_eq!([1, 3_600, 3_601].map(is_idle_at), [false, false, true]);
-        route.on_start(Protocol::Udp);
+        edge.on_start(Protocol::Udp);
         assert_eq!([3_602, 8_000].map(is_idle_at), [false, false]);
-        route.on_end(Protocol::Udp);
+        edge.on_end(Protocol::Udp);
         assert_eq!([8_001, 11_600].map(is_idle_at), [false, true]);
     }
 
@@ -640,59 +640,59 @@ mod tests {
     }
 
     #[test]
-    fn route_is_created_once() {
-        let routes = Routes::default();
+    fn edge_is_created_once() {
+        let edges = Edges::default();
         let (web, orders) = (service("web"), service("orders"));
-        let first = routes.route(Direction::Outbound, Some(&web), &orders);
-        assert!(Arc::ptr_eq(&first, &routes.route(Direction::Outbound, Some(&web), &orders)));
+        let first = edges.edge(Direction::Outbound, Some(&web), &orders);
+        assert!(Arc::ptr_eq(&first, &edges.edge(Direction::Outbound, Some(&web), &orders)));
         for (direction, src, dst) in [
             (Direction::Inbound, Some(&web), &orders),
             (Direction::Outbound, None, &orders),
             (Direction::Outbound, Some(&orders), &orders),
             (Direction::Outbound, Some(&web), &web),
         ] {
-            assert!(!Arc::ptr_eq(&first, &routes.route(direction, src, dst)));
+            assert!(!Arc::ptr_eq(&first, &edges.edge(direction, src, dst)));
         }
-        assert_eq!(routes.all().len(), 5);
+        assert_eq!(edges.all().len(), 5);
     }
 
     #[test]
-    fn routes_over_the_limit_are_counted_together() {
-        let routes = Routes::default();
-        for n in 0..MAX_ROUTES {
-            _ = routes.route(Direction::Outbound, None, &service(&format!("s{n}")));
+    fn edges_over_the_limit_are_counted_together() {
+        let edges = Edges::default();
+        for n in 0..MAX_EDGES {
+            _ = edges.edge(Direction::Outbound, None, &service(&format!("s{n}")));
         }
-        let beyond = routes.route(Direction::Outbound, None, &service("one-more"));
+        let beyond = edges.edge(Direction::Outbound, None, &service("one-more"));
         assert_eq!((beyond.key.dst_label(), beyond.key.src_label()), ("other".into(), "unknown".into()));
-        assert!(Arc::ptr_eq(&beyond, &routes.route(Direction::Outbound, Some(&service("web")), &service("two-more"))));
-        assert_eq!(routes.all().len(), MAX_ROUTES + 1);
+        assert!(Arc::ptr_eq(&beyond, &edges.edge(Direction::Outbound, Some(&service("web")), &service("two-more"))));
+        assert_eq!(edges.all().len(), MAX_EDGES + 1);
     }
 
     #[test]
     fn invented_names_leave_room_for_services() {
-        let routes = Routes::default();
+        let edges = Edges::default();
         let invented = |name: &str| {
             let record = RequestRecord { dst: service(name), error: Some(ErrorCode::NoSuchService), ..record() };
-            routes.of_record(&record).key.dst_label()
+            edges.of_record(&record).key.dst_label()
         };
-        let separate = (0..2 * MAX_ROUTES).filter(|n| invented(&format!("s{n}")) != "other").count();
-        assert_eq!(separate, MAX_UNKNOWN_ROUTES);
-        assert_eq!(routes.of_record(&record()).key.dst, Some(record().dst));
+        let separate = (0..2 * MAX_EDGES).filter(|n| invented(&format!("s{n}")) != "other").count();
+        assert_eq!(separate, MAX_UNKNOWN_EDGES);
+        assert_eq!(edges.of_record(&record()).key.dst, Some(record().dst));
         // The next tick notices that they are gone.
-        (0..2).for_each(|_| routes.remove_idle(|_| true));
-        assert_eq!(routes.all().len(), 2, "the service and `other` stay");
+        (0..2).for_each(|_| edges.remove_idle(|_| true));
+        assert_eq!(edges.all().len(), 2, "the service and `other` stay");
         assert_eq!(invented("typo"), "typo");
     }
 
     #[test]
-    fn idle_routes_make_room_at_the_limit() {
-        let routes = Routes::default();
-        let add = |n: usize| routes.route(Direction::Outbound, None, &service(&format!("s{n}"))).key.dst_label();
-        (1..MAX_ROUTES).for_each(|n| drop(add(n)));
-        routes.remove_idle(|_| true);
+    fn idle_edges_make_room_at_the_limit() {
+        let edges = Edges::default();
+        let add = |n: usize| edges.edge(Direction::Outbound, None, &service(&format!("s{n}"))).key.dst_label();
+        (1..MAX_EDGES).for_each(|n| drop(add(n)));
+        edges.remove_idle(|_| true);
         add(0);
-        assert_eq!(routes.all().len(), MAX_ROUTES);
-        routes.remove_idle(|route| route.key.dst_label() == "s7");
-        assert_eq!([add(MAX_ROUTES), add(MAX_ROUTES + 1)], ["s1000", "other"]);
+        assert_eq!(edges.all().len(), MAX_EDGES);
+        edges.remove_idle(|edge| edge.key.dst_label() == "s7");
+        assert_eq!([add(MAX_EDGES), add(MAX_EDGES + 1)], ["s1000", "other"]);
     }
 }

@@ -1,14 +1,16 @@
-//! Compressed blocks in rotated files, within a budget.
+//! Compressed blocks in rotated files, within a budget. History, traces and logs each have one store.
 //!
-//! A block is a skippable zstd frame with its [`Header`], followed by one zstd frame. `zstdcat` reads the files.
+//! Times are Unix milliseconds. All I/O blocks.
+//!
+//! A block is a skippable zstd frame with its header, followed by one zstd frame. `zstdcat` reads the files.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use parking_lot::Mutex;
 
@@ -26,28 +28,20 @@ const HEADER_BYTES: usize = 56;
 /// Magic number and length of a skippable frame (RFC 8878, section 3.1.2).
 const MAGIC: u64 = 0x184D_2A50 | (HEADER_BYTES as u64 - 8) << 32;
 
-/// A message for the user.
+/// A write error or a damaged file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct StoreProblem {
     /// The cause.
     pub text: String,
     /// The remedy.
     pub hint: String,
 }
 
-impl Problem {
-    pub(crate) fn new(text: impl Into<String>, hint: impl Into<String>) -> Self {
+impl StoreProblem {
+    fn new(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { text: text.into(), hint: hint.into() }
     }
 }
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.text, self.hint)
-    }
-}
-
-impl std::error::Error for Problem {}
 
 /// Order in which blocks are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +64,7 @@ pub struct StoreStatus {
     /// Files that were set aside, cut, or have an unreadable block.
     pub damaged_files: u64,
     /// The current write error, or else damage found in the last hour.
-    pub problem: Option<Problem>,
+    pub problem: Option<StoreProblem>,
 }
 
 /// Compressed blocks in rotated files, within a budget.
@@ -87,7 +81,7 @@ struct State {
     next_number: u64,
     set_aside_bytes: u64,
     status: StoreStatus,
-    damage: Option<(Instant, Problem)>,
+    damage: Option<(Instant, StoreProblem)>,
 }
 
 /// Summary of one file.
@@ -155,12 +149,12 @@ impl Header {
 }
 
 /// FNV-1a. The value is stored, so it must be the same in every version.
-pub(crate) fn checksum(bytes: &[u8]) -> u64 {
+pub fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Creates an empty file that only the agent can read, and its directory.
-pub(crate) fn create_private(directory: &Path, path: &Path) -> io::Result<File> {
+pub fn create_private(directory: &Path, path: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
@@ -195,7 +189,7 @@ impl State {
         tracing::warn!("{text}");
         self.status.damaged_files += 1;
         self.damage =
-            Some((Instant::now(), Problem::new(text, "this is normal after a power cut; else check the disk")));
+            Some((Instant::now(), StoreProblem::new(text, "this is normal after a power cut; else check the disk")));
     }
 }
 
@@ -269,7 +263,7 @@ impl Store {
         });
         state.status.problem = written.err().map(|error| {
             state.status.unwritten_records += records;
-            Problem::new(
+            StoreProblem::new(
                 format!("cannot write to {}: {error}", self.directory.display()),
                 "check the budget, the free space and the permissions; writing resumes without a restart",
             )
@@ -361,7 +355,7 @@ impl Store {
     }
 
     /// Reports another damaged file of the store's directory.
-    pub(crate) fn report_damage(&self, path: &Path) {
+    pub fn report_damage(&self, path: &Path) {
         self.state.lock().report_damage(path);
     }
 

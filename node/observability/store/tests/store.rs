@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use starling_logs::{Order, Store};
+use starling_store::{Order, Store};
 use tempfile::tempdir;
 
 fn read(store: &Store, times: RangeInclusive<u64>, order: Order) -> String {
