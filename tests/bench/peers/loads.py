@@ -39,7 +39,8 @@ def parse(output: str) -> Metrics:
 def with_cost(metrics: Metrics, usage: Usage, count: float, unit: str = "us_per_req") -> Metrics:
     """Adds the CPU time of the proxies, divided by `count` requests or gigabytes."""
     if not count:
-        raise RuntimeError("no traffic passed")
+        # Not an exception: a warm-up may end while the proxies are still in their TLS handshakes.
+        return {**metrics, "failed": 1}
 
     cpu = {name: usage.cpu.get(name, 0.0) for name in ("A", "B")}
     cpu["pair"] = cpu["A"] + cpu["B"]
