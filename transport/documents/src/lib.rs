@@ -4,14 +4,20 @@
 //! - [`MeshSpec`]: body of the `Mesh` document: certificate authorities, administrators, defaults
 //! - [`Revocation`]: body of a `Revocation`: shuts out one key
 //! - [`Trial`]: body of a `Trial`: a change that takes itself back
+//! - [`Author`]: signs changes, and starts, confirms and undoes their trials
 //! - [`Store`]: the documents of a node, and which of them are in effect
 
+mod author;
+mod checks;
 mod document;
 mod keys;
 mod mesh;
+mod refusal;
 mod store;
 mod trial;
 
+pub use author::{Author, ChangeOptions, ChangeOutcome, TrialTerms};
+pub use checks::{check_age, check_majority, check_revision};
 pub use document::{
     Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, Problem, mesh_of, parse, read_spec,
     shown, to_text,
@@ -21,6 +27,7 @@ pub use mesh::{
     Administrator, Authority, Authorization, CALLS_PATH, CERTIFICATES_PATH, Change, DefaultAction, Enroller, MESH_KIND,
     MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, read_message,
 };
+pub use refusal::{Refusal, RefusalKind};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{
     Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,

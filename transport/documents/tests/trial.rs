@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use starling_documents::{
-    Arrivals, DefaultAction, Document, DocumentName, Draft, Hash, HostTime, MeshDocument, MeshSpec, PublicKey, Signer,
-    Store, Trial, TrialDocument,
+    Arrivals, Author, ChangeOptions, ChangeOutcome, DefaultAction, Document, DocumentName, Draft, Hash, HostTime,
+    MeshDocument, MeshSpec, PublicKey, Refusal, RefusalKind, Signer, Store, Trial, TrialDocument, TrialTerms,
 };
 use starling_proto::TrustDomain;
 
@@ -291,4 +291,65 @@ fn ends_that_nobody_can_reach_are_no_error_and_former_trials_are_limited() {
     let mut arrivals = Arrivals::parse(&(former.collect::<String>() + &arrivals.to_text()));
     assert_eq!(arrivals.update(&store, &[], &at(START)), []);
     assert_eq!(arrivals.to_text().lines().count(), 1_001);
+}
+
+/// `now`: Unix seconds.
+fn author<'a>(store: &'a Store, signer: &'a Key, now: u64) -> Author<'a> {
+    Author { signer, present: store, store, now_ms: now * 1_000, change_id: 0 }
+}
+
+/// Changes the policy as the owner, and merges the signed documents.
+fn change_policy(store: &mut Store, by: u8, options: &ChangeOptions, now: u64) -> Result<ChangeOutcome, Refusal> {
+    let outcome = author(store, &Key::new(OWNER), now).change(&policy(), Some(json!({ "by": by })), options)?;
+    if let ChangeOutcome::Signed(signed) = &outcome {
+        assert!(store.merge(signed.clone(), now).changed);
+    }
+    Ok(outcome)
+}
+
+const PERMANENT: ChangeOptions = ChangeOptions { trial: None, force: false };
+const FORCED: ChangeOptions = ChangeOptions { trial: None, force: true };
+
+fn mesh_with_running_trial() -> Store {
+    let mut store = mesh();
+    let terms = TrialTerms::new(Duration::from_secs(SECONDS), Vec::new(), START * 1_000);
+    change_policy(&mut store, 3, &ChangeOptions { trial: Some(terms), force: false }, START).unwrap();
+    store
+}
+
+#[test]
+fn running_trial_blocks_other_changes_unless_forced() {
+    let mut store = mesh_with_running_trial();
+    assert!(matches!(change_policy(&mut store, 2, &PERMANENT, START), Ok(ChangeOutcome::Unchanged(Some(_)))));
+    assert!(matches!(change_policy(&mut store, 4, &PERMANENT, START), Ok(ChangeOutcome::Blocked(_))));
+
+    change_policy(&mut store, 4, &FORCED, START).unwrap();
+    assert_eq!(store.ordinary(&policy()).value(), Some(json!({ "by": 4 })));
+    assert!(!store.trial_of(&policy()).unwrap().is_open(&store));
+}
+
+#[test]
+fn content_of_an_expired_trial_is_applied_only_with_force() {
+    let mut store = mesh_with_running_trial();
+    let end = START + SECONDS;
+    assert_eq!(change_policy(&mut store, 3, &PERMANENT, end).unwrap_err().kind, RefusalKind::Denied);
+
+    change_policy(&mut store, 3, &FORCED, end).unwrap();
+    assert_eq!(store.ordinary(&policy()).value(), Some(json!({ "by": 3 })));
+}
+
+#[test]
+fn undo_after_confirmation_discards_a_later_change_only_with_force() {
+    let mut store = mesh_with_running_trial();
+    let owner = Key::new(OWNER);
+    let confirmed = author(&store, &owner, START).confirm(store.trial_of(&policy()).unwrap()).unwrap();
+    store.merge(confirmed, START);
+    change_policy(&mut store, 4, &PERMANENT, START).unwrap();
+
+    let undo = |force| author(&store, &owner, START).undo(store.trial_of(&policy()).unwrap(), force);
+    assert_eq!(undo(false).unwrap_err().kind, RefusalKind::Denied);
+
+    let undone = undo(true).unwrap();
+    store.merge(undone, START);
+    assert_eq!(store.ordinary(&policy()).value(), Some(json!({ "by": 2 })));
 }
