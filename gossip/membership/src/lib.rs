@@ -13,6 +13,7 @@
 //! | `documents` | signed documents: verified, on disk, in effect |
 //! | `trials` | changes on trial: since when, and which are over |
 //! | `enrollment` | certificates for new nodes, and renewed ones |
+//! | `key_rotation` | signed steps that replace the group key |
 //! | `data_dir` | lock, generation; members, catalog values and group keys of the last run |
 //!
 //! Readers use the [`View`](starling_gossip::View) of [`Membership::view`], which never blocks.
@@ -31,6 +32,7 @@ mod enrollment;
 mod events;
 mod handle;
 mod joins;
+pub mod key_rotation;
 mod member_index;
 mod nat;
 mod peers;

@@ -2,10 +2,10 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use starling_cli::keyring::{SignedStatement, Step};
 use starling_gossip::StatementError;
 use starling_identity::ca::Administrator;
 use starling_membership::ChangeKeysError;
+use starling_membership::key_rotation::{SignedStatement, Step};
 use starling_proto::mesh::v1;
 
 use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, refused, seed, wait_for_all_alive};
