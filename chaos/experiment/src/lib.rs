@@ -1,12 +1,17 @@
-//! Chaos experiments: all parts of `starling chaos` except the signing of faults.
+//! Chaos experiments: the engine of `starling chaos`.
 //!
-//! A [`Scenario`] has steps, probes and expectations. While the command plays it, [`Prober`]s and a [`RunRecorder`] collect what
-//! callers feel. The result is a [`RunOutcome`], from which [`html`] and [`junit`] write reports. [`BlastRadius`] limits the faults
-//! on a live mesh. [`VirtualHosts`] run the programs of a [`HostsFile`] on one machine.
+//! A [`Scenario`] has steps, probes and expectations. A [`Player`] plays it, and starts and ends its faults through a
+//! [`FaultInjector`]. [`Prober`]s and a [`RunRecorder`] measure the calls meanwhile. The result is a [`RunOutcome`],
+//! from which [`html`] and [`junit`] write reports. [`FaultLimits`] bound the faults on a live mesh. [`VirtualHosts`]
+//! run the programs of a [`HostsFile`] on one machine.
 
 mod blast_radius;
+mod error;
 mod hosts_file;
+mod injector;
+mod limits;
 mod outcome;
+mod player;
 mod probe;
 mod recorder;
 mod report;
@@ -18,8 +23,12 @@ mod virtual_hosts;
 use std::time::Duration;
 
 pub use blast_radius::BlastRadius;
+pub use error::{RunError, RunErrorKind};
 pub use hosts_file::HostsFile;
+pub use injector::{FaultInjector, HEALING_TIMEOUT, Injection, fault_name};
+pub use limits::{FaultLimits, MAX_UNFORCED_DURATION, active_time};
 pub use outcome::{Check, CheckResult, FaultRun, RunOutcome, StepRun, Verdict};
+pub use player::{LiveFigures, Player, RunObserver};
 pub use probe::Prober;
 pub use recorder::RunRecorder;
 pub use report::{html, junit};

@@ -4,18 +4,15 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use starling_documents::{
-    Administrator, Authorization, Change, DefaultAction, Document, MeshDocument, MeshSpec, REVOCATION_KIND, Role, Store,
-};
+use starling_admin::TokenReport;
+use starling_documents::{Administrator, Change, DefaultAction, Document, MeshSpec, REVOCATION_KIND, Role, Store};
 use starling_identity::ca::{self, CaError, MeshChange};
 use starling_policy::KIND;
 
-use super::args::{Global, path};
-use super::documents::{KnownArguments, OutArguments, Signing, present, store_of};
-use super::failure::{Exit, Failure};
-use super::output::{Listing, column, print_result, wide_column};
-use super::trial::TrialArguments;
-use starling_admin::TokenReport;
+use crate::args::{Global, path};
+use crate::documents::sign::{KnownArguments, OutArguments, present, store_of};
+use crate::failure::{Exit, Failure};
+use crate::output::{Listing, column, print_result, wide_column};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -209,7 +206,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let administrator = ca::Administrator::open(&owner.dir)?;
     let known = owner.known.read(global, administrator.trust_domain()).await?;
     let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
-    super::documents::show_recovery_key(recovery_key.as_ref());
+    crate::documents::sign::show_recovery_key(recovery_key.as_ref());
     let present = present(&store, known);
     let before = store.mesh().map_or_else(|| unreachable!("open_store makes one"), |mesh| mesh.spec.clone());
     let keys: Vec<_> = before.administrators.iter().filter(|one| one.name == *name).map(|one| one.key).collect();
@@ -320,24 +317,4 @@ fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
         (None | Some("Allow"), Some("Audit")) => Some(Vec::new()),
         _ => None,
     }
-}
-
-/// `starling policy default`: sets the action for requests that no policy decides.
-pub(super) async fn set_default(
-    global: &Global,
-    owner: &OwnerArguments,
-    default: DefaultAction,
-    (trial, force): (&TrialArguments, bool),
-) -> Result<(), Failure> {
-    let signing = Signing::of_authority(global, &owner.dir, &owner.known).await?;
-    let name = MeshDocument::name();
-    trial.check(global, (&signing, &owner.known), std::slice::from_ref(&name)).await?;
-    let content = json!(Authorization { default });
-    let signed = trial.sign(&signing, &name, Some(content), force)?;
-    let published = signing.publish(global, &owner.out, &signed).await?;
-    if trial.is_trial() {
-        return trial.report(global, &signing, (&published, &signed)).await;
-    }
-    let name = format!("{default:?}");
-    published.report(global, &name, "default", json!({ "default": name }), vec![("default", name.clone())])
 }

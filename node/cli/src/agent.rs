@@ -9,9 +9,10 @@ use std::time::Instant;
 use clap::Args;
 use sd_notify::NotifyState;
 use starling_agent::{ConfigSource, Node, Programs, StartError, Unfinished};
+use starling_config::{self as config, Config, ConfigError, Host, Loaded, Sources};
 use starling_host::fd_limit;
 use starling_identity::{Identity, IdentityFiles};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Level, Metadata};
@@ -21,10 +22,10 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::reload;
 
-use super::args::Configuration;
-use super::failure::{Exit, Failure};
-use super::{configuration, join};
-use starling_config::{self as config, Config, ConfigError, Host, Loaded, Sources};
+use crate::args::Configuration;
+use crate::failure::{Exit, Failure};
+use crate::runtime::{ShutdownSignals, block_on};
+use crate::{configuration, join};
 
 /// Module that logs why a request over HTTP/2 is malformed. At most one line a second is written.
 const H2_SERVER: &str = "h2::server";
@@ -156,41 +157,6 @@ fn notify(state: &[NotifyState<'_>]) {
     }
 }
 
-/// SIGTERM and SIGINT.
-pub(super) struct ShutdownSignals {
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Option<Signal>,
-}
-
-impl ShutdownSignals {
-    pub(super) fn listen() -> io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            hangup: None,
-        })
-    }
-
-    /// Also SIGHUP, for a command that must clean up when its terminal closes. Under `nohup` that signal stays ignored.
-    pub(super) fn listen_with_hangup() -> io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let hangup = ignored.is_none_or(|mask| mask & 1 == 0).then(|| signal(SignalKind::hangup())).transpose()?;
-        Ok(Self { hangup, ..Self::listen()? })
-    }
-
-    /// Waits for a signal and returns its name.
-    pub(super) async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            Some(()) = async { self.hangup.as_mut()?.recv().await } => "SIGHUP",
-        }
-    }
-}
-
 impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
         match error {
@@ -237,9 +203,4 @@ pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter
         }
     };
     (thread, set_level)
-}
-
-/// Runs an async command on a single-threaded runtime.
-pub(super) fn block_on<T>(task: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task)
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use starling_admin::{Client, SharedSigner};
+use starling_config::{self as config, Sources, default, suggest};
 use starling_identity::SigningKey;
 use starling_proto::ServiceName;
 
-use super::failure::{Exit, Failure};
-use super::output::{Format, Graph};
-use starling_admin::{Client, SharedSigner};
-use starling_config::{self as config, Sources, default, suggest};
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, Graph};
 
 /// Options of every command.
 #[derive(Debug, Clone, Args)]

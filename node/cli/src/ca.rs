@@ -10,19 +10,19 @@ use clap::{Args, Subcommand};
 use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
+use starling_admin::SharedSigner;
+use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
 use starling_proto::{ServiceNameError, ServicePattern, TrustDomain};
 use zeroize::Zeroizing;
 
-use super::admin::OwnerArguments;
-use super::args::{Global, duration, path};
-use super::documents::{KnownArguments, agent_documents, publish, show_recovery_key, verified_documents};
-use super::failure::{Exit, Failure};
-use super::output::{joined, print_result, time_and_remaining};
-use super::revoke::SeenCertificates;
-use starling_admin::SharedSigner;
-use starling_config::{default, suggest};
+use crate::admin::OwnerArguments;
+use crate::args::{Global, duration, path};
+use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key, verified_documents};
+use crate::failure::{Exit, Failure};
+use crate::output::{joined, print_result, time_and_remaining};
+use crate::revoke::SeenCertificates;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
 use nix::unistd;
 use serde_json::json;
+use starling_config::{self as config, Config, Host, Listen, Loaded, User, default};
 use starling_host::capture::{
     self, AddressFamilies, CaptureConfig, CaptureError, NftError, RedirectLease, Remembered, RememberedFile,
     ResolverError, ResolverKind, Selection,
@@ -20,11 +21,10 @@ use starling_host::capture::{
 use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
-use super::agent::{ShutdownSignals, block_on};
-use super::args::{Configuration, Global, MainFile, path};
-use super::failure::{Exit, Failure};
-use super::output::{joined, print_result, write_stdout};
-use starling_config::{self as config, Config, Host, Listen, Loaded, User, default};
+use crate::args::{Configuration, Global, MainFile, path};
+use crate::failure::{Exit, Failure};
+use crate::output::{joined, print_result, write_stdout};
+use crate::runtime::{ShutdownSignals, block_on};
 
 /// User that the packages run the agent as.
 const AGENT_USER: &str = "starling";

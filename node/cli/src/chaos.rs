@@ -1,35 +1,30 @@
-//! `starling chaos`: its verbs and options, on a live mesh and on virtual hosts (`up`, `down`, `exec`).
+//! `starling chaos`: its commands and options, and the mesh that they act on.
 
 mod faults;
-mod player;
+mod hosts;
+mod run;
+mod toxiproxy;
 
-use std::ffi::OsString;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use faults::Injector;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use player::{Player, Reports};
-use serde::Serialize;
 use serde_json::{Value, json};
-use starling_experiment::{HostsFile, HostsKeeper, Scenario, VirtualHost, VirtualHosts};
+use starling_documents::RefusalKind;
+use starling_experiment::{Scenario, VirtualHosts};
+use starling_manifest::{read_one, refuse_file};
 use starling_proto::ServiceName;
 use starling_routes::format_duration;
 
-use super::agent::ShutdownSignals;
-use super::args::{Global, duration, path, service};
-use super::documents::{SignerArguments, read_text};
-use super::failure::{Exit, Failure};
-use super::manifest::{read_one, refuse_file};
-use super::output::{Listing, column, joined, print_result, time_and_remaining, write_stdout};
-
-/// Maximum size of the file of `toxiproxy --config`, in bytes.
-const MAX_PROXIES_FILE: u64 = 1 << 20;
+use crate::args::{Global, duration, path, service};
+use crate::chaos::faults::Injector;
+use crate::chaos::hosts::{DownArguments, ExecArguments, UpArguments, directory_of, down, exec, replace_process, up};
+use crate::chaos::run::{Reports, play_scenario, watch_fault};
+use crate::chaos::toxiproxy::serve_toxiproxy;
+use crate::documents::sign::SignerArguments;
+use crate::failure::Failure;
+use crate::output::{print_result, time_and_remaining};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -293,9 +288,7 @@ impl RunArguments {
         let injector = Injector::new(target, self.experiment.force);
         if !self.detach {
             let name = faults::validate(&spec)?.to_string();
-            return Player::new(&Scenario::of_fault(name, spec, self.after), injector, Path::new("."))?
-                .watch_fault(&self.experiment.reports)
-                .await;
+            return watch_fault(&Scenario::of_fault(name, spec, self.after), &injector, &self.experiment.reports).await;
         }
         injector.check(&spec).await?;
         let injection = injector.sign(&spec).await?;
@@ -320,211 +313,14 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
     }
     arguments.experiment.reports.remove_old(file)?;
     let (document, name) = (read_one(file)?, file.file_stem().unwrap_or_default().to_string_lossy());
-    let refuse = |exit, problems| refuse_file(file, &document, exit, problems);
-    let scenario = Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(Exit::Usage, problems))?;
+    let refuse = |kind, problems| Failure::from(refuse_file(file, &document, kind, problems));
+    let scenario =
+        Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(RefusalKind::Invalid, problems))?;
     let services: Vec<_> = target.global().client().services().await?.iter().map(|one| one.name.to_string()).collect();
     let unknown = scenario.unknown_names(&services, target.hosts.as_ref());
     if !unknown.is_empty() {
-        return Err(refuse(Exit::NotFound, unknown));
+        return Err(refuse(RefusalKind::NotFound, unknown));
     }
     let injector = Injector::new(&target, arguments.experiment.force);
-    Player::new(&scenario, injector, &directory_of(file)?)?.run_scenario(&arguments.experiment.reports).await
-}
-
-async fn serve_toxiproxy(listen: SocketAddr, config: Option<&Path>) -> Result<(), Failure> {
-    let mut signals = ShutdownSignals::listen()?;
-    starling_host::fd_limit::raise_fd_limit();
-    let server = starling_toxiproxy::Server::bind(listen).await.map_err(Failure::failed)?;
-    if let Some(file) = config {
-        let populated = server.populate(read_text(file, MAX_PROXIES_FILE)?.as_bytes()).await;
-        populated.map_err(|error| Failure::failed(format!("{}: {error}", file.display())))?;
-    }
-    if !listen.ip().is_loopback() {
-        eprintln!("warning: the API has no authentication: whoever reaches {listen} can connect through this host");
-    }
-    write_stdout(&format!("listening on {}\n", server.address()))?;
-    tokio::select! {
-        () = server.run() => Err(Failure::failed("the server has stopped")),
-        _ = signals.next() => Ok(()),
-    }
-}
-
-/// Time that the command of `--exec` has to write its report after a signal.
-const EXEC_STOP_TIMEOUT: Duration = Duration::from_secs(40);
-/// Interval of checking whether its processes have ended. They are no children of this one, so it cannot wait for them.
-const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-#[derive(Debug, Args)]
-pub(super) struct UpArguments {
-    /// Zones and services, in YAML or JSON
-    #[arg(value_parser = path())]
-    file: PathBuf,
-    /// Run this shell command on the first host, end the hosts, and exit with its status
-    #[arg(long, value_name = "COMMAND")]
-    exec: Option<String>,
-    /// Time after which the hosts end by themselves
-    #[arg(long = "for", value_name = "TIME", value_parser = duration, default_value = "1h")]
-    lifetime: Duration,
-    /// Copy the logs of all programs to this directory after the command
-    #[arg(long, value_name = "DIR", value_parser = path(), requires = "exec")]
-    logs: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct DownArguments {
-    /// Copy the logs of all programs to this directory before the hosts end
-    #[arg(long, value_name = "DIR", value_parser = path())]
-    logs: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ExecArguments {
-    /// Name of the host [default: the first]
-    #[arg(long)]
-    host: Option<String>,
-    /// Program and arguments, or one shell command in quotes
-    #[arg(required = true, trailing_var_arg = true)]
-    command: Vec<OsString>,
-}
-
-#[derive(Debug, Serialize)]
-struct HostRow {
-    name: String,
-    zone: String,
-    address: Ipv4Addr,
-    services: Vec<String>,
-}
-
-const HOSTS: Listing<HostRow> = Listing {
-    columns: &[
-        column("HOST", |host| host.name.clone()),
-        column("ZONE", |host| host.zone.clone()),
-        column("ADDRESS", |host| host.address.to_string()),
-        column("SERVICES", |host| joined(&host.services)),
-    ],
-    name: |host| host.name.clone(),
-    empty: "no hosts",
-};
-
-async fn up(global: &Global, arguments: &UpArguments) -> Result<(), Failure> {
-    let (path, mut signals) = (&arguments.file, ShutdownSignals::listen_with_hangup()?);
-    let (document, base) = (read_one(path)?, directory_of(path)?);
-    let file = HostsFile::read(&document.to_value())
-        .map_err(|problems| refuse_file(path, &document, Exit::Usage, problems))?;
-    let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, &base, arguments.lifetime)).await?;
-    let started = unless_signalled(&mut signals, keeper.start(&file)).await;
-    let result = match (started, &arguments.exec) {
-        (Err(failure), _) => Err(failure),
-        (Ok(()), Some(script)) => execute(&keeper.hosts, script, arguments.lifetime, &mut signals).await,
-        (Ok(()), None) => {
-            let row = |host: &VirtualHost| HostRow {
-                name: host.name.clone(),
-                zone: host.zone.clone(),
-                address: host.address,
-                services: keeper.hosts.services_of(host),
-            };
-            let rows: Vec<_> = keeper.hosts.all().iter().map(row).collect();
-            keeper.detach()?;
-            HOSTS.print(global.output, &rows)?;
-            eprintln!("the hosts run for {}, or until `starling chaos down`", format_duration(arguments.lifetime));
-            return Ok(());
-        }
-    };
-    if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
-        eprintln!("warning: {}", failure.message());
-    }
-    drop(keeper);
-    match result? {
-        0 => Ok(()),
-        status => std::process::exit(status),
-    }
-}
-
-async fn unless_signalled<T>(
-    signals: &mut ShutdownSignals,
-    task: impl Future<Output = anyhow::Result<T>>,
-) -> Result<T, Failure> {
-    tokio::select! {
-        biased;
-        signal = signals.next() => Err(Failure::ended_by(signal, "; the virtual hosts have ended")),
-        result = task => result.map_err(|error| Failure::from(error).with_exit(Exit::NotTested)),
-    }
-}
-
-/// Returns the exit status of the script, as a shell gives it.
-async fn execute(
-    hosts: &VirtualHosts,
-    script: &str,
-    lifetime: Duration,
-    signals: &mut ShutdownSignals,
-) -> Result<i32, Failure> {
-    let mut command = VirtualHosts::shell(Some((hosts, &hosts.all()[0])), &std::env::current_dir()?, script);
-    command.process_group(0).stdin(Stdio::null());
-    let mut child = tokio::process::Command::from(command).spawn()?;
-    let group = child.id().map(|id| Pid::from_raw(id.cast_signed())).expect("nobody has waited for it");
-    let failure = tokio::select! {
-        status = child.wait() => return Ok(status.map(|status| status.code().unwrap_or(128 + status.signal().unwrap_or(0)))?),
-        signal = signals.next() => Failure::ended_by(signal, "; the virtual hosts have ended"),
-        () = tokio::time::sleep(lifetime) => {
-            Failure::new(Exit::TimedOut, format!("the command runs longer than {}", format_duration(lifetime)), "raise --for")
-        }
-    };
-    let _ = killpg(group, Signal::SIGTERM);
-    // The shell exits at once, and its children may need longer.
-    let ended = async {
-        let _ = child.wait().await;
-        while hosts.all()[0].has_process_group(group) {
-            tokio::time::sleep(EXEC_POLL_INTERVAL).await;
-        }
-    };
-    let _ = tokio::time::timeout(EXEC_STOP_TIMEOUT, ended).await;
-    Err(failure)
-}
-
-async fn down(arguments: &DownArguments) -> Result<(), Failure> {
-    if let Ok(Some(hosts)) = VirtualHosts::find() {
-        copy_logs(&hosts, arguments.logs.as_deref())?;
-    }
-    eprintln!(
-        "{}",
-        if VirtualHosts::down().await? {
-            "the virtual hosts have ended"
-        } else {
-            "this directory has no virtual hosts"
-        }
-    );
-    Ok(())
-}
-
-fn exec(ExecArguments { host, command }: &ExecArguments) -> Result<(), Failure> {
-    let none =
-        || Failure::new(Exit::NotFound, "this directory has no virtual hosts", "`starling chaos up FILE` starts them");
-    let hosts = VirtualHosts::find()?.ok_or_else(none)?;
-    let name = host.as_ref().unwrap_or(&hosts.all()[0].name);
-    let known = || format!("known: {}", joined(hosts.all().iter().map(|host| &host.name)));
-    let host =
-        hosts.host(name).ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no host '{name}'"), known()))?;
-    let is_script = matches!(&command[..], [one] if one.to_string_lossy().contains(' ') && !Path::new(one).exists());
-    let shell = ["sh", "-c"].into_iter().filter(|_| is_script).map(OsString::from);
-    replace_process(&hosts, host, shell.chain(command.iter().cloned()))
-}
-
-/// Runs a command line on a host, in place of this process.
-fn replace_process(
-    hosts: &VirtualHosts,
-    host: &VirtualHost,
-    words: impl Iterator<Item = OsString>,
-) -> Result<(), Failure> {
-    Err(Failure::failed(format!("nsenter: {}", hosts.command(host, &std::env::current_dir()?).args(words).exec())))
-}
-
-/// The directory in which the commands of a file run: its own, or for stdin the working directory.
-fn directory_of(file: &Path) -> Result<PathBuf, Failure> {
-    Ok(std::path::absolute(file)?.parent().map(Path::to_owned).unwrap_or_default())
-}
-
-fn copy_logs(hosts: &VirtualHosts, directory: Option<&Path>) -> Result<(), Failure> {
-    let Some(directory) = directory else { return Ok(()) };
-    let failed = |error| Failure::failed(format!("the logs were not copied to {}: {error}", directory.display()));
-    hosts.copy_logs(directory).map_err(failed)
+    play_scenario(&scenario, &injector, &directory_of(file)?, &arguments.experiment.reports).await
 }

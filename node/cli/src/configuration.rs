@@ -3,14 +3,14 @@
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
+use starling_admin::ReloadReport;
+use starling_config::{self as config, ConfigError, Host, Loaded, Problem, SetValue};
 use starling_identity::ca::{self, FileWarning};
 use starling_identity::{Identity, IdentityFiles};
 
-use super::args::{Configuration, Global};
-use super::failure::{Exit, Failure};
-use super::output::{Format, Listing, column, counted, print_document, write_stdout};
-use starling_admin::ReloadReport;
-use starling_config::{self as config, ConfigError, Host, Loaded, Problem, SetValue};
+use crate::args::{Configuration, Global};
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, Listing, column, counted, print_document, write_stdout};
 
 #[derive(Debug, Args)]
 pub(super) struct ValidateArguments {

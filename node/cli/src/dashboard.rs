@@ -18,23 +18,24 @@ use axum::routing::{get, post};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starling_admin::{
+    Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, require_local_host,
+    serve_routes,
+};
 use starling_documents::{Document, MESH_KIND, Store};
 use starling_history::{SpanKind, Trace};
 use starling_proto::ServiceName;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
-use super::agent::ShutdownSignals;
-use super::args::Global;
-use super::documents::store_of;
-use super::failure::{Exit, Failure};
-use super::output::{counted, write_stdout};
-use super::policy::changed_lines;
-use super::search::{find_trace, list_traces, mesh_search, trace_id};
-use starling_admin::{
-    Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, require_local_host,
-    serve_routes,
-};
+use crate::args::Global;
+use crate::documents::diff::changed_lines;
+use crate::documents::sign::store_of;
+use crate::failure::{Exit, Failure};
+use crate::observe::search::{mesh_search, trace_id};
+use crate::observe::trace::{find_trace, list_traces};
+use crate::output::{counted, write_stdout};
+use crate::runtime::ShutdownSignals;
 
 /// Maximum number of rows of the list of traces, and of documents: the newest.
 const MAX_ROWS: usize = 100;

@@ -2,10 +2,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-
-use super::agent::ShutdownSignals;
-use super::failure::Failure;
 use starling_config::{parse_duration, suggest};
+
+use crate::failure::Failure;
+use crate::runtime::ShutdownSignals;
 
 /// No faults, a killed backend, a killed host, and its restart.
 const PHASES: u32 = 4;

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use starling_identity::ca::CaError;
-
-use super::output::counted;
 use starling_admin::ClientError;
 use starling_config::{ConfigError, without_secrets};
+use starling_documents::{Refusal, RefusalKind};
+use starling_identity::ca::CaError;
+
+use crate::output::counted;
 
 const BROKEN_PIPE: &str = "stdout is closed";
 
@@ -61,6 +62,10 @@ impl Failure {
 
     pub(super) fn message(&self) -> &str {
         &self.message
+    }
+
+    pub(super) fn hint(&self) -> &str {
+        &self.hint
     }
 
     pub(super) fn with_message(self, message: String) -> Self {
@@ -131,6 +136,18 @@ impl From<std::io::Error> for Failure {
             _ => error.to_string(),
         };
         Self::new(Exit::Failed, message, "")
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(Refusal { kind, message, hint }: Refusal) -> Self {
+        let exit = match kind {
+            RefusalKind::Failed => Exit::Failed,
+            RefusalKind::Invalid => Exit::Usage,
+            RefusalKind::NotFound => Exit::NotFound,
+            RefusalKind::Denied => Exit::Denied,
+        };
+        Self::new(exit, message, hint)
     }
 }
 

@@ -1,6 +1,5 @@
 //! `starling inject`, `webhook`, `cni` and `k8s`: commands for Kubernetes, and the programs that the Helm chart runs.
 
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,48 +10,52 @@ use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use starling_agent::{Node, Programs};
+use starling_config::{self as config, Host, Sources, default};
 use starling_documents::Hash;
 use starling_identity::{IdentityFiles, ca};
 use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
-use starling_kubernetes::node_agent::{self, Ending, NodeAgent};
+use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
-use starling_kubernetes::{gateway, webhook};
+use starling_kubernetes::{gateway, node_agent, webhook};
 use starling_proto::{Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
+use tracing_appender::non_blocking::WorkerGuard;
 
-use super::agent::{self, Prepared, ShutdownSignals, block_on, start_log};
-use super::args::{Configuration, Global, path};
-use super::failure::{Exit, Failure};
-use super::output::{Format, print_document, write_stdout};
-use super::{join, manifest};
-use starling_config::{self as config, Host, Sources, default};
+use crate::agent::{self, Prepared, start_log};
+use crate::args::{Configuration, Global, path};
+use crate::failure::{Exit, Failure};
+use crate::join;
+use crate::output::{Format, print_document, write_stdout};
+use crate::runtime::{ShutdownSignals, block_on};
 
 /// Agents with the network of a Kubernetes node have no listeners for its programs, which could call as any service.
 const NO_LISTENERS: [&str; 4] = ["dns.listen=off", "capture.listen=off", "proxy.http=off", "proxy.socks5=off"];
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The kernel releases the lock of the previous agent and its ports in any order.
-const PORT_RELEASE_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     /// Print the configuration with which an enroller admits the pods of the cluster that kubectl reaches
     Trust(TrustArguments),
     /// Run the node agent; the Helm chart does this on each node
+    #[command(hide = true)]
     Node(NodeArguments),
     /// Forward connections of pods outside the mesh to imported services; the Helm chart runs it
+    #[command(hide = true)]
     Gateway {
         /// Domain of the mesh
         #[arg(long, default_value = default::DNS_SUFFIX)]
         suffix: String,
     },
     /// Create a mesh in Secrets, unless it exists; the Helm chart runs it if there are no seeds
+    #[command(hide = true)]
     Bootstrap {
         /// Name of the mesh
         #[arg(long, value_name = "DOMAIN")]
         trust_domain: TrustDomain,
     },
     /// Run an enroller of that mesh, which admits the pods of this cluster; the Helm chart runs it
+    #[command(hide = true)]
     Enroller {
         #[command(flatten)]
         configuration: Configuration,
@@ -208,52 +211,49 @@ fn run_node_agent(NodeArguments { configuration, node_name, dirs, .. }: NodeArgu
     let below = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
     sources.set.extend([below("identity.dir", "identity"), below("node.data_dir", "data")]);
     sources.set.extend(NO_LISTENERS.map(str::to_owned));
-    let (ending, _lock) = block_on(serve_pods(sources, dirs.clone(), node_name))?;
-    match ending {
-        Ending::Terminated => Ok(()),
-        Ending::Uninstalled => Ok(std::fs::remove_dir_all(dirs.state_dir)?),
-        // The kubelet would restart a container that ends. `exec` closes all ports and the lock.
-        Ending::Replaced => {
-            Err(Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--standby").exec().into())
-        }
-    }
+
+    let launcher = Launcher { sources, rejoin: None };
+    let stopped = block_on(async {
+        let mut signals = ShutdownSignals::listen()?;
+        Box::pin(lifecycle::run(launcher, dirs, node_name, async { _ = signals.next().await })).await
+    })?;
+    Ok(stopped.finish()?)
 }
 
-/// Everything that can fail early comes before the previous agent is asked to stop.
-async fn serve_pods(
-    mut sources: Sources,
-    dirs: NodeDirs,
-    node_name: String,
-) -> Result<(Ending, Option<std::fs::File>), Failure> {
-    let mut signals = ShutdownSignals::listen()?;
-    let starting = async {
-        let mut agent = NodeAgent::prepare(dirs, node_name).await?;
-        sources.set.splice(..0, agent.zone().map(|zone| format!("node.zone={zone}")));
+struct Launcher {
+    sources: Sources,
+    /// Set if the identity is from an earlier run.
+    rejoin: Option<config::Config>,
+}
+
+impl NodeLauncher for Launcher {
+    type Prepared = Prepared;
+    type Guard = WorkerGuard;
+    type Error = Failure;
+
+    async fn prepare(&mut self, zone: Option<&str>) -> Result<Prepared, Failure> {
+        let mut sources = self.sources.clone();
+        sources.set.splice(..0, zone.map(|zone| format!("node.zone={zone}")));
         let host = Host::detect();
         let config = config::load(&sources, &host)?.config;
+
         let has_identity = config.identity.dir.join(ca::name::NODE_CERTIFICATE).exists();
         let prepared = Prepared::new(sources, host, join_as_node_agent(&config).await?)?;
-        let lock = agent.take_over().await?;
-        tokio::time::sleep(PORT_RELEASE_TIME).await;
-        Ok::<_, Failure>((agent, prepared, lock, has_identity.then_some(config)))
-    };
-    let (agent, prepared, lock, rejoin) = tokio::select! {
-        started = Box::pin(starting) => started?,
-        _ = signals.next() => return Ok((Ending::Terminated, None)),
-    };
-    let (node, _log): (Node, _) = prepared.start(Programs::Pods).await?;
-    // A renewal keeps the services of the old certificate. Only a token gets those that the enrollers grant now.
-    let rejoin = async {
-        if let Some(config) = rejoin
-            && let Err(error) = join::join_as_pod(&config, true).await
+        self.rejoin = has_identity.then_some(config);
+        Ok(prepared)
+    }
+
+    async fn start(prepared: Prepared) -> Result<(Node, WorkerGuard), Failure> {
+        prepared.start(Programs::Pods).await
+    }
+
+    async fn refresh_identity(&self) {
+        // A renewal keeps the services of the old certificate. Only a token gets those that the enrollers grant now.
+        if let Some(config) = &self.rejoin
+            && let Err(error) = join::join_as_pod(config, true).await
         {
             tracing::warn!("the stored certificate stays in use: {error}");
         }
-        std::future::pending().await
-    };
-    tokio::select! {
-        ending = Box::pin(agent.serve(node, async { _ = signals.next().await })) => Ok((ending?, Some(lock))),
-        never = Box::pin(rejoin) => never,
     }
 }
 
@@ -289,7 +289,7 @@ impl SidecarArguments {
 
 pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Result<(), Failure> {
     let sidecar = arguments.sidecar.resolve(global).await?;
-    let mut manifests = manifest::read_kubernetes(&arguments.file)?;
+    let mut manifests = starling_manifest::read_kubernetes(&arguments.file)?;
     let failed = |cause: &str| format!("{}: {cause}", arguments.file.display());
     let injected = sidecar.inject_all(&mut manifests).map_err(|cause| Failure::failed(failed(&cause)))?;
     injected.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));

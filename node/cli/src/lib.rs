@@ -1,7 +1,5 @@
 //! The commands of `starling`. Data goes to stdout, diagnostics to stderr. `docs/reference/cli.md` lists the exit
 //! codes.
-//!
-//! A crate of its own, so that it is optimized for size while the program is linked for speed.
 
 /// Replaces `std::eprintln!`, which panics if stderr is closed: a command must still undo its work.
 macro_rules! eprintln {
@@ -17,16 +15,19 @@ mod args;
 mod ca;
 mod capture;
 mod chaos;
+mod check;
 mod configuration;
 mod dashboard;
 mod demo;
 mod documents;
 mod failure;
+mod help;
+mod identity;
 mod join;
-pub mod keyring;
+mod keyring;
 mod kubernetes;
-mod manifest;
 mod members;
+mod observe;
 mod output;
 mod plan;
 mod policy;
@@ -34,18 +35,16 @@ mod quota;
 mod register;
 mod revoke;
 mod routes;
-mod search;
+mod runtime;
 mod services;
 mod split;
 mod status;
-mod traffic;
+mod token;
 mod trial;
 mod why;
-mod yaml;
 
 use std::process::ExitCode;
 
-use agent::block_on;
 use args::Global;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -53,6 +52,7 @@ use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, Va
 use clap_complete::Shell;
 use failure::Failure;
 use output::{Format, Graph, print_document, write_stdout};
+use runtime::block_on;
 use serde_json::json;
 use starling_admin::ServiceChange;
 use starling_host::memory::forbid_core_files;
@@ -98,7 +98,7 @@ enum Verb {
     Ca(ca::Verb),
     /// Create, list and revoke tokens with which hosts join
     #[command(subcommand)]
-    Token(join::TokenVerb),
+    Token(token::TokenVerb),
     /// Get this host's identity from an enroller of the mesh
     Join(join::Arguments),
     /// Revoke a node, so that it can no longer connect
@@ -106,26 +106,26 @@ enum Verb {
     /// Undo the revocation of a node
     Unrevoke(revoke::UnrevokeArguments),
     /// Show the certificate of this node
-    Identity(status::IdentityArguments),
+    Identity(identity::IdentityArguments),
     /// List signed documents
-    Get(policy::GetArguments),
+    Get(documents::get::GetArguments),
     /// Sign the documents of a file and publish them
-    Apply(policy::ApplyArguments),
+    Apply(documents::apply::ApplyArguments),
     /// Send a share of the requests for a service to each of its versions
     Split(split::Arguments),
     /// Inject delays, failures and network partitions, for a limited time
     #[command(subcommand)]
     Chaos(chaos::Verb),
     /// Delete a document
-    Delete(policy::DeleteArguments),
+    Delete(documents::delete::DeleteArguments),
     /// Make a trial of `--for` permanent, on all hosts
     Confirm(trial::Arguments),
     /// Revert a trial of `--for`, also after its confirmation
     Undo(trial::Arguments),
     /// Print authorization policies of Istio or Linkerd as documents for `apply`
-    Convert(manifest::FileArguments),
+    Convert(documents::file::FileArguments),
     /// Show what a file would change
-    Diff(manifest::FileArguments),
+    Diff(documents::file::FileArguments),
     /// Show the known versions of a document
     History {
         /// Kind, such as Revocation
@@ -150,16 +150,18 @@ enum Verb {
     /// Print Kubernetes manifests with an agent as sidecar in each pod
     Inject(kubernetes::InjectArguments),
     /// Add sidecars to labelled pods when they are created; the Helm chart runs it
+    #[command(hide = true)]
     Webhook(kubernetes::WebhookArguments),
     /// Hold a new pod back until the node agent has captured it; the container runtime runs it
+    #[command(hide = true)]
     Cni(NodeDirs),
-    /// Admit the pods of a Kubernetes cluster, and the programs of the Helm chart
+    /// Admit the pods of a Kubernetes cluster to the mesh
     #[command(subcommand)]
     K8s(kubernetes::Verb),
     /// Show a summary of this node and its mesh
     Status,
     /// Check host, agent and mesh; each problem has a hint
-    Check(status::CheckArguments),
+    Check(check::CheckArguments),
     /// List the members of the mesh
     Members(members::Arguments),
     /// Remove a member that is down and will not return
@@ -173,19 +175,19 @@ enum Verb {
     /// Show who uses how much of the quotas of a service, over the whole mesh
     Usage(quota::UsageArguments),
     /// Show request rate, success rate and latency of this node, or of the whole mesh
-    Stat(services::StatArguments),
+    Stat(observe::stat::StatArguments),
     /// Show the calls of the whole mesh live, worst first
-    Top(traffic::TopArguments),
+    Top(observe::top::TopArguments),
     /// Show who calls whom, with which identity, and whether encrypted
-    Edges(traffic::EdgesArguments),
+    Edges(observe::edges::EdgesArguments),
     /// List starts, stops, members that went down, policy changes and circuit breakers
-    Events(traffic::EventsArguments),
+    Events(observe::events::EventsArguments),
     /// Show the requests to a service as they happen
-    Tap(search::TapArguments),
+    Tap(observe::tap::TapArguments),
     /// Search the log lines of programs, and their requests
-    Logs(search::LogsArguments),
+    Logs(observe::logs::LogsArguments),
     /// Show one request through all services, or list slow or failed ones
-    Trace(search::TraceArguments),
+    Trace(observe::trace::TraceArguments),
     /// Open the dashboard in a browser, with traces, logs and policies
     Dashboard(dashboard::Arguments),
     /// Print a completion script for a shell
@@ -211,7 +213,7 @@ pub fn run() -> ExitCode {
 
 /// Exits after a usage error. Only `edges` takes a graph format.
 fn parse() -> Cli {
-    let matches = Cli::command().try_get_matches().unwrap_or_else(|error| {
+    let matches = help::grouped(Cli::command()).try_get_matches().unwrap_or_else(|error| {
         // The message quotes the argument, which may be a token in the wrong place.
         let text = error.to_string();
         let shown = starling_config::without_secrets(&text);
@@ -242,21 +244,21 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Drain => block_on(register::change(&global, ServiceChange::Drain)),
         Verb::Validate(arguments) => configuration::validate(&global, arguments),
         Verb::Ca(verb) => block_on(ca::run(&global, verb)),
-        Verb::Token(verb) => block_on(join::token(&global, verb)),
+        Verb::Token(verb) => block_on(token::token(&global, verb)),
         Verb::Join(arguments) => block_on(join::run(&global, &arguments)),
         Verb::Revoke(arguments) => block_on(revoke::revoke(&global, &arguments)),
         Verb::Unrevoke(arguments) => block_on(revoke::unrevoke(&global, &arguments)),
-        Verb::Identity(arguments) => block_on(status::identity(&global, &arguments)),
-        Verb::Get(arguments) => block_on(policy::get(&global, &arguments)),
-        Verb::Apply(arguments) => block_on(policy::apply(&global, &arguments)),
+        Verb::Identity(arguments) => block_on(identity::identity(&global, &arguments)),
+        Verb::Get(arguments) => block_on(documents::get::get(&global, &arguments)),
+        Verb::Apply(arguments) => block_on(documents::apply::apply(&global, &arguments)),
         Verb::Split(arguments) => block_on(split::run(&global, &arguments)),
         Verb::Chaos(verb) => block_on(chaos::run(&global, verb)),
-        Verb::Delete(arguments) => block_on(policy::delete(&global, &arguments)),
+        Verb::Delete(arguments) => block_on(documents::delete::delete(&global, &arguments)),
         Verb::Confirm(arguments) => block_on(trial::confirm_trials(&global, &arguments)),
         Verb::Undo(arguments) => block_on(trial::undo(&global, &arguments)),
-        Verb::Convert(arguments) => policy::convert_file(&arguments),
-        Verb::Diff(arguments) => block_on(policy::diff(&global, &arguments)),
-        Verb::History { kind, name } => block_on(policy::history(&global, &kind, &name)),
+        Verb::Convert(arguments) => documents::convert::convert_file(&arguments),
+        Verb::Diff(arguments) => block_on(documents::diff::diff(&global, &arguments)),
+        Verb::History { kind, name } => block_on(documents::history::history(&global, &kind, &name)),
         Verb::Plan(arguments) => block_on(plan::run(&global, &arguments)),
         Verb::Policy(verb) => block_on(policy::run(&global, verb)),
         Verb::Admin(verb) => block_on(admin::run(&global, verb)),
@@ -267,20 +269,20 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Cni(dirs) => kubernetes::cni(&dirs),
         Verb::K8s(verb) => kubernetes::run(verb),
         Verb::Status => block_on(status::status(&global)),
-        Verb::Check(arguments) => block_on(status::check(&global, &arguments)),
+        Verb::Check(arguments) => block_on(check::check(&global, &arguments)),
         Verb::ForceLeave(arguments) => block_on(members::force_leave(&global, &arguments)),
         Verb::Members(arguments) => block_on(members::run(&global, &arguments)),
         Verb::Services(arguments) => block_on(services::run(&global, &arguments)),
         Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
         Verb::Usage(arguments) => block_on(quota::usage(&global, &arguments)),
         Verb::Why(arguments) => block_on(why::run(&global, &arguments)),
-        Verb::Stat(arguments) => block_on(services::stat(&global, &arguments)),
-        Verb::Top(arguments) => block_on(traffic::top(&global, &arguments)),
-        Verb::Edges(arguments) => block_on(traffic::edges(&global, &arguments)),
-        Verb::Events(arguments) => block_on(traffic::events(&global, &arguments)),
-        Verb::Tap(arguments) => block_on(search::tap(&global, arguments)),
-        Verb::Logs(arguments) => block_on(search::logs(&global, arguments)),
-        Verb::Trace(arguments) => block_on(search::trace(&global, arguments)),
+        Verb::Stat(arguments) => block_on(observe::stat::stat(&global, &arguments)),
+        Verb::Top(arguments) => block_on(observe::top::top(&global, &arguments)),
+        Verb::Edges(arguments) => block_on(observe::edges::edges(&global, &arguments)),
+        Verb::Events(arguments) => block_on(observe::events::events(&global, &arguments)),
+        Verb::Tap(arguments) => block_on(observe::tap::tap(&global, arguments)),
+        Verb::Logs(arguments) => block_on(observe::logs::logs(&global, arguments)),
+        Verb::Trace(arguments) => block_on(observe::trace::trace(&global, arguments)),
         Verb::Dashboard(arguments) => block_on(dashboard::run(&global, &arguments)),
         Verb::Completion(arguments) => completion(&arguments, Cli::command()),
         Verb::Man => man(Cli::command()),
@@ -333,9 +335,41 @@ mod tests {
     }
 
     #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let command = Cli::command();
+        let mut visible: Vec<_> =
+            command.get_subcommands().filter(|verb| !verb.is_hide_set()).map(Command::get_name).collect();
+        let mut grouped: Vec<_> = help::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn every_form_of_help_shows_the_groups() {
+        for line in ["starling", "starling -h", "starling --help", "starling help"] {
+            let text = help::grouped(Cli::command()).try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+
+            for part in ["Usage: starling", "\nObserve traffic:\n  stat ", "Print the version", "--admin", "Exit codes"]
+            {
+                assert!(text.contains(part), "`{line}` lacks {part:?}:\n{text}");
+            }
+            assert!(!text.contains("webhook"), "{text}");
+        }
+    }
+
+    #[test]
+    fn hidden_commands_are_still_parsed() {
+        for line in ["starling cni", "starling webhook", "starling k8s gateway", "starling k8s node --node-name a"] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_ok(), "{line}");
+        }
+    }
+
+    #[test]
     fn every_command_is_documented() {
         let guide = include_str!("../../../docs/reference/cli.md");
-        for verb in Cli::command().get_subcommands().filter(|verb| !verb.is_hide_set()) {
+        for verb in Cli::command().get_subcommands().filter(|verb| verb.get_name() != "demo-service") {
             assert!(
                 guide.contains(&format!("`starling {}", verb.get_name())),
                 "docs/reference/cli.md lacks {}",

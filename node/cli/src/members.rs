@@ -7,15 +7,15 @@ use std::sync::Arc;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
+use starling_admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
 use starling_proto::NodeId;
 
-use super::args::Global;
-use super::failure::Failure;
-use super::output::{
+use crate::args::Global;
+use crate::failure::Failure;
+use crate::output::{
     Format, Listing, ago, column, filter_by_names, print_document, print_result, time_and_remaining, wide_column,
     write_stdout, yes_no,
 };
-use starling_admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
 
 /// Timestamps of a state change that are closer than this count as equal.
 const SAME_TIME: jiff::SignedDuration = jiff::SignedDuration::from_secs(2);

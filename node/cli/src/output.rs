@@ -7,7 +7,7 @@ use comfy_table::{ColumnConstraint, Table, Width, presets};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::failure::{Exit, Failure};
+use crate::failure::{Exit, Failure};
 
 /// Spaces between two columns.
 const GAP: u16 = 2;

@@ -7,20 +7,21 @@ use std::sync::Arc;
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
+use starling_admin::{CallReport, CallsReport, MemberReport};
+use starling_manifest::{Manifest, test_all};
 use starling_policy::{Caller, Policies, Request, ServicePolicy, comparable};
 use starling_proto::{ServiceName, ServicePatterns};
 use starling_routes::Rule;
 
-use super::args::{Global, path};
-use super::documents::store_with_trials;
-use super::failure::{Exit, Failure};
-use super::manifest::{Manifest, read, test_all, warn_of_unknown_names};
-use super::members::{is_up, query_members};
-use super::output::{Format, Listing, ago, column};
-use super::policy::DefaultName;
-use super::quota;
-use super::routes::{Rerouted, rerouted, review, table_of};
-use starling_admin::{CallReport, CallsReport, MemberReport};
+use crate::args::{Global, path};
+use crate::documents::file::{read, warn_of_unknown_names};
+use crate::documents::sign::store_with_trials;
+use crate::failure::{Exit, Failure};
+use crate::members::{is_up, query_members};
+use crate::output::{Format, Listing, ago, column};
+use crate::policy::DefaultName;
+use crate::quota;
+use crate::routes::{Rerouted, rerouted, review, table_of};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]

@@ -6,18 +6,19 @@ use clap::Args;
 use serde::Serialize;
 use starling_admin::Client;
 use starling_history::{CallersReport, HOUR, KeyView, LimitView, Missing, NodeView, UNKNOWN};
+use starling_manifest::Manifest;
 use starling_policy::Caller;
 use starling_proto::{ServiceName, ServicePatterns};
 use starling_quota::{Attribute, Limit, Per, QUOTA_KIND, Quota, max_per_second};
 
-use super::args::{self, Global};
-use super::documents::store_with_trials;
-use super::failure::{Exit, Failure};
-use super::manifest::Manifest;
-use super::output::{
+use crate::args::{self, Global};
+use crate::documents::file::warn;
+use crate::documents::sign::store_with_trials;
+use crate::failure::{Exit, Failure};
+use crate::output::{
     Format, Listing, column, counted, joined, print_document, sanitize, short_duration, wide_column, write_stdout,
 };
-use super::routes::Instances;
+use crate::routes::Instances;
 
 /// The nodes admit at most this much more than a rate limit, on average over a minute.
 const MAX_MINUTE_FACTOR: f64 = 1.03;
@@ -167,18 +168,19 @@ pub(super) async fn review(global: &Global, manifests: &[Manifest]) -> Vec<Strin
         nodes.sort();
         nodes.dedup();
         if nodes.is_empty() {
-            manifest.warn("spec.service", &format!("no node offers {service}"), &instances.nearest(service));
+            warn(manifest, "spec.service", &format!("no node offers {service}"), &instances.nearest(service));
         }
         let older = joined(nodes.iter().filter(|node| older.contains(node)));
         if !older.is_empty() {
             let cause = format!("{older} run a version that does not enforce quotas");
-            manifest.warn("spec.service", &cause, "upgrade them; until then they admit all requests");
+            warn(manifest, "spec.service", &cause, "upgrade them; until then they admit all requests");
         }
         let has_ingress = calls.iter().any(|call| call.ingress && call.destination == service.to_string());
         for (index, limit) in limits.iter().enumerate() {
             if has_ingress && limit.by == [Attribute::Caller] {
                 let hint = "by: remote_address or by: \"header:x-api-key\" counts each client";
-                manifest.warn(
+                warn(
+                    manifest,
                     &format!("spec.limits[{index}].by"),
                     "all clients of an ingress count as one caller",
                     hint,
@@ -191,7 +193,7 @@ pub(super) async fn review(global: &Global, manifests: &[Manifest]) -> Vec<Strin
                 let cause =
                     "with less than one request a second for each node, bursts can exceed the limit several times";
                 let hint = format!("write requests: {}, per: minute", limit.requests * 60);
-                manifest.warn(&format!("spec.limits[{index}].per"), cause, &hint);
+                warn(manifest, &format!("spec.limits[{index}].per"), cause, &hint);
             }
             bounds.push(format!(
                 "{} over {}: at most {:.0} in any second, {:.0} on average over a minute",

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use serde_json::json;
+use starling_admin::{Registration, ServiceChange};
 use starling_proto::ServiceName;
 
-use super::args::{Global, service};
-use super::configuration::print_changes;
-use super::failure::Failure;
-use starling_admin::{Registration, ServiceChange};
+use crate::args::{Global, service};
+use crate::configuration::print_changes;
+use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
+use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
 use starling_proto::NodeId;
 
-use super::args::Global;
-use super::documents::{
+use crate::args::Global;
+use crate::documents::sign::{
     KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, merge_checked, read_text, unix_now,
 };
-use super::failure::{Exit, Failure};
-use super::members::{is_up, query_members};
-use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
+use crate::failure::{Exit, Failure};
+use crate::members::{is_up, query_members};
 
 /// A revocation must outlast every certificate of its key. Those last up to ten years, and a partitioned enroller may
 /// have renewed one meanwhile.

@@ -9,16 +9,17 @@ use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, Se
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_experiment::now_ms;
+use starling_manifest::Manifest;
 use starling_proto::{Protocol, RouteSettings, ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{
     Backend, Fault, Filter, Links, Parent, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
     format_duration,
 };
 
-use super::args::Global;
-use super::failure::{Exit, Failure};
-use super::manifest::Manifest;
-use super::output::{Listing, column, counted, joined, sanitize};
+use crate::args::Global;
+use crate::documents::file::{refusal, warn};
+use crate::failure::{Exit, Failure};
+use crate::output::{Listing, column, counted, joined, sanitize};
 
 /// `apply` warns of a backend whose load would grow by this factor if the others fail.
 const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
@@ -59,7 +60,7 @@ pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) 
             let cause = format!("callers of other namespaces would no longer reach {backend}");
             let hint =
                 format!("sign with a key that has rights in {}, too; --force applies it", backend.service.namespace());
-            return Err(manifest.refusal(Exit::Denied, &Problem::new(&backend.key, cause, hint)));
+            return Err(refusal(manifest, Exit::Denied, &Problem::new(&backend.key, cause, hint)));
         }
     }
     Ok(())
@@ -269,14 +270,14 @@ pub(super) async fn review(
     let instances = Instances::load(global, routes.iter().map(|(_, route)| &**route)).await;
     for (manifest, fault) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.fault()?))) {
         if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
-            check_sides(links, &members).map_err(|(exit, problem)| manifest.refusal(exit, &problem))?;
+            check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
             check_protocol(manifest, "spec.services", instances.service(service))?;
             if instances.service(service).is_none() && !table.names().any(|name| name == service) {
                 let problem =
                     Problem::new("spec.services", format!("no node offers {service}"), instances.nearest(service));
-                return Err(manifest.refusal(Exit::NotFound, &problem));
+                return Err(refusal(manifest, Exit::NotFound, &problem));
             }
         }
     }
@@ -304,7 +305,7 @@ pub(super) async fn review(
         // A backend may stand in many rules.
         let mut shown = BTreeSet::new();
         for Problem { key, cause, hint } in warnings.iter().filter(|problem| shown.insert(&problem.cause)) {
-            manifest.warn(key, cause, hint);
+            warn(manifest, key, cause, hint);
         }
     }
     Ok(())
@@ -348,7 +349,7 @@ fn check_protocol(manifest: &Manifest, key: &str, service: Option<&ServiceReport
         return Ok(());
     };
     let cause = format!("{} is a {} service", service.name, service.protocol);
-    Err(manifest.refusal(Exit::Failed, &Problem::new(key, cause, "routes and faults apply to HTTP and gRPC")))
+    Err(refusal(manifest, Exit::Failed, &Problem::new(key, cause, "routes and faults apply to HTTP and gRPC")))
 }
 
 fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> Vec<Problem> {

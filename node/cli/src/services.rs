@@ -1,15 +1,13 @@
-//! Commands that show services and their traffic: `services`, `endpoints` and `stat`.
+//! `starling services` and `starling endpoints`.
 
 use clap::Args;
-use starling_proto::ServiceName;
-use starling_telemetry::UNKNOWN;
-
-use super::args::{Global, service};
-use super::failure::Failure;
-use super::output::{Listing, column, filter_by_names, millis, percent, wide_column, yes_no};
-use super::traffic;
-use starling_admin::{ClientError, EndpointReport, RouteStatReport, ServiceReport};
+use starling_admin::{ClientError, EndpointReport, ServiceReport};
 use starling_config::default;
+use starling_proto::ServiceName;
+
+use crate::args::{Global, service};
+use crate::failure::Failure;
+use crate::output::{Listing, column, filter_by_names, millis, wide_column, yes_no};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -86,54 +84,6 @@ pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -
     let client = global.client();
     let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
     ENDPOINTS.print(global.output, &endpoints)
-}
-
-#[derive(Debug, Args)]
-pub(super) struct StatArguments {
-    /// Show only requests to or from these services
-    #[arg(value_name = "SERVICE")]
-    services: Vec<String>,
-    /// Ask all members, and show each pair of services once
-    #[arg(long)]
-    mesh: bool,
-    /// Length of the period of --mesh, up to 1h [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = traffic::since, requires = "mesh")]
-    since: Option<u64>,
-}
-
-const STATS: Listing<RouteStatReport> = Listing {
-    columns: &[
-        column("DIRECTION", |route| route.direction.clone()),
-        column("SRC", |route| src(route).to_owned()),
-        column("DST", |route| route.dst.clone()),
-        column("REQUESTS", |route| route.recent.requests.to_string()),
-        column("SUCCESS", |route| percent(route.recent.success)),
-        column("RPS", |route| format!("{:.1}", route.rps)),
-        column("P50", |route| millis(route.p50)),
-        column("P99", |route| millis(route.p99)),
-        column("RETRIES", |route| route.recent.retries.to_string()),
-        column("CONNECTIONS", |route| route.recent.connections.to_string()),
-        column("OPEN", |route| route.open_connections.to_string()),
-        wide_column("SINCE START", |route| route.requests.to_string()),
-        wide_column("SUCCESS", |route| percent(route.success)),
-        wide_column("RETRIES", |route| route.retries.to_string()),
-        wide_column("CONNECTIONS", |route| route.connections.to_string()),
-    ],
-    name: |route| format!("{} {}", src(route), route.dst),
-    empty: "no requests yet",
-};
-
-fn src(route: &RouteStatReport) -> &str {
-    if route.src.is_empty() { UNKNOWN } else { &route.src }
-}
-
-pub(super) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(), Failure> {
-    if arguments.mesh {
-        return traffic::stat(global, &arguments.services, arguments.since).await;
-    }
-    let routes = global.client().routes().await?;
-    let of = |route: &RouteStatReport, name: &str| is_named(&route.src, name) || is_named(&route.dst, name);
-    STATS.print(global.output, &filter_by_names(routes, &arguments.services, "requests to or from", of)?)
 }
 
 /// Calls `request` for a service. `orders.mesh` means `orders` in the namespace `mesh` if that exists, else the DNS

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_documents::{DocumentName, Store};
+use starling_manifest::to_manifest;
 use starling_proto::ServiceName;
 use starling_routes::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPLIT_BY};
 
-use super::args::{Global, service};
-use super::failure::{Exit, Failure};
-use super::manifest::{Manifest, to_manifest};
-use super::output::{Format, joined, print_document, sanitize};
-use super::policy::{ChangeArguments, sign_and_publish};
-use super::routes::{Instances, destination, table_of};
+use crate::args::{Global, service};
+use crate::documents::apply::{ChangeArguments, sign_and_publish};
+use crate::documents::file::manifest_of;
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, joined, print_document, sanitize};
+use crate::routes::{Instances, destination, table_of};
 
 /// Port of the backends if no instance tells it.
 const DEFAULT_PORT: u16 = 80;
@@ -68,7 +69,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             document["metadata"]["annotations"][key] = json!(value);
         }
     }
-    let manifests = [Manifest::of_value(&document)?];
+    let manifests = [manifest_of(&document)?];
     let route = manifests[0].route(&signing.present, None).expect("it is a valid route");
     warn_of_unnamed(arguments, &route, index)?;
     if !change.force {

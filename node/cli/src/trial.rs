@@ -2,26 +2,27 @@
 //! undo`.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
 use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use starling_admin::{ClientError, MemberReport, SharedSigner, TrialReport};
 use starling_documents::{
-    Document, DocumentName, MAX_TRIAL, MESH_KIND, Ordinary, Store, Trial, TrialDocument, TrialResult,
+    ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Trial, TrialDocument, TrialResult,
+    TrialTerms,
 };
+use starling_experiment::now_ms;
 use tokio::time::Instant;
 
-use super::args::{Global, duration};
-use super::documents::{KnownArguments, OutArguments, Published, SignerArguments, Signing, store_of};
-use super::failure::{Exit, Failure};
-use super::members::{is_up, query_members};
-use super::output::{joined, time_and_remaining};
-use super::policy::document_name;
-use super::revoke::SeenCertificates;
-use starling_admin::{ClientError, MemberReport, SharedSigner, TrialReport};
+use crate::args::{Global, duration};
+use crate::documents::name::document_name;
+use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArguments, Signing, store_of};
+use crate::failure::{Exit, Failure};
+use crate::members::{is_up, query_members};
+use crate::output::{joined, time_and_remaining};
+use crate::revoke::SeenCertificates;
 
 /// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);
@@ -44,9 +45,6 @@ pub(super) struct TrialArguments {
     /// Change nothing unless this revision is in effect; 0: there is none yet
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// End of this command's trial, in Unix milliseconds.
-    #[arg(skip)]
-    until: OnceLock<u64>,
 }
 
 /// Selects the trials for `confirm` and `undo`.
@@ -104,72 +102,10 @@ impl TrialArguments {
         }
     }
 
-    /// Signs a change of a document and the resulting change of its trial. `content`: `None` deletes it. Returns
-    /// nothing if the content is unchanged.
-    pub(super) fn sign(
-        &self,
-        signing: &Signing,
-        name: &DocumentName,
-        content: Option<Value>,
-        force: bool,
-    ) -> Result<Vec<Document>, Failure> {
-        let before = signing.present.ordinary(name);
-        let last = signing.present.trial_of(name).filter(|one| one.trial.result != Some(TrialResult::Confirmed));
-        let is_tried = last.as_ref().is_some_and(|one| one.trial.content == content);
-        let running = last.as_ref().filter(|one| is_running(one, signing));
-        let is_unchanged = before.value() == content && conflicts(&signing.present, name) == 0;
-        if is_unchanged && (self.is_trial() || !force || running.is_none()) {
-            running.inspect(|one| {
-                eprintln!("{}", describe_trial(&one.tried, timestamp(one.trial.until), &one.trial.hosts));
-            });
-            return Ok(Vec::new());
-        }
-        if let Some(one) = running.filter(|_| !(force || self.is_trial() && is_tried)) {
-            let hint = format!("`{}` keeps the trial, `undo` reverts it, --force replaces it", confirm_command(name));
-            return Err(Failure::new(
-                Exit::Denied,
-                describe_trial(name, timestamp(one.trial.until), &one.trial.hosts),
-                hint,
-            ));
-        }
-        if is_tried && !force && !self.is_trial() {
-            let message = format!("{name}: this content was tried and not confirmed");
-            return Err(Failure::new(
-                Exit::Denied,
-                message,
-                "change it, try it again with --for, or apply it with --force",
-            ));
-        }
-        if let Some(time) = self.time {
-            if name.namespace.is_empty() && name.kind != MESH_KIND {
-                let message = format!("{name} cannot be tried: its denials would end with the trial");
-                return Err(Failure::new(Exit::Usage, message, "omit --for"));
-            }
-            let seconds = time.as_secs() + u64::from(time.subsec_nanos() > 0);
-            let trial = Trial {
-                kind: name.kind.clone(),
-                name: name.name.clone(),
-                content,
-                covers: before.covered(),
-                hosts: self.hosts.clone(),
-                until: *self.until.get_or_init(|| now() + seconds * 1_000),
-                seconds,
-                result: None,
-            };
-            return Ok(vec![sign_trial(signing, name, &trial)?]);
-        }
-        match last {
-            Some(one) if is_tried => swap_content(signing, one, TrialResult::Confirmed),
-            Some(one) if is_running(&one, signing) => {
-                let mut signed = Vec::new();
-                if !is_unchanged {
-                    signed.push(sign_content(signing, name, content)?);
-                }
-                signed.push(sign_undo(signing, one)?);
-                Ok(signed)
-            }
-            _ => Ok(vec![sign_content(signing, name, content)?]),
-        }
+    /// The time of a trial begins now. Call this once, so that all trials of a command end together.
+    pub(super) fn options(&self, force: bool) -> ChangeOptions {
+        let trial = self.time.map(|time| TrialTerms::new(time, self.hosts.clone(), now_ms()));
+        ChangeOptions { trial, force }
     }
 
     /// Prints the trial and the hosts that do not use it. With `--wait`, waits for its result.
@@ -197,6 +133,30 @@ impl TrialArguments {
     }
 }
 
+/// Signs a change of a document. `content`: `None` deletes it. Returns nothing if the content is unchanged.
+pub(super) fn sign_change(
+    signing: &Signing,
+    name: &DocumentName,
+    content: Option<Value>,
+    options: &ChangeOptions,
+) -> Result<Vec<Document>, Failure> {
+    let describe = |trial: &Trial| describe_trial(name, timestamp(trial.until), &trial.hosts);
+
+    match signing.author().change(name, content, options)? {
+        ChangeOutcome::Signed(signed) => Ok(signed),
+        ChangeOutcome::Unchanged(running) => {
+            if let Some(trial) = running {
+                eprintln!("{}", describe(&trial));
+            }
+            Ok(Vec::new())
+        }
+        ChangeOutcome::Blocked(trial) => {
+            let hint = format!("`{}` keeps the trial, `undo` reverts it, --force replaces it", confirm_command(name));
+            Err(Failure::new(Exit::Denied, describe(&trial), hint))
+        }
+    }
+}
+
 /// `starling confirm`: makes a trial permanent on all hosts.
 pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { signer, out, force, .. } = arguments;
@@ -205,7 +165,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         Err(failure) if *force && failure.exit() == Exit::Unreachable => Vec::new(),
         hosts => hosts?,
     };
-    let chosen = arguments.choose(&signing, |one| is_running(one, &signing) && !is_over_here(&hosts, one))?;
+    let chosen = arguments.choose(&signing, |one| signing.author().is_running(one) && !is_over_here(&hosts, one))?;
     let mut requests = BTreeMap::new();
     for one in &chosen {
         let met =
@@ -223,7 +183,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     }
     let mut signed = Vec::new();
     for one in chosen {
-        signed.extend(swap_content(&signing, one, TrialResult::Confirmed)?);
+        signed.extend(signing.author().confirm(one)?);
     }
     let published = signing.publish(global, out, &signed).await?;
     let names: Vec<&String> = requests.keys().collect();
@@ -241,22 +201,12 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
     let Arguments { names, signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
     let is_confirmed = |one: &TrialDocument| one.trial.result == Some(TrialResult::Confirmed);
-    let chosen =
-        arguments.choose(&signing, |one| is_running(one, &signing) || (is_confirmed(one) && !names.is_empty()))?;
+    let chosen = arguments
+        .choose(&signing, |one| signing.author().is_running(one) || (is_confirmed(one) && !names.is_empty()))?;
     let tried = joined(chosen.iter().map(|one| &one.tried));
     let mut signed = Vec::new();
     for one in chosen {
-        if !is_confirmed(&one) {
-            signed.push(sign_undo(&signing, one)?);
-            continue;
-        }
-        let now = signing.present.ordinary(&one.tried).covered();
-        if !force && now.content != one.trial.covers.content {
-            let message =
-                format!("{} was changed again since its trial: revision {} is in effect", one.tried, now.revision);
-            return Err(Failure::new(Exit::Denied, message, "--force restores the version from before the trial"));
-        }
-        signed.extend(swap_content(&signing, one, TrialResult::TakenBack)?);
+        signed.extend(signing.author().undo(one, *force)?);
     }
     let published = signing.publish(global, out, &signed).await?;
     published.report(global, &tried, "undone", json!({ "undone": tried }), vec![("undone", tried.clone())])
@@ -317,7 +267,7 @@ pub(super) fn shown_name(signed: &Document) -> DocumentName {
 /// Refuses a trial that was signed elsewhere and has expired.
 pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
     let trials = signed.iter().filter_map(TrialDocument::read);
-    match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= now()) {
+    match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= now_ms()) {
         Some(one) => {
             let message =
                 format!("{}: the time of the trial is over since {:.0}", one.tried, timestamp(one.trial.until));
@@ -327,58 +277,12 @@ pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
     }
 }
 
-/// Whether a trial runs, according to the documents and this host's clock.
-fn is_running(one: &TrialDocument, signing: &Signing) -> bool {
-    one.is_open(&signing.present) && now() < one.trial.until
-}
-
-fn conflicts(store: &Store, name: &DocumentName) -> usize {
-    match name.kind.as_str() {
-        MESH_KIND => store.mesh_conflicts(),
-        _ => store.effective(name).map_or(0, |found| found.conflicts.len()),
-    }
-}
-
-/// Signs a permanent version. For the `Mesh` document, `content` is its `authorization`.
-fn sign_content(signing: &Signing, name: &DocumentName, content: Option<Value>) -> Result<Document, Failure> {
-    let Some(mesh) = signing.store.mesh().filter(|_| name.kind == MESH_KIND) else {
-        let body = content.map(|content| serde_json::to_vec(&content)).transpose().map_err(anyhow::Error::from)?;
-        return signing.sign(name.clone(), body);
-    };
-    let mut spec = mesh.spec.clone();
-    spec.authorization = serde_json::from_value(content.unwrap_or_default()).map_err(anyhow::Error::from)?;
-    signing.sign_mesh(&spec)
-}
-
-fn sign_trial(signing: &Signing, tried: &DocumentName, trial: &Trial) -> Result<Document, Failure> {
-    signing.sign(TrialDocument::name(tried), Some(serde_json::to_vec(trial).map_err(anyhow::Error::from)?))
-}
-
-fn sign_undo(signing: &Signing, one: TrialDocument) -> Result<Document, Failure> {
-    sign_trial(signing, &one.tried, &Trial { result: Some(TrialResult::TakenBack), ..one.trial })
-}
-
-/// Makes the content of a trial the next permanent version. The trial keeps the replaced content, for `undo`.
-fn swap_content(signing: &Signing, one: TrialDocument, result: TrialResult) -> Result<Vec<Document>, Failure> {
-    let TrialDocument { tried, trial, .. } = one;
-    let content = signing.present.ordinary(&tried).value();
-    let ordinary = sign_content(signing, &tried, trial.content.clone())?;
-    let covers = Ordinary::of(&ordinary).covered();
-    let trial = sign_trial(signing, &tried, &Trial { content, covers, result: Some(result), ..trial })?;
-    Ok(vec![ordinary, trial])
-}
-
 /// Command that confirms a trial.
 fn confirm_command(DocumentName { kind, namespace, name }: &DocumentName) -> String {
     if kind == MESH_KIND {
         return "starling confirm Mesh".to_owned();
     }
     format!("starling confirm {kind} {namespace}/{name}")
-}
-
-/// Unix milliseconds.
-fn now() -> u64 {
-    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0)
 }
 
 fn timestamp(until: u64) -> Timestamp {
@@ -452,37 +356,17 @@ async fn hosts(global: &Global, signer: &SharedSigner) -> Result<Vec<HostTrials>
     Ok(hosts)
 }
 
-/// Fails unless over half of the hosts are `good`. Changes signed in a minority partition would take effect when it
-/// heals.
+/// Fails unless over half of the hosts are `good`.
 fn check_majority(hosts: &[HostTrials], good: impl Fn(&HostTrials) -> bool, what: &str) -> Result<(), Failure> {
-    let (good, others): (Vec<&HostTrials>, Vec<&HostTrials>) = hosts.iter().partition(|host| good(host));
-    if good.len() * 2 > hosts.len() {
-        return Ok(());
-    }
-    let message = format!(
-        "only {} of {} hosts {what}, not {}",
-        good.len(),
-        hosts.len(),
-        joined(others.iter().map(|one| &one.name))
-    );
-    let hint = "this host may be partitioned: run the command on another one; `starling force-leave` removes hosts that are gone";
-    Err(Failure::new(Exit::Denied, message, hint))
+    let others: Vec<&str> = hosts.iter().filter(|host| !good(host)).map(|host| host.name.as_str()).collect();
+    Ok(starling_documents::check_majority(hosts.len(), &others, what)?)
 }
 
 /// Checks that this revision is in effect here and on most hosts, without conflicts.
 async fn check_revision(global: &Global, signing: &Signing, name: &DocumentName, revision: u64) -> Result<(), Failure> {
     let store = store_of(&global.client().signed_documents().await?)?;
-    let found = store.ordinary(name);
-    let in_effect = if found.body.is_some() { found.revision } else { 0 };
-    let hint = "`starling diff -f FILE` shows what you would change; then name the revision in effect";
-    if in_effect != revision {
-        let message = format!("{name}: revision {in_effect} is in effect, not {revision}");
-        return Err(Failure::new(Exit::Denied, message, hint));
-    }
-    if conflicts(&store, name) > 0 {
-        let message = format!("{name}: administrators contradict each other about revision {revision}");
-        return Err(Failure::new(Exit::Denied, message, hint));
-    }
+    starling_documents::check_revision(&store, name, revision)?;
+
     let (hosts, end) = (hosts(global, &signing.signer).await?, Instant::now() + MAX_START_TIME);
     loop {
         let spread = global.client().documents_spread().await?;
@@ -554,7 +438,7 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
             Ok(report) if runs(&report.trials) => {}
             Ok(_) => break,
             // The agent may restart.
-            Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| now() < one.trial.until) => {}
+            Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| now_ms() < one.trial.until) => {}
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

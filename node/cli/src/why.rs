@@ -10,13 +10,13 @@ use starling_policy::{Caller, Policies, comparable};
 use starling_proto::{Protocol, ServiceName, ServicePatterns};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
-use super::args::{Global, service};
-use super::documents::{agent_documents, store_with_trials};
-use super::failure::{Exit, Failure};
-use super::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
-use super::routes::{self, BACKENDS, RULES, RouteReport};
-use super::services::{ENDPOINTS, look_up};
-use super::trial::print_trials;
+use crate::args::{Global, service};
+use crate::documents::sign::{agent_documents, store_with_trials};
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
+use crate::routes::{self, BACKENDS, RULES, RouteReport};
+use crate::services::{ENDPOINTS, look_up};
+use crate::trial::print_trials;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

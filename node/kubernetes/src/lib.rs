@@ -2,6 +2,7 @@
 //! proxy and the gateway's connections.
 //!
 //! - [`node_agent`]: serves the labelled pods of one node; [`cni`] holds new pods back until it has captured them
+//! - [`lifecycle`]: the node agent's process, from the takeover to its exit or standby
 //! - [`sidecar`]: adds an agent to a pod; [`webhook`] does that when the pod is created
 //! - [`gateway`]: lets pods outside the mesh call its services
 //! - [`bootstrap`]: creates a mesh for a cluster without seeds
@@ -10,6 +11,7 @@ mod api;
 pub mod bootstrap;
 pub mod cni;
 pub mod gateway;
+pub mod lifecycle;
 pub mod node_agent;
 mod node_socket;
 mod objects;

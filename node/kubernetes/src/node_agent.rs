@@ -14,7 +14,8 @@ use starling_host::capture::PodSockets;
 use tokio::sync::watch;
 
 use crate::api::{self, Cluster, Kind, Mirror};
-use crate::cni::{self, Entry, NodeDirs, STOPPED};
+use crate::cni::install::{self, Entry};
+use crate::cni::{NodeDirs, STOPPED};
 use crate::node_socket::{self, Client, Request};
 use crate::objects::{Namespace, Pod, Service};
 use crate::plan::{Plan, Sources};
@@ -47,7 +48,7 @@ const REPAIR_WINDOW: Duration = Duration::from_mins(10);
 const MAX_REPORTED_PODS: usize = 20;
 
 /// A node agent before its node of the mesh has started.
-pub struct NodeAgent {
+pub(crate) struct NodeAgent {
     cluster: Cluster,
     dirs: NodeDirs,
     node_name: String,
@@ -57,7 +58,7 @@ pub struct NodeAgent {
 
 /// Why an agent has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     /// Its pod ends, and another one may follow.
     Terminated,
     /// Another agent waits for this process to release its ports.
@@ -68,7 +69,7 @@ pub enum Ending {
 
 impl NodeAgent {
     /// Creates the state directory, and reads the zone of the Kubernetes node. A running agent is not affected.
-    pub async fn prepare(dirs: NodeDirs, node_name: String) -> anyhow::Result<Self> {
+    pub(crate) async fn prepare(dirs: NodeDirs, node_name: String) -> anyhow::Result<Self> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dirs.state_dir);
         created.with_context(|| dirs.state_dir.display().to_string())?;
         let cluster = Cluster::connect()?;
@@ -80,13 +81,13 @@ impl NodeAgent {
     }
 
     /// Zone of the Kubernetes node.
-    pub fn zone(&self) -> Option<&str> {
+    pub(crate) fn zone(&self) -> Option<&str> {
         self.zone.as_deref()
     }
 
     /// Takes the sockets of a running agent, and waits until it has stopped. This process is the active agent until it
     /// closes the returned file.
-    pub async fn take_over(&mut self) -> anyhow::Result<File> {
+    pub(crate) async fn take_over(&mut self) -> anyhow::Result<File> {
         let dir = &self.dirs.state_dir;
         loop {
             if let Some(lock) = try_lock(dir)? {
@@ -102,7 +103,7 @@ impl NodeAgent {
     }
 
     /// Serves the pods until `terminated` or until the next agent starts, and then stops the node.
-    pub async fn serve(self, node: Node, terminated: impl Future<Output = ()>) -> anyhow::Result<Ending> {
+    pub(crate) async fn serve(self, node: Node, terminated: impl Future<Output = ()>) -> anyhow::Result<Ending> {
         let Self { cluster, dirs, node_name, zone, inherited } = self;
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let workloads = node.workloads().clone();
@@ -339,7 +340,7 @@ impl Running {
         tracing::info!(?ending, "stopping");
         match ending {
             Ending::Uninstalled => {
-                cni::remove_entries(&self.dirs);
+                install::remove_entries(&self.dirs);
                 self.pods.apply(&Plan::default()).await;
             }
             Ending::Terminated => drop(fs::write(self.dirs.state_dir.join(STOPPED), "")),
@@ -357,7 +358,7 @@ impl Running {
         }
         // By now the runtime has read the configuration without the plugin.
         if ending == Ending::Uninstalled {
-            cni::uninstall(&self.dirs);
+            install::uninstall(&self.dirs);
         }
     }
 }
@@ -386,10 +387,10 @@ impl CniEntry {
     async fn install(&mut self, dirs: &NodeDirs) -> anyhow::Result<()> {
         if !self.has_plugin {
             let dirs = dirs.clone();
-            tokio::task::spawn_blocking(move || cni::install_plugin(&dirs)).await??;
+            tokio::task::spawn_blocking(move || install::install_plugin(&dirs)).await??;
             self.has_plugin = true;
         }
-        if cni::add_entry(dirs)? == Entry::Added {
+        if install::add_entry(dirs)? == Entry::Added {
             tracing::info!("added the plugin to the CNI configuration");
             self.additions.push_back(Instant::now());
         }

@@ -1,69 +1,52 @@
 //! The `Fault` documents of `starling chaos`: checks them against the limits, publishes, lists and deletes them.
 
 use std::cell::OnceCell;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
+use starling_admin::Client;
 use starling_documents::{Document, DocumentName};
-use starling_experiment::{BlastRadius, VirtualHosts, namespace_of_fault, now_ms, whole_millis};
+use starling_experiment::{
+    FaultInjector, FaultLimits, HEALING_TIMEOUT, Injection, MAX_UNFORCED_DURATION, RunError, RunErrorKind,
+    VirtualHosts, active_time, fault_name, now_ms, whole_millis,
+};
 use starling_history::{FaultState, FaultsReport, HOUR};
+use starling_manifest::{API_VERSION, Manifest, to_manifest};
 use starling_proto::{ServiceName, nearest};
-use starling_routes::{FAULT_KIND, Fault, LINK_LEAD_TIME, RouteTable, format_duration};
-use tokio::sync::Mutex;
+use starling_routes::{FAULT_KIND, Fault, RouteTable, format_duration};
 use tokio::time::Instant;
 
 use super::Target;
 use crate::args::Global;
-use crate::documents::{OutArguments, Signing, merge_checked, store_of};
+use crate::documents::file::manifest_of;
+use crate::documents::name::known_name;
+use crate::documents::sign::{OutArguments, Signing, merge_checked, store_of};
 use crate::failure::{Exit, Failure};
-use crate::manifest::{API_VERSION, Manifest, to_manifest};
+use crate::observe::mesh::warn_of_missing;
 use crate::output::{Listing, column, joined, print_result, sanitize, time_and_remaining};
-use crate::policy::known_name;
 use crate::routes::{review, table_of, warn_of_unsupported};
-use crate::traffic::warn_of_missing;
 
-/// Maximum time of a fault without `--force`.
-const MAX_UNFORCED_DURATION: Duration = Duration::from_mins(5);
 /// Maximum time until all members that have a document report its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time until members that a partition had cut off respond again.
-pub(super) const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
 const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// The keys of a spec that name its effect. The first that it has begins the name of its document.
-const EFFECTS: [&str; 7] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth"];
 
 /// Starts and ends the faults of one command.
 pub(super) struct Injector<'t> {
     pub(super) target: &'t Target,
     /// False with `--force`, and on virtual hosts.
     is_limited: bool,
-    /// Read before the first fault, which may hide endpoints.
-    radius: Mutex<Option<BlastRadius>>,
+    limits: FaultLimits,
     /// Members that did not respond before the first fault. Nobody waits for them.
     absent: OnceCell<Vec<String>>,
 }
 
-/// A signed fault that is not published yet. It holds the lock of the authority's directory.
-pub(super) struct Injection {
-    pub(super) fault: Arc<Fault>,
-    /// The time in which it acts, in Unix milliseconds.
-    pub(super) period: Range<u64>,
+/// The document of a fault. It holds the lock of the authority's directory.
+pub(super) struct SignedFault {
     signing: Signing,
-    signed: Document,
-}
-
-impl Injection {
-    pub(super) fn id(&self) -> String {
-        Fault::label(&self.fault.name)
-    }
-
-    pub(super) fn until(&self) -> Timestamp {
-        Timestamp::from_millisecond(self.period.end.cast_signed()).unwrap_or_default()
-    }
+    document: Document,
 }
 
 impl<'t> Injector<'t> {
@@ -71,7 +54,7 @@ impl<'t> Injector<'t> {
         Self {
             target,
             is_limited: !is_forced && target.hosts.is_none(),
-            radius: Mutex::default(),
+            limits: FaultLimits::default(),
             absent: OnceCell::new(),
         }
     }
@@ -93,10 +76,9 @@ impl<'t> Injector<'t> {
     }
 
     /// Signs a fault, unless the key may not sign it, or it exceeds a limit.
-    pub(super) async fn sign(&self, spec: &Value) -> Result<Injection, Failure> {
+    pub(super) async fn sign(&self, spec: &Value) -> Result<Injection<SignedFault>, Failure> {
         let (global, fault) = (self.target.global(), validate(spec)?);
-        let lead_time = if fault.links.is_some() { LINK_LEAD_TIME } else { Duration::ZERO };
-        let time = fault.duration.unwrap_or_default().saturating_sub(lead_time);
+        let time = active_time(&fault);
         if self.is_limited && time > MAX_UNFORCED_DURATION {
             let message = format!("a fault takes at most {}", format_duration(MAX_UNFORCED_DURATION));
             return Err(Failure::new(Exit::Usage, message, "--force allows up to 24h"));
@@ -112,14 +94,21 @@ impl<'t> Injector<'t> {
         }
         let body = manifest.body(&signing.present);
         let until = body["until"].as_u64().unwrap_or_default();
-        let signed = signing.sign(name, Some(body.to_string().into_bytes()))?;
-        Ok(Injection { fault, period: until.saturating_sub(whole_millis(time))..until, signing, signed })
+        let document = signing.sign(name, Some(body.to_string().into_bytes()))?;
+        Ok(Injection {
+            fault,
+            period: until.saturating_sub(whole_millis(time))..until,
+            signed: SignedFault { signing, document },
+        })
     }
 
     /// Publishes a fault, and waits until the members report it.
-    pub(super) async fn publish(&self, injection: Injection) -> Result<FaultState, Failure> {
-        let (global, id, Injection { period, signing, signed, .. }) = (self.target.global(), injection.id(), injection);
-        publish(self.target, &signing, &[signed]).await?;
+    pub(super) async fn publish(&self, injection: Injection<SignedFault>) -> Result<FaultState, Failure> {
+        let global = self.target.global();
+        let id = injection.id();
+        let Injection { period, signed: SignedFault { signing, document }, .. } = injection;
+
+        publish(self.target, &signing, &[document]).await?;
         // Other commands can sign while this one waits.
         drop(signing);
         let runs_on_all = |report: &FaultsReport| running_on(report, &id).len() == report.members.len();
@@ -140,48 +129,11 @@ impl<'t> Injector<'t> {
         Ok(report.faults.remove(&id).unwrap_or_default())
     }
 
-    /// Waits until no member reports a fault of requests whose time is over.
-    pub(super) async fn confirm_end(&self, id: &str) -> Result<FaultsReport, Failure> {
-        poll(&self.target.global(), EFFECT_TIMEOUT, |report| running_on(report, id).is_empty()).await
-    }
-
-    /// Deletes those of the faults that exist.
-    pub(super) async fn delete(&self, mut names: Vec<DocumentName>) -> Result<(), Failure> {
-        let global = self.target.global();
-        let signing = self.target.signer.open(&global).await?;
-        let table = table_of(&signing.present);
-        names.retain(|name| table.fault(&name.namespace, &name.name).is_some());
-        if names.is_empty() { Ok(()) } else { delete(self.target, &signing, &names, &self.absent()).await }
-    }
-
-    /// Members that were absent before the first fault, and virtual hosts whose agent a step has stopped.
-    pub(super) fn absent(&self) -> Vec<String> {
-        let stopped = self.target.hosts.iter().flat_map(VirtualHosts::stopped);
-        self.absent.get().into_iter().flatten().cloned().chain(stopped).collect()
-    }
-
-    /// The service of which `own` faults now take too much, together with other faults and dead endpoints.
-    pub(super) async fn excess_now(&self, own: &[&Fault]) -> Result<Option<String>, Failure> {
-        if !self.is_limited || own.is_empty() {
-            return Ok(None);
-        }
-        self.excess(&table_of(&store_of(&self.target.global.client().signed_documents().await?)?), own).await
-    }
-
     async fn excess(&self, table: &RouteTable, own: &[&Fault]) -> Result<Option<String>, Failure> {
         if !self.is_limited {
             return Ok(None);
         }
-        let (client, mut radius) = (self.target.global.client(), self.radius.lock().await);
-        let radius = match &mut *radius {
-            Some(radius) => radius,
-            none => none.insert(BlastRadius::read(&client).await?),
-        };
-        let mut running: Vec<&Fault> = table.faults().filter(|(_, runs)| *runs).map(|(fault, _)| &**fault).collect();
-        radius.update(&client, own, &running).await?;
-        running.retain(|fault| own.iter().all(|own| own.name != fault.name));
-        running.extend(own);
-        Ok(radius.excess(own, &running))
+        Ok(self.limits.excess(&self.target.global.client(), table, own).await?)
     }
 
     /// Before the first fault: names the members that cannot take part, and refuses a clock that would cut faults short.
@@ -209,6 +161,60 @@ impl<'t> Injector<'t> {
     }
 }
 
+impl FaultInjector for Injector<'_> {
+    type Signed = SignedFault;
+
+    fn client(&self) -> Client {
+        self.target.global().client()
+    }
+
+    fn hosts(&self) -> Option<&VirtualHosts> {
+        self.target.hosts.as_ref()
+    }
+
+    fn absent(&self) -> Vec<String> {
+        let stopped = self.target.hosts.iter().flat_map(VirtualHosts::stopped);
+        self.absent.get().into_iter().flatten().cloned().chain(stopped).collect()
+    }
+
+    async fn prepare(&self, spec: &Value) -> Result<Injection<SignedFault>, RunError> {
+        Ok(self.sign(spec).await?)
+    }
+
+    async fn start(&self, injection: Injection<SignedFault>) -> Result<(), RunError> {
+        self.publish(injection).await?;
+        Ok(())
+    }
+
+    async fn confirm_end(&self, id: &str) -> Result<FaultsReport, RunError> {
+        Ok(poll(&self.target.global(), EFFECT_TIMEOUT, |report| running_on(report, id).is_empty()).await?)
+    }
+
+    async fn delete(&self, mut names: Vec<DocumentName>) -> Result<(), RunError> {
+        let global = self.target.global();
+        let signing = self.target.signer.open(&global).await?;
+        let table = table_of(&signing.present);
+        names.retain(|name| table.fault(&name.namespace, &name.name).is_some());
+        if names.is_empty() { Ok(()) } else { Ok(delete(self.target, &signing, &names, &self.absent()).await?) }
+    }
+
+    async fn excess_now(&self, own: &[&Fault]) -> Result<Option<String>, RunError> {
+        if !self.is_limited || own.is_empty() {
+            return Ok(None);
+        }
+
+        let report = self.target.global.client().signed_documents().await.map_err(Failure::from)?;
+        Ok(self.excess(&table_of(&store_of(&report)?), own).await?)
+    }
+}
+
+/// A fault that cannot be started or ended says nothing about the services.
+impl From<Failure> for RunError {
+    fn from(failure: Failure) -> Self {
+        Self::new(RunErrorKind::NotTested, failure.message(), failure.hint())
+    }
+}
+
 /// Refuses a caller that is no service and has made no call in the last hour.
 async fn check_callers(global: &Global, fault: &Fault) -> Result<(), Failure> {
     if fault.from.is_empty() {
@@ -232,15 +238,9 @@ pub(super) fn validate(spec: &Value) -> Result<Arc<Fault>, Failure> {
     Ok(Arc::clone(manifest(spec, &RouteTable::default())?.fault().expect("it is a fault")))
 }
 
-/// The name is the effect and the first service, with a number if a running fault has it.
 fn manifest(spec: &Value, table: &RouteTable) -> Result<Manifest, Failure> {
-    let effect = EFFECTS.into_iter().find(|key| spec.get(key).is_some_and(|value| *value != json!(false)));
-    let service = spec["services"][0].as_str().and_then(|name| name.split('.').next());
-    let (namespace, base) = (namespace_of_fault(spec), effect.into_iter().chain(service).collect::<Vec<_>>().join("-"));
-    let mut names = [base.clone()].into_iter().chain((2..).map(|number| format!("{base}-{number}")));
-    let name = names.find(|name| table.fault(&namespace, name).is_none()).unwrap_or_default();
-    let name = DocumentName { kind: FAULT_KIND.to_owned(), namespace, name };
-    Manifest::of_value(&to_manifest(&name, &json!({ "apiVersion": API_VERSION, "spec": spec })))
+    let name = fault_name(spec, table);
+    manifest_of(&to_manifest(&name, &json!({ "apiVersion": API_VERSION, "spec": spec })))
 }
 
 fn running_on<'r>(report: &'r FaultsReport, id: &str) -> &'r [String] {

@@ -10,9 +10,9 @@ use starling_config::suggest;
 
 /// A value of a YAML file.
 #[derive(Debug, Clone)]
-pub(super) struct Node {
+pub struct Node {
     /// From 1.
-    pub(super) line: u32,
+    pub(crate) line: u32,
     content: Content,
 }
 
@@ -26,24 +26,24 @@ enum Content {
 
 /// An error in a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct FileError {
+pub(crate) struct FileError {
     /// From 1; 0 if unknown.
-    pub(super) line: u32,
+    pub(crate) line: u32,
     /// Path of the key; may be empty.
-    pub(super) key: String,
-    pub(super) cause: String,
-    pub(super) hint: String,
+    pub(crate) key: String,
+    pub(crate) cause: String,
+    pub(crate) hint: String,
 }
 
 /// Parses all documents of a text. Skips empty ones, and flattens lists such as `starling get` prints.
-pub(super) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
     // Without `strict_booleans`, a service called `on` or `no` would be a boolean.
     let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true, reject_unsupported_tags: true };
     parse_with(text, options)
 }
 
 /// The same as kubectl reads it, by YAML 1.1: `yes` is a boolean, and `0644` is octal.
-pub(super) fn parse_as_kubectl(text: &str) -> Result<Vec<Node>, FileError> {
+pub(crate) fn parse_as_kubectl(text: &str) -> Result<Vec<Node>, FileError> {
     parse_with(text, serde_saphyr::options! { with_snippet: false, legacy_octal_numbers: true })
 }
 
@@ -67,7 +67,8 @@ fn parse_with(text: &str, options: serde_saphyr::Options) -> Result<Vec<Node>, F
 }
 
 impl Node {
-    pub(super) fn to_value(&self) -> Value {
+    /// The value as JSON, without line numbers.
+    pub fn to_value(&self) -> Value {
         match &self.content {
             Content::Scalar(value) => value.clone(),
             Content::List(entries) => entries.iter().map(Self::to_value).collect(),
@@ -79,7 +80,7 @@ impl Node {
     }
 
     /// The items of a document of the kind `List`, as `kubectl get` prints it; otherwise the document itself.
-    pub(super) fn into_items(self) -> Vec<Self> {
+    pub(crate) fn into_items(self) -> Vec<Self> {
         let Content::Object(fields) = &self.content else { return vec![self] };
         let field = |name: &str| fields.iter().find(|(key, _)| key.value == name).map(|(_, value)| &value.content);
         match (field("kind"), field("items")) {
@@ -89,7 +90,7 @@ impl Node {
     }
 
     /// The line of the key with this path, or of its nearest ancestor.
-    pub(super) fn line_of(&self, path: &str) -> u32 {
+    pub(crate) fn line_of(&self, path: &str) -> u32 {
         let mut nearest = (0, self.line);
         self.visit("", &mut |key, line, _, _| {
             let is_part = path.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
@@ -101,7 +102,7 @@ impl Node {
     }
 
     /// Passes path, line and text of each key and scalar, and whether it is a key.
-    pub(super) fn visit(&self, path: &str, visitor: &mut impl FnMut(&str, u32, &str, bool)) {
+    pub(crate) fn visit(&self, path: &str, visitor: &mut impl FnMut(&str, u32, &str, bool)) {
         match &self.content {
             Content::Scalar(value) => visitor(path, self.line, value.as_str().unwrap_or_default(), false),
             Content::List(entries) => {
@@ -190,7 +191,7 @@ impl<'de> Visitor<'de> for ContentVisitor {
 }
 
 /// Cause and hint for a character that is invisible or looks like an ASCII one.
-pub(super) fn look_alike(text: &str) -> Option<(String, String)> {
+pub(crate) fn look_alike(text: &str) -> Option<(String, String)> {
     let (character, (name, instead)) = text.chars().find_map(|one| Some((one, suggest::look_alike(one)?)))?;
     Some((format!("{name} (U+{:04X})", u32::from(character)), format!("write {instead} in its place")))
 }

@@ -1,0 +1,83 @@
+//! The interface through which a player starts and ends faults, and the names of these faults.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use starling_admin::Client;
+use starling_documents::DocumentName;
+use starling_history::FaultsReport;
+use starling_routes::{FAULT_KIND, Fault, RouteTable};
+
+use crate::{RunError, VirtualHosts, namespace_of_fault};
+
+/// Maximum time until members that a partition had cut off respond again.
+pub const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The keys of a spec that name its effect. The first that it has begins the name of its document.
+const EFFECTS: [&str; 7] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth"];
+
+/// Starts and ends faults on a mesh.
+pub trait FaultInjector {
+    /// The signed document of a fault.
+    type Signed;
+
+    /// A client of an agent that runs now. A step may have stopped the previous one.
+    fn client(&self) -> Client;
+
+    /// The virtual hosts; `None` on a live mesh.
+    fn hosts(&self) -> Option<&VirtualHosts>;
+
+    /// Members that were absent before the first fault, and virtual hosts whose agent a step has stopped.
+    fn absent(&self) -> Vec<String>;
+
+    /// Signs the fault of a spec. It has no effect yet.
+    fn prepare(&self, spec: &Value) -> impl Future<Output = Result<Injection<Self::Signed>, RunError>>;
+
+    /// Publishes a fault, and waits until the members report it.
+    fn start(&self, injection: Injection<Self::Signed>) -> impl Future<Output = Result<(), RunError>>;
+
+    /// Waits until no member reports a fault of requests whose time is over.
+    fn confirm_end(&self, id: &str) -> impl Future<Output = Result<FaultsReport, RunError>>;
+
+    /// Deletes those of the faults that exist.
+    fn delete(&self, names: Vec<DocumentName>) -> impl Future<Output = Result<(), RunError>>;
+
+    /// The service of which `own` faults now take too much, together with other faults and dead endpoints.
+    fn excess_now(&self, own: &[&Fault]) -> impl Future<Output = Result<Option<String>, RunError>>;
+}
+
+/// A signed fault that is not published yet.
+pub struct Injection<S> {
+    /// The fault as nodes will read it.
+    pub fault: Arc<Fault>,
+    /// The time in which it acts, in Unix milliseconds.
+    pub period: Range<u64>,
+    /// See [`FaultInjector::Signed`].
+    pub signed: S,
+}
+
+impl<S> Injection<S> {
+    /// The name under which members report the fault.
+    pub fn id(&self) -> String {
+        Fault::label(&self.fault.name)
+    }
+
+    /// The end of its period.
+    pub fn until(&self) -> Timestamp {
+        Timestamp::from_millisecond(self.period.end.cast_signed()).unwrap_or_default()
+    }
+}
+
+/// The name is the effect and the first service, with a number if a running fault has it.
+pub fn fault_name(spec: &Value, table: &RouteTable) -> DocumentName {
+    let effect = EFFECTS.into_iter().find(|key| spec.get(key).is_some_and(|value| *value != json!(false)));
+    let service = spec["services"][0].as_str().and_then(|name| name.split('.').next());
+    let namespace = namespace_of_fault(spec);
+    let base = effect.into_iter().chain(service).collect::<Vec<_>>().join("-");
+
+    let mut names = [base.clone()].into_iter().chain((2..).map(|number| format!("{base}-{number}")));
+    let name = names.find(|name| table.fault(&namespace, name).is_none()).unwrap_or_default();
+    DocumentName { kind: FAULT_KIND.to_owned(), namespace, name }
+}

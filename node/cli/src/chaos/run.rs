@@ -1,0 +1,238 @@
+//! Runs an experiment on the terminal: shows its progress, prints its result and writes its reports.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use serde::Serialize;
+use serde_json::json;
+use starling_experiment::{
+    Check, FaultRun, FaultStep, Figures, LiveFigures, Player, RunError, RunErrorKind, RunObserver, RunOutcome,
+    Scenario, StepAction, StepRun, Subject, html, junit,
+};
+use starling_routes::format_duration;
+use tokio::time::Instant;
+
+use super::faults::Injector;
+use crate::args::path;
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, Listing, column, millis, percent, print_document, print_result, sanitize, write_stdout};
+use crate::runtime::ShutdownSignals;
+
+/// A single fault is compared with the calls of this time before it.
+const BASELINE_PERIOD: Duration = Duration::from_secs(10);
+/// Interval of the live figures if stderr is no terminal, in seconds.
+const LOG_INTERVAL: u64 = 5;
+
+/// The files that a run writes.
+#[derive(Debug, Args)]
+pub(super) struct Reports {
+    /// Write a report with a timeline, as one HTML file
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    report: Option<PathBuf>,
+    /// Write the checks as JUnit XML
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[allow(clippy::doc_markdown, reason = "text of --help")]
+    junit: Option<PathBuf>,
+}
+
+impl Reports {
+    /// Removes the reports of an earlier run, so that CI does not show them if this one is refused.
+    pub(super) fn remove_old(&self, scenario: &Path) -> Result<(), Failure> {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let files: Vec<_> = self.report.iter().chain(&self.junit).map(|file| real(file)).collect();
+        if files.contains(&real(scenario)) || files.len() == 2 && files[0] == files[1] {
+            return Err(Failure::new(Exit::Usage, "each report needs a file of its own", ""));
+        }
+        files.iter().filter(|file| file.is_file()).try_for_each(std::fs::remove_file)?;
+        Ok(())
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct FigureRow {
+    #[serde(flatten)]
+    subject: Subject,
+    step: String,
+    #[serde(flatten)]
+    figures: Figures,
+}
+
+const FIGURES: Listing<FigureRow> = Listing {
+    columns: &[
+        column("CALLS TO", |row| row.subject.to_string()),
+        column("STEP", |row| row.step.clone()),
+        column("SUCCESS", |row| percent(row.figures.success)),
+        column("RPS", |row| format!("{:.1}", row.figures.rate)),
+        column("P99", |row| millis(row.figures.p99)),
+        column("FAILED", |row| row.figures.failed.to_string()),
+        column("RETRIES", |row| row.figures.retries.to_string()),
+    ],
+    name: |row| row.subject.to_string(),
+    empty: "no calls in this time",
+};
+
+const CHECKS: Listing<Check> = Listing {
+    columns: &[
+        column("RESULT", |check| check.result.as_str().to_owned()),
+        column("CHECK", |check| check.name.clone()),
+        column("MEASURED", |check| check.detail.clone()),
+    ],
+    name: |check| check.name.clone(),
+    empty: "no checks",
+};
+
+/// `starling chaos run`.
+pub(super) async fn play_scenario(
+    scenario: &Scenario,
+    injector: &Injector<'_>,
+    directory: &Path,
+    reports: &Reports,
+) -> Result<(), Failure> {
+    let target = injector.target;
+    let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
+    let (format, rows) = (target.global.output, figure_rows(&outcome));
+    let printed = if let Format::Table | Format::Wide = format {
+        FIGURES
+            .print(format, &rows)
+            .and_then(|()| Ok(write_stdout("\n")?))
+            .and_then(|()| CHECKS.print(format, &outcome.checks))
+    } else if format == Format::Name {
+        CHECKS.print(format, &outcome.checks)
+    } else {
+        let RunOutcome { name, checks, faults, .. } = &outcome;
+        let verdict = outcome.verdict();
+        print_document(
+            format,
+            &json!({ "name": name, "result": verdict, "checks": checks, "faults": faults, "figures": rows }),
+        )
+    };
+
+    // The next scenario finds the hosts as this one did.
+    if let Some(hosts) = &target.hosts
+        && let Err(error) = hosts.restore(!is_interrupted(&result)).await
+    {
+        eprintln!("warning: the virtual hosts are not as before: {error:#}");
+    }
+    result.and(printed)
+}
+
+/// A command with a single fault, such as `starling chaos delay`.
+pub(super) async fn watch_fault(
+    scenario: &Scenario,
+    injector: &Injector<'_>,
+    reports: &Reports,
+) -> Result<(), Failure> {
+    let format = injector.target.global.output;
+    let (outcome, result) = Box::pin(play(scenario, injector, Path::new("."), reports, BASELINE_PERIOD)).await?;
+    let Some(FaultRun { name, effect, hits, .. }) = outcome.faults.first() else { return result };
+    let (figures, rows) =
+        (figure_rows(&outcome), [("fault", name.clone()), ("effect", effect.clone()), ("hits", hits.to_string())]);
+    let mut printed = print_result(format, name, &json!({ "fault": name, "hits": hits, "figures": figures }), &rows);
+    if let Format::Table | Format::Wide = format {
+        printed = printed.and_then(|()| Ok(write_stdout("\n")?)).and_then(|()| FIGURES.print(format, &figures));
+    }
+    result.and(printed)
+}
+
+/// Fails if the scenario is refused before anything has begun. Otherwise returns the record and the command's result.
+async fn play(
+    scenario: &Scenario,
+    injector: &Injector<'_>,
+    directory: &Path,
+    reports: &Reports,
+    baseline: Duration,
+) -> Result<(RunOutcome, Result<(), Failure>), Failure> {
+    let step_width = scenario.steps.iter().map(|step| step.name.chars().count()).max().unwrap_or(0);
+    let console = Console { step_width, next_line: Cell::new(Instant::now()) };
+    let player = Player::new(scenario, injector, &console, directory)?;
+
+    let mut signals = ShutdownSignals::listen_with_hangup()?;
+    for step in &scenario.steps {
+        if let StepAction::Fault(FaultStep { spec, .. }) = step.action() {
+            injector.check(spec).await?;
+        }
+    }
+    if injector.target.hosts.as_ref().is_some_and(|hosts| hosts.remaining() <= scenario.planned_time()) {
+        let hint = "start them again, or with a longer `starling chaos up --for`";
+        return Err(Failure::new(Exit::NotTested, "the virtual hosts end before the experiment would", hint));
+    }
+
+    // A path that cannot be written shows before the experiment, and no report of an earlier run remains.
+    let files = [reports.report.as_deref().map(create).transpose()?, reports.junit.as_deref().map(create).transpose()?];
+
+    let (outcome, result) = Box::pin(player.run(baseline, async || signals.next().await)).await;
+    let result = result.map_err(|error| Failure::from(RunError { message: sanitize(&error.message), ..error }));
+    outcome.warnings.iter().for_each(|warning| eprintln!("warning: {}", sanitize(warning)));
+
+    let write = |(file, render): (Option<File>, fn(&RunOutcome) -> String)| {
+        file.map_or(Ok(()), |mut file| file.write_all(render(&outcome).as_bytes()))
+    };
+    let written = files.into_iter().zip([html, junit]).try_for_each(write);
+    Ok((outcome, result.and(written.map_err(|error| Failure::failed(format!("the report was not written: {error}"))))))
+}
+
+/// Shows the progress of a run on stderr.
+struct Console {
+    step_width: usize,
+    next_line: Cell<Instant>,
+}
+
+impl RunObserver for Console {
+    fn fault_starts(&self, FaultRun { name, effect, period, .. }: &FaultRun) {
+        let time = format_duration(Duration::from_millis(period.end - period.start));
+        eprintln!("{name}: {effect}, for {time}; Ctrl-C ends it");
+    }
+
+    fn progress(&self, LiveFigures { elapsed, step, subjects }: &LiveFigures) {
+        if Instant::now() < self.next_line.get() {
+            return;
+        }
+
+        let cells = subjects.iter().map(|(subject, Figures { success, rate, p99, .. })| {
+            format!("{subject} {:>7} {rate:>4.0}/s p99 {:>8}", percent(*success), millis(*p99))
+        });
+        let calls = if subjects.is_empty() { "no calls".to_owned() } else { cells.collect::<Vec<_>>().join(" | ") };
+        let width = self.step_width;
+        eprintln!("{}", sanitize(&format!("{:>4}s  {step:width$}  {calls}", elapsed.as_secs())));
+
+        if !std::io::stderr().is_terminal() {
+            self.next_line.set(Instant::now() + Duration::from_secs(LOG_INTERVAL));
+        }
+    }
+
+    fn cleanup_failed(&self, error: &RunError) {
+        eprintln!("{}", Failure::from(error.clone()));
+    }
+}
+
+impl From<RunError> for Failure {
+    fn from(RunError { kind, message, hint }: RunError) -> Self {
+        match kind {
+            RunErrorKind::Failed => Self::new(Exit::Failed, message, hint),
+            RunErrorKind::NotTested => Self::new(Exit::NotTested, message, hint),
+            RunErrorKind::TimedOut => Self::new(Exit::TimedOut, message, hint),
+            RunErrorKind::Interrupted(signal) => Self::ended_by(signal, "").with_message(message),
+        }
+    }
+}
+
+fn is_interrupted(result: &Result<(), Failure>) -> bool {
+    result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated | Exit::HungUp))
+}
+
+fn figure_rows(outcome: &RunOutcome) -> Vec<FigureRow> {
+    let row = |(subject, step, figures): (&Subject, &StepRun, _)| FigureRow {
+        subject: subject.clone(),
+        step: step.name.clone(),
+        figures,
+    };
+    outcome.table().into_iter().map(row).collect()
+}
+
+fn create(file: &Path) -> Result<File, Failure> {
+    File::create(file).map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", file.display()), ""))
+}

@@ -1,0 +1,111 @@
+//! `starling check`: the health of host, agent and mesh.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use clap::Args;
+use starling_admin::{CheckReport, CheckState, ClientError};
+use tokio::time::Instant;
+
+use crate::args::Global;
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, counted, print_document, sanitize, write_stdout};
+
+/// Interval of the checks with `--wait`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+pub(super) struct CheckArguments {
+    /// Repeat until all checks pass, at most for --timeout
+    #[arg(long)]
+    wait: bool,
+}
+
+pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result<(), Failure> {
+    let client = global.client();
+    let end = Instant::now() + global.timeout;
+    let reports = loop {
+        let result = client.check().await;
+        let passed = result.as_ref().is_ok_and(|reports| count_failed(reports) == 0);
+        let again = arguments.wait && !passed && is_retryable(&result) && Instant::now() + RETRY_INTERVAL < end;
+        if !again {
+            break result.map_err(|error| check_failure(error, arguments.wait))?;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    match global.output {
+        Format::Json | Format::Yaml => print_document(global.output, &reports)?,
+        Format::Name => {
+            let names = reports.iter().filter(|report| report.state != CheckState::Ok).map(|report| &report.check);
+            write_stdout(&names.fold(String::new(), |text, name| text + name + "\n"))?;
+        }
+        Format::Table | Format::Wide => write_stdout(&check_lines(&reports))?,
+    }
+    let count = count_failed(&reports);
+    if count == 0 {
+        return Ok(());
+    }
+    let (exit, hint) = if arguments.wait { (Exit::TimedOut, "raise --timeout") } else { (Exit::Failed, "") };
+    Err(Failure::new(exit, counted(count, "check") + " failed", hint))
+}
+
+/// With `--wait`, an unreachable agent is a timeout.
+fn check_failure(error: ClientError, waited: bool) -> Failure {
+    match error {
+        ClientError::Unreachable { .. } if waited => {
+            Failure::new(Exit::TimedOut, error.to_string(), "start it, or raise --timeout")
+        }
+        error => error.into(),
+    }
+}
+
+fn count_failed(reports: &[CheckReport]) -> usize {
+    reports.iter().filter(|report| report.state == CheckState::Failed).count()
+}
+
+/// Whether a later check can succeed: the agent may still be starting.
+const fn is_retryable(result: &Result<Vec<CheckReport>, ClientError>) -> bool {
+    matches!(result, Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Refused { .. }))
+}
+
+/// One line per result, with its hint below.
+fn check_lines(reports: &[CheckReport]) -> String {
+    let width = reports.iter().map(|report| report.check.len()).max().unwrap_or(0);
+    let mut text = String::new();
+    for report in reports {
+        let state = match report.state {
+            CheckState::Ok => "ok",
+            CheckState::Warning => "warning",
+            CheckState::Failed => "failed",
+        };
+        let _ = writeln!(text, "{state:7}  {:width$}  {}", sanitize(&report.check), sanitize(&report.found));
+        if !report.hint.is_empty() {
+            let _ = writeln!(text, "{:7}  {:width$}  hint: {}", "", "", sanitize(&report.hint));
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_has_its_hint_below() {
+        let report = |check: &str, state, found: &str, hint: &str| CheckReport {
+            check: check.to_owned(),
+            state,
+            found: found.to_owned(),
+            hint: hint.to_owned(),
+        };
+        let reports = [
+            report("loop", CheckState::Ok, "running", ""),
+            report("clock", CheckState::Failed, "b is \u{1b}[2J ahead", "run ntp"),
+        ];
+        assert_eq!(
+            check_lines(&reports),
+            "ok       loop   running\nfailed   clock  b is \u{fffd}[2J ahead\n                hint: run ntp\n"
+        );
+        assert_eq!(count_failed(&reports), 1);
+    }
+}

@@ -1,0 +1,154 @@
+//! `starling apply`: checks documents against the mesh, signs them and publishes them.
+
+use std::path::Path;
+
+use clap::Args;
+use serde_json::json;
+use starling_documents::{Document, check_age};
+use starling_manifest::{Manifest, check_mode, check_replaced, test_all};
+use starling_policy::Policies;
+
+use crate::args::Global;
+use crate::documents::file::{FileArguments, read, warn_of_unknown_names};
+use crate::documents::sign::{
+    MAX_FILE, OutArguments, Published, SignerArguments, Signing, is_signed, publish, read_signed, read_text, store_of,
+    unix_now,
+};
+use crate::failure::{Exit, Failure};
+use crate::trial::{TrialArguments, check_time, shown_name, sign_change};
+use crate::{quota, routes};
+
+#[derive(Debug, Args)]
+pub(crate) struct ApplyArguments {
+    #[command(flatten)]
+    file: FileArguments,
+    #[command(flatten)]
+    change: ChangeArguments,
+}
+
+/// Options for signing and publishing documents.
+#[derive(Debug, Args)]
+pub(crate) struct ChangeArguments {
+    #[command(flatten)]
+    pub(crate) signer: SignerArguments,
+    #[command(flatten)]
+    out: OutArguments,
+    #[command(flatten)]
+    trial: TrialArguments,
+    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a route that would fail requests
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &ApplyArguments) -> Result<(), Failure> {
+    if !change.signer.is_given() {
+        return apply_signed(global, &file.file).await;
+    }
+    let manifests = read(&file.file)?;
+    let signing = change.signer.open(global).await?;
+    warn_of_unknown_names(global, &manifests).await;
+    test_all(&Policies::of_store(&signing.present), &manifests)?;
+    sign_and_publish(global, &signing, &manifests, change).await?.report(global, &signing, change).await
+}
+
+/// Checks documents against the mesh, signs those that have changed, and publishes them.
+pub(crate) async fn sign_and_publish(
+    global: &Global,
+    signing: &Signing,
+    manifests: &[Manifest],
+    ChangeArguments { signer, out, trial, force }: &ChangeArguments,
+) -> Result<Changed, Failure> {
+    let (present, key) = (&signing.present, signing.signer.public_key());
+    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
+    if !force {
+        routes::check_rights(present, &routes)?;
+    }
+    routes::review(global, present, manifests, &routes).await?;
+    let bounds = quota::review(global, manifests).await;
+    let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
+    trial.check(global, (signing, &signer.known), &names).await?;
+
+    let options = trial.options(*force);
+    let mut signed = Vec::new();
+    for (manifest, name) in manifests.iter().zip(&names) {
+        if !force {
+            check_mode(present, manifest)?;
+        }
+        check_replaced(present, manifests, manifest)?;
+        if trial.is_trial() && manifest.fault().is_some() {
+            return Err(Failure::new(Exit::Usage, format!("{name} cannot be tried"), "write `for` in its spec"));
+        }
+        let change = sign_change(signing, name, Some(manifest.body(present)), &options)?;
+        if change.is_empty() {
+            eprintln!("{name}: unchanged");
+        }
+        signed.extend(change);
+    }
+    let published = signing.publish(global, out, &signed).await?;
+    if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
+        routes::warn_of_older_members(global).await;
+    }
+    Ok(Changed { published, signed, bounds, is_trial: trial.is_trial() })
+}
+
+/// The result of [`sign_and_publish`].
+pub(crate) struct Changed {
+    published: Published,
+    signed: Vec<Document>,
+    /// The most that the nodes admit, for each rate limit.
+    bounds: Vec<String>,
+    is_trial: bool,
+}
+
+impl Changed {
+    /// Is the change in effect, and no trial?
+    pub(crate) const fn is_permanent(&self) -> bool {
+        matches!(self.published, Published::InEffect) && !self.is_trial
+    }
+
+    pub(crate) async fn report(
+        &self,
+        global: &Global,
+        signing: &Signing,
+        change: &ChangeArguments,
+    ) -> Result<(), Failure> {
+        if self.is_trial {
+            return change.trial.report(global, signing, (&self.published, &self.signed)).await;
+        }
+        report_applied(global, &self.published, &self.signed, &self.bounds)
+    }
+}
+
+fn report_applied(
+    global: &Global,
+    published: &Published,
+    signed: &[Document],
+    bounds: &[String],
+) -> Result<(), Failure> {
+    let mut names: Vec<String> = signed.iter().map(|document| shown_name(document).to_string()).collect();
+    names.dedup();
+    let mut rows: Vec<_> = names.iter().map(|name| ("applied", name.clone())).collect();
+    rows.extend(bounds.iter().map(|bound| ("limit", bound.clone())));
+    published.report(global, &names.join("\n"), "applied", json!({ "applied": names }), rows)
+}
+
+/// Publishes a file that `--out` wrote elsewhere.
+async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
+    let text = read_text(file, MAX_FILE)?;
+    if !is_signed(&text) {
+        let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
+        let message = format!("{}: these documents are not signed, and no signing key is given", file.display());
+        return Err(Failure::new(Exit::Usage, message, hint));
+    }
+    let present = store_of(&global.client().signed_documents().await?)?;
+    let (store, documents) = read_signed(&text, file, present.domain())?;
+    let is_new = |document: &&Document| !present.documents().any(|known| known.hash() == document.hash());
+    let new: Vec<Document> = documents.iter().filter(is_new).cloned().collect();
+    if new.is_empty() {
+        eprintln!("{}: unchanged", file.display());
+    }
+    check_age(&present, &documents, &new, unix_now())?;
+    check_time(&new)?;
+    publish(global, &store, &new).await?;
+    report_applied(global, &Published::InEffect, &new, &[])
+}

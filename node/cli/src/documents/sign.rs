@@ -1,0 +1,443 @@
+//! Signing and publishing of documents, for all commands that change them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use starling_admin::{ClientError, DocumentsReport, SharedSigner};
+use starling_documents::{Author, Document, DocumentName, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, Store, TRIAL_KIND};
+use starling_experiment::now_ms;
+use starling_identity::SigningKey;
+use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
+use starling_proto::{TrustDomain, text_file};
+use tokio::time::Instant;
+
+use crate::args::{Global, path};
+use crate::failure::{Exit, Failure};
+use crate::output::print_result;
+
+/// Interval of polling which members have a change.
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait until all members that are up have a change. The others get it later.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for another command that signs with the same directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a file with signed documents, in bytes.
+pub(crate) const MAX_FILE: u64 = 256 << 20;
+/// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
+const MAX_MESH_DOCUMENTS: usize = 64 << 20;
+
+/// The key that signs.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct SignerArguments {
+    /// Directory that `ca init` created; its admin.key signs
+    #[arg(long, value_name = "DIR", value_parser = path(), conflicts_with = "key")]
+    dir: Option<PathBuf>,
+    /// Private key of an administrator, which signs
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    key: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) known: KnownArguments,
+}
+
+/// Source of the current documents of the mesh.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct KnownArguments {
+    /// Documents of the mesh, for a machine without an agent: the output of `starling get all --signed` on any host
+    #[arg(long = "documents", value_name = "FILE", value_parser = path())]
+    pub(crate) documents: Option<PathBuf>,
+}
+
+/// Destination of signed documents.
+#[derive(Debug, Default, Args)]
+pub(crate) struct OutArguments {
+    /// Write the signed documents to a file instead; `starling apply -f FILE` on any host puts them into effect
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    out: Option<PathBuf>,
+}
+
+/// A signing key with the documents that new versions build on.
+pub(crate) struct Signing {
+    pub(crate) signer: SharedSigner,
+    /// Documents of the mesh.
+    pub(crate) present: Store,
+    /// Also has the documents of the directory. New versions follow these, because the mesh may have lost some.
+    pub(crate) store: Store,
+    /// Directory of the authority, if its key signs.
+    pub(crate) dir: Option<PathBuf>,
+}
+
+/// Result of publishing documents.
+pub(crate) enum Published {
+    /// The documents are in effect.
+    InEffect,
+    /// The documents were written to this file.
+    File(PathBuf),
+}
+
+impl SignerArguments {
+    pub(crate) fn of_authority(dir: PathBuf) -> Self {
+        Self { dir: Some(dir), ..Self::default() }
+    }
+
+    /// Reads the key, and the documents of the directory and of the running mesh.
+    pub(crate) async fn open(&self, global: &Global) -> Result<Signing, Failure> {
+        if let Some(dir) = &self.dir {
+            return Signing::of_authority(global, dir, &self.known).await;
+        }
+        let key = self.key.as_deref().ok_or_else(|| {
+            let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
+            Failure::new(Exit::Usage, "no signing key is given", hint)
+        })?;
+        let signer = SigningKey::read(key)?;
+        let store = match (&self.known.documents, agent_documents(global).await?) {
+            (Some(file), _) => read_file(file)?.0,
+            (None, Some(report)) => store_of(&report)?,
+            (None, None) => {
+                let hint = "run it on a host with an agent, or name the documents of the mesh with --documents: \
+                            `starling get all --signed` writes them on any host";
+                return Err(Failure::new(Exit::Unreachable, "the documents of the mesh are not known here", hint));
+            }
+        };
+        Ok(Signing { signer: Arc::new(signer), present: store.clone(), store, dir: None })
+    }
+
+    pub(crate) const fn is_given(&self) -> bool {
+        self.dir.is_some() || self.key.is_some()
+    }
+}
+
+impl KnownArguments {
+    /// The documents of the mesh, verified; none if no agent runs here and no file is named.
+    pub(crate) async fn read(&self, global: &Global, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
+        if let Some(file) = &self.documents {
+            let text = read_text(file, MAX_FILE)?;
+            // A mesh has no documents until the first command signs one.
+            if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
+                return Ok(Vec::new());
+            }
+            let (store, _) = read_file(file)?;
+            check_mesh(store.domain(), domain)?;
+            return Ok(store.documents().cloned().collect());
+        }
+        agent_documents(global).await?.map_or_else(|| Ok(Vec::new()), |report| verified_documents(&report, domain))
+    }
+}
+
+impl OutArguments {
+    pub(crate) const fn is_given(&self) -> bool {
+        self.out.is_some()
+    }
+
+    /// Publishes documents that [`merge_checked`] has added to `store`, or writes them to the file of `--out`.
+    pub(crate) async fn publish(
+        &self,
+        global: &Global,
+        store: &Store,
+        signed: &[Document],
+    ) -> Result<Published, Failure> {
+        if let Some(file) = &self.out {
+            std::fs::write(file, starling_documents::to_text(store.mesh_documents().chain(signed)))
+                .map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", file.display()), ""))?;
+            return Ok(Published::File(file.clone()));
+        }
+        publish(global, store, signed).await?;
+        Ok(Published::InEffect)
+    }
+
+    /// Publishes a new version of the `Mesh` document.
+    pub(crate) async fn publish_change(&self, global: &Global, change: &MeshChange) -> Result<Published, Failure> {
+        show_recovery_key(change.recovery_key.as_ref());
+        self.publish(global, &merge_checked(&change.store, &change.signed_again)?, &change.signed_again).await
+    }
+}
+
+impl Signing {
+    /// The key of an authority, with the documents of its directory and of the running mesh.
+    pub(crate) async fn of_authority(global: &Global, dir: &Path, known: &KnownArguments) -> Result<Self, Failure> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let administrator = loop {
+            match Administrator::open(dir) {
+                Err(CaError::Busy(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
+                }
+                opened => break opened?,
+            }
+        };
+        let known = known.read(global, administrator.trust_domain()).await?;
+        let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
+        show_recovery_key(recovery_key.as_ref());
+        let present = present(&store, known);
+        Ok(Self { signer: Arc::new(administrator), present, store, dir: Some(dir.to_owned()) })
+    }
+
+    /// The key and the documents at the current time.
+    pub(crate) fn author(&self) -> Author<'_> {
+        Author {
+            signer: &*self.signer,
+            present: &self.present,
+            store: &self.store,
+            now_ms: now_ms(),
+            change_id: rand::random(),
+        }
+    }
+
+    /// Signs the next version of a document. `body`: JSON; `None` deletes it.
+    pub(crate) fn sign(&self, name: DocumentName, body: Option<Vec<u8>>) -> Result<Document, Failure> {
+        Ok(self.author().sign(name, body)?)
+    }
+
+    /// Publishes all documents of a command, or writes them to the file of `--out`.
+    pub(crate) async fn publish(
+        &self,
+        global: &Global,
+        out: &OutArguments,
+        signed: &[Document],
+    ) -> Result<Published, Failure> {
+        let after = merge_checked(&self.store, signed)?;
+        let published = out.publish(global, &after, signed).await?;
+        if let Some(dir) = &self.dir {
+            ca::write_documents(dir, &after)?;
+        }
+        Ok(published)
+    }
+}
+
+impl Published {
+    /// Prints the result of a change. `done`: its row title if it is in effect, such as `applied`.
+    pub(crate) fn report(
+        &self,
+        global: &Global,
+        name: &str,
+        done: &'static str,
+        mut value: Value,
+        mut rows: Vec<(&str, String)>,
+    ) -> Result<(), Failure> {
+        if let Self::File(file) = self {
+            let file = file.display().to_string();
+            value["file"] = json!(file);
+            rows.iter_mut().filter(|(title, _)| *title == done).for_each(|(title, _)| *title = "signed");
+            rows.push(("wrote", file.clone()));
+            rows.push(("next", format!("`starling apply -f {file}` on any host puts it into effect")));
+        }
+        print_result(global.output, name, &value, &rows)
+    }
+}
+
+/// The documents of the mesh, without those that only the directory has and that may never have been applied. Without
+/// an agent, all documents of `store`.
+pub(crate) fn present(store: &Store, known: Vec<Document>) -> Store {
+    if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, unix_now()) }
+}
+
+pub(crate) fn unix_now() -> u64 {
+    u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or(0)
+}
+
+/// The documents of the running mesh; `None` if no agent runs here.
+pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsReport>, Failure> {
+    match global.client().signed_documents().await {
+        Ok(report) => Ok(Some(report)),
+        // Older agents lack this route.
+        Err(ClientError::Unreachable { .. } | ClientError::NotFound(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Builds a store from the documents of a report.
+pub(crate) fn store_of(report: &DocumentsReport) -> Result<Store, Failure> {
+    let domain: TrustDomain = report.mesh.parse().map_err(Failure::failed)?;
+    let documents = verified_documents(report, &domain)?;
+    Ok(Store::of_trusted(domain, documents, unix_now()))
+}
+
+/// The documents in effect on the reporting host, including its trials. Not a base for signing.
+pub(crate) fn store_with_trials(report: &DocumentsReport) -> Result<Store, Failure> {
+    let is_used = |id: String| report.trials.iter().any(|trial| trial.here && trial.id == id);
+    Ok(store_of(report)?.with_trials(|trial| is_used(trial.id.to_string())).into_owned())
+}
+
+/// The documents of a report, verified.
+pub(crate) fn verified_documents(report: &DocumentsReport, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
+    let mesh = report.mesh.parse().map_err(Failure::failed)?;
+    check_mesh(&mesh, domain)?;
+    Ok(starling_documents::parse(&report.signed.join("\n"), domain).0)
+}
+
+fn check_mesh(agent: &TrustDomain, directory: &TrustDomain) -> Result<(), Failure> {
+    if agent == directory {
+        return Ok(());
+    }
+    let message = format!("the agent is of mesh {agent}, the directory of {directory}");
+    Err(Failure::new(Exit::Failed, message, "name the mesh's agent with --admin, or its authority with --dir"))
+}
+
+/// Text of a file, or of stdin if it is `-`.
+pub(crate) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
+    let read = if file == Path::new("-") {
+        text_file::read(std::io::stdin(), limit)
+    } else {
+        std::fs::File::open(file).and_then(|opened| text_file::read(opened, limit))
+    };
+    read.map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", file.display()), ""))
+}
+
+/// Reads a file of signed documents. Returns them as a store and as a list.
+fn read_file(file: &Path) -> Result<(Store, Vec<Document>), Failure> {
+    let text = read_text(file, MAX_FILE)?;
+    let domain = starling_documents::mesh_of(&text).ok_or_else(|| not_signed(file, "no signed documents are in it"))?;
+    read_signed(&text, file, &domain)
+}
+
+fn not_signed(file: &Path, reason: &str) -> Failure {
+    let hint = "`starling get all --signed` and the option --out write such files; copy them whole";
+    Failure::new(Exit::Failed, format!("{}: {reason}", file.display()), hint)
+}
+
+/// Whether the text holds signed documents rather than YAML manifests.
+pub(crate) fn is_signed(text: &str) -> bool {
+    starling_documents::mesh_of(text).is_some()
+}
+
+/// Parses signed documents into a store and a list. The `Mesh` document must be among them.
+pub(crate) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Result<(Store, Vec<Document>), Failure> {
+    let (documents, errors) = starling_documents::parse(text, domain);
+    if let Some((line, error)) = errors.into_iter().next() {
+        return Err(not_signed(file, &format!("line {line}: {error}")));
+    }
+    let store = Store::of_trusted(domain.clone(), documents.clone(), unix_now());
+    if store.mesh().is_none() {
+        return Err(not_signed(file, "the Mesh document is missing"));
+    }
+    Ok((store, documents))
+}
+
+/// Adds documents to a copy of the store. Fails if one is refused, displaces another, or exceeds the size limit.
+pub(crate) fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Failure> {
+    let mut after = store.clone();
+    let merged = after.merge(signed.to_vec(), unix_now());
+    if let Some((name, error)) = merged.refused.into_iter().next() {
+        return Err(Failure::new(
+            Exit::Denied,
+            format!("{name}: {error}"),
+            "`starling admin list` shows who may sign what",
+        ));
+    }
+    if let Some(name) = merged.dropped.first() {
+        let message =
+            format!("{name} would end: a key may sign {MAX_NAMES} documents, that of the owner {MAX_OWNER_NAMES}");
+        return Err(Failure::new(Exit::Failed, message, "delete some first, or sign with another key"));
+    }
+    let size: usize = after.documents().map(|document| document.signed().document.len()).sum();
+    let grows = size > store.documents().map(|document| document.signed().document.len()).sum();
+    if size > MAX_MESH_DOCUMENTS && grows {
+        let message = format!(
+            "the documents of the mesh would have {} MiB, the limit is {}",
+            size >> 20,
+            MAX_MESH_DOCUMENTS >> 20
+        );
+        return Err(Failure::new(
+            Exit::Failed,
+            message,
+            "every host keeps them in memory: delete some, or use patterns",
+        ));
+    }
+    Ok(after)
+}
+
+/// Publishes documents and waits until all members have them. Fails if one is not in effect afterwards. `store`
+/// contains them and the `Mesh` document that they need.
+pub(crate) async fn publish(global: &Global, store: &Store, signed: &[Document]) -> Result<(), Failure> {
+    let Some(report) = agent_documents(global).await? else {
+        let hint = "run it beside an agent (--admin PATH), or write the signed documents to a file with --out FILE";
+        return Err(Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint));
+    };
+    let mut present = store_of(&report)?;
+    // A new Mesh document can invalidate documents that others replace. Send the replacements first, where allowed.
+    if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
+        let refused: Vec<_> =
+            present.merge(signed.to_vec(), unix_now()).refused.into_iter().map(|(name, _)| name).collect();
+        // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
+        let may_go_first = |one: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*one.name().kind);
+        let allowed: Vec<_> = signed.iter().filter(may_go_first).filter(|one| !refused.contains(one.name())).collect();
+        if present.mesh().is_some() && !allowed.is_empty() {
+            send(global, starling_documents::to_text(allowed)).await?;
+        }
+    }
+    let report = send(global, starling_documents::to_text(store.mesh_documents().chain(signed))).await?;
+    let present = store_of(&global.client().signed_documents().await?)?;
+    check_effect(&present, store, signed)?;
+    warn_of_outdated_members(&report);
+    Ok(())
+}
+
+/// Sends documents to the agent, and waits until all members that are up have them.
+async fn send(global: &Global, text: String) -> Result<DocumentsReport, Failure> {
+    let client = global.client();
+    let mut report = client.add_documents(text).await?;
+    let end = Instant::now() + PROPAGATION_TIMEOUT;
+    while !report.behind.is_empty() && Instant::now() < end {
+        tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
+        report = client.documents_spread().await?;
+    }
+    Ok(report)
+}
+
+/// Checks that the documents are in effect in the mesh.
+fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Result<(), Failure> {
+    let hint = "see `starling get` and `starling check`, then run the command again";
+    if let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) {
+        let is_known = |document: &Document| document.hash() == mesh || document.has_seen(mesh);
+        if !present.mesh_documents().any(is_known) {
+            let message = "the mesh has another Mesh document, which does not follow the one of this command";
+            return Err(Failure::new(Exit::Failed, message, hint));
+        }
+    }
+    for document in signed.iter().filter(|document| document.name().kind != MESH_KIND) {
+        let name = document.name();
+        let found = present.effective(name).map(|found| found.document);
+        match found {
+            Some(found) if found.hash() == document.hash() || found.has_seen(document.hash()) => {}
+            Some(found) => {
+                let (revision, signer) = (found.revision(), found.signer());
+                let message = format!(
+                    "{name}: revision {revision} of {signer} is in effect, not revision {}",
+                    document.revision()
+                );
+                return Err(Failure::new(Exit::Failed, message, hint));
+            }
+            None => return Err(Failure::new(Exit::Failed, format!("{name} is not in effect"), hint)),
+        }
+    }
+    Ok(())
+}
+
+fn warn_of_outdated_members(report: &DocumentsReport) {
+    let late = [&report.behind[..], &report.unreachable[..]].concat();
+    if !late.is_empty() {
+        eprintln!(
+            "warning: not yet known to {}\n  hint: they get it as soon as they reach another member",
+            late.join(", ")
+        );
+    }
+    if !report.unsupported.is_empty() {
+        eprintln!(
+            "warning: {} run a version that ignores enrollers and revocations\n  hint: upgrade them; until then they \
+             refuse hosts with certificates of an enroller, and accept revoked ones",
+            report.unsupported.join(", ")
+        );
+    }
+}
+
+/// Shows the recovery key of a mesh, once.
+pub(crate) fn show_recovery_key(key: Option<&RecoveryKey>) {
+    if let Some(key) = key {
+        eprintln!(
+            "Recovery key of this mesh. Write it down and keep it apart from the directory. It is shown only once, and \
+             it replaces the directory if that is lost or stolen:\n\n  {}\n",
+            *key.to_text()
+        );
+    }
+}

@@ -1,0 +1,148 @@
+//! Parts that `tap`, `logs` and `trace` share. Searching other hosts needs `--remote-key`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::Serialize;
+use starling_admin::{Client, ClientError, MAX_FOUND, MeshFound, MeshSearch};
+use starling_history::Missing;
+use starling_proto::ServiceName;
+
+use crate::args::Global;
+use crate::failure::{Exit, Failure};
+use crate::observe::mesh::warn_of_missing;
+use crate::output::{Format, counted, sanitize, write_stdout};
+
+/// Interval of `tap` and `logs -f`: this much, or more in a large mesh.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
+
+pub(crate) fn mesh_search(global: &Global) -> MeshSearch {
+    MeshSearch::new(Client::new(&global.admin, global.timeout), global.remote_key.clone().map(|key| key.0))
+}
+
+/// Prints each warning of a result once, for as long as it applies.
+#[derive(Default)]
+pub(super) struct Warnings {
+    missing: Vec<Missing>,
+    printed: BTreeSet<String>,
+}
+
+impl Warnings {
+    /// Fails if the key is refused everywhere, or if no node was searched.
+    pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
+        let refuses = |missing: &&Missing| missing.reason.starts_with("denied");
+        let has_read_others = found.nodes.len() > usize::from(global.remote.is_none());
+        if let Some(Missing { node, reason }) = found.missing.iter().find(refuses).filter(|_| !has_read_others) {
+            let hint = "it needs the key of an auditor or the owner: `starling admin list` shows them";
+            return Err(Failure::new(Exit::Denied, sanitize(&format!("{node}: {reason}")), hint));
+        }
+        self.print(found);
+        match (&global.remote, found.nodes.is_empty(), found.missing.is_empty()) {
+            (Some(node), true, true) => Err(Failure::new(
+                Exit::NotFound,
+                format!("no member is called '{}'", sanitize(node)),
+                "`starling members` lists all",
+            )),
+            (_, true, _) => Err(Failure::new(Exit::Failed, "no node was searched", "`starling check` shows details")),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn print<T>(&mut self, found: &MeshFound<T>) {
+        let new: Vec<_> = found.missing.iter().filter(|one| !self.missing.contains(one)).cloned().collect();
+        warn_of_missing(&new);
+        self.missing.clone_from(&found.missing);
+        let others = counted(found.need_key, "other host");
+        let key = (found.need_key > 0).then(|| format!("note: only this host is searched; --remote-key adds {others}"));
+        let problems = found
+            .problems
+            .iter()
+            .map(|one| format!("warning: {}\n  hint: {}", sanitize(&one.error), sanitize(&one.hint)));
+        for text in key.into_iter().chain(problems) {
+            if self.printed.insert(text.clone()) {
+                eprintln!("{text}");
+            }
+        }
+        if found.missed > 0 {
+            eprintln!("warning: up to {} were missed: they came faster than they were read", found.missed);
+        }
+    }
+
+    /// Waits for the next poll. An agent that restarts does not end a reader that follows.
+    pub(super) async fn pause<T>(&mut self, result: Result<MeshFound<T>, ClientError>) {
+        let nodes = match result {
+            Ok(found) => u32::try_from(found.nodes.len()).unwrap_or(0),
+            Err(error) if self.printed.insert(error.to_string()) => {
+                eprintln!("warning: {error}");
+                0
+            }
+            Err(_) => 0,
+        };
+        tokio::time::sleep(POLL_INTERVAL.max(POLL_INTERVAL_PER_NODE * nodes)).await;
+    }
+}
+
+/// Prints lines of text, or one JSON object or YAML document for each item.
+pub(super) fn print_stream<'a, T: Serialize + 'a>(
+    format: Format,
+    items: impl IntoIterator<Item = &'a T>,
+    line: fn(&T) -> String,
+) -> Result<(), Failure> {
+    let mut text = String::new();
+    for item in items {
+        let item = match format {
+            Format::Json => escape_controls(&serde_json::to_string(item).map_err(Failure::failed)?) + "\n",
+            Format::Yaml => format!("---\n{}", serde_saphyr::to_string(item).map_err(Failure::failed)?),
+            _ => line(item) + "\n",
+        };
+        text.push_str(&item);
+    }
+    Ok(write_stdout(&text)?)
+}
+
+/// JSON allows DEL and the C1 controls in a string, but a terminal obeys them.
+pub(super) fn escape_controls(json: &str) -> String {
+    let escape = |c: char| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    if json.contains(char::is_control) { json.chars().map(escape).collect() } else { json.to_owned() }
+}
+
+pub(super) fn limit(text: &str) -> Result<usize, String> {
+    text.parse().ok().filter(|limit| *limit <= MAX_FOUND).ok_or_else(|| format!("write a number from 0 to {MAX_FOUND}"))
+}
+
+/// A trace id of W3C Trace Context or B3, or a whole `traceparent`.
+pub(crate) fn trace_id(text: &str) -> Result<String, String> {
+    let id = text.trim().split('-').find(|part| part.len() != 2).unwrap_or_default();
+    let is_id = matches!(id.len(), 16 | 32) && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_id
+        .then(|| format!("{:0>32}", id.to_lowercase()))
+        .ok_or_else(|| "a trace id has 32 hexadecimal digits".to_owned())
+}
+
+/// A service may start later, or be gone with its history still there; so a wrong name is no error.
+pub(super) async fn warn_of_unknown(global: &Global, service: &ServiceName) -> Result<(), Failure> {
+    let client = Client::new(&global.admin, global.timeout);
+    if let Err(ClientError::NotFound(_)) = client.endpoints(service).await {
+        let services = client.services().await?;
+        let same = services.iter().find(|other| other.name.name() == service.name());
+        let hint = same.map_or_else(String::new, |other| format!("; did you mean {}?", other.name));
+        eprintln!("warning: no node offers '{service}' now{hint}");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trace_id_is_taken_from_any_of_its_forms() {
+        let id = "0af7651916cd43dd8448eb211c80319c";
+        for text in [id, &id.to_uppercase(), &format!("00-{id}-b7ad6b7169203331-01\n")] {
+            assert_eq!(trace_id(text).as_deref(), Ok(id));
+        }
+        assert_eq!(trace_id("8448eb211c80319c").as_deref(), Ok("00000000000000008448eb211c80319c"));
+        assert!(["", "0af76519", "../x"].iter().all(|text| trace_id(text).is_err()));
+    }
+}

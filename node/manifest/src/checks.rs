@@ -1,0 +1,75 @@
+//! Checks new policies against the policies in effect.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use starling_documents::{DocumentName, Refusal, RefusalKind, Store};
+use starling_policy::{AuthorizationPolicy, KIND, Policies, run_tests};
+
+use crate::manifest::Manifest;
+
+/// Runs the tests of all policies of a file, and those in effect that the file may break. Returns their number.
+///
+/// A test covers services of its own namespace only. So tests of one namespace cannot block changes in another.
+pub fn test_all(current: &Policies, manifests: &[Manifest]) -> Result<usize, Refusal> {
+    let new: Vec<&AuthorizationPolicy> = manifests.iter().filter_map(Manifest::policy).collect();
+    let policies = new.iter().fold(current.clone(), |all, policy| all.with((*policy).clone()));
+    let (mut count, mut failures, mut broken) = (0, Vec::new(), BTreeSet::new());
+    for policy in policies.iter() {
+        let is_new = new.iter().any(|one| (&one.namespace, &one.name) == (&policy.namespace, &policy.name));
+        let (tests, failed) = run_tests(&policies, policy);
+        count += tests;
+        if is_new {
+            failures.extend(failed.iter().map(ToString::to_string));
+        } else if !failed.is_empty() {
+            let before: BTreeSet<usize> = run_tests(current, policy).1.iter().map(|failure| failure.test).collect();
+            let failed = failed.iter().filter(|failure| !before.contains(&failure.test));
+            let failed: Vec<String> = failed.map(ToString::to_string).collect();
+            broken.extend((!failed.is_empty()).then(|| format!("{}/{}", policy.namespace, policy.name)));
+            failures.extend(failed);
+        }
+    }
+    if failures.is_empty() {
+        return Ok(count);
+    }
+    let message = format!("{} of {count} tests failed\n{}", failures.len(), failures.join("\n"));
+    let hint = match broken.first() {
+        Some(name) => format!(
+            "{name} is in effect and expects this: if it should change, put it into the file, too, with the right tests \
+             (`starling get {KIND} {name} -o yaml`)"
+        ),
+        None => String::new(),
+    };
+    Err(Refusal::new(RefusalKind::Failed, message, hint))
+}
+
+/// Fails if an enforced policy would change to the mode `Audit`, which ends its enforcement.
+pub fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Refusal> {
+    let name = manifest.document_name();
+    let mode = |spec: &Value| spec.get("mode").and_then(Value::as_str).map(str::to_owned);
+    let before = store.effective(&name).and_then(|found| serde_json::from_slice::<Value>(found.document.body()?).ok());
+    let is_enforced = before.is_some_and(|spec| mode(&spec).as_deref() != Some("Audit"));
+    if manifest.policy().is_none() || !is_enforced || mode(&manifest.spec).as_deref() != Some("Audit") {
+        return Ok(());
+    }
+    let message = format!("{name} is enforced now, and the mode Audit would end that");
+    let hint = format!(
+        "to audit the new version while the old one stays enforced, give it another name and `replaces: {}`; --force \
+         ends the enforcement",
+        name.name
+    );
+    Err(Refusal::new(RefusalKind::Denied, message, hint))
+}
+
+/// Fails if `replaces` names no policy: the audit would then report no differences.
+pub fn check_replaced(store: &Store, manifests: &[Manifest], manifest: &Manifest) -> Result<(), Refusal> {
+    let Some(replaced) = manifest.policy().and_then(|policy| policy.replaces.as_ref()) else { return Ok(()) };
+    let name = DocumentName { name: replaced.clone(), ..manifest.document_name() };
+    let is_in_effect = store.effective(&name).is_some_and(|found| found.document.body().is_some());
+    if name != manifest.document_name() && (is_in_effect || manifests.iter().any(|other| other.document_name() == name))
+    {
+        return Ok(());
+    }
+    let message = format!("{}: spec.replaces: there is no other policy {name}", manifest.document_name());
+    Err(Refusal::new(RefusalKind::NotFound, message, "`starling get AuthorizationPolicy` lists all"))
+}

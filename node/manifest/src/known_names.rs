@@ -1,0 +1,92 @@
+//! Finds the callers, services and ports of a policy that the mesh does not have.
+
+use std::collections::BTreeMap;
+
+use starling_documents::Problem;
+use starling_proto::{ServiceName, ServicePattern, nearest};
+
+use crate::manifest::Manifest;
+
+/// The service names that the agent knows.
+#[derive(Debug, Default)]
+pub struct KnownNames {
+    /// Services with the port that callers use.
+    pub offered: BTreeMap<ServiceName, u16>,
+    /// Services in the certificates of the members.
+    pub named: Vec<ServicePattern>,
+}
+
+impl KnownNames {
+    /// The keys of a policy with unknown values, each with cause and hint.
+    pub fn unknown(&self, manifest: &Manifest) -> Vec<Problem> {
+        let Some(policy) = manifest.policy() else { return Vec::new() };
+        let services = policy.services().map(|(key, service)| (key, service.clone()));
+        let mut found: Vec<_> =
+            services.chain(policy.callers()).filter_map(|(key, name)| self.name(key, &name)).collect();
+        let selected =
+            self.offered.iter().filter(|(service, _)| policy.services().any(|(_, one)| one.matches(service)));
+        let selected: Vec<_> = selected.collect();
+        let ports = policy.ports().into_iter().filter(|(_, port)| selected.iter().all(|(_, known)| *known != port));
+        if let Some((service, known)) = selected.first() {
+            found.extend(ports.map(|(key, port)| {
+                let cause = format!("no selected service has port {port}");
+                Problem::new(
+                    key,
+                    cause,
+                    format!("callers reach {service} at port {known}, whatever the port of its program"),
+                )
+            }));
+        }
+        found
+    }
+
+    fn name(&self, key: String, name: &ServicePattern) -> Option<Problem> {
+        let certified = self.named.iter().filter_map(ServicePattern::service);
+        let single: Vec<ServiceName> = self.offered.keys().cloned().chain(certified).collect();
+        if single.iter().any(|service| name.matches(service)) {
+            return None;
+        }
+        let wanted = name.service();
+        let meant = wanted.as_ref().and_then(|wanted| {
+            let neighbors = single.iter().filter(|one| one.namespace() == wanted.namespace()).map(ServiceName::name);
+            let similar =
+                nearest(wanted.name(), neighbors).and_then(|name| ServiceName::try_new(wanted.namespace(), name).ok());
+            similar.or_else(|| single.iter().find(|one| one.name() == wanted.name()).cloned())
+        });
+        // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
+        if meant.is_none() && self.named.iter().any(|pattern| pattern.overlaps(name)) {
+            return None;
+        }
+        let shown = wanted.map_or_else(|| name.to_string(), |service| service.to_string());
+        let cause = format!("no service or certificate of the mesh has the name {shown}");
+        Some(Problem::new(key, cause, meant.map_or_else(String::new, |meant| format!("did you mean {meant}?"))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_names_get_the_nearest_known_one() {
+        let known = |named: &[&str]| KnownNames {
+            offered: [("cart.shop", 80), ("orders.shop", 80)].map(|(name, port)| (name.parse().unwrap(), port)).into(),
+            named: named.iter().map(|name| name.parse().unwrap()).collect(),
+        };
+        let hint = |known: &KnownNames, name: &str| Some(known.name(String::new(), &name.parse().unwrap())?.hint);
+        let (exact, glob) = (known(&["shop/cart", "shop/front"]), known(&["shop/*"]));
+        for (name, of_exact, of_glob) in [
+            ("cart.shop", None, None),
+            ("front.shop", None, None),
+            ("shop/*", None, None),
+            ("fornt.shop", Some("did you mean front.shop?"), None),
+            ("order.shop", Some("did you mean orders.shop?"), Some("did you mean orders.shop?")),
+            ("cart", Some("did you mean cart.shop?"), Some("did you mean cart.shop?")),
+            ("batch.jobs", Some(""), Some("")),
+            ("jobs/*", Some(""), Some("")),
+        ] {
+            assert_eq!(hint(&exact, name).as_deref(), of_exact, "{name}");
+            assert_eq!(hint(&glob, name).as_deref(), of_glob, "{name}");
+        }
+    }
+}
