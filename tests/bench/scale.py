@@ -34,10 +34,12 @@ def resident_mib(pid):
 class Mesh(Agents):
     """A caller, and nodes that offer so many services, the first of them `orders`."""
 
-    def __init__(self, starling, services, application):
+    def __init__(self, starling, services, application, ends):
         super().__init__(starling)
+        ends.enter_context(self)
         self.services, self.port = 0, free_port()
         self.caller = self.start("caller", ["web"], listener(self.port, "orders")).pid
+        self.wait_for("the caller's admin socket", (self.work / "caller/admin.sock").exists)
         while self.services < services:
             until = min(services, self.services + A_NODE_OFFERS)
             names = [f"s{at}" if at else "orders" for at in range(self.services, until)]
@@ -83,7 +85,7 @@ def main():
     with ExitStack() as ends:
         meshes = []
         for services in sizes or [10, 1_000]:
-            meshes.append(ends.enter_context(Mesh(starling, services, application)))
+            meshes.append(Mesh(starling, services, application, ends))
             print(f"{services} services: those of the last node known {meshes[-1].last_known_after:.1f} s after its start", flush=True)
         costs = [[mesh.load() for mesh in meshes] for _ in range(rounds + 1)][1:]
         for mesh, spent, share in zip(meshes, zip(*costs), idle(meshes)):
