@@ -42,8 +42,6 @@ mod retry_state;
 mod route_policy;
 mod service_stats;
 mod session_affinity;
-#[cfg(test)]
-mod sim;
 mod sliding_window;
 mod sync;
 #[cfg(test)]

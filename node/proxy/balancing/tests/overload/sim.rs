@@ -10,6 +10,15 @@ use rand::{RngExt, SeedableRng};
 
 use crate::controls::Control;
 
+/// Nine of ten requests take a millisecond, one takes a second.
+pub const BIMODAL: Work = Work::Bimodal { fast: 0.001, slow: 1.0, percent: 10 };
+
+/// Some point in time.
+#[allow(clippy::disallowed_methods)]
+pub fn epoch() -> Instant {
+    Instant::now()
+}
+
 /// Distribution of the service time, in seconds.
 #[derive(Debug, Clone, Copy)]
 pub enum Work {

@@ -1,8 +1,16 @@
-//! Tables for docs/decisions/0024.
+//! Prints the tables of docs/decisions/0024: load shedding beside Gradient2 and Vegas, in a simulation. Run it with `--release`.
+
+// Simulation results need no exact conversions.
+#![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, unreachable_pub)]
+
+#[path = "../tests/overload/controls.rs"]
+mod controls;
+#[path = "../tests/overload/sim.rs"]
+#[allow(dead_code, reason = "shared with the tests")]
+mod sim;
 
 use crate::controls::{Adaptive, Control, Gradient, Open, Starling, Vegas};
-use crate::sim::{Phase, Report, Scenario, Sim, Work};
-use crate::{BIMODAL, epoch};
+use crate::sim::{BIMODAL, Phase, Report, Scenario, Sim, Work, epoch};
 
 /// Runs for each row.
 const SEEDS: u64 = 5;
@@ -33,9 +41,7 @@ fn rows(name: &str, scenario: &Scenario) {
     row("starling", scenario, || Starling::new(epoch()));
 }
 
-#[test]
-#[ignore = "prints tables for people"]
-fn compare_with_gradient_and_vegas() {
+fn main() {
     for load in [0.8, 1.5, 3.0] {
         for (workers, work, deadline) in [
             (1, Work::Exponential(0.01), 1.0),
