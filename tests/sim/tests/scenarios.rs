@@ -30,6 +30,19 @@ fn figure(report: &Report, name: &str) -> f64 {
 }
 
 #[test]
+fn every_scenario_file_loads_and_has_bounds() {
+    let files: Vec<_> = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios")).unwrap().collect();
+    assert!(!files.is_empty());
+
+    for file in files {
+        let path = file.unwrap().path();
+        let text = std::fs::read_to_string(&path).unwrap();
+        let scenario = Scenario::try_new(&text, None).unwrap_or_else(|error| panic!("{}: {error:#}", path.display()));
+        assert!(!scenario.bounds.is_empty(), "{} checks nothing", path.display());
+    }
+}
+
+#[test]
 fn run_is_reproducible_by_its_seed() {
     let all_faults = scenario(ALL_FAULTS);
     let [one, again, other] = [7, 7, 8].map(|seed| simulate("all-faults", &all_faults, seed));

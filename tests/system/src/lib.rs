@@ -7,6 +7,7 @@
 //! - [`MeshPlan`], [`MeshOfHosts`]: a mesh with one agent per host
 //! - [`OpenLoop`], [`offer`]: load at a fixed rate, and with Poisson arrivals
 //! - [`backend`]: servers with a known capacity and injectable faults
+//! - [`carrier`]: two hosts between which UDP is blocked
 //! - [`binary`]: the programs under test
 //!
 //! Each other public module is the subcommand of `starling-testbed` with the same name.
@@ -16,6 +17,7 @@
 
 pub mod backend;
 pub mod binary;
+pub mod carrier;
 pub mod changes;
 pub mod churn;
 pub mod first_byte;

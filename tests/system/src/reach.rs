@@ -11,7 +11,9 @@ use serde_json::Value;
 
 use crate::backend::{Backend, Capacity};
 use crate::usage::{cpu_seconds, memory};
-use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Program, Report, RunningLoad, binary, wait_until};
+use crate::{
+    Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Program, Report, RunningLoad, binary, carrier, wait_until,
+};
 
 /// The first host is the client, the others are servers.
 const HOSTS: usize = 5;
@@ -86,6 +88,8 @@ pub enum Part {
     Cut,
     /// A host's processes are killed.
     Kill,
+    /// Fallback from QUIC to TCP.
+    UdpBlocked,
     /// Memory and CPU time of a node.
     Footprint,
     /// 5,000 silent or slow connections without a certificate.
@@ -129,6 +133,12 @@ pub fn run(only: Option<Part>) -> anyhow::Result<()> {
         passed &= within("  listed down", result.listed_down, 7_000);
         passed &= within("  back in service after its return", result.back_in_service, 3_000);
         print!("{}", result.report);
+    }
+    if is_selected(Part::UdpBlocked) {
+        passed &= within("UDP blocked from the start, first request", carrier::blocked_from_start().delay, 1_000);
+        passed &= within("UDP blocked under load, slow requests for", carrier::blocked_under_load().0.delay, 2_000);
+        passed &=
+            within("UDP blocked under opaque TCP, no response for", carrier::blocked_under_connection().delay, 2_000);
     }
     passed &= !is_selected(Part::Footprint) || check_footprint();
     passed &= !is_selected(Part::Strangers) || check_flood();

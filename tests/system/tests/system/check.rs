@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 use starling_testbed::{MeshOfHosts, MeshPlan, Program, binary, wait_until};
 
-use crate::carrier::{block, unblock};
+use starling_testbed::carrier::{block, unblock};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 

@@ -36,11 +36,16 @@ fn storm_counts_requests_at_each_tier() {
 }
 
 #[test]
-fn nodes_and_backends_are_restarted_under_load() {
-    let only = Some(Part::Servers);
-    let rolled = roll::measure(&RollOptions { rate: 20, servers: 2, only, from: None, json: false });
-    assert_eq!((rolled.len(), rolled[0].restarts), (1, 2));
-    assert!(rolled[0].offered > 0 && rolled[0].failed < rolled[0].offered, "{}", rolled[0]);
+fn no_request_fails_while_nodes_and_backends_restart() {
+    let _cpu = crate::CPU.read();
+    for part in [Part::Servers, Part::Backends] {
+        let reports = roll::measure(&RollOptions { rate: 20, servers: 2, only: Some(part), from: None, json: false });
+        let [report] = &reports[..] else { panic!("{reports:?}") };
+
+        assert_eq!(report.restarts, 2);
+        assert!(report.offered > 0, "{report}");
+        assert_eq!(report.failed, 0, "{report}");
+    }
 }
 
 #[test]

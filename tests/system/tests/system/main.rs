@@ -1,18 +1,13 @@
-//! Tests of the whole product, in one program that runs them in parallel: real agents on hosts in network namespaces, and meshes on
-//! virtual time.
+//! System tier: real agents and programs on hosts in network namespaces. One test program runs them all in parallel.
 
 mod address;
 mod administration;
 mod capture;
 mod capture_choice;
 mod carrier;
-mod catalog;
 mod check;
-mod churn;
 mod examples;
 mod experiments;
-mod figures;
-mod first_byte;
 mod goodput;
 mod headlines;
 mod hostile;

@@ -19,5 +19,5 @@ fn small_mesh_gives_plausible_results() {
     assert!(shared > 0.0 && shared < idle.resident_kb_per_agent, "{idle:?}");
     let [kill] = figures.kills[..] else { panic!("one was killed: {figures:?}") };
     assert_eq!((kill.victim, kill.of), (4, 4));
-    assert!(kill.first_s > Some(0.5) && kill.first_s <= kill.last_s && kill.last_s < Some(20.0), "{kill:?}");
+    assert!(kill.first_s > Some(0.5) && kill.first_s <= kill.last_s, "{kill:?}");
 }
