@@ -2,11 +2,13 @@
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use starling_identity::ca::{Administrator, EnrollerRequest};
 use starling_identity::{JoinToken, TokenRequest};
-use starling_launcher::{Mesh, Node, Process, isolated};
+use starling_launcher::{Mesh, Node, Process, isolated, wait_until};
 
 const STARLING: &str = env!("CARGO_BIN_EXE_starling");
 
@@ -27,12 +29,9 @@ fn stdout_of((code, stdout, stderr): (i32, String, String)) -> String {
     stdout
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_mins(1);
-    while !condition() {
-        assert!(Instant::now() < end, "timeout while waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+#[track_caller]
+fn wait_for(what: &str, condition: impl FnMut() -> bool) {
+    wait_until(Duration::from_mins(1), what, condition);
 }
 
 fn write(dir: &Path, name: &str, text: &str) -> String {
@@ -273,12 +272,11 @@ fn token_among_the_arguments_is_hidden_from_other_users() {
             .spawn()
             .unwrap();
         let shown = || std::fs::read_to_string(format!("/proc/{}/cmdline", program.id())).unwrap();
-        let begun = Instant::now();
         // The command line is empty while the program executes itself again.
-        while shown().is_empty() || shown().contains(&token) {
-            assert!(begun.elapsed() < Duration::from_secs(20), "{}", shown());
-            std::thread::yield_now();
-        }
+        wait_for("a command line without the token", || {
+            let line = shown();
+            !line.is_empty() && !line.contains(&token)
+        });
         program.kill().unwrap();
         program.wait().unwrap();
     }
@@ -428,7 +426,7 @@ fn children(parent: u32) -> Vec<u32> {
 
 #[test]
 fn demo_leaves_no_process_or_file_after_a_signal() {
-    for (signal, expected) in [("-TERM", 143), ("-INT", 130)] {
+    for (signal, expected) in [(Signal::SIGTERM, 143), (Signal::SIGINT, 130)] {
         let dir = tempfile::tempdir().unwrap();
         let mut demo = Command::new(STARLING);
         let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stdout(Stdio::null()).spawn().unwrap();
@@ -437,7 +435,7 @@ fn demo_leaves_no_process_or_file_after_a_signal() {
         wait_for("the processes of the demo", || children(demo.id()).len() >= 8);
         let started = children(demo.id());
         assert_eq!(files(), 1);
-        assert!(Command::new("kill").args([signal, &demo.id().to_string()]).status().unwrap().success());
+        kill(Pid::from_raw(demo.id().cast_signed()), signal).unwrap();
         assert_eq!(demo.wait().unwrap().code(), Some(expected));
         assert_eq!(files(), 0);
         for pid in started {
@@ -452,14 +450,14 @@ fn command_that_crashes_writes_no_core_file() {
     use std::os::unix::process::ExitStatusExt;
 
     let dir = tempfile::tempdir().unwrap();
-    let mut join = Command::new("prlimit");
-    join.args(["--core=unlimited", STARLING, "join", "-"]).current_dir(&dir);
+    let mut join = Command::new("sh");
+    join.args(["-c", r#"ulimit -c "$(ulimit -H -c)" && exec "$@""#, "sh", STARLING, "join", "-"]).current_dir(&dir);
     let mut join = join.stdin(Stdio::piped()).spawn().unwrap();
     let stat = format!("/proc/{}/stat", join.id());
     wait_for("a command that waits for its input", || {
         std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains("(starling) S"))
     });
-    assert!(Command::new("kill").args(["-ABRT", &join.id().to_string()]).status().unwrap().success());
+    kill(Pid::from_raw(join.id().cast_signed()), Signal::SIGABRT).unwrap();
     let ended = join.wait().unwrap();
     assert_eq!((ended.signal(), ended.core_dumped()), (Some(6), false));
 }

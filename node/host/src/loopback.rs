@@ -101,13 +101,11 @@ mod tests {
 
     #[test]
     fn only_addresses_of_this_host_are_its_own() {
-        for own in ["127.0.0.1", "127.77.3.4", "0.0.0.0", "::1", "::"] {
+        for own in ["127.0.0.1", "127.77.3.4", "0.0.0.0"] {
             assert!(has_address(own.parse().unwrap()).unwrap(), "{own}");
         }
-        // For documentation (RFC 5737, RFC 3849): no host has them.
-        for other in ["192.0.2.1", "2001:db8::1"] {
-            assert!(!has_address(other.parse().unwrap()).unwrap(), "{other}");
-        }
+        // For documentation (RFC 5737): no host has it.
+        assert!(!has_address("192.0.2.1".parse().unwrap()).unwrap());
     }
 
     #[test]
@@ -116,5 +114,19 @@ mod tests {
         assert!(hint(443, io::ErrorKind::PermissionDenied).contains("CAP_NET_BIND_SERVICE"));
         assert!(hint(443, io::ErrorKind::AddrInUse).contains("stop the program"));
         assert!(hint(8443, io::ErrorKind::AddrNotAvailable).contains("address of this host"));
+    }
+
+    mod system {
+        use super::*;
+
+        #[test]
+        #[ignore = "system tier: needs IPv6"]
+        fn only_ipv6_addresses_of_this_host_are_its_own() {
+            for own in ["::1", "::"] {
+                assert!(has_address(own.parse().unwrap()).unwrap(), "{own}");
+            }
+            // For documentation (RFC 3849): no host has it.
+            assert!(!has_address("2001:db8::1".parse().unwrap()).unwrap());
+        }
     }
 }

@@ -377,45 +377,18 @@ mod tests {
         Tuple::new(stream.local_addr().unwrap(), stream.peer_addr().unwrap())
     }
 
-    #[test]
-    fn owner_is_found_for_ipv4_and_ipv6() {
-        for address in ["127.0.0.1:0", "[::1]:0"] {
-            let (client, server) = pair(address);
-            let diag = SockDiag::open().unwrap();
-            for stream in [&client, &server] {
-                let owner = diag.find(tuple(stream), Transport::Tcp).unwrap().unwrap();
-                assert_eq!((owner.uid, owner.orphaned), (nix::unistd::geteuid().as_raw(), false), "{address}");
-            }
-        }
-    }
-
-    #[test]
-    fn netlink_and_proc_list_the_same_receivers() {
-        let (ipv4, ipv6) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("[::]:0").unwrap());
-        let (client, _server) = pair("127.0.0.1:0");
-        let (free, connected) = (UdpSocket::bind("[::1]:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
-        connected.connect("127.0.0.1:9").unwrap();
-        let udp = [free.local_addr(), connected.local_addr()].map(Result::unwrap);
-        let tcp = [ipv4.local_addr(), ipv6.local_addr(), client.local_addr()].map(Result::unwrap);
-        for list in [|transport| SockDiag::open().unwrap().receivers(transport).unwrap(), receivers_in_proc] {
-            let has = |transport, address| list(transport).iter().any(|found| found.address == address);
-            assert_eq!(tcp.map(|address| has(Transport::Tcp, address)), [true, true, false]);
-            assert_eq!(udp.map(|address| has(Transport::Udp, address)), [true, false]);
-        }
-        let open = open_ports();
-        assert_eq!(tcp.map(|address| open.contains(&address.port())), [false, true, false]);
-    }
-
-    #[test]
-    fn ipv4_over_an_ipv6_socket_is_found() {
-        let listener = TcpListener::bind("[::]:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let (server, _) = listener.accept().unwrap();
-        assert!(server.peer_addr().unwrap().is_ipv6());
+    fn check_owner(address: &str) {
+        let (client, server) = pair(address);
+        let diag = SockDiag::open().unwrap();
         for stream in [&client, &server] {
-            assert!(SockDiag::open().unwrap().find(tuple(stream), Transport::Tcp).unwrap().is_some());
+            let owner = diag.find(tuple(stream), Transport::Tcp).unwrap().unwrap();
+            assert_eq!((owner.uid, owner.orphaned), (nix::unistd::geteuid().as_raw(), false), "{address}");
         }
+    }
+
+    #[test]
+    fn owner_is_found_for_ipv4() {
+        check_owner("127.0.0.1:0");
     }
 
     #[test]
@@ -427,14 +400,16 @@ mod tests {
         assert_eq!(connection_in_proc(tuple).unwrap(), None);
     }
 
+    fn check_owner_in_proc(address: &str) {
+        let (client, _server) = pair(address);
+        let found = SockDiag::open().unwrap().find(tuple(&client), Transport::Tcp).unwrap().unwrap();
+        let read = connection_in_proc(tuple(&client)).unwrap().unwrap();
+        assert_eq!(read, SocketOwner { cgroup: None, ..found }, "{address}");
+    }
+
     #[test]
     fn proc_returns_the_same_without_the_group() {
-        for address in ["127.0.0.1:0", "[::1]:0"] {
-            let (client, _server) = pair(address);
-            let found = SockDiag::open().unwrap().find(tuple(&client), Transport::Tcp).unwrap().unwrap();
-            let read = connection_in_proc(tuple(&client)).unwrap().unwrap();
-            assert_eq!(read, SocketOwner { cgroup: None, ..found }, "{address}");
-        }
+        check_owner_in_proc("127.0.0.1:0");
     }
 
     #[test]
@@ -529,6 +504,53 @@ mod tests {
         assert_eq!(listener(line), Some(("[::]:8080".parse().unwrap(), 12)));
         for bad in ["", "0:", "0: zz:1 a 0A", "0: 0100007F 0 0A 0 0 0 0 0 1", "0: 0100:0050 0 0A 0 0 0 0 0 1"] {
             assert_eq!(listener(bad), None, "{bad}");
+        }
+    }
+
+    mod system {
+        use super::*;
+
+        #[test]
+        #[ignore = "system tier: needs IPv6"]
+        fn owner_is_found_for_ipv6() {
+            check_owner("[::1]:0");
+        }
+
+        #[test]
+        #[ignore = "system tier: needs IPv6"]
+        fn proc_returns_the_same_for_ipv6() {
+            check_owner_in_proc("[::1]:0");
+        }
+
+        #[test]
+        #[ignore = "system tier: needs IPv6"]
+        fn netlink_and_proc_list_the_same_receivers() {
+            let (ipv4, ipv6) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("[::]:0").unwrap());
+            let (client, _server) = pair("127.0.0.1:0");
+            let (free, connected) = (UdpSocket::bind("[::1]:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+            connected.connect("127.0.0.1:9").unwrap();
+            let udp = [free.local_addr(), connected.local_addr()].map(Result::unwrap);
+            let tcp = [ipv4.local_addr(), ipv6.local_addr(), client.local_addr()].map(Result::unwrap);
+            for list in [|transport| SockDiag::open().unwrap().receivers(transport).unwrap(), receivers_in_proc] {
+                let has = |transport, address| list(transport).iter().any(|found| found.address == address);
+                assert_eq!(tcp.map(|address| has(Transport::Tcp, address)), [true, true, false]);
+                assert_eq!(udp.map(|address| has(Transport::Udp, address)), [true, false]);
+            }
+            let open = open_ports();
+            assert_eq!(tcp.map(|address| open.contains(&address.port())), [false, true, false]);
+        }
+
+        #[test]
+        #[ignore = "system tier: needs IPv6"]
+        fn ipv4_over_an_ipv6_socket_is_found() {
+            let listener = TcpListener::bind("[::]:0").unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            let (server, _) = listener.accept().unwrap();
+            assert!(server.peer_addr().unwrap().is_ipv6());
+            for stream in [&client, &server] {
+                assert!(SockDiag::open().unwrap().find(tuple(stream), Transport::Tcp).unwrap().is_some());
+            }
         }
     }
 }

@@ -37,7 +37,40 @@ static RUNTIME: LazyLock<Handle> = LazyLock::new(|| {
 });
 
 /// Directory of the authority, keys of administrators and identities of the first hosts, which each case copies.
-static FILES: LazyLock<(tempfile::TempDir, String)> = LazyLock::new(make_files);
+static FILES: LazyLock<(Vec<SavedFile>, String)> = LazyLock::new(make_files);
+
+/// A file in memory. A temporary directory in a static would never be removed.
+struct SavedFile {
+    relative_path: PathBuf,
+    content: Vec<u8>,
+    permissions: std::fs::Permissions,
+}
+
+impl SavedFile {
+    fn read_all(root: &Path, dir: &Path) -> Vec<Self> {
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                files.extend(Self::read_all(root, &path));
+            } else {
+                files.push(Self {
+                    relative_path: path.strip_prefix(root).unwrap().to_owned(),
+                    content: std::fs::read(&path).unwrap(),
+                    permissions: path.metadata().unwrap().permissions(),
+                });
+            }
+        }
+        files
+    }
+
+    fn write(&self, root: &Path) {
+        let path = root.join(&self.relative_path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, &self.content).unwrap();
+        std::fs::set_permissions(&path, self.permissions.clone()).unwrap();
+    }
+}
 
 /// Output of a command.
 pub(crate) struct Output {
@@ -95,7 +128,7 @@ fn run(dir: &Path, arguments: &[&str], stdin: &str) -> Output {
     }
 }
 
-fn make_files() -> (tempfile::TempDir, String) {
+fn make_files() -> (Vec<SavedFile>, String) {
     let dir = tempfile::tempdir().unwrap();
     let run = |arguments: &str| {
         let output = run(dir.path(), &arguments.split(' ').collect::<Vec<_>>(), "");
@@ -112,7 +145,7 @@ fn make_files() -> (tempfile::TempDir, String) {
         run(&format!("admin add {name} {name}.key.pub --role {role} --dir ca --admin ./none --out signed"));
     }
     run("ca issue --dir ca --name c --service web.shop --out c");
-    (dir, recovery_key(&shown).unwrap())
+    (SavedFile::read_all(dir.path(), dir.path()), recovery_key(&shown).unwrap())
 }
 
 /// The recovery key that a command shows.
@@ -143,7 +176,10 @@ impl World {
     pub(crate) fn new() -> Self {
         let (files, recovery_key) = &*FILES;
         let dir = tempfile::tempdir().unwrap();
-        copy(files.path(), dir.path());
+        for file in files {
+            file.write(dir.path());
+        }
+
         let mut this = Self {
             dir,
             mesh: Arc::new(Mutex::new(Mesh { hosts: Vec::new(), now: START_TIME })),

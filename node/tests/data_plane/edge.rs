@@ -196,19 +196,6 @@ async fn ingress_errors_reveal_only_their_code() {
 }
 
 #[tokio::test]
-async fn dual_stack_ingress_reports_the_ipv4_address_of_a_client() {
-    let front = Backend::fixed("front").await;
-    let mesh = TestMesh::new();
-    let trusted = "trusted = [\"127.0.0.0/8\"]\n[[ingress.route]]\nservice = \"front\"\n";
-    let config = format!("[[ingress]]\naddress = \"[::ffff:<ip>]:{INGRESS}\"\n{trusted}");
-    let edge = mesh.node("edge-1").offers("front", front.address).with(&config).start();
-    edge.wait_for_endpoints("front", 1).await;
-    call(ingress(&edge), with_headers(get("/"), &[("x-forwarded-proto", "https")])).await;
-    let seen = front.last();
-    assert_eq!((seen.header("x-forwarded-for"), seen.header("x-forwarded-proto")), (Some("127.0.0.1"), Some("https")));
-}
-
-#[tokio::test]
 async fn ingress_to_one_service_carries_any_protocol() {
     let echo = Backend::echo("welcome ").await;
     let files = tempfile::tempdir().unwrap();
@@ -286,4 +273,25 @@ async fn egress_sends_the_external_host_name_and_no_internal_headers() {
         assert_eq!((response.status.as_u16(), text), (200, expected));
     }
     assert_eq!(call(web.listener("untrusted"), get("/")).await.error(), (503, "upstream-connect"));
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "system tier: needs IPv6"]
+    async fn dual_stack_ingress_reports_the_ipv4_address_of_a_client() {
+        let front = Backend::fixed("front").await;
+        let mesh = TestMesh::new();
+        let trusted = "trusted = [\"127.0.0.0/8\"]\n[[ingress.route]]\nservice = \"front\"\n";
+        let config = format!("[[ingress]]\naddress = \"[::ffff:<ip>]:{INGRESS}\"\n{trusted}");
+        let edge = mesh.node("edge-1").offers("front", front.address).with(&config).start();
+        edge.wait_for_endpoints("front", 1).await;
+        call(ingress(&edge), with_headers(get("/"), &[("x-forwarded-proto", "https")])).await;
+        let seen = front.last();
+        assert_eq!(
+            (seen.header("x-forwarded-for"), seen.header("x-forwarded-proto")),
+            (Some("127.0.0.1"), Some("https"))
+        );
+    }
 }

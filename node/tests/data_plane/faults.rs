@@ -159,7 +159,7 @@ async fn reaches_far(node: &TestNode) -> bool {
 #[tokio::test]
 async fn partition_cuts_gossip_and_requests_and_stop_crosses_it() {
     let (mesh, [a, b]) = two_zones("auto").await;
-    assert!(reaches_far(&a).await);
+    wait_for("requests", async { while !reaches_far(&a).await {} }).await;
     mesh.signed(&a, "chaos partition zone=a zone=c --for 1m").await.fails(4, "no host is in the zone 'c'");
     mesh.signed(&a, "chaos partition nodes=a-1,b-1 --for 1m").await.fails(2, "no host is on the other side");
     mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --force --detach").await.succeeds();
@@ -182,7 +182,7 @@ async fn stop_crosses_a_partition_that_no_member_has_noticed_yet() {
 #[tokio::test]
 async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
     let (mesh, [a, b]) = two_zones("tcp").await;
-    assert!(reaches_far(&a).await);
+    wait_for("requests", async { while !reaches_far(&a).await {} }).await;
     mesh.signed(&b, "chaos abort far --first 1 --for 6s --detach").await.succeeds();
     let partition = mesh.signed(&b, "chaos partition nodes=b-1 --one-way --for 4s --after 1s --force -o json");
     let cut = wait_for("the cut", async { while reaches_far(&a).await || hits(&b) == 0 {} });

@@ -123,21 +123,30 @@ async fn mesh_error_is_a_grpc_status() {
 
 #[tokio::test]
 async fn deadline_cancels_the_call_at_client_and_service() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
     static RESETS: AtomicUsize = AtomicUsize::new(0);
     let backend = h2_backend(|_, mut respond| async move {
+        CALLS.fetch_add(1, Ordering::Relaxed);
         let _ = std::future::poll_fn(|cx| respond.poll_reset(cx)).await;
         RESETS.fetch_add(1, Ordering::Relaxed);
     })
     .await;
     let (_mesh, _orders, web) = pair_with_protocol(backend.address, "grpc").await;
     let mut sender = connect(web.listener("orders")).await;
-    let started = Instant::now();
-    let response = buy(&mut sender, &[("grpc-timeout", "200m")]).await;
-    assert_eq!(response.status(), 200);
-    assert_eq!(response.headers()["grpc-status"], "4");
-    assert_eq!(response.headers()["starling-error"], "deadline-exceeded");
-    assert!(started.elapsed() >= Duration::from_millis(200));
-    eventually("the service gets a reset", || RESETS.load(Ordering::Relaxed) == 1).await;
+
+    // On a busy machine, a deadline can expire before the call is sent.
+    for millis in [200, 2_000, 10_000] {
+        let started = Instant::now();
+        let response = buy(&mut sender, &[("grpc-timeout", &format!("{millis}m"))]).await;
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["grpc-status"], "4");
+        assert_eq!(response.headers()["starling-error"], "deadline-exceeded");
+        assert!(started.elapsed() >= Duration::from_millis(millis));
+        if CALLS.load(Ordering::Relaxed) > 0 {
+            break;
+        }
+    }
+    eventually("the service gets a reset", || RESETS.load(Ordering::Relaxed) > 0).await;
 }
 
 #[tokio::test]

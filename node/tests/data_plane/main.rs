@@ -5,6 +5,9 @@ mod backend;
 mod client;
 mod frames;
 mod nodes;
+mod scratch;
+#[path = "../support/wait.rs"]
+mod wait;
 
 mod authorization;
 mod bodies;
@@ -24,6 +27,7 @@ mod hostile_clients;
 mod http2;
 mod invalid_requests;
 mod peers;
+mod propagation;
 mod quotas;
 mod retries;
 mod routes;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use starling_admin::{DocumentsPart, EndpointReport, Source};
 use starling_agent::{Node, Unfinished};
 use starling_config::{Host, Sources};
@@ -21,9 +22,7 @@ use starling_membership::Membership;
 use tokio::sync::oneshot;
 
 use crate::client::{FullResponse, call};
-
-/// Timeout of each wait. Long enough for a slow machine.
-pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
+pub(crate) use crate::wait::{DEADLINE, eventually, wait_for};
 
 const PROXY: u16 = 4140;
 const FIRST_LISTENER: u16 = 9001;
@@ -120,7 +119,11 @@ pub(crate) async fn trio(orders: [SocketAddr; 2], service: &str, caller: &str) -
 
 impl TestMesh {
     pub(crate) fn new() -> Self {
-        Self(Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "test").unwrap())
+        // The nodes of all tests share the file descriptors of this process, and the usual soft limit is 1,024.
+        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
+
+        Self(Mesh::open(env!("CARGO_BIN_EXE_starling").as_ref(), &crate::scratch::directory()).unwrap())
     }
 
     /// Configures a node. The first node of a mesh is the seed.
@@ -379,25 +382,6 @@ pub(crate) fn sum(metrics: &str, name: &str, labels: &[&str]) -> u64 {
     metric(metrics, name, labels).unwrap_or(0)
 }
 
-/// Polls a condition until it holds. Panics after [`DEADLINE`].
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let check = async {
-        let mut tick = tokio::time::interval(Duration::from_millis(5));
-        while !condition() {
-            // Missed ticks would not let other tasks run while the condition takes longer than the interval.
-            tick.reset();
-            tick.tick().await;
-        }
-    };
-    assert!(tokio::time::timeout(DEADLINE, check).await.is_ok(), "not within {DEADLINE:?}: {what}");
-}
-
-/// Awaits `work`. Panics after [`DEADLINE`].
-pub(crate) async fn wait_for<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let done = tokio::time::timeout(DEADLINE, work).await;
-    done.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
-}
-
 /// A node in a process of its own. Killed when dropped.
 pub(crate) struct Process {
     pub(crate) agent: starling_launcher::Process,
@@ -412,7 +396,7 @@ impl NodeBuilder<'_> {
 
     /// Starts the node as a process with a limit of file descriptors.
     pub(crate) fn spawn_with(self, descriptors: u32) -> Process {
-        self.spawn_under(&["prlimit", &format!("--nofile={descriptors}")])
+        self.spawn_under(&["sh", "-c", &format!("ulimit -n {descriptors} && exec \"$@\""), "sh"])
     }
 
     fn spawn_under(self, wrapper: &[&str]) -> Process {

@@ -277,52 +277,6 @@ async fn clients_of_an_ingress_count_by_address_and_a_web_page_can_read_the_refu
 
 const RATE_LIMIT_SERVICE: &str = "[quota]\nlisten = \"<ip>:8081\"\n";
 
-/// Starts Envoy with the example configuration, at port 10000 of the node's address.
-async fn envoy(mesh: &TestMesh, node: &TestNode) -> (starling_launcher::Process, SocketAddr) {
-    let installed =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data_plane/install_envoy.sh")).output().unwrap();
-    assert!(installed.status.success(), "{installed:?}");
-    let (ip, example) = (node.setup().ip, include_str!("../../../examples/quotas/envoy.yaml"));
-    let config = example.replace("127.0.0.1", &ip.to_string()).replace("timeout: 0.1s", "timeout: 60s");
-    let backend = Backend::fixed("served").await.address;
-    let config =
-        config.replace("127.0.0.2, port_value: 9000", &format!("{}, port_value: {}", backend.ip(), backend.port()));
-    let mut command = Command::new(String::from_utf8(installed.stdout).unwrap().trim());
-    command.args(["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn", "--config-yaml", &config]);
-    let mut process =
-        starling_launcher::Process::start(&mut command, "envoy", &mesh.path(&format!("envoy-{ip}.log"))).unwrap();
-    let address = SocketAddr::new(ip, 10_000);
-    eventually("Envoy listens", || {
-        assert!(process.is_running(), "{}", process.log());
-        std::net::TcpStream::connect(address).is_ok()
-    })
-    .await;
-    (process, address)
-}
-
-#[tokio::test]
-async fn two_envoys_share_a_quota_and_go_on_when_a_node_stops() {
-    let mesh = TestMesh::new();
-    let [one, two] =
-        ["edge-1", "edge-2"].map(|name| mesh.node(name).may_run("orders").with(RATE_LIMIT_SERVICE).start());
-    eventually("both are members", || one.source.members().len() == 2).await;
-    apply(&mesh, &[&one, &two], &quota("{ requests: 4, per: month, by: [path, remote_address] }", "")).await;
-    let ((_first, first), (_second, second)) = (envoy(&mesh, &one).await, envoy(&mesh, &two).await);
-    for (gateway, remaining) in [(first, "3"), (first, "2")] {
-        assert_eq!(call(gateway, get("/login")).await.header("x-ratelimit-remaining"), Some(remaining));
-    }
-    assert_eq!(call(second, get("/other")).await.status, 200);
-    wait_for_use(&two, "0.5").await;
-    assert_eq!([call(second, get("/login?a")).await.status, call(second, get("/login")).await.status], [200, 200]);
-    wait_for_use(&one, "1").await;
-    two.stop().await.unwrap();
-    let refused = call(first, get("/login")).await;
-    assert_eq!((refused.error(), refused.header("x-ratelimit-remaining")), ((429, "quota"), Some("0")));
-    assert!(refused.header("retry-after").is_some() && refused.header("x-ratelimit-reset").is_some());
-    assert_eq!(call(first, get("/other")).await.header("x-ratelimit-remaining"), Some("2"));
-    assert_eq!(try_call(second, get("/login")).await.unwrap().status, 200, "Envoy admits requests without the service");
-}
-
 #[tokio::test]
 async fn rate_limit_service_refuses_foreign_domains_and_malformed_calls() {
     let mesh = TestMesh::new();
@@ -349,5 +303,60 @@ async fn rate_limit_service_refuses_foreign_domains_and_malformed_calls() {
         let fields =
             if head.headers.contains_key("grpc-status") { head.headers } else { read(body).await.unwrap().1.unwrap() };
         assert_eq!(fields["grpc-status"], status, "{fields:?}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    /// Starts Envoy with the example configuration, at port 10000 of the node's address.
+    async fn envoy(mesh: &TestMesh, node: &TestNode) -> (starling_launcher::Process, SocketAddr) {
+        let installed =
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data_plane/install_envoy.sh")).output().unwrap();
+        assert!(installed.status.success(), "{installed:?}");
+        let (ip, example) = (node.setup().ip, include_str!("../../../examples/quotas/envoy.yaml"));
+        let config = example.replace("127.0.0.1", &ip.to_string()).replace("timeout: 0.1s", "timeout: 60s");
+        let backend = Backend::fixed("served").await.address;
+        let config =
+            config.replace("127.0.0.2, port_value: 9000", &format!("{}, port_value: {}", backend.ip(), backend.port()));
+        let mut command = Command::new(String::from_utf8(installed.stdout).unwrap().trim());
+        command.args(["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn", "--config-yaml", &config]);
+        let mut process =
+            starling_launcher::Process::start(&mut command, "envoy", &mesh.path(&format!("envoy-{ip}.log"))).unwrap();
+        let address = SocketAddr::new(ip, 10_000);
+        eventually("Envoy listens", || {
+            assert!(process.is_running(), "{}", process.log());
+            std::net::TcpStream::connect(address).is_ok()
+        })
+        .await;
+        (process, address)
+    }
+
+    #[tokio::test]
+    #[ignore = "system tier: needs Envoy"]
+    async fn two_envoys_share_a_quota_and_go_on_when_a_node_stops() {
+        let mesh = TestMesh::new();
+        let [one, two] =
+            ["edge-1", "edge-2"].map(|name| mesh.node(name).may_run("orders").with(RATE_LIMIT_SERVICE).start());
+        eventually("both are members", || one.source.members().len() == 2).await;
+        apply(&mesh, &[&one, &two], &quota("{ requests: 4, per: month, by: [path, remote_address] }", "")).await;
+        let ((_first, first), (_second, second)) = (envoy(&mesh, &one).await, envoy(&mesh, &two).await);
+        for (gateway, remaining) in [(first, "3"), (first, "2")] {
+            assert_eq!(call(gateway, get("/login")).await.header("x-ratelimit-remaining"), Some(remaining));
+        }
+        assert_eq!(call(second, get("/other")).await.status, 200);
+        wait_for_use(&two, "0.5").await;
+        assert_eq!([call(second, get("/login?a")).await.status, call(second, get("/login")).await.status], [200, 200]);
+        wait_for_use(&one, "1").await;
+        two.stop().await.unwrap();
+        let refused = call(first, get("/login")).await;
+        assert_eq!((refused.error(), refused.header("x-ratelimit-remaining")), ((429, "quota"), Some("0")));
+        assert!(refused.header("retry-after").is_some() && refused.header("x-ratelimit-reset").is_some());
+        assert_eq!(call(first, get("/other")).await.header("x-ratelimit-remaining"), Some("2"));
+        assert_eq!(
+            try_call(second, get("/login")).await.unwrap().status,
+            200,
+            "Envoy admits requests without the service"
+        );
     }
 }

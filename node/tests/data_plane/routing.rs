@@ -70,9 +70,16 @@ async fn request_with_a_deadline_below_recent_latency_is_sent() {
     for response in requests {
         assert_eq!(wait_for("a response", response).await.unwrap().status, 200);
     }
-    let response = web.call(with_headers(get("/"), &[("starling-timeout", "90ms")])).await;
-    assert_eq!(response.error(), (504, "deadline-exceeded"));
-    assert_eq!(held.load(Ordering::Relaxed), REQUESTS + 1, "the request reaches the program");
+
+    // On a busy machine, a deadline can expire before the request is sent.
+    for _ in 0..10 {
+        let response = web.call(with_headers(get("/"), &[("starling-timeout", "90ms")])).await;
+        assert_eq!(response.error(), (504, "deadline-exceeded"));
+        if held.load(Ordering::Relaxed) > REQUESTS {
+            return;
+        }
+    }
+    panic!("no request reaches the program");
 }
 
 #[tokio::test]

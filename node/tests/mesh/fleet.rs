@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use nix::sys::socket::{Shutdown, SockaddrStorage, connect, getsockname, shutdown};
 use starling_connection::{Alpn, Connection, Dialer, Incoming, Limits, Listener, Tls};
@@ -15,8 +14,7 @@ use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeAddress, Seed, TransportMode};
 use tokio::sync::oneshot;
 
-/// Timeout of each wait. Long enough for a slow and busy machine.
-pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
+pub(crate) use crate::wait::{DEADLINE, eventually};
 
 /// A CA and the directories of its nodes.
 pub(crate) struct Fleet {
@@ -30,8 +28,18 @@ pub(crate) struct Node {
     pub(crate) tls: Tls,
     /// The runtime of the gossip thread.
     pub(crate) runtime: tokio::runtime::Handle,
-    kill: oneshot::Sender<()>,
-    thread: JoinHandle<()>,
+    thread: NodeThread,
+}
+
+/// Ends the thread of a node on drop and waits for it, so that the node writes no file after its directory is removed.
+struct NodeThread(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+impl Drop for NodeThread {
+    fn drop(&mut self) {
+        let Some((kill, thread)) = self.0.take() else { return };
+        drop(kill);
+        assert!(thread.join().is_ok() || std::thread::panicking(), "the node panicked");
+    }
 }
 
 /// A unique IP address with the default ports.
@@ -144,14 +152,13 @@ impl Node {
             runtime.shutdown_timeout(DEADLINE);
         });
         let (membership, runtime) = start.recv().unwrap()?;
-        Ok(Self { membership, address, tls, runtime, kill, thread })
+        Ok(Self { membership, address, tls, runtime, thread: NodeThread(Some((kill, thread))) })
     }
 
     /// Ends the node as `kill -9` would.
     pub(crate) fn kill(self) {
         drop(self.membership);
-        self.kill.send(()).ok();
-        self.thread.join().unwrap();
+        drop(self.thread);
     }
 
     pub(crate) async fn offer(&self, service: &str) {
@@ -224,19 +231,6 @@ pub(crate) fn state_of(view: &View, name: &str) -> Option<State> {
 
 pub(crate) fn offers(view: &View, service: &str) -> usize {
     view.services.get(&service.parse().unwrap()).map_or(0, |endpoints| endpoints.len())
-}
-
-/// Polls a condition that has no watch channel.
-pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let check = async {
-        let mut tick = tokio::time::interval(Duration::from_millis(10));
-        while !condition() {
-            // Missed ticks would not let other tasks run while the condition takes longer than the interval.
-            tick.reset();
-            tick.tick().await;
-        }
-    };
-    assert!(tokio::time::timeout(DEADLINE, check).await.is_ok(), "not within {DEADLINE:?}: {what}");
 }
 
 pub(crate) fn refused(node: &Membership, source: &str, reason: &str) -> u64 {

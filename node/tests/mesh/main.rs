@@ -5,6 +5,8 @@ mod fleet;
 mod keys;
 mod operation;
 mod refusals;
+#[path = "../support/wait.rs"]
+mod wait;
 
 use std::collections::BTreeSet;
 

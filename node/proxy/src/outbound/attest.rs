@@ -254,13 +254,16 @@ mod tests {
         assert_eq!(read.unwrap(), 0);
     }
 
+    async fn check_peer_owner(address: &str) {
+        let (_client, server) = pair(address).await;
+        let owner = stream_owner(&server).unwrap().unwrap();
+        assert_eq!((owner.uid, owner.orphaned), (nix::unistd::geteuid().as_raw(), false), "{address}");
+    }
+
     #[tokio::test]
     async fn peer_of_local_connection_is_owned_by_this_user() {
-        for address in ["127.0.0.1:0", "127.7.7.7:0", "[::1]:0"] {
-            let (_client, server) = pair(address).await;
-            let owner = stream_owner(&server).unwrap().unwrap();
-            assert_eq!((owner.uid, owner.orphaned), (nix::unistd::geteuid().as_raw(), false), "{address}");
-        }
+        check_peer_owner("127.0.0.1:0").await;
+        check_peer_owner("127.7.7.7:0").await;
     }
 
     #[tokio::test]
@@ -273,21 +276,19 @@ mod tests {
         assert_eq!(is_client_closed(&server, None).await, Some(true));
     }
 
+    async fn check_half_close(address: &str) {
+        let (mut client, mut server) = pair(address).await;
+        assert_eq!(is_client_closed(&server, None).await, Some(false));
+        client.shutdown().await.unwrap();
+        read_end(&mut server).await;
+        assert_eq!(is_client_closed(&server, None).await, Some(false), "{address}: it still waits for the response");
+        drop(client);
+        assert_eq!(is_client_closed(&server, None).await, Some(true), "{address}");
+    }
+
     #[tokio::test]
     async fn half_closed_connection_is_not_closed() {
-        for address in ["127.0.0.1:0", "[::1]:0"] {
-            let (mut client, mut server) = pair(address).await;
-            assert_eq!(is_client_closed(&server, None).await, Some(false));
-            client.shutdown().await.unwrap();
-            read_end(&mut server).await;
-            assert_eq!(
-                is_client_closed(&server, None).await,
-                Some(false),
-                "{address}: it still waits for the response"
-            );
-            drop(client);
-            assert_eq!(is_client_closed(&server, None).await, Some(true), "{address}");
-        }
+        check_half_close("127.0.0.1:0").await;
     }
 
     #[tokio::test]
@@ -306,5 +307,21 @@ mod tests {
         assert!(is_local_pair("[::ffff:127.0.0.1]:80", "127.0.0.1:40000"));
         assert!(is_local_pair("10.0.0.1:80", "10.0.0.1:40000"));
         assert!(!is_local_pair("10.0.0.1:80", "10.0.0.2:40000"));
+    }
+
+    mod system {
+        use super::*;
+
+        #[tokio::test]
+        #[ignore = "system tier: needs IPv6"]
+        async fn peer_of_local_ipv6_connection_is_owned_by_this_user() {
+            check_peer_owner("[::1]:0").await;
+        }
+
+        #[tokio::test]
+        #[ignore = "system tier: needs IPv6"]
+        async fn half_closed_ipv6_connection_is_not_closed() {
+            check_half_close("[::1]:0").await;
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Sources and searches on real files, with the real `logrotate` and `journalctl`. The tests drive the polls.
+//! Sources and searches on real files. The tests drive the polls. The system tier uses the real `logrotate` and `journalctl`.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
@@ -38,7 +38,7 @@ fn run(program: &str, arguments: &[&str], input: &[u8]) {
 fn wait_until(mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(10), "the condition was not met");
+        assert!(started.elapsed() < Duration::from_mins(1), "the condition was not met");
         std::thread::park_timeout(Duration::from_millis(2));
     }
 }
@@ -157,53 +157,6 @@ fn new_source_starts_at_the_end_and_later_file_at_the_beginning() {
     host.write("log/a.log", "one\n");
     host.write("log/b.log", "two\n");
     assert_eq!(host.texts_after(3), ["one", "two"]);
-}
-
-#[test]
-fn rotation_neither_loses_nor_repeats_lines() {
-    for options in
-        ["create", "copytruncate", "create\ncompress\ndelaycompress", "copytruncate\ncompress\ndelaycompress"]
-    {
-        for (glob, is_stopped) in
-            [("log/a.log", false), ("log/a.log*", false), ("log/a.log", true), ("log/a.log*", true)]
-        {
-            let mut host = Host::started(&[glob]);
-            let mut written = Vec::new();
-            for round in 0..3 {
-                written.extend(["banner".into(), format!("read {round}"), format!("unread {round}")]);
-                host.write("log/a.log", format!("banner\nread {round}\n"));
-                host.poll(3);
-                host.write("log/a.log", format!("unread {round}\n"));
-                host.agent.take_if(|_| is_stopped);
-                host.logrotate(options);
-                if is_stopped {
-                    host.restart();
-                }
-                assert_eq!(host.texts_after(3), written, "{options} {glob} {is_stopped}");
-            }
-            assert_eq!(host.texts_after(30), written, "{options} {glob} {is_stopped}");
-        }
-    }
-}
-
-#[test]
-fn files_of_several_rotations_during_a_stop_are_read_once() {
-    for (options, glob) in [("create", "log/a.log"), ("copytruncate", "log/a.log"), ("create", "log/a.log*")] {
-        let mut host = Host::started(&[glob]);
-        host.write("log/a.log", "read\n");
-        host.poll(3);
-        host.agent = None;
-        for line in ["first\n", "second\n"] {
-            host.write("log/a.log", line);
-            host.logrotate(options);
-        }
-        host.write("log/a.log", "third\n");
-        host.write("log/a.log.offset", "no log\n");
-        host.restart();
-        let mut texts = host.texts_after(30);
-        texts.retain(|text| text != "no log" || !glob.ends_with('*'));
-        assert_eq!(texts, ["read", "first", "second", "third"], "{options} {glob}");
-    }
 }
 
 #[test]
@@ -411,43 +364,9 @@ fn thread_forwards_lines_and_saves_positions_on_drop() {
         logs.set_services(host.services.clone());
         host.write("log/a", format!("{text}\n"));
         logs.set_services(host.services.clone());
-        assert_eq!(forwarded.recv_timeout(Duration::from_secs(10)).unwrap(), text);
+        assert_eq!(forwarded.recv_timeout(Duration::from_mins(1)).unwrap(), text);
     }
     assert_eq!(Logs::new(&host.path("store"), 1 << 20, None).search(&Query::default()).lines.len(), 2);
-}
-
-#[test]
-fn journal_is_followed_across_a_restart() {
-    let mut host = Host::new(&["journal:a.service"]);
-    host.journal("1", &[("a.service", 6, b"old")]);
-    let written = now();
-    wait_until(|| now() > written);
-    host.restart();
-    host.poll(1);
-    host.journal("1", &[("a.service", 3, b"caf\xE9\n\nb"), ("b.service", 6, b"other")]);
-    host.wait_for_texts(&["caf\u{FFFD}\n\nb"]);
-    host.agent = None;
-    let long = "x".repeat(100_000);
-    host.journal("1", &[("a.service", 6, b"more".as_slice()); 20]);
-    host.journal("1", &[("a.service", 6, long.as_bytes())]);
-    host.restart();
-    host.wait_for_texts(&[["caf\u{FFFD}\n\nb"].as_slice(), &["more"; 20], &[&long[..64 << 10]]].concat());
-    assert_eq!(host.texts_of(&Query { level: Some(Level::Error), ..Query::default() }).len(), 1);
-    assert_eq!((host.dropped(), &*host.problems()), (vec![("too_long", 1)], ""));
-}
-
-#[test]
-fn deleted_journal_file_is_counted_and_the_next_entry_is_read() {
-    let mut host = Host::started(&["journal:a.service"]);
-    host.journal("1", &[("a.service", 6, b"one")]);
-    host.wait_for_texts(&["one"]);
-    host.agent = None;
-    host.journal("1", &[("a.service", 6, b"lost")]);
-    host.journal("2", &[("a.service", 6, b"two")]);
-    fs::remove_file(host.path("log/1.journal")).unwrap();
-    host.restart();
-    host.wait_for_texts(&["one", "two"]);
-    assert_eq!(host.dropped(), [("journal_gap", 1)]);
 }
 
 #[test]
@@ -466,33 +385,6 @@ fn bad_message_of_journalctl_is_passed_and_counted() {
 }
 
 #[test]
-fn missing_right_for_the_journal_names_service_and_command() {
-    let mut host = Host::new(&["journal:a.service"]);
-    host.journal("1", &[("a.service", 6, b"one")]);
-    fs::set_permissions(host.path("log/1.journal"), Permissions::from_mode(0o000)).unwrap();
-    if nix::unistd::geteuid().is_root() {
-        let unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
-        fs::set_permissions(&host.root, Permissions::from_mode(0o755)).unwrap();
-        host.programs.journalctl.splice(..0, unprivileged.map(String::from));
-    }
-    host.restart();
-    host.wait_for_problem("sudo usermod -aG systemd-journal ");
-    assert!(host.problems().starts_with("journal:a.service: cannot read the journal"));
-}
-
-#[test]
-fn unknown_unit_and_missing_journalctl_are_reported() {
-    let mut host = Host::new(&["journal:a.service"]);
-    host.journal("1", &[("b.service", 6, b"other")]);
-    host.programs.systemctl = script("echo LoadState=not-found");
-    host.restart();
-    host.wait_for_problem("systemd has no unit a.service");
-    host.programs.journalctl = vec![host.path("missing").display().to_string()];
-    host.restart();
-    host.wait_for_problem("cannot run journalctl");
-}
-
-#[test]
 fn valid_source_is_displayed_as_written_and_invalid_one_is_refused() {
     for text in ["journal:orders@1.service", "/var/log/pods/shop_orders-*/*/*.log"] {
         assert_eq!(text.parse::<Source>().unwrap().to_string(), text);
@@ -508,5 +400,123 @@ fn only_cgroup_of_system_service_has_a_unit() {
     assert_eq!(unit("/system.slice/web.service/worker").unwrap(), "journal:web.service");
     for cgroup in ["/", "/system.slice", "/system.slice/docker-1.scope", "/user.slice/user@1.service/a.service"] {
         assert_eq!(unit(cgroup), None);
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    #[ignore = "system tier: needs logrotate"]
+    fn rotation_neither_loses_nor_repeats_lines() {
+        for options in
+            ["create", "copytruncate", "create\ncompress\ndelaycompress", "copytruncate\ncompress\ndelaycompress"]
+        {
+            for (glob, is_stopped) in
+                [("log/a.log", false), ("log/a.log*", false), ("log/a.log", true), ("log/a.log*", true)]
+            {
+                let mut host = Host::started(&[glob]);
+                let mut written = Vec::new();
+                for round in 0..3 {
+                    written.extend(["banner".into(), format!("read {round}"), format!("unread {round}")]);
+                    host.write("log/a.log", format!("banner\nread {round}\n"));
+                    host.poll(3);
+                    host.write("log/a.log", format!("unread {round}\n"));
+                    host.agent.take_if(|_| is_stopped);
+                    host.logrotate(options);
+                    if is_stopped {
+                        host.restart();
+                    }
+                    assert_eq!(host.texts_after(3), written, "{options} {glob} {is_stopped}");
+                }
+                assert_eq!(host.texts_after(30), written, "{options} {glob} {is_stopped}");
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "system tier: needs logrotate"]
+    fn files_of_several_rotations_during_a_stop_are_read_once() {
+        for (options, glob) in [("create", "log/a.log"), ("copytruncate", "log/a.log"), ("create", "log/a.log*")] {
+            let mut host = Host::started(&[glob]);
+            host.write("log/a.log", "read\n");
+            host.poll(3);
+            host.agent = None;
+            for line in ["first\n", "second\n"] {
+                host.write("log/a.log", line);
+                host.logrotate(options);
+            }
+            host.write("log/a.log", "third\n");
+            host.write("log/a.log.offset", "no log\n");
+            host.restart();
+            let mut texts = host.texts_after(30);
+            texts.retain(|text| text != "no log" || !glob.ends_with('*'));
+            assert_eq!(texts, ["read", "first", "second", "third"], "{options} {glob}");
+        }
+    }
+
+    #[test]
+    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    fn journal_is_followed_across_a_restart() {
+        let mut host = Host::new(&["journal:a.service"]);
+        host.journal("1", &[("a.service", 6, b"old")]);
+        let written = now();
+        wait_until(|| now() > written);
+        host.restart();
+        host.poll(1);
+        host.journal("1", &[("a.service", 3, b"caf\xE9\n\nb"), ("b.service", 6, b"other")]);
+        host.wait_for_texts(&["caf\u{FFFD}\n\nb"]);
+        host.agent = None;
+        let long = "x".repeat(100_000);
+        host.journal("1", &[("a.service", 6, b"more".as_slice()); 20]);
+        host.journal("1", &[("a.service", 6, long.as_bytes())]);
+        host.restart();
+        host.wait_for_texts(&[["caf\u{FFFD}\n\nb"].as_slice(), &["more"; 20], &[&long[..64 << 10]]].concat());
+        assert_eq!(host.texts_of(&Query { level: Some(Level::Error), ..Query::default() }).len(), 1);
+        assert_eq!((host.dropped(), &*host.problems()), (vec![("too_long", 1)], ""));
+    }
+
+    #[test]
+    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    fn deleted_journal_file_is_counted_and_the_next_entry_is_read() {
+        let mut host = Host::started(&["journal:a.service"]);
+        host.journal("1", &[("a.service", 6, b"one")]);
+        host.wait_for_texts(&["one"]);
+        host.agent = None;
+        host.journal("1", &[("a.service", 6, b"lost")]);
+        host.journal("2", &[("a.service", 6, b"two")]);
+        fs::remove_file(host.path("log/1.journal")).unwrap();
+        host.restart();
+        host.wait_for_texts(&["one", "two"]);
+        assert_eq!(host.dropped(), [("journal_gap", 1)]);
+    }
+
+    #[test]
+    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    fn missing_right_for_the_journal_names_service_and_command() {
+        let mut host = Host::new(&["journal:a.service"]);
+        host.journal("1", &[("a.service", 6, b"one")]);
+        fs::set_permissions(host.path("log/1.journal"), Permissions::from_mode(0o000)).unwrap();
+        if nix::unistd::geteuid().is_root() {
+            let unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+            fs::set_permissions(&host.root, Permissions::from_mode(0o755)).unwrap();
+            host.programs.journalctl.splice(..0, unprivileged.map(String::from));
+        }
+        host.restart();
+        host.wait_for_problem("sudo usermod -aG systemd-journal ");
+        assert!(host.problems().starts_with("journal:a.service: cannot read the journal"));
+    }
+
+    #[test]
+    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    fn unknown_unit_and_missing_journalctl_are_reported() {
+        let mut host = Host::new(&["journal:a.service"]);
+        host.journal("1", &[("b.service", 6, b"other")]);
+        host.programs.systemctl = script("echo LoadState=not-found");
+        host.restart();
+        host.wait_for_problem("systemd has no unit a.service");
+        host.programs.journalctl = vec![host.path("missing").display().to_string()];
+        host.restart();
+        host.wait_for_problem("cannot run journalctl");
     }
 }

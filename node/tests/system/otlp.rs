@@ -9,7 +9,7 @@ use starling_launcher::{Process, free_address, loopback_address, metric, wait_un
 
 use crate::pair::{Pair, SPAN, TIMEOUT, TRACE};
 
-const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/export");
+const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system");
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
