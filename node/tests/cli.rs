@@ -215,13 +215,15 @@ fn missing_or_mismatched_identity_is_reported_with_its_key() {
 
 #[test]
 fn missing_ingress_certificate_is_reported_with_its_key() {
-    let dir = tempfile::tempdir().unwrap();
-    identity(dir.path());
-    let text = "[mesh]\nadvertise = '127.0.0.1'\n[identity]\ndir = 'identity'\n[[ingress]]\naddress = '127.0.0.1:8443'\nservice = 'web'\n\
-                tls = [{ cert = 'missing.pem', key = 'missing.key' }]\n";
-    let file = write(dir.path(), "starling.toml", text);
+    let mesh = Mesh::temporary(STARLING, "ingress").unwrap();
+    let mut config = mesh.loopback_node("web-1").unwrap();
+    let tls = "tls = [{ cert = 'missing.pem', key = 'missing.key' }]";
+    let ingress = format!("[[ingress]]\naddress = '{}:8443'\nservice = 'web'\n{tls}", config.ip());
+    config.merge(&ingress).unwrap();
+    let node = mesh.add(&config).unwrap();
+
     for verb in ["validate", "agent"] {
-        let (code, _, error) = run(&[verb, "-c", &file]);
+        let (code, _, error) = run(&[verb, "-c", node.config().to_str().unwrap()]);
         assert_eq!(code, 1);
         assert!(error.contains("ingress[0].tls: ") && error.contains("missing.pem"), "{error}");
     }

@@ -1,8 +1,8 @@
 //! Streaming of bodies in both directions, with back-pressure.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::backend::{Backend, full, read_head};
 use crate::client::{call, exchange, expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
-use crate::nodes::{eventually, pair, wait_for};
+use crate::nodes::{LONG_TIMEOUTS, eventually, pair, pair_with, wait_for};
 
 const LARGE: usize = 64 << 20;
 const CHUNK: usize = 64 << 10;
@@ -29,19 +29,20 @@ fn byte(at: usize) -> u8 {
     (at ^ at >> 8 ^ at >> 16 ^ at >> 24).to_le_bytes()[0]
 }
 
+/// The pattern, marked with its offset. Computing each byte of a large body takes seconds without optimization.
 fn chunk(at: usize) -> Bytes {
-    (at..LARGE.min(at + CHUNK)).map(byte).collect()
+    static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| (0..CHUNK).map(byte).collect());
+
+    let offset = at.to_le_bytes();
+    [&offset[..], &PATTERN[offset.len()..]].concat().into()
 }
 
-/// Reads until EOF, checks the pattern and returns the number of bytes.
+/// Reads whole chunks up to `length`, checks the pattern and returns the number of bytes.
 async fn check(mut reader: impl AsyncRead + Unpin, length: usize) -> usize {
     let (mut at, mut buffer) = (0, vec![0; CHUNK]);
     while at < length {
-        let read = wait_for("more of the body", reader.read(&mut buffer)).await.unwrap();
-        if read == 0 {
-            break;
-        }
-        assert!(buffer[..read].iter().enumerate().all(|(n, found)| *found == byte(at + n)), "differs after {at}");
+        let read = wait_for("more of the body", reader.read_exact(&mut buffer)).await.unwrap();
+        assert!(buffer == chunk(at), "differs after {at}");
         at += read;
     }
     at
@@ -120,7 +121,7 @@ async fn slow_reader_applies_back_pressure_to_an_upload() {
         stream.write_all(response.as_bytes()).await.unwrap();
     })
     .await;
-    let (_mesh, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair_with(backend.address, "", LONG_TIMEOUTS).await;
     let taken = Arc::new(AtomicUsize::new(0));
     let request = Request::put("/").header("host", "orders.mesh").header("content-length", LARGE);
     let request = request.body(Counted { at: Arc::clone(&taken) }).unwrap();

@@ -38,7 +38,7 @@ async fn timeout_covers_a_delay_and_stop_releases_waiting_requests() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
     for fault in ["delay orders --by 1h", "hang orders"] {
         mesh.signed(&orders, &format!("chaos {fault} --for 5m --detach --force")).await.succeeds();
-        let response = web.call(with_headers(get("/"), &[("starling-timeout", "50ms")])).await;
+        let response = web.call_when_connected(with_headers(get("/"), &[("starling-timeout", "50ms")])).await;
         assert_eq!(response.error(), (504, "deadline-exceeded"));
         let waiting = tokio::spawn(web.call(get("/")));
         eventually("the request waits", || {

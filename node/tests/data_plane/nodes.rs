@@ -321,6 +321,19 @@ impl TestNode {
         call(self.listener("orders"), request)
     }
 
+    /// Like [`Self::call`], for a request with a short deadline. Repeats it if the nodes did not connect within that deadline.
+    pub(crate) async fn call_when_connected(&self, request: Request<Full<Bytes>>) -> FullResponse {
+        let attempts = async {
+            loop {
+                let response = self.call(request.clone()).await;
+                if response.error() != (504, "connect-timeout") {
+                    return response;
+                }
+            }
+        };
+        wait_for("a connection between the nodes", attempts).await
+    }
+
     pub(crate) fn proxy(&self) -> SocketAddr {
         SocketAddr::new(self.setup.ip, PROXY)
     }

@@ -73,7 +73,7 @@ async fn request_with_a_deadline_below_recent_latency_is_sent() {
 
     // On a busy machine, a deadline can expire before the request is sent.
     for _ in 0..10 {
-        let response = web.call(with_headers(get("/"), &[("starling-timeout", "90ms")])).await;
+        let response = web.call_when_connected(with_headers(get("/"), &[("starling-timeout", "90ms")])).await;
         assert_eq!(response.error(), (504, "deadline-exceeded"));
         if held.load(Ordering::Relaxed) > REQUESTS {
             return;
@@ -164,9 +164,10 @@ async fn timeout_of_the_service_applies() {
     let route = "[service.route]\ntimeout = \"300ms\"\n";
     let (_mesh, _orders, web) = pair_with(backend.address, route, "").await;
     let began = Instant::now();
-    let response = wait_for("a response", web.call(get("/"))).await;
+    let response = web.call_when_connected(get("/")).await;
     assert_eq!(response.error(), (504, "deadline-exceeded"));
-    assert!(began.elapsed() >= Duration::from_millis(300), "{:?}", began.elapsed());
+    // The deadline between nodes is rounded down to milliseconds.
+    assert!(began.elapsed() >= Duration::from_millis(299), "{:?}", began.elapsed());
 }
 
 #[tokio::test]
