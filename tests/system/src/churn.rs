@@ -58,9 +58,9 @@ pub struct ChurnOptions {
     /// Concurrent connections.
     #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u16).range(1..=400))]
     pub connections: u16,
-    /// Limit memory growth and the rate of collateral failures. Tests turn this off, because both depend on the machine.
+    /// Fail if the memory of an agent grows too much. Tests turn this off.
     #[arg(skip = true)]
-    pub check_limits: bool,
+    pub check_memory: bool,
 }
 
 /// Listeners of the caller's agent: HTTP/1.1, HTTP/2, HTTP/1.1 with protocol detection, opaque TCP, and a server-first protocol
@@ -301,7 +301,7 @@ impl ChurnReport {
         let (caller, server) = (at.each_ref().map(|census| census.caller), at.each_ref().map(|census| census.server));
         for (name, resources) in [("caller", caller), ("server", server)] {
             let growth = resources[2].resident.saturating_sub(resources[1].resident);
-            if plan.check_limits && growth > MAX_MEMORY_GROWTH {
+            if plan.check_memory && growth > MAX_MEMORY_GROWTH {
                 others.push(format!("the {name}'s agent grew by {growth} bytes in the second half of all requests"));
             }
         }
@@ -313,7 +313,7 @@ impl ChurnReport {
         };
         let kinds = BTreeMap::from(Kind::ALL.map(of_kind));
         for (kind, [asked, answered, collateral]) in &kinds {
-            if plan.check_limits && *collateral > asked / COLLATERAL_DIVISOR + TOLERANCE {
+            if *collateral > asked / COLLATERAL_DIVISOR + TOLERANCE {
                 others.push(format!("{collateral} of {asked} requests of {kind} failed without a fault of their own"));
             }
             if answered + TOLERANCE < asked / COMPLETED_DIVISOR {

@@ -6,6 +6,7 @@ mod capture;
 mod capture_choice;
 mod carrier;
 mod check;
+mod churn;
 mod examples;
 mod experiments;
 mod goodput;
