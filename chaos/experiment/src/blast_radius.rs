@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_admin::{Client, ClientError};
+use starling_admin::{Client, ClientError, EndpointState, MemberState};
 use starling_history::{EventKind, HOUR};
 use starling_proto::ServiceName;
 use starling_routes::{Fault, Links};
@@ -23,12 +23,12 @@ impl BlastRadius {
     /// Reads members and endpoints. Those of members that went down in the last hour count as dead.
     pub async fn read(client: &Client) -> Result<Self, ClientError> {
         let (members, mut radius) = (client.members().await?, Self::default());
-        for member in members.iter().filter(|member| member.state != "left") {
+        for member in members.iter().filter(|member| member.state != MemberState::Left) {
             radius.hosts.insert(member.name.clone(), member.zone.clone());
         }
         radius.this = members.iter().find(|member| member.this).map(|member| member.name.clone()).unwrap_or_default();
         let down: BTreeSet<_> =
-            members.iter().filter(|member| member.state == "down").map(|member| &member.name).collect();
+            members.iter().filter(|member| member.state == MemberState::Down).map(|member| &member.name).collect();
         if !down.is_empty() {
             let events = client.mesh_events(HOUR).await?.events;
             for event in
@@ -103,7 +103,7 @@ impl BlastRadius {
         };
         let known = self.services.entry(service).or_default();
         known.iter_mut().filter(|(host, _)| !self.hidden.contains(*host)).for_each(|(_, serves)| *serves = false);
-        known.extend(endpoints.into_iter().map(|endpoint| (endpoint.node, endpoint.state != "unhealthy")));
+        known.extend(endpoints.into_iter().map(|endpoint| (endpoint.node, endpoint.state != EndpointState::Unhealthy)));
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use nix::sched::{CloneFlags, setns};
 use parking_lot::{Mutex, MutexGuard};
-use starling_admin::Client;
+use starling_admin::{Client, EndpointState, MemberState};
 use starling_documents::shown;
 use starling_history::Counts;
 use starling_routes::format_duration;
@@ -191,13 +191,18 @@ impl Shared {
 
     async fn compare(&self, probe: &MeshProbe) -> anyhow::Result<()> {
         if let Some(minimum) = probe.members {
-            let alive = self.admin.members().await?.iter().filter(|member| member.state == "alive").count();
+            let alive = self.admin.members().await?.iter().filter(|member| member.state == MemberState::Alive).count();
             anyhow::ensure!(alive >= minimum, "{alive} members are alive, fewer than {minimum}");
         }
         let Some(service) = &probe.service else { return Ok(()) };
         if let Some(minimum) = probe.endpoints {
-            let ready =
-                self.admin.endpoints(service).await?.iter().filter(|endpoint| endpoint.state == "ready").count();
+            let ready = self
+                .admin
+                .endpoints(service)
+                .await?
+                .iter()
+                .filter(|endpoint| endpoint.state == EndpointState::Ready)
+                .count();
             anyhow::ensure!(ready >= minimum, "{ready} endpoints of {service} are ready, fewer than {minimum}");
         }
         if let Some(minimum) = probe.success {

@@ -79,7 +79,7 @@ impl RunRecorder {
                 }
             };
             self.missing.remove("this host");
-            self.missing.extend(report.missing.into_iter().map(|missing| (missing.node, missing.reason)));
+            self.missing.extend(report.missing.into_iter().map(|missing| (missing.node, missing.reason.into())));
             let (current, behind): (BTreeMap<_, _>, BTreeMap<_, _>) =
                 report.nodes.into_iter().partition(|(node, one)| one.first <= self.last_of(node));
             self.add_all(current);

@@ -20,7 +20,7 @@ use futures_util::future::{join_all, try_join_all};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, geteuid, getpgid};
 use serde::{Deserialize, Serialize};
-use starling_admin::Client;
+use starling_admin::{Client, EndpointState, MemberState};
 use starling_documents::Problem;
 use starling_launcher::{Host, Mesh, NamespaceId, Net, NodeConfig, QUIC_PORT, namespace_of, process_ids};
 use starling_routes::format_duration;
@@ -481,12 +481,16 @@ impl VirtualHosts {
         let knows_all = async |client: &Client| {
             let members = client.members().await?;
             for VirtualHost { name, .. } in &running {
-                ensure!(members.iter().any(|one| one.name == *name && one.state == "alive"), "{name} is not alive");
+                ensure!(
+                    members.iter().any(|one| one.name == *name && one.state == MemberState::Alive),
+                    "{name} is not alive"
+                );
             }
             for ServiceSpec { name, .. } in services.iter().filter(|service| service.address.is_some()) {
                 let endpoints = client.endpoints(name).await.unwrap_or_default();
                 for host in running.iter().filter(|host| host.process(&name.to_string()).is_some()) {
-                    let is_ready = endpoints.iter().any(|one| one.node == host.name && one.state != "unhealthy");
+                    let is_ready =
+                        endpoints.iter().any(|one| one.node == host.name && one.state != EndpointState::Unhealthy);
                     ensure!(is_ready, "{name} on {} is not healthy", host.name);
                 }
             }

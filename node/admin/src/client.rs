@@ -17,7 +17,7 @@ use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, T
 use starling_proto::ServiceName;
 use tokio::net::UnixStream;
 
-use crate::identity::{
+use crate::report::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
 use crate::report::{

@@ -16,7 +16,7 @@ const QUICK_FAILURE: Duration = Duration::from_millis(250);
 
 /// Asks members concurrently. A member that hangs delays one result until the deadline, and no later one.
 #[derive(Debug)]
-pub(crate) struct FanOut {
+pub struct FanOut {
     deadline: Duration,
     permits: Arc<Semaphore>,
     /// Members that did not respond in time, and whether a request to them is running.
@@ -24,16 +24,16 @@ pub(crate) struct FanOut {
 }
 
 /// The response of a member, and the time that it took.
-pub(crate) type Timed<T> = (String, T, Duration);
+pub type Timed<T> = (String, T, Duration);
 
 impl FanOut {
     /// `concurrency`: maximum number of requests at a time, of all callers together.
-    pub(crate) fn new(deadline: Duration, concurrency: usize) -> Self {
+    pub fn new(deadline: Duration, concurrency: usize) -> Self {
         Self { deadline, permits: Arc::new(Semaphore::new(concurrency)), late: Arc::default() }
     }
 
     /// Returns the responses, and the members without one. An error of `ask` is the reason for that.
-    pub(crate) async fn run<T, F>(&self, nodes: Vec<String>, ask: impl Fn(&str) -> F) -> (Vec<Timed<T>>, Vec<Missing>)
+    pub async fn run<T, F>(&self, nodes: Vec<String>, ask: impl Fn(&str) -> F) -> (Vec<Timed<T>>, Vec<Missing>)
     where
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
@@ -63,18 +63,18 @@ impl FanOut {
             }
             match result {
                 Ok(response) => responses.push((node, response, elapsed)),
-                Err(reason) => missing.push(Missing { node, reason }),
+                Err(reason) => missing.push(Missing { node, reason: reason.into() }),
             }
         }
         for (node, _) in pending.iter().filter(|(_, was_punctual)| **was_punctual) {
             self.late.lock().entry(node.clone()).or_insert(false);
         }
-        missing.extend(pending.into_keys().map(|node| Missing { node, reason: "no response in time".to_owned() }));
+        missing.extend(pending.into_keys().map(|node| Missing { node, reason: "no response in time".into() }));
         (responses, missing)
     }
 
     /// Forgets members that are gone.
-    pub(crate) fn retain(&self, is_member: impl Fn(&str) -> bool) {
+    pub fn retain(&self, is_member: impl Fn(&str) -> bool) {
         self.late.lock().retain(|node, _| is_member(node));
     }
 

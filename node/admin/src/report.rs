@@ -1,6 +1,9 @@
 //! Reports on the node, its members, services and traffic, and the messages that request them from another node. Their
 //! JSON fields are a released interface.
 
+pub(crate) mod identity;
+pub(crate) mod state;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +16,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use starling_documents::{Signer, read_message};
 use starling_proto::{Generation, NodeId, Protocol, ServiceName};
 
-use crate::identity::CertificateReport;
+use self::identity::CertificateReport;
+use self::state::{EndpointState, MemberState};
 
 /// Rounds to whole seconds, which are easier to read.
 fn seconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
@@ -124,8 +128,8 @@ pub struct MemberReport {
     pub address: SocketAddr,
     /// Zone; empty if unset.
     pub zone: String,
-    /// `alive`, `suspect`, `down` or `left`.
-    pub state: String,
+    /// State in the view of this node.
+    pub state: MemberState,
     /// Boot generation.
     pub generation: Generation,
     /// When this node saw it enter that state.
@@ -233,8 +237,8 @@ pub struct EndpointReport {
     pub zone: String,
     /// QUIC address of that node.
     pub address: SocketAddr,
-    /// `ready`, `unhealthy`, `draining`, `ejected` or `silent`.
-    pub state: String,
+    /// State in the view of this node.
+    pub state: EndpointState,
     /// Estimated requests in flight: this node's own, and those that the endpoint last reported.
     pub load: u32,
     /// Whether this node can send it requests now.
@@ -478,7 +482,7 @@ pub enum ForceLeaveError {
         /// Name of the member.
         name: String,
         /// `alive` or `suspect`.
-        state: String,
+        state: MemberState,
     },
     /// Several down members have this name.
     #[error("{count} members that are down were called '{name}'")]

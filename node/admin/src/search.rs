@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use starling_history::{HOUR, Missing, Span, SpanKind, StatusPattern};
+use starling_history::{HOUR, MemberState, Missing, MissingReason, Span, SpanKind, StatusPattern};
 use starling_logs::Level;
 use starling_proto::ServiceName;
 use tokio::time::Instant;
@@ -18,8 +18,10 @@ use crate::client::{Client, ClientError, SharedSigner};
 use crate::fan_out::FanOut;
 use crate::report::ErrorResponse;
 
-pub(crate) const REQUESTS_PATH: &str = "/v1/requests";
-pub(crate) const LOGS_PATH: &str = "/v1/logs";
+/// Path of the request search.
+pub const REQUESTS_PATH: &str = "/v1/requests";
+/// Path of the log search.
+pub const LOGS_PATH: &str = "/v1/logs";
 /// Maximum number of requests or lines in the response of one node.
 pub const MAX_FOUND: usize = 5_000;
 /// A node searches for up to a second, and each read takes two round trips.
@@ -232,7 +234,7 @@ impl MeshSearch {
         };
         let (responses, mut missing) = self.fan_out.run(asked, ask).await;
         let down = members.down.iter().filter(is_meant).filter(|_| self.key.is_some());
-        missing.extend(down.map(|node| Missing { node: node.clone(), reason: "it is down".to_owned() }));
+        missing.extend(down.map(|node| Missing { node: node.clone(), reason: MissingReason::Down }));
         missing.sort();
         let (items, nodes, problems) = (Vec::new(), BTreeSet::new(), Vec::new());
         let mut all =
@@ -272,9 +274,9 @@ impl MeshSearch {
             if member.this {
                 names.this.clone_from(&member.name);
             }
-            match &*member.state {
-                "alive" | "suspect" => names.up.push(member.name),
-                "down" => names.down.push(member.name),
+            match member.state {
+                MemberState::Alive | MemberState::Suspect => names.up.push(member.name),
+                MemberState::Down => names.down.push(member.name),
                 _ => {}
             }
         }

@@ -18,13 +18,13 @@ use prost::Message as _;
 use starling_admin::{
     CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found,
     GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
-    MembersReport, MeshView, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
-    RemoteNonce, RemoteReader, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport,
-    SeenCertificateReport, Server, ServiceChange, ServiceReport, ServiceTotals, Source, StatusReport, TokenReport,
-    WhyReport,
+    MembersReport, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce,
+    RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange,
+    ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
 };
+use starling_admin_server::{MeshView, RemoteReader, Server, Source};
 use starling_balancing::Cluster;
-use starling_gossip::{State as MemberState, View};
+use starling_gossip::{State as GossipState, View};
 use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
@@ -146,7 +146,7 @@ impl Source for AdminApi {
                 id: member.id,
                 address: member.address.quic(),
                 zone: member.zone.to_string(),
-                state: member.state.to_string(),
+                state: reports::member_state(member.state),
                 generation: member.generation,
                 since: wall_time(member.since),
                 version: member.version.clone(),
@@ -415,7 +415,7 @@ impl Source for AdminApi {
                 return Err(ForceLeaveError::Ambiguous { name: member.to_owned(), count: others + 1 });
             }
             (None, _, Some(up)) => {
-                return Err(ForceLeaveError::Up { name: up.name.clone(), state: up.state.to_string() });
+                return Err(ForceLeaveError::Up { name: up.name.clone(), state: reports::member_state(up.state) });
             }
             (None, _, None) => return Err(ForceLeaveError::Unknown(member.to_owned())),
         };
@@ -453,7 +453,7 @@ fn wall_time(at: Instant) -> Timestamp {
 }
 
 fn count_members(view: &View) -> BTreeMap<String, usize> {
-    let states = [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+    let states = [GossipState::Alive, GossipState::Suspect, GossipState::Down, GossipState::Left];
     let count = |state| view.members.values().filter(|member| member.state == state).count();
     states.into_iter().map(|state| (state.to_string(), count(state))).collect()
 }

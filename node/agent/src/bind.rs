@@ -31,7 +31,7 @@ pub(crate) struct ShardSockets {
 pub(crate) struct BoundSockets {
     shards: Vec<ShardSockets>,
     pub(crate) vip_range: VirtualIpRange,
-    pub(crate) admin: starling_admin::Server,
+    pub(crate) admin: starling_admin_server::Server,
     pub(crate) rate_limit_service: Option<RateLimitService>,
     pub(crate) reports: Vec<ListenerReport>,
     /// The capture port is also bound for IPv6.
@@ -70,7 +70,7 @@ impl BoundSockets {
             problem(&loaded.key("mesh.quic_port"), error.to_string(), hint)
         })?;
         let vip_range = config.dns.vip_range;
-        let admin = starling_admin::Server::bind(&config.admin)
+        let admin = starling_admin_server::Server::bind(&config.admin)
             .map_err(|error| problem(&loaded.key(error.key()), error.to_string(), error.hint()))?;
         let sockets = quic.into_sockets().into_iter();
         let shards = sockets.map(|quic| ShardSockets { quic, listeners: Vec::new(), udp: Vec::new() }).collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use starling_config::{Loaded, Problem};
+use starling_config::{ConfigProblem, Loaded};
 use starling_connection::edge::{CertificateFile, EdgeServer};
 use starling_identity::Identity;
 use tokio_util::sync::CancellationToken;
@@ -151,7 +151,7 @@ fn ingress_certificates(ingresses: &[EdgeServer]) -> Vec<Certificate> {
 }
 
 /// Warnings for the certificates of a configuration that expire soon or are invalid.
-pub fn certificate_warnings(loaded: &Loaded, identity: Option<&Identity>) -> Vec<Problem> {
+pub fn certificate_warnings(loaded: &Loaded, identity: Option<&Identity>) -> Vec<ConfigProblem> {
     let now = SystemTime::now();
     let of_node = identity.map(|identity| {
         let renews = renewal_time(identity, identity.mesh().as_ref());

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
-use starling_gossip::{State as MemberState, View};
+use starling_gossip::{State as GossipState, View};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
 use starling_proxy::inbound::{Readiness, Resolver};
@@ -73,7 +73,7 @@ impl Checker {
         let classical = self.state.tls.peers_without_post_quantum();
         let classical = classical.iter().map(|peer| peer.node().to_owned()).filter(is_up).collect();
         let join_attempts = self.join_attempts(&view);
-        let down = of_state(MemberState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
+        let down = of_state(GossipState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
         let facts = Facts {
             live: self.state.is_live(),
             ready: self.state.is_ready(),
@@ -82,7 +82,7 @@ impl Checker {
             members: MemberCounts {
                 listed: view.members.len(),
                 up: self.state.others_up(),
-                down: of_state(MemberState::Down).map(|member| member.name.clone()).collect(),
+                down: of_state(GossipState::Down).map(|member| member.name.clone()).collect(),
             },
             diagnostics: self.state.membership.diagnostics(),
             alone: self.state.is_alone(),

@@ -50,7 +50,7 @@ use recorder::{HistoryClock, Recorder};
 use reload::Reloader;
 pub use reload::{ConfigSource, MAX_INSTANCES, ReadConfig};
 pub use starling_admin::CheckReport;
-use starling_admin::MeshView;
+use starling_admin_server::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_connection::Tls;
 use starling_connection::drain::{self, DrainSignal};
@@ -209,7 +209,7 @@ impl Node {
     }
 
     /// The admin API, for calls within the process.
-    pub fn source(&self) -> Arc<dyn starling_admin::Source> {
+    pub fn source(&self) -> Arc<dyn starling_admin_server::Source> {
         Arc::clone(&self.admin_api) as _
     }
 

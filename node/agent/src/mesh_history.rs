@@ -10,13 +10,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
 use prost::Message as _;
-use starling_admin::{ErrorResponse, Found, LogKind, LogLine, LogsQuery, Members, RequestsQuery, search_bounds};
+use starling_admin::{ErrorResponse, Found, LogKind, LogLine, LogsQuery, RequestsQuery, search_bounds};
+use starling_admin_server::Members;
 use starling_balancing::{CircuitBreakerState, Entry};
 use starling_config::Config;
+use starling_dashboard::RuleView;
 use starling_gossip::Certificate;
 use starling_history::{
-    Catalog, Endpoint, Instance, Member, Query, Report, RouteReport, RuleView, Service, Span, SpanFilter, SpanKind,
-    SpanRef, UNKNOWN,
+    Catalog, Endpoint, Instance, Member, MissingReason, Query, Report, RouteReport, Service, Span, SpanFilter,
+    SpanKind, SpanRef, UNKNOWN,
 };
 use starling_logs::Level;
 use starling_membership::{HistoryReader, RemoteReadError};
@@ -27,6 +29,7 @@ use tokio::task::spawn_blocking;
 
 use crate::identity::IdentityManager;
 use crate::recorder::wall_ms;
+use crate::reports::member_state;
 use crate::state::State;
 use crate::{quotas, routes};
 
@@ -139,7 +142,7 @@ impl Members for MeshHistory {
             let own = (member.id == view.this).then(|| self.state.own_certificate());
             let report = Member {
                 zone: member.zone.to_string(),
-                state: member.state.to_string(),
+                state: member_state(member.state),
                 since: now.saturating_sub(member.since.elapsed().as_secs()),
                 address: member.address.quic().ip().to_string(),
                 version: member.version.clone(),
@@ -210,7 +213,7 @@ impl Members for MeshHistory {
                 Err(RemoteReadError::Refused(reason)) => Ok(Report::refusal(&reason).encode_to_vec().into()),
                 Err(RemoteReadError::Unreachable(reason)) => Err(reason),
             },
-            None => Err("it is down".to_owned()),
+            None => Err(MissingReason::Down.into()),
         }
     }
 }

@@ -12,7 +12,7 @@ use prost::Message as _;
 use starling_admin::{CheckReport, CheckState};
 use starling_config::Config;
 use starling_documents::{DocumentName, Hash, MESH_KIND};
-use starling_gossip::{Member, State as MemberState, View};
+use starling_gossip::{Member, State as GossipState, View};
 use starling_history::{Event, EventKind, Frame, HOUR};
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
@@ -283,8 +283,8 @@ impl MeshWatcher {
                 continue;
             };
             let (kind, text) = match member.state {
-                MemberState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
-                MemberState::Left if was != MemberState::Left => (EventKind::MemberLeft, "leaves the mesh"),
+                GossipState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
+                GossipState::Left if was != GossipState::Left => (EventKind::MemberLeft, "leaves the mesh"),
                 state if state.is_up() && !was.is_up() => (EventKind::MemberUp, "is back"),
                 _ => continue,
             };

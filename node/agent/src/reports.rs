@@ -8,13 +8,14 @@ use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
 use prost::Message as _;
 use starling_admin::{
-    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EndpointReport, HolderReport, IdentityReport,
-    KeyReportLine, KeyringReport, ReportedLoad, SeenCertificateReport, SettingReport, TokenReport, TrialReport,
+    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EndpointReport, EndpointState, HolderReport,
+    IdentityReport, KeyReportLine, KeyState, KeyringReport, MemberState, ReportedLoad, SeenCertificateReport,
+    SettingReport, TokenReport, TrialReport,
 };
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, RoutePolicy};
 use starling_config::{Defaults, status_codes};
 use starling_documents::{Document, Hash, PublicKey, Store, TrialDocument};
-use starling_gossip::{KeyReport, Member, State as MemberState, View};
+use starling_gossip::{KeyReport, Member, State as GossipState, View};
 use starling_membership::SeenCertificate;
 use starling_proto::mesh::v1::{self, KeyringStatement};
 use starling_proto::{Breaker, NodeId, RouteSettings};
@@ -22,25 +23,34 @@ use starling_proto::{Breaker, NodeId, RouteSettings};
 use crate::identity::{IdentityManager, renewal_time};
 use crate::state::State;
 
+pub(crate) const fn member_state(state: GossipState) -> MemberState {
+    match state {
+        GossipState::Alive => MemberState::Alive,
+        GossipState::Suspect => MemberState::Suspect,
+        GossipState::Down => MemberState::Down,
+        GossipState::Left => MemberState::Left,
+    }
+}
+
 pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointReport {
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
     let is_silent = state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe));
     let (state, chosen, why) = match stats.breaker {
-        _ if !endpoint.healthy => ("unhealthy", chosen, why),
-        _ if endpoint.draining => ("draining", chosen, why),
-        CircuitBreakerState::Open(_) => ("ejected", chosen, why),
+        _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
+        _ if endpoint.draining => (EndpointState::Draining, chosen, why),
+        CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
         CircuitBreakerState::Closed | CircuitBreakerState::HalfOpen(_) if is_silent => {
-            ("silent", false, "the connection to its node is unresponsive".to_owned())
+            (EndpointState::Silent, false, "the connection to its node is unresponsive".to_owned())
         }
         // The next request shows whether it works again.
-        CircuitBreakerState::HalfOpen(_) => ("ready", true, why),
-        CircuitBreakerState::Closed => ("ready", chosen, why),
+        CircuitBreakerState::HalfOpen(_) => (EndpointState::Ready, true, why),
+        CircuitBreakerState::Closed => (EndpointState::Ready, chosen, why),
     };
     EndpointReport {
         node: endpoint.spiffe.node().to_owned(),
         zone: endpoint.zone.to_string(),
         address: endpoint.address,
-        state: state.to_owned(),
+        state,
         load: stats.in_flight,
         chosen,
         why,
@@ -184,7 +194,7 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
         signed: if part == DocumentsPart::Spread { Vec::new() } else { signed() },
         behind: names(&|one| one.state.is_up() && one.documents != 0 && one.documents != store.hash()),
         unsupported: names(&|one| one.state.is_up() && one.documents == 0),
-        unreachable: names(&|one| one.state == MemberState::Down),
+        unreachable: names(&|one| one.state == GossipState::Down),
         trials: trials(state, &store),
     }
 }
@@ -265,14 +275,14 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
     };
     let accepted = keys.keys.iter().map(|key| KeyReportLine {
         epoch: key.epoch,
-        state: if key.epoch == keys.in_use { "in-use" } else { "accepted" }.to_owned(),
+        state: if key.epoch == keys.in_use { KeyState::InUse } else { KeyState::Accepted },
         since: key.since,
         digest: hex::encode(key.digest),
         missing: missing(key.epoch),
     });
     let removed = keys.retired.iter().map(|epoch| KeyReportLine {
         epoch: *epoch,
-        state: "removed".to_owned(),
+        state: KeyState::Removed,
         since: 0,
         digest: String::new(),
         missing: Vec::new(),
@@ -339,7 +349,7 @@ mod tests {
         };
         let view = View { version: 1, this, members: BTreeMap::new(), services: std::sync::Arc::default() };
         let report = keyring(&keys, &view, "demo.example");
-        let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, &*key.state, key.missing.len())).collect();
+        let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, key.state.as_str(), key.missing.len())).collect();
         assert_eq!(lines, [(4, "in-use", 1), (5, "accepted", 2), (2, "removed", 0)]);
         let revisions: Vec<_> = report.members.iter().map(|member| (member.id, member.revision)).collect();
         assert_eq!(revisions, [(this, Some(3)), (there, Some(2)), (unknown, None)]);

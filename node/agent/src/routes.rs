@@ -5,8 +5,9 @@ use std::time::Instant;
 
 use metrics::{counter, gauge};
 use starling_admin::CheckReport;
+use starling_dashboard::{BackendView, MAX_RULES, RuleView};
 use starling_documents::{Period, Store, TrialDocument};
-use starling_history::{BackendCount, BackendView, FaultCount, MAX_RULES, RouteCounts, RuleView};
+use starling_history::{BackendCount, FaultCount, RouteCounts};
 use starling_membership::Trials;
 use starling_proto::{RouteSettings, ServiceName};
 use starling_proxy::ProxyState;

@@ -251,7 +251,7 @@ impl State {
         config.mesh.seeds.iter().any(|seed| !matches!(seed, Seed::Addr(a) if *a == own))
     }
 
-    /// See [`starling_admin::Source::live`].
+    /// See [`starling_admin_server::Source::live`].
     pub(crate) fn is_live(&self) -> Result<(), String> {
         if let Some(late) = self.watchdog.stalled() {
             return Err(blocked_message(late));
@@ -260,7 +260,7 @@ impl State {
         if age < STATUS_TIMEOUT { Ok(()) } else { Err(format!("the membership has not responded for {age:.0?}")) }
     }
 
-    /// See [`starling_admin::Source::ready`].
+    /// See [`starling_admin_server::Source::ready`].
     pub(crate) fn is_ready(&self) -> Result<(), String> {
         if self.proxy.drain.is_started() {
             return Err("the node is draining".to_owned());

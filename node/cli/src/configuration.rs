@@ -4,7 +4,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use starling_admin::ReloadReport;
-use starling_config::{self as config, ConfigError, Host, Loaded, Problem, SetValue};
+use starling_config::{self as config, ConfigError, ConfigProblem, Host, Loaded, SetValue};
 use starling_identity::ca::{self, FileWarning};
 use starling_identity::{Identity, IdentityFiles};
 
@@ -159,9 +159,9 @@ fn summary(loaded: &Loaded, no_files: bool) -> serde_json::Value {
     })
 }
 
-fn problems(problems: &[Problem]) -> Vec<serde_json::Value> {
-    let problem = |problem: &Problem| {
-        let Problem { location, key, cause, hint } = problem;
+fn problems(problems: &[ConfigProblem]) -> Vec<serde_json::Value> {
+    let problem = |problem: &ConfigProblem| {
+        let ConfigProblem { location, key, cause, hint } = problem;
         json!({ "place": location.to_string(), "key": key, "problem": cause, "hint": hint })
     };
     problems.iter().map(problem).collect()

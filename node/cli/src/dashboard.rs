@@ -18,12 +18,10 @@ use axum::routing::{get, post};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_admin::{
-    Client, ClientError, LogsQuery, MeshSearch, RequestsQuery, dashboard_files, error_response, require_local_host,
-    serve_routes,
-};
+use starling_admin::{Client, ClientError, LogsQuery, MeshSearch, RequestsQuery};
+use starling_admin_server::{dashboard_files, error_response, require_local_host, serve_routes};
 use starling_documents::{Document, MESH_KIND, Store};
-use starling_history::{SpanKind, Trace};
+use starling_history::{SpanKind, SpanVerdict, Trace};
 use starling_proto::ServiceName;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
@@ -215,7 +213,7 @@ async fn policy(State(dashboard): Shared) -> Response {
         RequestsQuery { grep: Some("denied".to_owned()), kind: Some(SpanKind::Failed), ..RequestsQuery::default() };
     let found = tokio::try_join!(dashboard.client.signed_documents(), dashboard.search.requests(&denied, None, None));
     respond(found.map(|(report, mut denied)| {
-        denied.items.retain(|span| span.verdict == "denied");
+        denied.items.retain(|span| span.verdict == SpanVerdict::Denied);
         Json(json!({ "documents": store_of(&report).map(|store| documents(&store)).unwrap_or_default(), "denied": denied.items, "missing": denied.missing, "need_key": denied.need_key }))
     }))
 }

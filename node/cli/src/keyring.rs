@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use prost::Message as _;
 use serde_json::json;
-use starling_admin::{KeyReportLine, KeyringReport};
+use starling_admin::{KeyReportLine, KeyState, KeyringReport};
 use starling_identity::ca::Administrator;
 use starling_membership::key_rotation::{SignedStatement, Step, StepError};
 use starling_proto::mesh::v1::{KeyringState, SignedKeyring};
@@ -96,7 +96,7 @@ pub(super) async fn rotate_key(global: &Global, dir: &Path) -> Result<(), Failur
 const LISTING: Listing<KeyReportLine> = Listing {
     columns: &[
         column("EPOCH", |key| key.epoch.to_string()),
-        column("STATE", |key| key.state.clone()),
+        column("STATE", |key| key.state.to_string()),
         wide_column("SINCE", |key| key.since.to_string()),
         column("MISSING", |key| key.missing.join(", ")),
         wide_column("DIGEST", |key| key.digest.clone()),
@@ -308,7 +308,7 @@ const fn past_tense(step: Step) -> &'static str {
 }
 
 fn print_keyring(global: &Global, report: &KeyringReport, done: Option<String>) -> Result<(), Failure> {
-    let accepted = report.keys.iter().filter(|key| key.state != "removed").map(|key| key.epoch.to_string());
+    let accepted = report.keys.iter().filter(|key| key.state != KeyState::Removed).map(|key| key.epoch.to_string());
     let accepted: Vec<String> = accepted.collect();
     let value = json!({ "revision": report.revision, "in_use": report.in_use, "members": report.members.len() });
     let mut rows = vec![

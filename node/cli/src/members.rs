@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
-use starling_admin::{CertificateReport, Client, ClientError, MemberReport, SharedSigner};
+use starling_admin::{CertificateReport, Client, ClientError, MemberReport, MemberState, SharedSigner};
 use starling_proto::NodeId;
 
 use crate::args::Global;
@@ -39,7 +39,7 @@ pub(super) async fn query_members<T, F: Future<Output = Result<T, ClientError>>>
 
 /// Whether a member is up in the view of the local agent.
 pub(super) fn is_up(member: &MemberReport) -> bool {
-    ["alive", "suspect"].contains(&&*member.state)
+    member.state.is_up()
 }
 
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -
 }
 
 fn state(member: &MemberReport) -> String {
-    if member.flaky { format!("{}, flaky", member.state) } else { member.state.clone() }
+    if member.flaky { format!("{}, flaky", member.state) } else { member.state.to_string() }
 }
 
 fn load(member: &MemberReport) -> String {
@@ -123,7 +123,7 @@ fn changes(known: &mut BTreeMap<NodeId, MemberReport>, members: Vec<MemberReport
         .cloned()
         .collect();
     let gone = known.values().filter(|member| !now.contains_key(&member.id));
-    changed.extend(gone.map(|member| MemberReport { state: "forgotten".to_owned(), ..member.clone() }));
+    changed.extend(gone.map(|member| MemberReport { state: MemberState::Forgotten, ..member.clone() }));
     *known = now;
     changed
 }
@@ -183,7 +183,7 @@ mod tests {
             id: NodeId::from_bytes([id; 16]),
             address: "10.0.0.1:7947".parse().unwrap(),
             zone: String::new(),
-            state: state.to_owned(),
+            state: state.into(),
             generation: starling_proto::Generation(1),
             since: jiff::Timestamp::UNIX_EPOCH,
             version: String::new(),

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use serde::Serialize;
-use starling_admin::{CallReport, EndpointReport, MemberReport, ServiceReport, SettingReport};
+use starling_admin::{
+    CallReport, EndpointReport, EndpointState, MemberReport, MemberState, ServiceReport, SettingReport,
+};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_experiment::now_ms;
@@ -159,7 +161,7 @@ impl Instances {
             .filter(|port| backend.port.is_some_and(|own| own != *port));
         let endpoints =
             if port.is_none() && backend.is_service { self.of_version(service, version) } else { Vec::new() };
-        let usable = endpoints.iter().filter(|endpoint| endpoint.state == "ready").count();
+        let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
         let left_out = match (port, endpoints.first()) {
             _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
             (Some(port), _) => Some(format!("the port of {service} is {port}")),
@@ -314,7 +316,7 @@ pub(super) async fn review(
 /// Refuses unknown hosts and zones, an empty side, and hosts that a fault cannot tell apart.
 fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Problem)> {
     let refuse = |exit, cause: String, hint: String| Err((exit, Problem::new("spec.between", cause, hint)));
-    let members: Vec<_> = members.iter().filter(|member| member.state != "left").collect();
+    let members: Vec<_> = members.iter().filter(|member| member.state != MemberState::Left).collect();
     for side in &links.sides {
         let (what, names, known): (_, _, Vec<&str>) = match side {
             Side::Zone(zone) => {

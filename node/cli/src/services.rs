@@ -54,7 +54,7 @@ pub(super) const ENDPOINTS: Listing<EndpointReport> = Listing {
         column("NODE", |endpoint| endpoint.node.clone()),
         column("ZONE", |endpoint| endpoint.zone.clone()),
         column("ADDRESS", |endpoint| endpoint.address.to_string()),
-        column("STATE", |endpoint| endpoint.state.clone()),
+        column("STATE", |endpoint| endpoint.state.to_string()),
         column("LOAD", |endpoint| endpoint.load.to_string()),
         column("CHOSEN", |endpoint| yes_no(endpoint.chosen)),
         column("WHY", |endpoint| endpoint.why.clone()),

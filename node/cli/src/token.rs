@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_admin::TokenReport;
+use starling_admin::{MemberState, TokenReport};
 use starling_config as config;
 use starling_documents::Revocation;
 use starling_identity::{JoinToken, TokenRequest};
@@ -87,7 +87,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
                 "name a node with --seed 10.0.0.1:7947",
             )
         })?;
-        let up = members.iter().filter(|member| member.state == "alive");
+        let up = members.iter().filter(|member| member.state == MemberState::Alive);
         seeds = up.map(|member| member.address.to_string()).take(DEFAULT_SEEDS).collect();
     }
     let expires = unix_now() + ttl.as_secs();

@@ -8,7 +8,7 @@ use clap::Args;
 use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use starling_admin::{ClientError, MemberReport, SharedSigner, TrialReport};
+use starling_admin::{ClientError, MemberReport, MemberState, SharedSigner, TrialReport};
 use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Trial, TrialDocument, TrialResult,
     TrialTerms,
@@ -332,7 +332,7 @@ fn is_over_here(hosts: &[HostTrials], one: &TrialDocument) -> bool {
 
 async fn members(global: &Global) -> Result<Vec<MemberReport>, Failure> {
     let members = global.client().members().await?;
-    Ok(members.into_iter().filter(|member| member.state != "left").collect())
+    Ok(members.into_iter().filter(|member| member.state != MemberState::Left).collect())
 }
 
 /// Queries all hosts for their trials.

@@ -31,7 +31,7 @@ pub use edge::{Egress, HostPort, Ingress};
 pub use host::Host;
 pub use loaded::{Loaded, load, read_service};
 pub use otlp::{Collector, Otlp, OtlpProtocol, Signal};
-pub use problem::{ConfigError, Key, Location, Problem, SetValue, Source, without_secrets};
+pub use problem::{ConfigError, ConfigProblem, Key, Location, SetValue, Source, without_secrets};
 pub use read::parse_duration;
 pub use route::status_codes;
 pub use schema::KeyChanges;

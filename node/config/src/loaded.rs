@@ -13,7 +13,7 @@ use super::agent::AccessLog;
 use super::config::{Config, SCHEMA};
 use super::host::Host;
 use super::otlp::Otlp;
-use super::problem::{ConfigError, Key, Location, Problem, SetValue};
+use super::problem::{ConfigError, ConfigProblem, Key, Location, SetValue};
 use super::schema::{Diagnostics, Findings, Section};
 use super::service::{Service, User};
 use super::sources::Sources;
@@ -34,7 +34,7 @@ pub struct Loaded {
     /// The values that are set and in effect.
     pub values: Vec<SetValue>,
     /// Valid values that are probably mistakes.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
     /// The keys that are set, by path. Indices count across all files.
     keys: BTreeMap<String, Key>,
     /// The location of keys that are not set.
@@ -67,8 +67,9 @@ pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
 /// # Errors
 /// The message has one line for each invalid key.
 pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Service, String> {
-    let describe = |problems: Vec<Problem>| {
-        let line = |Problem { key, cause, hint, .. }| format!("{}: {cause}; {hint}", key.replace("service[0].", ""));
+    let describe = |problems: Vec<ConfigProblem>| {
+        let line =
+            |ConfigProblem { key, cause, hint, .. }| format!("{}: {cause}; {hint}", key.replace("service[0].", ""));
         problems.into_iter().map(line).collect::<Vec<_>>().join("\n")
     };
     let text = toml::to_string(keys).map_err(|error| error.to_string())?;
@@ -86,7 +87,7 @@ pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Servic
 impl Loaded {
     /// Writes the warnings to the log.
     pub fn log_warnings(&self) {
-        for Problem { location, key, cause, hint } in &self.warnings {
+        for ConfigProblem { location, key, cause, hint } in &self.warnings {
             tracing::warn!(place = %location, key, hint, "{cause}");
         }
     }
@@ -125,7 +126,7 @@ impl Loaded {
         services: &ServicePatterns,
         is_from_enroller: bool,
     ) -> Result<(), ConfigError> {
-        let mut problems: Vec<Problem> = Vec::new();
+        let mut problems: Vec<ConfigProblem> = Vec::new();
         if !self.is_set("node.name") {
             name.clone_into(&mut self.config.node.name);
         } else if self.config.node.name != name && name.ends_with(POD_SUFFIX) {
@@ -191,7 +192,7 @@ impl Loaded {
     /// # Errors
     /// Each one that is missing.
     pub fn check_host(&self) -> Result<(), ConfigError> {
-        let mut problems: Vec<Problem> = Vec::new();
+        let mut problems: Vec<ConfigProblem> = Vec::new();
         for (index, service) in self.config.services.iter().enumerate() {
             if let Some(user @ User::Name(name)) = &service.user
                 && user.uid().is_none()
@@ -251,7 +252,7 @@ impl Loaded {
 
     fn report_unwritable(
         &mut self,
-        problems: &mut Vec<Problem>,
+        problems: &mut Vec<ConfigProblem>,
         key: &str,
         path: &Path,
         error: &Unwritable,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Uri};
 
-use super::problem::{Key, Location, Problem, Source};
+use super::problem::{ConfigProblem, Key, Location, Source};
 use super::raw::{Raw, Value};
 use super::read::{self, Invalid, Read, invalid};
 
@@ -87,7 +87,7 @@ pub struct Otlp {
 impl Otlp {
     /// With `telemetry.otlp`, the variables of exporters are ignored: they are meant for another collector, and may hold its
     /// secrets. An invalid variable is a warning, since other programs share the environment.
-    pub(crate) fn new(keys: &crate::Telemetry, env: &[(String, String)], warnings: &mut Vec<Problem>) -> Self {
+    pub(crate) fn new(keys: &crate::Telemetry, env: &[(String, String)], warnings: &mut Vec<ConfigProblem>) -> Self {
         let mut variables = Variables { env, warnings };
         let signals = keys.otlp_signals.as_deref();
         let mut otlp = Self { interval: keys.otlp_interval, ..Self::default() };
@@ -130,7 +130,7 @@ fn request_url(base: &Uri, default_port: Option<u16>, path: &str) -> Uri {
 /// The variables of the specification "OpenTelemetry Protocol Exporter".
 struct Variables<'a> {
     env: &'a [(String, String)],
-    warnings: &'a mut Vec<Problem>,
+    warnings: &'a mut Vec<ConfigProblem>,
 }
 
 /// An invalid variable, for which there is a warning.
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
     use crate::tests::Files;
 
-    fn otlp(keys: &str, env: &[(&str, &str)]) -> (Otlp, Vec<Problem>) {
+    fn otlp(keys: &str, env: &[(&str, &str)]) -> (Otlp, Vec<ConfigProblem>) {
         let keys = Files::new(&format!("[telemetry]\n{keys}")).load().unwrap().config.telemetry;
         let env: Vec<_> = env.iter().map(|(name, value)| (format!("OTEL_{name}"), (*value).to_owned())).collect();
         let mut warnings = Vec::new();

@@ -57,9 +57,9 @@ pub struct Key {
 impl Key {
     /// A problem of this key.
     #[must_use]
-    pub fn problem(&self, cause: impl Into<String>, hint: impl Into<String>) -> Problem {
+    pub fn problem(&self, cause: impl Into<String>, hint: impl Into<String>) -> ConfigProblem {
         let (cause, hint) = (without_secrets(&cause.into()), without_secrets(&hint.into()));
-        Problem { location: self.location.clone(), key: self.path.clone(), cause, hint }
+        ConfigProblem { location: self.location.clone(), key: self.path.clone(), cause, hint }
     }
 }
 
@@ -113,7 +113,7 @@ pub struct SetValue {
 
 /// An error or a warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// The location of the key.
     pub location: Location,
     /// The path of the key; empty for the whole file.
@@ -124,7 +124,7 @@ pub struct Problem {
     pub hint: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.location)?;
         if !self.key.is_empty() {
@@ -138,12 +138,12 @@ impl fmt::Display for Problem {
 /// All errors of a configuration, in the order of its files. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    problems: Vec<Problem>,
+    problems: Vec<ConfigProblem>,
 }
 
 impl ConfigError {
     /// `Err` if there are problems.
-    pub(crate) fn check(problems: Vec<Problem>) -> Result<(), Self> {
+    pub(crate) fn check(problems: Vec<ConfigProblem>) -> Result<(), Self> {
         if problems.is_empty() { Ok(()) } else { Err(Self { problems }) }
     }
 
@@ -157,13 +157,13 @@ impl ConfigError {
 
     /// The errors.
     #[must_use]
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[ConfigProblem] {
         &self.problems
     }
 }
 
-impl From<Problem> for ConfigError {
-    fn from(problem: Problem) -> Self {
+impl From<ConfigProblem> for ConfigError {
+    fn from(problem: ConfigProblem) -> Self {
         Self { problems: vec![problem] }
     }
 }

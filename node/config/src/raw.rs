@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
-use super::problem::{Location, Problem, Source, without_secrets};
+use super::problem::{ConfigProblem, Location, Source, without_secrets};
 use super::suggest;
 
 /// A value with its location. Only the syntax has been checked.
@@ -91,13 +91,13 @@ fn is_tables(list: &[Raw]) -> bool {
 ///
 /// # Errors
 /// All syntax errors.
-pub(crate) fn parse(path: &Arc<Path>, text: &str) -> Result<Table, Vec<Problem>> {
+pub(crate) fn parse(path: &Arc<Path>, text: &str) -> Result<Table, Vec<ConfigProblem>> {
     let (table, errors) = DeTable::parse_recoverable(text);
     let lines = Lines { path, text };
     if errors.is_empty() {
         return Ok(lines.table(table.into_inner()));
     }
-    let mut problems: Vec<Problem> = Vec::new();
+    let mut problems: Vec<ConfigProblem> = Vec::new();
     for error in &errors {
         let location = lines.location(error.span().map_or(0, |span| span.start));
         // One mistake often causes several errors in its line.
@@ -114,8 +114,8 @@ pub(crate) fn parse(path: &Arc<Path>, text: &str) -> Result<Table, Vec<Problem>>
 }
 
 /// The problem for an error of the parser. `true`: the file has another format, so that further errors do not help.
-fn not_toml(location: &Location, text: &str, message: &str) -> (Problem, bool) {
-    let problem = |cause: String, hint: &str| Problem {
+fn not_toml(location: &Location, text: &str, message: &str) -> (ConfigProblem, bool) {
+    let problem = |cause: String, hint: &str| ConfigProblem {
         location: location.clone(),
         key: String::new(),
         cause,

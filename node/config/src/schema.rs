@@ -22,7 +22,7 @@ use std::time::Duration;
 use starling_proto::ServiceName;
 
 use super::host::Host;
-use super::problem::{Key, Location, Problem, SetValue, Source};
+use super::problem::{ConfigProblem, Key, Location, SetValue, Source};
 use super::raw::{Raw, Table, Value};
 use super::read::{self, Invalid, Read};
 use super::suggest::nearest;
@@ -576,8 +576,8 @@ pub(crate) struct Diagnostics<'a> {
 
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    pub(crate) problems: Vec<Problem>,
-    pub(crate) warnings: Vec<Problem>,
+    pub(crate) problems: Vec<ConfigProblem>,
+    pub(crate) warnings: Vec<ConfigProblem>,
     /// The keys and sections that are set, such as `service[2].name`. Unlike in messages, the index counts in all files.
     pub(crate) keys: BTreeMap<String, Key>,
     /// The values that are set, in the order of the key table.
@@ -598,11 +598,11 @@ impl<'a> Diagnostics<'a> {
         self.found.borrow().values.clone()
     }
 
-    pub(crate) fn report(&self, problem: Problem) {
+    pub(crate) fn report(&self, problem: ConfigProblem) {
         self.found.borrow_mut().problems.push(problem);
     }
 
-    pub(crate) fn warn(&self, problem: Problem) {
+    pub(crate) fn warn(&self, problem: ConfigProblem) {
         self.found.borrow_mut().warnings.push(problem);
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use starling_proto::text_file::{self, TextFileError};
 
 use super::config::SCHEMA;
-use super::problem::{ConfigError, Key, Location, Problem, Source};
+use super::problem::{ConfigError, ConfigProblem, Key, Location, Source};
 use super::raw::Table;
 use super::schema::{Row, names};
 use super::suggest::nearest;
@@ -64,9 +64,9 @@ pub(crate) struct SourceValues {
     /// The files that were read.
     pub(crate) files: Vec<PathBuf>,
     /// Variables and flags with unknown keys.
-    pub(crate) unknown: Vec<Problem>,
+    pub(crate) unknown: Vec<ConfigProblem>,
     /// Files and variables that are ignored, probably by mistake.
-    pub(crate) warnings: Vec<Problem>,
+    pub(crate) warnings: Vec<ConfigProblem>,
 }
 
 impl Sources {
@@ -144,9 +144,9 @@ enum Variable {
     /// Not for the configuration.
     Other,
     /// Ignored, but probably meant for a key.
-    Ignored(Problem),
+    Ignored(ConfigProblem),
     /// Resembles a key.
-    Invalid(Problem),
+    Invalid(ConfigProblem),
 }
 
 fn variable(name: &str, value: &str) -> Variable {
@@ -213,7 +213,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
         || numbered
 }
 
-fn flag(text: &str) -> Result<((&'static str, &'static str), &str), Problem> {
+fn flag(text: &str) -> Result<((&'static str, &'static str), &str), ConfigProblem> {
     let key = Key { path: String::new(), location: Location { source: Source::Flag, line: None } };
     let malformed = || key.problem(format!("'{text}' is not KEY=VALUE"), "write --set node.zone=eu-1a");
     let (path, value) = text.split_once('=').ok_or_else(malformed)?;
@@ -248,7 +248,7 @@ fn find_key(section: &str, word: &str) -> Result<(&'static str, &'static str), (
 }
 
 /// `conf.d/*.toml` in the directory of the main file. Warns of files there that are ignored, probably by mistake.
-fn fragments(main: &Path, problems: &mut Vec<Problem>, warnings: &mut Vec<Problem>) -> Vec<Arc<Path>> {
+fn fragments(main: &Path, problems: &mut Vec<ConfigProblem>, warnings: &mut Vec<ConfigProblem>) -> Vec<Arc<Path>> {
     let dir = main.with_file_name("conf.d");
     let listing = std::fs::read_dir(&dir).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let mut paths: Vec<Arc<Path>> = match listing {
@@ -301,7 +301,7 @@ fn whole_file(path: &Arc<Path>) -> Key {
 }
 
 /// `None`: an optional file that does not exist.
-fn read_file(path: &Arc<Path>, optional: bool) -> Result<Option<Table>, Vec<Problem>> {
+fn read_file(path: &Arc<Path>, optional: bool) -> Result<Option<Table>, Vec<ConfigProblem>> {
     match File::open(path).and_then(|file| text_file::read(file, MAX_FILE_BYTES)) {
         Ok(text) => raw::parse(path, &text).map(Some),
         Err(error) if optional && error.kind() == ErrorKind::NotFound => Ok(None),
@@ -309,7 +309,7 @@ fn read_file(path: &Arc<Path>, optional: bool) -> Result<Option<Table>, Vec<Prob
     }
 }
 
-fn unreadable(path: &Arc<Path>, error: &std::io::Error) -> Problem {
+fn unreadable(path: &Arc<Path>, error: &std::io::Error) -> ConfigProblem {
     let mut key = whole_file(path);
     if let Some(TextFileError::CodePage { line, .. }) = error.get_ref().and_then(|source| source.downcast_ref()) {
         key.location.line = Some(*line);

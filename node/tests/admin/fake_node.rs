@@ -11,10 +11,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
-    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, Members, MembersReport, MeshView,
+    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, MemberState, MembersReport,
     RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
-    RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, Source, StatusReport, TokenReport, WhyReport,
+    RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, StatusReport, TokenReport, WhyReport,
 };
+use starling_admin_server::{Members, MeshView, Source};
 use starling_history::{Catalog, Span};
 use starling_proto::{NodeId, ServiceName};
 use tokio::sync::Notify;
@@ -194,7 +195,7 @@ impl Source for FakeNode {
         }
         let mut members = self.members();
         if after.is_some() {
-            "alive".clone_into(&mut members[1].state);
+            members[1].state = MemberState::Alive;
         }
         MembersReport { version: after.map_or(7, |after| after + 1), members }
     }
@@ -213,11 +214,11 @@ impl Source for FakeNode {
         let Some(mut report) = self.members().into_iter().find(|known| known.name == member) else {
             return Err(ForceLeaveError::Unknown(member.to_owned()));
         };
-        if report.state == "alive" {
+        if report.state == MemberState::Alive {
             return Err(ForceLeaveError::Up { name: report.name, state: report.state });
         }
         self.dismissed.lock().push((report.name.clone(), prune));
-        "left".clone_into(&mut report.state);
+        report.state = MemberState::Left;
         Ok(report)
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fake_node::FakeNode;
-use starling_admin::{AdminError, Server, Source};
+use starling_admin_server::{AdminError, Server, Source};
 use starling_config::{Admin, Listen};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;

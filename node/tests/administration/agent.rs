@@ -12,11 +12,12 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
-    HolderReport, IdentityReport, KeyReportLine, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport,
-    MembersReport, MeshView, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest,
-    RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, Source,
-    StatusReport, TokenReport, WhyReport,
+    HolderReport, IdentityReport, KeyReportLine, KeyState, KeyringError, KeyringReport, LogLine, LogsQuery,
+    MemberReport, MembersReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest,
+    RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, StatusReport,
+    TokenReport, WhyReport,
 };
+use starling_admin_server::{MeshView, Source};
 use starling_history::Span;
 use starling_proto::mesh::v1::KeyringState;
 use starling_proto::{NodeId, ServiceName};
@@ -150,7 +151,7 @@ impl Source for Agent {
                     .into_iter()
                     .map(|key| KeyReportLine {
                         epoch: key.epoch,
-                        state: if key.epoch == keys.in_use() { "in-use" } else { "accepted" }.to_owned(),
+                        state: if key.epoch == keys.in_use() { KeyState::InUse } else { KeyState::Accepted },
                         since: key.since,
                         digest: hex::encode(key.digest),
                         missing: Vec::new(),

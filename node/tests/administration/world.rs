@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use serde_json::Value as Json;
-use starling_admin::Server;
+use starling_admin_server::Server;
 use starling_config::Admin;
 use starling_documents::{DefaultAction, PublicKey, Signer as _};
 use starling_gossip::Keyring;

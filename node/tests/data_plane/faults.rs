@@ -149,7 +149,7 @@ async fn two_zones(carrier: &'static str) -> (TestMesh, [TestNode; 2]) {
 }
 
 fn state_at(node: &TestNode, member: &str) -> String {
-    node.source.members().into_iter().find(|one| one.name == member).unwrap().state
+    node.source.members().into_iter().find(|one| one.name == member).unwrap().state.to_string()
 }
 
 async fn reaches_far(node: &TestNode) -> bool {

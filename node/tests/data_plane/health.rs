@@ -33,7 +33,10 @@ async fn endpoint_is_unhealthy_while_its_program_refuses_connections() {
     let (dead, backend) = (closed_port().await, Backend::fixed("alive").await);
     let (_mesh, [_gone, _healthy, web]) = trio([dead, backend.address], "", "").await;
     let state = |node: &str| {
-        web.endpoints("orders").into_iter().find(|endpoint| endpoint.node == node).map(|endpoint| endpoint.state)
+        web.endpoints("orders")
+            .into_iter()
+            .find(|endpoint| endpoint.node == node)
+            .map(|endpoint| endpoint.state.to_string())
     };
     while state("orders-1").as_deref() != Some("unhealthy") {
         assert_eq!(web.call(get("/")).await.status, 200);

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use starling_admin::{DocumentsPart, EndpointReport, Source};
+use starling_admin::{DocumentsPart, EndpointReport, EndpointState};
+use starling_admin_server::Source;
 use starling_agent::{Node, Unfinished};
 use starling_config::{Host, Sources};
 use starling_connection::Tls;
@@ -354,19 +355,20 @@ impl TestNode {
 
     /// The state of the first endpoint of a service.
     pub(crate) fn endpoint_state(&self, service: &str) -> Option<String> {
-        self.endpoints(service).into_iter().next().map(|endpoint| endpoint.state)
+        self.endpoints(service).into_iter().next().map(|endpoint| endpoint.state.to_string())
     }
 
     /// Waits until all endpoints of a service are draining.
     pub(crate) async fn wait_for_drain(&self, service: &str) {
-        let is_draining = |endpoint: EndpointReport| endpoint.state == "draining";
+        let is_draining = |endpoint: EndpointReport| endpoint.state == EndpointState::Draining;
         eventually("the endpoints drain", || self.endpoints(service).into_iter().all(is_draining)).await;
     }
 
     /// Waits until this many endpoints of the service are ready.
     pub(crate) async fn wait_for_endpoints(&self, service: &str, endpoints: usize) {
         eventually(&format!("{endpoints} endpoints of {service}"), || {
-            self.endpoints(service).iter().filter(|endpoint| endpoint.state == "ready").count() == endpoints
+            self.endpoints(service).iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count()
+                == endpoints
         })
         .await;
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::Method;
 use serde_json::{Value, json};
+use starling_admin::EndpointState;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
@@ -68,7 +69,7 @@ async fn refusal_has_headers_and_is_neither_retried_nor_a_failure() {
         assert_eq!(web.call(get("/")).await.error(), (429, "quota"));
     }
     assert_eq!((results(&one, "refused") + results(&two, "refused"), backend.requests().len()), (20, 0));
-    assert!(web.endpoints("orders").iter().all(|endpoint| endpoint.state == "ready"));
+    assert!(web.endpoints("orders").iter().all(|endpoint| endpoint.state == EndpointState::Ready));
     let response = web.call(post("/", vec![0; 4 << 20])).await;
     let number = |name| response.header(name).unwrap().parse::<u64>().unwrap();
     assert_eq!(

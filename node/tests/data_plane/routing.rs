@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::Response;
+use starling_admin::EndpointState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -28,9 +29,9 @@ async fn ejection_of_an_endpoint_is_gossiped_to_other_nodes() {
         assert_eq!(web.call(get("/")).await.status, 200);
     }
     let seen = of_first(&web);
-    assert!(seen.state == "ejected" && !seen.chosen && !seen.why.is_empty(), "{seen:?}");
+    assert!(seen.state == EndpointState::Ejected && !seen.chosen && !seen.why.is_empty(), "{seen:?}");
     eventually("the other node gets the report", || of_first(&other).accusers == 1).await;
-    assert_eq!(of_first(&other).state, "ready", "one report does not eject an endpoint");
+    assert_eq!(of_first(&other).state, EndpointState::Ready, "one report does not eject an endpoint");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use starling_admin::EndpointState;
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 
@@ -177,7 +178,7 @@ async fn endpoint_with_a_closed_port_gets_no_datagrams_until_it_reopens() {
             // Each socket is a flow, which may go to either endpoint.
             socket(&web).await.send(b"?").await.unwrap();
             ticks.tick().await;
-            if web.endpoints("names").iter().any(|endpoint| endpoint.state == "unhealthy") {
+            if web.endpoints("names").iter().any(|endpoint| endpoint.state == EndpointState::Unhealthy) {
                 return;
             }
         }

@@ -25,7 +25,7 @@ pub(crate) fn since(text: &str) -> Result<u64, String> {
 pub(crate) fn warn_of_missing(missing: &[Missing]) {
     let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for Missing { node, reason } in missing {
-        by_reason.entry(reason).or_default().push(node);
+        by_reason.entry(reason.as_str()).or_default().push(node);
     }
     for (reason, nodes) in by_reason {
         let more = nodes.len().saturating_sub(MAX_NAMED_NODES);

@@ -31,7 +31,7 @@ pub(super) struct Warnings {
 impl Warnings {
     /// Fails if the key is refused everywhere, or if no node was searched.
     pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
-        let refuses = |missing: &&Missing| missing.reason.starts_with("denied");
+        let refuses = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
         let has_read_others = found.nodes.len() > usize::from(global.remote.is_none());
         if let Some(Missing { node, reason }) = found.missing.iter().find(refuses).filter(|_| !has_read_others) {
             let hint = "it needs the key of an auditor or the owner: `starling admin list` shows them";

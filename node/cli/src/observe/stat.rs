@@ -1,7 +1,8 @@
 //! `starling stat`: request rate, success rate and latency of this node, or of the whole mesh.
 
 use clap::Args;
-use starling_admin::{LIVE_SECONDS, RouteStatReport};
+use starling_admin::RouteStatReport;
+use starling_admin_server::LIVE_SECONDS;
 use starling_telemetry::UNKNOWN;
 
 use crate::args::Global;

@@ -34,7 +34,7 @@
  *   steps: { at: number, text: string, to: string }[], to: string }} Problem
  */
 /**
- * The response of `GET /v1/mesh`; see node/observability/history/src/page.rs.
+ * The response of `GET /v1/mesh`; see node/observability/dashboard/src/page.rs.
  * @typedef {object} Page
  * @property {Record<'name' | 'node' | 'version' | 'namespace', string> & { missing: Missing[], captured: boolean | null }
  *   & Record<'now' | 'seconds' | 'members' | 'services' | 'calls' | 'failing_calls' | 'problems', number>} mesh

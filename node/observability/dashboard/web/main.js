@@ -21,6 +21,9 @@ import { errorText, glyph, missingNames, note, segments } from './widgets.js';
  * @property {(page: Page, filter: string) => Child} draw
  */
 
+/** The JSON value of `MissingReason::Down`. */
+const MISSING_REASON_DOWN = 'it is down';
+
 /** @type {Map<string, View>} */
 const VIEWS = new Map([
   ['map', { title: 'Map', hint: 'Filter the map', data: 'map', draw: mapView }],
@@ -157,7 +160,7 @@ function staleNotice({ failure, received }) {
 /** @param {Resource<Page>} resource */
 function momentNotice({ received }) {
   // Members that are down are among the problems.
-  const silent = state.page.mesh.missing.filter((member) => member.reason !== 'it is down');
+  const silent = state.page.mesh.missing.filter((member) => member.reason !== MISSING_REASON_DOWN);
   const names = silent.length > 3 ? count(silent.length, 'member') : silent.map((member) => member.node).join(', ');
   return h('div.pin', { role: 'status' },
     silent.length > 0 && h('a.chip', { href: link('members'), title: missingNames(silent) }, glyph('degraded'), `No data from ${names}`),

@@ -12,7 +12,7 @@ import { SEVERITIES, callId, callTable, callTitle, glyph, missingNames, note, ou
 /** @import { Child } from './dom.js' */
 /** @import { Layout } from './layout.js' */
 
-/** The limit of node/observability/history/src/page.rs. */
+/** The limit of node/observability/dashboard/src/page.rs. */
 const MAX_DRAWN = 60;
 /** With more calls, nothing moves. */
 const MAX_ANIMATED_CALLS = 80;

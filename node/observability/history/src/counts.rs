@@ -78,7 +78,8 @@ impl Counts {
         self.add_latency(other);
     }
 
-    pub(crate) fn add_latency(&mut self, other: &Self) {
+    /// Adds only the latency histogram of `other`.
+    pub fn add_latency(&mut self, other: &Self) {
         add_pairs(&mut self.latency, &other.latency);
     }
 
@@ -295,8 +296,8 @@ impl Periods {
     }
 }
 
-/// Adds the periods in the bytes of [`Periods`] to the sums with their numbers. Malformed ones are left out.
-pub(crate) fn add_to_periods(sums: &mut [Counts], bytes: &[u8]) {
+/// Adds the encoded periods of a series to the sums with their numbers. Malformed ones are left out.
+pub fn add_to_periods(sums: &mut [Counts], bytes: &[u8]) {
     // The buffer is reused, so a period needs no allocation.
     let mut counts = Counts::default();
     for (number, encoded) in entries(bytes) {

@@ -12,7 +12,7 @@ use serde::Serialize;
 use starling_proto::{ErrorCode, IndexMap};
 
 use crate::Counts;
-use crate::mesh::{Call, Endpoint, Member, Mesh, Program, Service, Traffic};
+use crate::mesh::{Call, Endpoint, Member, MemberState, Mesh, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
 use crate::node_history::{HOUR, RECENT};
 
@@ -37,8 +37,8 @@ const MAX_STEPS: usize = 6;
 const MAX_DEPTH: usize = 16;
 
 /// Something that needs attention. Its headline is "{subject} {effect} since {since}: {cause}".
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Problem {
+#[derive(Debug, Clone, PartialEq)]
+pub struct MeshProblem {
     /// How bad it is.
     pub severity: Severity,
     /// Kind of the cause.
@@ -55,10 +55,9 @@ pub struct Problem {
     pub cause: String,
     /// From cause to effect.
     pub steps: Vec<Step>,
-    /// Link to the view with the details.
-    pub to: String,
+    /// Where to look for details.
+    pub evidence: Evidence,
     /// The called service whose problem causes this one.
-    #[serde(skip)]
     dependency: Option<String>,
 }
 
@@ -112,23 +111,43 @@ pub enum Cause {
 
 impl Cause {
     /// Whether an endpoint with this fault serves nothing.
-    pub(crate) fn is_loss(self) -> bool {
+    pub fn is_loss(self) -> bool {
         self <= Self::HealthCheck
     }
 }
 
 /// A link in the chain from cause to effect.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// Unix seconds.
     pub at: u64,
     /// Description.
     pub text: String,
-    /// Link to the view with the details.
-    pub to: String,
+    /// Where to look for details.
+    pub evidence: Evidence,
 }
 
-impl Problem {
+/// The data that shows the details of a problem.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Evidence {
+    /// The endpoints and calls of this service.
+    Service(String),
+    /// The state of this member.
+    Member(String),
+    /// The traces of this service.
+    Traces(String),
+    /// Log lines.
+    Logs {
+        /// The service that wrote them.
+        service: String,
+        /// `None` for all nodes.
+        node: Option<String>,
+    },
+    /// The authorization policies.
+    Policy,
+}
+
+impl MeshProblem {
     /// One line for the terminal; `None` if the problem is over.
     pub fn headline(&self) -> Option<String> {
         (self.severity > Severity::Ok).then(|| format!("{} {}: {}", self.subject, self.effect, self.cause))
@@ -137,39 +156,41 @@ impl Problem {
 
 /// Something wrong with an endpoint, or the explanation of an effect.
 #[derive(Debug, Clone)]
-pub(crate) struct Fault {
-    pub(crate) kind: Cause,
-    pub(crate) at: u64,
+pub struct Finding {
+    /// Kind of the cause.
+    pub kind: Cause,
+    /// Start, in Unix seconds.
+    pub at: u64,
     /// A clause about the service, such as `its program on host b accepts no connections`.
-    pub(crate) text: String,
-    to: String,
+    pub text: String,
+    evidence: Evidence,
     dependency: Option<String>,
     /// For a fault of a program: its host, and what it does.
     program: Option<(String, String)>,
 }
 
-impl Fault {
-    const fn new(kind: Cause, at: u64, text: String, to: String) -> Self {
-        Self { kind, at, text, to, dependency: None, program: None }
+impl Finding {
+    const fn new(kind: Cause, at: u64, text: String, evidence: Evidence) -> Self {
+        Self { kind, at, text, evidence, dependency: None, program: None }
     }
 
     fn step(&self) -> Step {
-        Step { at: self.at, text: self.text.clone(), to: self.to.clone() }
+        Step { at: self.at, text: self.text.clone(), evidence: self.evidence.clone() }
     }
 }
 
 /// All problems of the mesh, worst first.
-pub(crate) fn diagnose(mesh: &Mesh) -> Vec<Problem> {
+pub(crate) fn diagnose(mesh: &Mesh) -> Vec<MeshProblem> {
     let diagnosis = Diagnosis::new(mesh);
     let services = mesh.catalog.services.iter().filter_map(|(name, service)| diagnosis.of_service(name, service));
     let refusals = mesh.calls.iter().filter_map(|(pair, call)| refusal(pair, call));
-    let mut problems: Vec<Problem> = services.chain(refusals).collect();
+    let mut problems: Vec<MeshProblem> = services.chain(refusals).collect();
     problems.extend(diagnosis.of_members());
     rank(mesh, problems)
 }
 
 /// The mesh, with the indexes that the rules need.
-pub(crate) struct Diagnosis<'m> {
+pub struct Diagnosis<'m> {
     mesh: &'m Mesh,
     /// The calls of each service to others. Built on first use: pages do not need it.
     calls_from: OnceCell<IndexMap<&'m str, Vec<(&'m str, &'m Call)>>>,
@@ -178,11 +199,12 @@ pub(crate) struct Diagnosis<'m> {
     /// Time of the last event, by kind, service and node.
     last_events: BTreeMap<(&'m str, &'m str, &'m str), u64>,
     /// Why each member that is down does not respond.
-    outages: BTreeMap<&'m str, Fault>,
+    outages: BTreeMap<&'m str, Finding>,
 }
 
 impl<'m> Diagnosis<'m> {
-    pub(crate) fn new(mesh: &'m Mesh) -> Self {
+    /// Indexes the failed attempts, events and outages.
+    pub fn new(mesh: &'m Mesh) -> Self {
         let mut attempts = BTreeMap::<_, Vec<_>>::new();
         for (caller, state) in &mesh.nodes {
             for failed in &state.attempts {
@@ -208,15 +230,15 @@ impl<'m> Diagnosis<'m> {
     }
 
     /// The fault of an endpoint, if any.
-    pub(crate) fn of_endpoint(&self, service: &str, node: &str, state: Endpoint) -> Option<Fault> {
+    pub fn of_endpoint(&self, service: &str, node: &str, state: Endpoint) -> Option<Finding> {
         if let Some(outage) = self.outages.get(node) {
             return Some(outage.clone());
         }
         let program = self.mesh.program(service, node);
         let in_program = |kind, at, text: &str| {
-            let to = format!("#/logs?service={service}&node={node}");
-            let fault = Fault::new(kind, at, format!("its program on host {node} {text}"), to);
-            Fault { program: Some((node.to_owned(), text.to_owned())), ..fault }
+            let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
+            let fault = Finding::new(kind, at, format!("its program on host {node} {text}"), evidence);
+            Finding { program: Some((node.to_owned(), text.to_owned())), ..fault }
         };
         if let Some(since) = program.and_then(|program| program.hangs_since) {
             return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
@@ -244,7 +266,7 @@ impl<'m> Diagnosis<'m> {
             (Some(run), Some(ErrorCode::Overloaded)) => {
                 let limit = if instance.limit > 0 { format!(" of {} requests", instance.limit) } else { String::new() };
                 let text = format!("host {node} is at its limit{limit} and rejects the rest");
-                Some(Fault::new(Cause::Overload, run.first, text, format!("#/traces?q={service}")))
+                Some(Finding::new(Cause::Overload, run.first, text, Evidence::Traces(service.to_owned())))
             }
             (Some(run), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamProtocol)) if is_failing(traffic) => {
                 Some(in_program(Cause::ProgramErrors, run.first, "closes connections without a valid response"))
@@ -273,16 +295,17 @@ impl<'m> Diagnosis<'m> {
     }
 
     /// Callers cannot connect to a node that gossip has not declared down.
-    fn unreachable(&self, service: &str, node: &str) -> Option<Fault> {
+    fn unreachable(&self, service: &str, node: &str) -> Option<Finding> {
         use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
         let is_link = |failed: &FailedAttempts| {
             let code = ErrorCode::from_number(failed.error.into());
             matches!(code, Some(ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent))
         };
         let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
-        let (at, to) = (failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now), member_link(node));
+        let at = failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now);
+        let evidence = Evidence::Member(node.to_owned());
         if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
-            return Some(Fault::new(Cause::HostDown, at, format!("host {node} does not respond"), to));
+            return Some(Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence));
         }
         let callers = hosts(failed.iter().map(|(caller, _)| *caller));
         let text = format!("{callers} cannot reach host {node} (network partition)");
@@ -291,12 +314,12 @@ impl<'m> Diagnosis<'m> {
         let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
             run.hits >= PARTITION_SECONDS && run.last.saturating_sub(run.first.max(started)) >= PARTITION_SECONDS
         });
-        lasts.then(|| Fault::new(Cause::Partition, at, text, to))
+        lasts.then(|| Finding::new(Cause::Partition, at, text, evidence))
     }
 
-    fn of_service(&self, name: &str, service: &Service) -> Option<Problem> {
+    fn of_service(&self, name: &str, service: &Service) -> Option<MeshProblem> {
         let faults = service.endpoints.iter().filter_map(|(node, state)| self.of_endpoint(name, node, *state));
-        let mut faults: Vec<Fault> = faults.collect();
+        let mut faults: Vec<Finding> = faults.collect();
         faults.sort_by_key(|fault| (fault.kind, fault.at));
         name_all_hosts(name, &mut faults);
         let idle = Traffic::default();
@@ -320,7 +343,7 @@ impl<'m> Diagnosis<'m> {
                 (traffic.recent.quantile(0.95).unwrap_or_default(), Duration::from_micros(traffic.usual_p95));
             let between = || {
                 let text = "the time passes between the hosts or in retries, not in its program".to_owned();
-                Fault::new(Cause::Mesh, since, text, format!("#/traces?q={name}"))
+                Finding::new(Cause::Mesh, since, text, Evidence::Traces(name.to_owned()))
             };
             let cause = self
                 .dependency(name, since)
@@ -341,12 +364,18 @@ impl<'m> Diagnosis<'m> {
             let run = traffic.failing.filter(|run| run.last + ENDED_SECONDS > self.mesh.now && !run.is_active)?;
             let text = format!("none has failed for {}", duration(self.mesh.now - run.last));
             let effect = format!("failed {} of its {calls}", run.calls);
-            (Severity::Ok, effect, run.first, Fault::new(Cause::Ended, run.last, text, format!("#/traces?q={name}")))
+            (
+                Severity::Ok,
+                effect,
+                run.first,
+                Finding::new(Cause::Ended, run.last, text, Evidence::Traces(name.to_owned())),
+            )
         };
 
-        let to = service_link(name);
+        let evidence = Evidence::Service(name.to_owned());
         let mut steps = vec![cause.step()];
-        let mut add = |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, to: to.clone() });
+        let mut add =
+            |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, evidence: evidence.clone() });
         if cause.kind.is_loss() && lost < all && !is_masked {
             add(cause.at, format!("{name} has {} of {all} endpoints left", all - lost));
         }
@@ -357,9 +386,9 @@ impl<'m> Diagnosis<'m> {
         if is_masked && lost < all && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
             add(since, format!("other endpoints serve all {calls}"));
         }
-        let Fault { kind, text, dependency, .. } = cause;
+        let Finding { kind, text, dependency, .. } = cause;
         let (service, subject) = (Some(name.to_owned()), name.to_owned());
-        Some(Problem { severity, kind, service, subject, effect, since, cause: text, steps, to, dependency })
+        Some(MeshProblem { severity, kind, service, subject, effect, since, cause: text, steps, evidence, dependency })
     }
 
     /// A fault counts only if it can lead to the errors that callers get.
@@ -369,10 +398,10 @@ impl<'m> Diagnosis<'m> {
         service: &Service,
         traffic: &Traffic,
         since: u64,
-        faults: &[Fault],
-    ) -> Fault {
-        let find = |fits: &dyn Fn(&Fault) -> bool| faults.iter().find(|fault| fits(fault)).cloned();
-        let plain = |kind, text: &str| Fault::new(kind, since, text.to_owned(), format!("#/traces?q={name}"));
+        faults: &[Finding],
+    ) -> Finding {
+        let find = |fits: &dyn Fn(&Finding) -> bool| faults.iter().find(|fault| fits(fault)).cloned();
+        let plain = |kind, text: &str| Finding::new(kind, since, text.to_owned(), Evidence::Traces(name.to_owned()));
         match main_error(&traffic.recent) {
             None => self.dependency(name, since).unwrap_or_else(|| {
                 let failing = service.endpoints.keys().filter(|node| {
@@ -383,7 +412,7 @@ impl<'m> Diagnosis<'m> {
                     "its program{} responds with errors",
                     place.map_or_else(String::new, |at| format!(" on {at}"))
                 );
-                Fault::new(Cause::ProgramErrors, since, text, format!("#/logs?service={name}"))
+                Finding::new(Cause::ProgramErrors, since, text, Evidence::Logs { service: name.to_owned(), node: None })
             }),
             Some(ErrorCode::Overloaded) => find(&|fault| fault.kind.is_loss() && fault.at + OVERLOAD_DELAY >= since)
                 .or_else(|| self.dependency(name, since))
@@ -401,7 +430,7 @@ impl<'m> Diagnosis<'m> {
     }
 
     /// A service that `name` calls, and whose trouble explains that of `name`: failures before slowness.
-    fn dependency(&self, name: &str, since: u64) -> Option<Fault> {
+    fn dependency(&self, name: &str, since: u64) -> Option<Finding> {
         let trouble = |(called, call): &(&str, &Call)| {
             let (traffic, endpoints) =
                 (&call.traffic, self.mesh.catalog.services.get(*called).map(|one| &one.endpoints));
@@ -415,16 +444,21 @@ impl<'m> Diagnosis<'m> {
             } else {
                 (3, slow_since(traffic)?, "which is slow")
             };
-            let fault = Fault::new(Cause::Dependency, at, format!("it calls {called}, {text}"), service_link(called));
-            Some((rank, at.abs_diff(since), Fault { dependency: Some((*called).to_owned()), ..fault }))
+            let fault = Finding::new(
+                Cause::Dependency,
+                at,
+                format!("it calls {called}, {text}"),
+                Evidence::Service((*called).to_owned()),
+            );
+            Some((rank, at.abs_diff(since), Finding { dependency: Some((*called).to_owned()), ..fault }))
         };
         let others = self.calls_from(name)?.iter().filter(|(called, _)| *called != name);
         others.filter_map(trouble).min_by_key(|(rank, distance, _)| (*rank, *distance)).map(|(.., fault)| fault)
     }
 
     /// Hosts that are down and have no endpoint to be named with, and certificates.
-    fn of_members(&self) -> Vec<Problem> {
-        let problem = |node: &str, effect: &str, fault: Fault| Problem {
+    fn of_members(&self) -> Vec<MeshProblem> {
+        let problem = |node: &str, effect: &str, fault: Finding| MeshProblem {
             severity: Severity::Degraded,
             kind: fault.kind,
             service: None,
@@ -433,7 +467,7 @@ impl<'m> Diagnosis<'m> {
             since: fault.at,
             steps: vec![fault.step()],
             cause: fault.text,
-            to: fault.to,
+            evidence: fault.evidence,
             dependency: None,
         };
         let mut unnamed = self.outages.clone();
@@ -449,34 +483,39 @@ impl<'m> Diagnosis<'m> {
                 None => (Cause::CertificateExpired, "has no valid certificate".to_owned()),
             };
             let at = end.min(self.mesh.now);
-            problem(node, &effect, Fault::new(kind, at, state.certificate_problem.clone(), member_link(node)))
+            problem(
+                node,
+                &effect,
+                Finding::new(kind, at, state.certificate_problem.clone(), Evidence::Member(node.to_owned())),
+            )
         });
         down.chain(ending).collect()
     }
 }
 
 /// Lets the first fault name all hosts whose programs do the same.
-fn name_all_hosts(service: &str, faults: &mut [Fault]) {
+fn name_all_hosts(service: &str, faults: &mut [Finding]) {
     let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
     let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
     let nodes: BTreeSet<&str> = same.map(|(node, _)| &**node).collect();
     if nodes.len() > 1 {
         faults[0].text = format!("its program on {} {text}", hosts(nodes.into_iter()));
-        faults[0].to = format!("#/logs?service={service}");
+        faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
     }
 }
 
 /// Why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
-fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Fault {
+fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Finding {
     let (this, members) = (&*mesh.catalog.node, &mesh.catalog.members);
     let has_expired =
         |one: &Member| one.certificate > 0 && one.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
     let expired = [this, node].into_iter().find(|name| members.get(*name).is_some_and(has_expired));
     let together: Vec<_> =
         down.iter().filter(|(_, other)| other.since.abs_diff(member.since) <= OUTAGE_SECONDS).collect();
-    let is_alone = || members.iter().all(|(name, other)| name == this || other.is_down() || other.state == "left");
+    let is_alone =
+        || members.iter().all(|(name, other)| name == this || other.is_down() || other.state == MemberState::Left);
     let is_zone = || {
-        let mut zone = members.values().filter(|other| other.zone == member.zone && other.state != "left");
+        let mut zone = members.values().filter(|other| other.zone == member.zone && other.state != MemberState::Left);
         !member.zone.is_empty()
             && zone.all(Member::is_down)
             && together.iter().all(|(_, other)| other.zone == member.zone)
@@ -493,10 +532,10 @@ fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)])
             (Cause::Partition, format!("{hosts} do not respond (network partition or outage)"))
         }
     };
-    Fault::new(kind, member.since, text, member_link(expired.unwrap_or(node)))
+    Finding::new(kind, member.since, text, Evidence::Member(expired.unwrap_or(node).to_owned()))
 }
 
-fn refusal(pair: &Pair, call: &Call) -> Option<Problem> {
+fn refusal(pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let (run, recent) = (active(call.traffic.refused)?, &call.traffic.recent);
     let Pair { source, destination } = pair;
     let cause = match &*call.refused_by {
@@ -508,12 +547,12 @@ fn refusal(pair: &Pair, call: &Call) -> Option<Problem> {
     };
     let subject = if source == UNKNOWN { "an unknown caller" } else { source }.to_owned();
     let effect = format!("cannot call {destination}");
-    let step = |text: String, to: String| Step { at: run.first, text, to };
+    let step = |text: String, evidence: Evidence| Step { at: run.first, text, evidence };
     let steps = vec![
-        step(cause.clone(), "#/policy".to_owned()),
-        step(format!("{} calls of {subject} are refused", run.calls), service_link(destination)),
+        step(cause.clone(), Evidence::Policy),
+        step(format!("{} calls of {subject} are refused", run.calls), Evidence::Service(destination.clone())),
     ];
-    (recent.refused() > 0).then(|| Problem {
+    (recent.refused() > 0).then(|| MeshProblem {
         severity: Severity::Refused,
         kind: Cause::Policy,
         service: Some(destination.clone()),
@@ -522,13 +561,13 @@ fn refusal(pair: &Pair, call: &Call) -> Option<Problem> {
         since: run.first,
         cause,
         steps,
-        to: "#/policy".to_owned(),
+        evidence: Evidence::Policy,
         dependency: None,
     })
 }
 
 /// A cause ranks as high as its worst consequence, which becomes one of its steps.
-fn rank(mesh: &Mesh, mut problems: Vec<Problem>) -> Vec<Problem> {
+fn rank(mesh: &Mesh, mut problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     let mut worst: BTreeMap<String, usize> = BTreeMap::new();
     for (index, problem) in problems.iter().enumerate() {
         if let Some(known) = problem.service.clone().map(|service| worst.entry(service).or_insert(index))
@@ -545,7 +584,7 @@ fn rank(mesh: &Mesh, mut problems: Vec<Problem>) -> Vec<Problem> {
         for (depth, cause) in causes.take_while(|cause| *cause != index).enumerate() {
             ranks[cause] = ranks[cause].max(problem.severity);
             let text = format!("{} {}", problem.subject, problem.effect);
-            consequences.push((depth, cause, Step { at: problem.since, text, to: problem.to.clone() }));
+            consequences.push((depth, cause, Step { at: problem.since, text, evidence: problem.evidence.clone() }));
         }
     }
     consequences.sort_by_key(|(depth, ..)| *depth);
@@ -592,14 +631,6 @@ fn slow_since(traffic: &Traffic) -> Option<u64> {
 fn main_error(counts: &Counts) -> Option<ErrorCode> {
     let (code, count) = counts.mesh_failures().max_by_key(|(_, count)| *count)?;
     (count >= counts.program_failures()).then_some(code)
-}
-
-fn service_link(service: &str) -> String {
-    format!("#/service/{service}")
-}
-
-fn member_link(node: &str) -> String {
-    format!("#/members?q={node}")
 }
 
 /// `host a`, `hosts a, b, c and 2 more`; empty without names.
@@ -668,7 +699,7 @@ mod tests {
         fault: impl FnMut(&mut Simulation),
         (kind, headline): (Cause, &str),
         repair: impl FnOnce(&mut Simulation),
-    ) -> Problem {
+    ) -> MeshProblem {
         let start = mesh.now;
         mesh.run(10, fault);
         let problem = mesh.merged().problems.remove(0);
@@ -785,7 +816,7 @@ mod tests {
 
         let mut mesh = shop();
         mesh.refusing.insert("c".to_owned());
-        "suspect".clone_into(&mut mesh.catalog.members.get_mut("c").unwrap().state);
+        mesh.catalog.members.get_mut("c").unwrap().state = MemberState::Suspect;
         mesh.run(1, fail);
         assert_eq!(mesh.merged().problems, []);
     }
@@ -809,8 +840,8 @@ mod tests {
         };
         let headline = "db is slow (p95 400 ms, usually 2.0 ms): its program on host d responds slowly";
         let problem = check(shop(), fault, (Cause::ProgramSlow, headline), |_| ());
-        let last: Vec<_> = problem.steps[2..].iter().map(|step| &*step.to).collect();
-        assert_eq!(last, ["#/service/orders", "#/service/front"]);
+        let last: Vec<_> = problem.steps[2..].iter().map(|step| step.evidence.clone()).collect();
+        assert_eq!(last, ["orders", "front"].map(|service| Evidence::Service(service.to_owned())));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use starling_proto::ErrorCode;
 
-use crate::Counts;
-use crate::diagnosis::{DEGRADED_SHARE, FAILING_SHARE, Problem, Severity, diagnose};
+use crate::diagnosis::{DEGRADED_SHARE, FAILING_SHARE, MeshProblem, Severity, diagnose};
 use crate::message::{Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, UNKNOWN};
+use crate::{Counts, states};
 
 /// Maximum number of events of the mesh: the newest.
 const MAX_EVENTS: usize = 5_000;
@@ -32,13 +32,36 @@ pub struct Catalog {
     pub services: BTreeMap<String, Service>,
 }
 
+states! {
+    /// The state of a member in a report.
+    pub enum MemberState {
+        /// Responds to probes.
+        Alive = "alive",
+        /// Has missed a probe.
+        Suspect = "suspect",
+        /// Declared down by the failure detector.
+        Down = "down",
+        /// Has left the mesh.
+        Left = "left",
+        /// Removed from the member list. Only `members --watch` reports this.
+        Forgotten = "forgotten",
+    }
+}
+
+impl MemberState {
+    /// Alive or suspect.
+    pub const fn is_up(&self) -> bool {
+        matches!(self, Self::Alive | Self::Suspect)
+    }
+}
+
 /// A member of the mesh.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Member {
     /// Zone; empty if unset.
     pub zone: String,
-    /// `alive`, `suspect`, `down` or `left`.
-    pub state: String,
+    /// State in the view of this node.
+    pub state: MemberState,
     /// When this node saw it enter that state, in Unix seconds.
     pub since: u64,
     /// IP address.
@@ -54,8 +77,9 @@ pub struct Member {
 }
 
 impl Member {
-    pub(crate) fn is_down(&self) -> bool {
-        self.state == "down"
+    /// Whether the member has failed. A member that left has not.
+    pub fn is_down(&self) -> bool {
+        self.state == MemberState::Down
     }
 }
 
@@ -98,52 +122,68 @@ pub struct Response {
     pub elapsed: Duration,
 }
 
+states! {
+    /// Why the data of a member is missing. `Other` holds an error message.
+    pub enum MissingReason {
+        /// The member is down, and was not queried.
+        Down = "it is down",
+    }
+}
+
 /// A member whose data is not part of a result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Missing {
     /// Name of the member.
     pub node: String,
     /// Why it is missing.
-    pub reason: String,
+    pub reason: MissingReason,
 }
 
 /// The state of the whole mesh at one moment.
 #[derive(Debug)]
 pub struct Mesh {
-    pub(crate) catalog: Catalog,
+    /// Members and services, including the endpoints of members that are down.
+    pub catalog: Catalog,
     pub(crate) now: u64,
     /// Seconds that the windows cover.
-    pub(crate) seconds: u64,
-    pub(crate) calls: BTreeMap<Pair, Call>,
+    pub seconds: u64,
+    /// Calls by pair of services.
+    pub calls: BTreeMap<Pair, Call>,
     /// All calls of each service.
-    pub(crate) traffic: BTreeMap<String, Traffic>,
+    pub traffic: BTreeMap<String, Traffic>,
     /// All calls of the mesh in the window.
-    pub(crate) total: Traffic,
+    pub total: Traffic,
     /// Number of pairs whose calls fail or are refused.
-    pub(crate) failing_calls: usize,
-    pub(crate) nodes: BTreeMap<String, NodeState>,
+    pub failing_calls: usize,
+    /// The members that have reported, by name.
+    pub nodes: BTreeMap<String, NodeState>,
     /// Hash of the names of the members that have reported.
-    pub(crate) reporters: u64,
+    pub reporters: u64,
     /// Oldest first.
-    pub(crate) events: Vec<Event>,
-    pub(crate) missing: Vec<Missing>,
+    pub events: Vec<Event>,
+    /// Members without a report, sorted by name.
+    pub missing: Vec<Missing>,
     /// Missing members that responded, but without a report.
     pub(crate) refusing: BTreeSet<String>,
     /// Some caller may not have reported its calls.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
     /// Worst first.
-    pub(crate) problems: Vec<Problem>,
+    pub(crate) problems: Vec<MeshProblem>,
 }
 
 /// Traffic with its symptoms.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Traffic {
+pub struct Traffic {
     pub(crate) recent: Counts,
-    pub(crate) window: Counts,
-    pub(crate) open: u64,
-    pub(crate) last: u64,
+    /// Counts in the window of the query.
+    pub window: Counts,
+    /// Requests and connections that are open now.
+    pub open: u64,
+    /// Time of the last traffic, in Unix seconds.
+    pub last: u64,
     pub(crate) failing: Option<Run>,
-    pub(crate) refused: Option<Run>,
+    /// The latest period of refusals.
+    pub refused: Option<Run>,
     pub(crate) slow: Option<Run>,
     /// In microseconds: the highest of its routes.
     pub(crate) usual_p95: u64,
@@ -151,23 +191,26 @@ pub(crate) struct Traffic {
 
 /// The calls of one service to another.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Call {
-    pub(crate) traffic: Traffic,
+pub struct Call {
+    /// Summed over all callers.
+    pub traffic: Traffic,
     pub(crate) protocol: String,
     pub(crate) refused_by: String,
     pub(crate) is_ingress: bool,
     pub(crate) is_plaintext: bool,
     /// Nodes that sent the calls.
-    pub(crate) callers: BTreeSet<String>,
+    pub callers: BTreeSet<String>,
     /// Nodes that received them.
-    pub(crate) servers: BTreeSet<String>,
+    pub servers: BTreeSet<String>,
 }
 
 /// The state that a member has reported about itself.
 #[derive(Debug, Default)]
-pub(crate) struct NodeState {
-    pub(crate) elapsed: Duration,
-    pub(crate) certificate_problem: String,
+pub struct NodeState {
+    /// Time from the query to the response.
+    pub elapsed: Duration,
+    /// Empty if the certificate is fine.
+    pub certificate_problem: String,
     /// By service.
     pub(crate) programs: BTreeMap<String, Program>,
     pub(crate) attempts: Vec<FailedAttempts>,
@@ -175,8 +218,9 @@ pub(crate) struct NodeState {
 
 /// A program, as its own node sees it.
 #[derive(Debug, Default)]
-pub(crate) struct Program {
-    pub(crate) instance: Instance,
+pub struct Program {
+    /// Address, load and health.
+    pub instance: Instance,
     /// All attempts that it received.
     pub(crate) traffic: Traffic,
     pub(crate) hangs_since: Option<u64>,
@@ -188,8 +232,9 @@ impl Mesh {
         let (refusals, responses): (Vec<_>, Vec<_>) =
             responses.into_iter().partition(|one| !one.report.refusal.is_empty());
         let refusing = refusals.iter().map(|response| response.node.clone()).collect();
-        missing
-            .extend(refusals.into_iter().map(|Response { node, report, .. }| Missing { node, reason: report.refusal }));
+        missing.extend(
+            refusals.into_iter().map(|Response { node, report, .. }| Missing { node, reason: report.refusal.into() }),
+        );
         missing.sort();
         let recorded = responses.iter().map(|response| response.report.recorded).max().unwrap_or(0);
         let mut mesh = Self {
@@ -210,8 +255,10 @@ impl Mesh {
         };
         // A suspect that misses the query as well counts as down: gossip waits long if most members are lost.
         for Missing { node, .. } in mesh.missing.iter().filter(|missing| !mesh.refusing.contains(&missing.node)) {
-            if let Some(member) = mesh.catalog.members.get_mut(node).filter(|member| member.state == "suspect") {
-                "down".clone_into(&mut member.state);
+            if let Some(member) =
+                mesh.catalog.members.get_mut(node).filter(|member| member.state == MemberState::Suspect)
+            {
+                member.state = MemberState::Down;
             }
         }
         let mut received: BTreeMap<Pair, Traffic> = BTreeMap::new();
@@ -241,7 +288,7 @@ impl Mesh {
     }
 
     /// Problems, worst first.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[MeshProblem] {
         &self.problems
     }
 
@@ -252,7 +299,7 @@ impl Mesh {
         StatsReport {
             seconds: self.seconds,
             calls: calls.map(|(pair, call)| self.call_stats(pair, call)).collect(),
-            headline: self.problems.first().and_then(Problem::headline),
+            headline: self.problems.first().and_then(MeshProblem::headline),
             missing: self.missing.clone(),
         }
     }
@@ -263,7 +310,8 @@ impl Mesh {
         EventsReport { events: recent.map(EventReport::from).collect(), missing: self.missing.clone() }
     }
 
-    pub(crate) fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
+    /// Statistics and caller identity of a pair.
+    pub fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
         let domain = &self.catalog.mesh;
         let identity = match pair.source.split_once('.').unwrap_or((&pair.source, "default")) {
             _ if pair.source == UNKNOWN => {
@@ -285,11 +333,12 @@ impl Mesh {
     }
 
     /// The calls of a service by others.
-    pub(crate) fn calls_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = (&'a Pair, &'a Call)> {
+    pub fn calls_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = (&'a Pair, &'a Call)> {
         self.calls.range(Pair::new("", service)..).take_while(move |(pair, _)| pair.destination == service)
     }
 
-    pub(crate) fn program(&self, service: &str, node: &str) -> Option<&Program> {
+    /// The program of a service on a node, if that node has reported it.
+    pub fn program(&self, service: &str, node: &str) -> Option<&Program> {
         self.nodes.get(node)?.programs.get(service)
     }
 
@@ -404,7 +453,8 @@ impl Traffic {
         }
     }
 
-    pub(crate) fn severity(&self) -> Severity {
+    /// Severity of the failures and refusals in the window.
+    pub fn severity(&self) -> Severity {
         match self.window.failure_share() {
             FAILING_SHARE.. => Severity::Failing,
             _ if self.window.refused() > 0 => Severity::Refused,
@@ -413,7 +463,8 @@ impl Traffic {
         }
     }
 
-    pub(crate) fn stats(&self, seconds: u64) -> TrafficStats {
+    /// Rates and percentiles for a window of `seconds`.
+    pub fn stats(&self, seconds: u64) -> TrafficStats {
         let (counts, seconds) = (&self.window, seconds as f64);
         let latency = |q| counts.quantile(q).map(|latency| latency.as_secs_f64());
         TrafficStats {
@@ -436,7 +487,7 @@ impl Traffic {
 
 /// Completes the calls of a pair if some callers may be missing. Callers know the result after retries, so their figures
 /// count. The called nodes only add the first attempts that no caller has reported.
-pub(crate) fn add_unreported(sent: &mut Counts, received: &Counts) {
+pub fn add_unreported(sent: &mut Counts, received: &Counts) {
     let first = |attempts: u64| attempts.saturating_sub(received.retries);
     let (requests, connections) = (first(received.requests), first(received.connections));
     if sent.is_empty() {

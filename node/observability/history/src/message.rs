@@ -16,7 +16,7 @@ pub const UNKNOWN: &str = "unknown";
 /// Destination of all routes that exceed a limit.
 pub const OTHER: &str = "other";
 /// In a [`Pair`]: all callers, or all destinations.
-pub(crate) const ALL: &str = "*";
+pub const ALL: &str = "*";
 
 /// Maximum size of a report, in bytes.
 const MAX_REPORT_BYTES: usize = 6 << 20;

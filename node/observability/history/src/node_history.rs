@@ -15,7 +15,7 @@ use crate::message::{
 /// Length of the history, in seconds.
 pub const HOUR: u64 = 3_600;
 /// Length of a bucket, in seconds.
-pub(crate) const BUCKET: u64 = 10;
+pub const BUCKET: u64 = 10;
 /// Number of single seconds that are kept.
 const MINUTE: u64 = 60;
 /// Length of [`RouteReport::recent`], in seconds.

@@ -87,7 +87,7 @@ impl UsageReport {
         for Response { node, report, .. } in responses.iter().filter(|one| one.report.quota_usage.is_none()) {
             let is_older = report.refusal.is_empty() || report.refusal == NO_HISTORY;
             let reason = if is_older { "its version does not enforce quotas" } else { &report.refusal };
-            missing.push(Missing { node: node.clone(), reason: reason.to_owned() });
+            missing.push(Missing { node: node.clone(), reason: reason.into() });
         }
         let all = || {
             let usages = responses.iter().filter_map(|one| Some((&*one.node, one.report.quota_usage.as_ref()?)));

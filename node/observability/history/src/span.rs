@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use starling_proto::{ErrorCode, Protocol, ServiceName};
 
 use crate::message::UNKNOWN;
+use crate::states;
 
 /// Size of the fixed part of a record, after its length (16 bits). Numbers are little-endian; texts follow, each after
 /// its length (8 bits), and then the failed attempts. The format is stored on disk.
@@ -197,14 +198,14 @@ impl<'a> SpanRef<'a> {
         Span {
             time: Timestamp::from_microsecond(self.at.cast_signed()).unwrap_or_default(),
             node: node.to_owned(),
-            direction: if self.is_inbound { "inbound" } else { "outbound" }.to_owned(),
+            direction: if self.is_inbound { SpanDirection::Inbound } else { SpanDirection::Outbound },
             source: service(self.source),
             destination: service(self.destination),
             peer: text(self.peer),
             protocol: self.protocol.to_string(),
             method: text(self.method),
             path: text(self.path),
-            verdict: self.verdict().to_owned(),
+            verdict: self.verdict(),
             reason: self.error.map(|code| code.to_string()),
             policy: Some(text(self.policy)).filter(|policy| !policy.is_empty()),
             status: Some(self.status).filter(|status| *status != 0),
@@ -221,12 +222,12 @@ impl<'a> SpanRef<'a> {
         }
     }
 
-    const fn verdict(&self) -> &'static str {
+    const fn verdict(&self) -> SpanVerdict {
         match self.error {
-            Some(ErrorCode::Denied | ErrorCode::Refused) => "denied",
-            _ if self.is_failed => "failed",
-            Some(ErrorCode::Cancelled) => "cancelled",
-            _ => "ok",
+            Some(ErrorCode::Denied | ErrorCode::Refused) => SpanVerdict::Denied,
+            _ if self.is_failed => SpanVerdict::Failed,
+            Some(ErrorCode::Cancelled) => SpanVerdict::Cancelled,
+            _ => SpanVerdict::Ok,
         }
     }
 }
@@ -272,7 +273,7 @@ pub struct Span {
     /// The node that recorded it.
     pub node: String,
     /// `outbound`: sent for a program of that node; `inbound`: received for one.
-    pub direction: String,
+    pub direction: SpanDirection,
     /// Calling service, or `unknown`.
     pub source: String,
     /// Called service.
@@ -286,7 +287,7 @@ pub struct Span {
     /// Without query, at most 255 bytes.
     pub path: String,
     /// `ok`, `failed`, `denied` or `cancelled`.
-    pub verdict: String,
+    pub verdict: SpanVerdict,
     /// Error code of the mesh.
     pub reason: Option<String>,
     /// The rule that denied it, or that would if it were enforced.
@@ -329,15 +330,39 @@ pub struct FailedAttempt {
     pub ended: f64,
 }
 
+states! {
+    /// The result of a request or connection.
+    pub enum SpanVerdict {
+        /// Succeeded.
+        Ok = "ok",
+        /// Failed in the mesh or in the program.
+        Failed = "failed",
+        /// Refused by a policy or for its identity.
+        Denied = "denied",
+        /// Cancelled by the client.
+        Cancelled = "cancelled",
+    }
+}
+
+states! {
+    /// The side of a call that a node recorded.
+    pub enum SpanDirection {
+        /// Received for a local program.
+        Inbound = "inbound",
+        /// Sent for a local program.
+        Outbound = "outbound",
+    }
+}
+
 impl Span {
     /// Whether a node received it for a local program.
     pub fn is_inbound(&self) -> bool {
-        self.direction == "inbound"
+        self.direction == SpanDirection::Inbound
     }
 
     /// Whether it failed or was denied.
     pub fn is_failed(&self) -> bool {
-        matches!(&*self.verdict, "failed" | "denied")
+        matches!(self.verdict, SpanVerdict::Failed | SpanVerdict::Denied)
     }
 
     /// The request was retried, or its only attempt ended with an error of the mesh.

@@ -7,20 +7,21 @@ use prost::Message as _;
 use starling_proto::{ErrorCode, Protocol};
 
 use crate::counts::bucket;
-use crate::mesh::{Catalog, Endpoint, Member, Mesh, Missing, Response};
+use crate::mesh::{Catalog, Endpoint, Member, MemberState, Mesh, Missing, Response};
 use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
-use crate::{Charts, Counts, History, Sample};
+use crate::{Counts, History, Sample};
 
 /// A multiple of 10.
 pub(crate) const START: u64 = 1_800_000_000;
 
-pub(crate) fn requests(count: u64, millis: u64) -> Counts {
+/// Successful requests with this latency.
+pub fn requests(count: u64, millis: u64) -> Counts {
     let latency = Counts::pairs([(bucket(millis * 1_000_000) as u64, count)]);
     Counts { requests: count, latency, ..Counts::default() }
 }
 
 /// Requests that the mesh failed or refused at once.
-pub(crate) fn errors(count: u64, code: ErrorCode) -> Counts {
+pub fn errors(count: u64, code: ErrorCode) -> Counts {
     let errors = Counts::pairs([(code.number().into(), count)]);
     Counts { failed: if code.status() >= 500 { count } else { 0 }, errors, ..requests(count, 1) }
 }
@@ -34,8 +35,9 @@ pub(crate) const fn sample(id: &RouteId, counts: Counts) -> Sample<'_> {
 }
 
 /// The first node asks.
-pub(crate) struct Simulation {
-    pub(crate) now: u64,
+pub struct Simulation {
+    /// Unix seconds.
+    pub now: u64,
     pub(crate) catalog: Catalog,
     pub(crate) histories: BTreeMap<String, History>,
     /// Nodes that do not respond to queries.
@@ -49,12 +51,13 @@ pub(crate) struct Simulation {
 }
 
 impl Simulation {
-    pub(crate) fn new(nodes: &[(&str, &[&str])]) -> Self {
+    /// Takes the name and the services of each node.
+    pub fn new(nodes: &[(&str, &[&str])]) -> Self {
         let mut catalog =
             Catalog { mesh: "shop.example".to_owned(), node: nodes[0].0.to_owned(), ..Catalog::default() };
         let mut histories = BTreeMap::new();
         for (node, services) in nodes {
-            let member = Member { state: "alive".to_owned(), certificate: START + 1_000_000, ..Member::default() };
+            let member = Member { state: MemberState::Alive, certificate: START + 1_000_000, ..Member::default() };
             catalog.members.insert((*node).to_owned(), member);
             histories.insert((*node).to_owned(), History::new(START, 32 << 20));
             for service in *services {
@@ -74,7 +77,7 @@ impl Simulation {
     }
 
     /// Runs for some seconds, with the traffic that `each_second` adds.
-    pub(crate) fn run(&mut self, seconds: u64, mut each_second: impl FnMut(&mut Self)) {
+    pub fn run(&mut self, seconds: u64, mut each_second: impl FnMut(&mut Self)) {
         for _ in 0..seconds {
             self.now += 1;
             each_second(self);
@@ -90,7 +93,8 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn call(&mut self, from: &str, source: &str, to: &str, destination: &str, counts: &Counts) {
+    /// Records calls on both nodes, `from` and `to`.
+    pub fn call(&mut self, from: &str, source: &str, to: &str, destination: &str, counts: &Counts) {
         self.sent(from, source, destination, counts.clone());
         self.received(to, source, destination, counts.clone());
     }
@@ -120,36 +124,34 @@ impl Simulation {
     }
 
     /// Gossip declares the node down, and the catalog loses its endpoints.
-    pub(crate) fn set_down(&mut self, node: &str) {
+    pub fn set_down(&mut self, node: &str) {
         let services = self.catalog.services.iter_mut();
         let lost: Vec<_> =
             services.filter_map(|(name, one)| one.endpoints.remove(node).map(|_| name.clone())).collect();
         self.event(&self.catalog.node.clone(), EventKind::MemberDown, node, &lost.join(" "));
         let member = self.catalog.members.get_mut(node).unwrap();
-        (member.state, member.since) = ("down".to_owned(), self.now);
+        member.state = MemberState::Down;
+        member.since = self.now;
         self.silent.insert(node.to_owned());
     }
 
-    pub(crate) fn set_alive(&mut self, node: &str, services: &[&str]) {
-        "alive".clone_into(&mut self.catalog.members.get_mut(node).unwrap().state);
+    /// Brings a node back with these services.
+    pub fn set_alive(&mut self, node: &str, services: &[&str]) {
+        self.catalog.members.get_mut(node).unwrap().state = MemberState::Alive;
         self.silent.remove(node);
         for service in services {
             self.set_endpoint(service, node, Endpoint::Ready);
         }
     }
 
-    pub(crate) fn merged(&self) -> Mesh {
-        let missing = self.silent.iter().map(|node| Missing { node: node.clone(), reason: "silent".to_owned() });
+    /// The mesh as the first node sees it.
+    pub fn merged(&self) -> Mesh {
+        let missing = self.silent.iter().map(|node| Missing { node: node.clone(), reason: "silent".into() });
         Mesh::new(self.catalog.clone(), self.now, 30, self.ask(None), missing.collect())
     }
 
-    pub(crate) fn charts(&self, query: &SeriesQuery) -> Charts {
-        let (mesh, mut responses) = (self.merged(), self.ask(Some(query.clone())));
-        responses.retain(|response| Charts::nodes(&mesh, query).contains(&*response.node));
-        Charts::new(&mesh, query, &responses, Vec::new())
-    }
-
-    pub(crate) fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
+    /// The responses of all nodes that are not silent.
+    pub fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
         let query = Query { now: self.now, window: 30, series, routes_of: None, quotas: None, timeline: None };
         let responding = self.histories.iter().filter(|(node, _)| !self.silent.contains(*node));
         let respond = |(node, history): (&String, &History)| {

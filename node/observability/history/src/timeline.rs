@@ -47,7 +47,7 @@ impl TimelineReport {
                     None if report.refusal.is_empty() => "its version has no timeline".to_owned(),
                     None => report.refusal,
                 };
-                missing.push(Missing { node, reason });
+                missing.push(Missing { node, reason: reason.into() });
                 continue;
             };
             let events = report.events.iter().map(EventReport::from).collect();
@@ -129,6 +129,9 @@ mod tests {
     #[test]
     fn earlier_version_is_named() {
         let response = Response { node: "old".to_owned(), report: Report::default(), elapsed: Duration::ZERO };
-        assert_eq!(TimelineReport::new(vec![response], Vec::new()).missing[0].reason, "its version has no timeline");
+        assert_eq!(
+            TimelineReport::new(vec![response], Vec::new()).missing[0].reason.as_str(),
+            "its version has no timeline"
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
-use crate::Span;
+use crate::{Span, SpanVerdict};
 
 /// Maximum number of spans of a trace.
 const MAX_SPANS: usize = 1_000;
@@ -186,7 +186,7 @@ fn correct_clocks(spans: &mut [Span], order: &[(usize, usize)], parents: &[Optio
         let shift = parents[*index].map(|parent| &spans[parent]).and_then(|parent| {
             let start = seconds(parent.time, span.time) - shifts.get(&parent.node)?;
             // A program may work on after its caller has given up.
-            let room = if parent.verdict == "ok" && span.verdict == "ok" {
+            let room = if parent.verdict == SpanVerdict::Ok && span.verdict == SpanVerdict::Ok {
                 parent.latency - span.latency
             } else {
                 parent.latency
@@ -252,10 +252,10 @@ mod tests {
         Span {
             time: Timestamp::from_millisecond(1_800_000_000_000 + i64::from(at)).unwrap(),
             node: node.to_owned(),
-            direction: direction.to_owned(),
+            direction: direction.into(),
             source: source.to_owned(),
             destination: destination.to_owned(),
-            verdict: "ok".to_owned(),
+            verdict: SpanVerdict::Ok,
             latency: f64::from(latency) / 1e3,
             trace_id: Some("abc".to_owned()),
             span_id: id(ids[0]),

@@ -15,11 +15,12 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 use parking_lot::Mutex;
 use prost::Message as _;
-use starling_admin::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_routes, serve_routes};
+use starling_admin_server::{LIVE_SECONDS, Members, MeshView, dashboard_files, mesh_routes, serve_routes};
+use starling_dashboard::{BackendView, PageQuery, RuleView, View};
 use starling_history::counts::{BUCKETS, upper_edge};
 use starling_history::{
-    BackendView, Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, PageQuery, Pair, Query,
-    Report, RouteId, RuleView, Sample, UNKNOWN, View,
+    Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, MemberState, Pair, Query, Report, RouteId,
+    Sample, UNKNOWN,
 };
 use starling_proto::mesh::v1::{CounterUsage, LimitUsage, QuotaUsage};
 use starling_proto::{ErrorCode, Protocol};
@@ -147,10 +148,11 @@ impl SimulatedMesh {
         catalog.is_captured = Some(options.has_traffic);
         let mut nodes = Vec::new();
         for index in 0..options.nodes {
-            let (state, since) = if crashed == Some(index) { ("down", fault) } else { ("alive", start) };
+            let (state, since) =
+                if crashed == Some(index) { (MemberState::Down, fault) } else { (MemberState::Alive, start) };
             let member = Member {
                 zone: ["east", "west", "north"][index % 3].to_owned(),
-                state: state.to_owned(),
+                state,
                 since,
                 address: format!("10.8.{}.{}", index / 250, index % 250 + 1),
                 version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -8,14 +8,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
+use starling_admin::FanOut;
+use starling_dashboard::{Charts, PageQuery, RuleView, Selection, View, add_counts};
 use starling_history::{
-    CallersReport, Catalog, Charts, FaultsReport, HOUR, Mesh, Missing, PageQuery, Query, QuotaQuery, Report, Response,
-    RuleView, Selection, SeriesQuery, TimelineQuery, TimelineReport, UsageReport, View, add_counts,
+    CallersReport, Catalog, FaultsReport, HOUR, MemberState, Mesh, Missing, MissingReason, Query, QuotaQuery, Report,
+    Response, SeriesQuery, TimelineQuery, TimelineReport, UsageReport,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
-
-use crate::fan_out::FanOut;
 
 /// Time that members have to respond, so that a command ends within 2 s.
 const DEADLINE: Duration = Duration::from_millis(1_800);
@@ -199,11 +199,13 @@ impl MeshView {
     }
 
     async fn ask_members(&self, catalog: &Catalog, query: Query) -> Responses {
-        let of_state = |states: &'static [&str]| {
-            catalog.members.iter().filter(|(_, member)| states.contains(&&*member.state)).map(|(name, _)| name.clone())
+        let of_state = |is_wanted: fn(&MemberState) -> bool| {
+            catalog.members.iter().filter(move |(_, member)| is_wanted(&member.state)).map(|(name, _)| name.clone())
         };
-        let (responses, mut missing) = self.ask(of_state(&["alive", "suspect"]).collect(), query).await;
-        missing.extend(of_state(&["down"]).map(|node| Missing { node, reason: "it is down".to_owned() }));
+        let (responses, mut missing) = self.ask(of_state(MemberState::is_up).collect(), query).await;
+        missing.extend(
+            of_state(|state| *state == MemberState::Down).map(|node| Missing { node, reason: MissingReason::Down }),
+        );
         (responses, missing)
     }
 
@@ -310,7 +312,7 @@ mod tests {
         fn catalog(&self) -> Catalog {
             let member = |name: &str| {
                 let state = if ["down", "left"].contains(&name) { name } else { "alive" };
-                (name.to_owned(), Member { state: state.to_owned(), ..Member::default() })
+                (name.to_owned(), Member { state: state.into(), ..Member::default() })
             };
             Catalog { members: ["fine", "down", "left", "private", "garbage"].map(member).into(), ..Catalog::default() }
         }

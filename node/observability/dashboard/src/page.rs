@@ -1,19 +1,18 @@
 //! The data of one view of the dashboard. The node filters and sorts, so that a page never loads the whole mesh.
-//! The figures of routes and faults are the sums of the counters that each node reports.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
-use starling_proto::NO_HISTORY;
+use starling_history::{
+    ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EventKind, EventReport, HOUR, LimitView, Member,
+    MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
+};
 
-use crate::LimitView;
 use crate::charts::{Axis, Chart, Charts};
-use crate::diagnosis::{Cause, Diagnosis, Problem, Severity};
-use crate::mesh::{Call, CallStats, Endpoint, EventReport, Member, Mesh, Missing, Response, Traffic, TrafficStats};
-use crate::message::{ALL, EventKind, FaultCount, Pair, SeriesQuery};
-use crate::node_history::{BUCKET, HOUR};
+use crate::problem::ProblemView;
+use crate::rules::RuleView;
 
 /// Maximum number of services on the map. With more, the page offers filters.
 const MAX_DRAWN: usize = 60;
@@ -94,7 +93,7 @@ impl<'m> Selection<'m> {
         let points = range / step;
         let mut selection = Self {
             mesh,
-            axis: Axis { start: (mesh.now / BUCKET * BUCKET).saturating_sub(points * step), step, points },
+            axis: Axis { start: (mesh.now() / BUCKET * BUCKET).saturating_sub(points * step), step, points },
             services: Vec::new(),
             calls: Vec::new(),
             members: Vec::new(),
@@ -104,7 +103,7 @@ impl<'m> Selection<'m> {
             choices: Choices::default(),
             max_endpoints: MAX_LISTED_ENDPOINTS,
         };
-        let calls = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now);
+        let calls = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now());
         let text = query.q.trim().to_lowercase();
         match query.view {
             View::Summary => {}
@@ -172,18 +171,18 @@ impl<'m> Selection<'m> {
                 node: mesh.catalog.node.clone(),
                 version: env!("CARGO_PKG_VERSION"),
                 captured: mesh.catalog.is_captured,
-                now: mesh.now,
+                now: mesh.now(),
                 seconds: mesh.seconds,
-                members: mesh.catalog.members.values().filter(|member| member.state != "left").count(),
+                members: mesh.catalog.members.values().filter(|member| member.state != MemberState::Left).count(),
                 missing,
                 services: mesh.catalog.services.len(),
                 calls: mesh.calls.len(),
                 failing_calls: mesh.failing_calls,
-                problems: mesh.problems.len(),
+                problems: mesh.problems().len(),
                 namespace: common_namespace(mesh),
             },
             axis: self.axis,
-            problems: mesh.problems.iter().take(MAX_PROBLEMS).cloned().collect(),
+            problems: mesh.problems().iter().take(MAX_PROBLEMS).map(ProblemView::from).collect(),
             events: events.map(EventReport::from).collect(),
             total: Total { stats: mesh.total.stats(mesh.seconds), series: series(Pair::new(ALL, ALL)) },
             services,
@@ -200,8 +199,10 @@ impl<'m> Selection<'m> {
 
     /// `text` is part of a name, `failing`, `host:NAME`, or `.NAMESPACE`. All but the last include direct neighbours.
     fn select_map(&mut self, all: impl Iterator<Item = (&'m Pair, &'m Call)>, text: &str) {
-        let (mesh, services) = (self.mesh, &self.mesh.catalog.services);
-        let headlines = mesh.problems.iter().filter(|one| text == "failing" && one.headline().is_some());
+        let mesh = self.mesh;
+        let services = &mesh.catalog.services;
+
+        let headlines = mesh.problems().iter().filter(|one| text == "failing" && one.headline().is_some());
         let failing: HashSet<&str> = headlines.map(|one| &*one.subject).collect();
         let is_hit = |name: &str| match (text.strip_prefix("host:"), text.strip_prefix('.')) {
             _ if text == "failing" => failing.contains(name),
@@ -212,7 +213,8 @@ impl<'m> Selection<'m> {
         let mut names: HashSet<&str> = services.keys().map(|name| &**name).filter(|name| is_hit(name)).collect();
         let mut calls = Vec::new();
         for (pair, call) in all {
-            let (caller, called) = (is_hit(&pair.source), is_hit(&pair.destination));
+            let caller = is_hit(&pair.source);
+            let called = is_hit(&pair.destination);
             names.extend(caller.then_some(&*pair.source));
             names.extend(called.then_some(&*pair.destination));
             let is_shown = match text {
@@ -257,7 +259,7 @@ impl<'m> Selection<'m> {
 
     /// Services with a problem come first, in the order of the problems.
     fn set_services(&mut self, mut names: Vec<&'m str>, limit: usize) {
-        let problems = self.mesh.problems.iter().enumerate().rev().filter(|(_, one)| one.severity > Severity::Ok);
+        let problems = self.mesh.problems().iter().enumerate().rev().filter(|(_, one)| one.severity > Severity::Ok);
         let ranks: BTreeMap<&str, usize> =
             problems.filter_map(|(rank, one)| Some((one.service.as_deref()?, rank))).collect();
         let key = |name: &&str| {
@@ -272,8 +274,9 @@ impl<'m> Selection<'m> {
     fn select_members(&mut self, text: &str) {
         let members = &self.mesh.catalog.members;
         let is_hit = |name: &str, member: &Member| {
-            let is_property =
-                [&member.zone, &member.version, &member.state].iter().any(|one| one.to_lowercase() == text);
+            let is_property = [member.zone.as_str(), member.version.as_str(), member.state.as_str()]
+                .iter()
+                .any(|one| one.to_lowercase() == text);
             if members.contains_key(text) { name == text } else { name.contains(text) || is_property }
         };
         let mut found: Vec<_> = members.iter().filter(|(name, member)| is_hit(name, member)).collect();
@@ -281,8 +284,9 @@ impl<'m> Selection<'m> {
         for (_, member) in &found {
             *self.zones.entry(member.zone.clone()).or_default() += 1;
         }
-        let is_fine =
-            |name: &str, member: &Member| member.state == "left" || self.member_reason(name, member).is_empty();
+        let is_fine = |name: &str, member: &Member| {
+            member.state == MemberState::Left || self.member_reason(name, member).is_empty()
+        };
         found.sort_by_key(|(name, member)| (&member.zone, is_fine(name, member)));
         let mut shown: BTreeMap<&str, usize> = BTreeMap::new();
         found.retain(|(name, member)| {
@@ -297,12 +301,12 @@ impl<'m> Selection<'m> {
     fn member_reason(&self, name: &str, member: &Member) -> String {
         let missing = self.mesh.missing.binary_search_by(|missing| (*missing.node).cmp(name));
         match (missing, self.mesh.nodes.get(name)) {
-            _ if member.certificate > 0 && member.certificate <= self.mesh.now => {
+            _ if member.certificate > 0 && member.certificate <= self.mesh.now() => {
                 "its certificate has expired".to_owned()
             }
             _ if member.is_down() => "it responds to no probe".to_owned(),
             _ if member.flapping => "it fails and returns again and again".to_owned(),
-            (Ok(at), _) => self.mesh.missing[at].reason.clone(),
+            (Ok(at), _) => self.mesh.missing[at].reason.to_string(),
             (_, state) => state.map(|state| state.certificate_problem.clone()).unwrap_or_default(),
         }
     }
@@ -330,34 +334,38 @@ impl<'m> Selection<'m> {
     }
 
     fn service(&self, diagnosis: &Diagnosis<'_>, name: &str, series: Chart) -> PageService {
-        let (mesh, service) = (self.mesh, &self.mesh.catalog.services[name]);
+        let mesh = self.mesh;
+        let service = &mesh.catalog.services[name];
+
         let endpoint = |(node, endpoint): (&String, &Endpoint)| {
             let fault = diagnosis.of_endpoint(name, node, *endpoint);
             let (state, reason) = match (&fault, endpoint) {
-                (Some(fault), _) if fault.kind.is_loss() => ("down", fault.text.clone()),
-                (Some(fault), _) if fault.kind == Cause::Overload => ("limit", fault.text.clone()),
-                (Some(fault), _) => ("degraded", fault.text.clone()),
-                (None, Endpoint::Ready) => ("ready", String::new()),
-                (None, Endpoint::Unhealthy | Endpoint::Down) => ("down", "it is unhealthy".to_owned()),
-                (None, Endpoint::Draining) => ("degraded", "its host drains".to_owned()),
-                (None, Endpoint::Ejected) => ("degraded", "its circuit breaker is open".to_owned()),
+                (Some(fault), _) if fault.kind.is_loss() => (EndpointHealth::Down, fault.text.clone()),
+                (Some(fault), _) if fault.kind == Cause::Overload => (EndpointHealth::Limit, fault.text.clone()),
+                (Some(fault), _) => (EndpointHealth::Degraded, fault.text.clone()),
+                (None, Endpoint::Ready) => (EndpointHealth::Ready, String::new()),
+                (None, Endpoint::Unhealthy | Endpoint::Down) => (EndpointHealth::Down, "it is unhealthy".to_owned()),
+                (None, Endpoint::Draining) => (EndpointHealth::Degraded, "its host drains".to_owned()),
+                (None, Endpoint::Ejected) => (EndpointHealth::Degraded, "its circuit breaker is open".to_owned()),
             };
             let instance = mesh.program(name, node).map(|program| program.instance.clone()).unwrap_or_default();
-            let (address, in_flight, limit) = (instance.address, instance.in_flight, instance.limit);
+
             PageEndpoint {
                 node: node.clone(),
                 version: service.versions.get(node).cloned().unwrap_or_default(),
-                address,
+                address: instance.address,
                 state,
                 since: fault.map(|fault| fault.at),
                 reason,
-                in_flight,
-                limit,
+                in_flight: instance.in_flight,
+                limit: instance.limit,
             }
         };
         let mut endpoints: Vec<_> = service.endpoints.iter().map(endpoint).collect();
-        endpoints.sort_by_key(|endpoint| endpoint.state == "ready");
-        let (all, up) = (endpoints.len(), endpoints.iter().filter(|endpoint| endpoint.state != "down").count());
+        endpoints.sort_by_key(|endpoint| endpoint.state == EndpointHealth::Ready);
+
+        let all = endpoints.len();
+        let up = endpoints.iter().filter(|endpoint| endpoint.state != EndpointHealth::Down).count();
         endpoints.truncate(self.max_endpoints);
         PageService {
             name: name.to_owned(),
@@ -397,7 +405,7 @@ fn common_namespace(mesh: &Mesh) -> String {
 pub struct Page {
     mesh: Summary,
     axis: Axis,
-    problems: Vec<Problem>,
+    problems: Vec<ProblemView>,
     /// Newest first.
     events: Vec<EventReport>,
     total: Total,
@@ -483,12 +491,21 @@ struct PageEndpoint {
     /// Empty if it has no such label.
     version: String,
     address: String,
-    /// `ready`, `degraded`, `limit` or `down`.
-    state: &'static str,
+    state: EndpointHealth,
     since: Option<u64>,
     reason: String,
     in_flight: u32,
     limit: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum EndpointHealth {
+    Ready,
+    Degraded,
+    /// At its concurrency limit.
+    Limit,
+    Down,
 }
 
 #[derive(Debug, Serialize)]
@@ -510,126 +527,18 @@ struct Namespace {
     failing: usize,
 }
 
-/// Maximum number of rules in a view of the dashboard.
-pub const MAX_RULES: usize = 64;
-/// A clock counts as ahead from this many seconds on: a query takes up to two.
-const MIN_CLOCK_AHEAD: u64 = 4;
-/// Maximum number of faults that count in the report of a node.
-const MAX_FAULTS: usize = 2_000;
-
-/// A rule of a route, for the dashboard.
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct RuleView {
-    /// Kind, namespace and name of the route.
-    pub route: String,
-    /// Match conditions as text.
-    pub conditions: String,
-    /// Filters as text, without mirrors.
-    pub filters: Vec<String>,
-    /// Backends, then mirrors.
-    pub backends: Vec<BackendView>,
-}
-
-/// A backend or a mirror of a rule.
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct BackendView {
-    /// The route, and the key in it.
-    #[serde(skip)]
-    pub id: String,
-    /// Backend name in the route.
-    pub name: String,
-    /// `backend`, `standby` or `mirror`.
-    pub role: &'static str,
-    /// Configured share, 0 to 1.
-    pub share: f64,
-    /// Number of instances.
-    pub endpoints: usize,
-    /// Endpoints that can serve.
-    pub usable: usize,
-    /// See [`BackendCount`](crate::BackendCount).
-    pub requests: u64,
-    /// See [`BackendCount`](crate::BackendCount).
-    pub failed: u64,
-}
-
-/// Adds the counters of all nodes to these rules.
-pub fn add_counts(rules: &mut [RuleView], responses: &[Response]) {
-    let backends = rules.iter_mut().flat_map(|rule| &mut rule.backends);
-    let mut by_id: BTreeMap<String, &mut BackendView> = backends.map(|one| (one.id.clone(), one)).collect();
-    for count in responses.iter().flat_map(|one| &one.report.route_counts).flat_map(|counts| &counts.backends) {
-        if let Some(view) = by_id.get_mut(&count.id) {
-            view.requests = view.requests.saturating_add(count.requests);
-            view.failed = view.failed.saturating_add(count.failed);
-        }
-    }
-}
-
-/// The response of `GET /v1/mesh/faults`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FaultsReport {
-    /// By namespace and name.
-    pub faults: BTreeMap<String, FaultState>,
-    /// Members that apply routes and faults.
-    pub members: Vec<String>,
-    /// Members that run a version without them.
-    pub unsupported: Vec<String>,
-    /// Members that did not respond.
-    pub missing: Vec<Missing>,
-    /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
-    #[serde(default)]
-    pub clocks_ahead: BTreeMap<String, u64>,
-}
-
-/// A fault on all nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FaultState {
-    /// Requests that it has hit.
-    pub hits: u64,
-    /// Members on which it is in effect.
-    pub running_on: Vec<String>,
-}
-
-impl FaultsReport {
-    /// Merges the responses of the members.
-    pub fn new(responses: &[Response], mut missing: Vec<Missing>) -> Self {
-        let mut merged = Self::default();
-        for Response { node, report, .. } in responses {
-            let Some(counts) = &report.route_counts else {
-                if report.refusal.is_empty() || report.refusal == NO_HISTORY {
-                    merged.unsupported.push(node.clone());
-                } else {
-                    missing.push(Missing { node: node.clone(), reason: report.refusal.clone() });
-                }
-                continue;
-            };
-            merged.members.push(node.clone());
-            merged
-                .clocks_ahead
-                .extend((counts.clock_ahead >= MIN_CLOCK_AHEAD).then(|| (node.clone(), counts.clock_ahead)));
-            for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
-                let state = merged.faults.entry(name.clone()).or_default();
-                state.hits = state.hits.saturating_add(*hits);
-                state.running_on.extend(is_running.then(|| node.clone()));
-            }
-        }
-        Self { missing, ..merged }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
+    use starling_history::testing::{Simulation, errors, requests};
     use starling_proto::ErrorCode;
 
     use super::*;
-    use crate::testing::{Simulation, errors, requests};
-    use crate::{Report, RouteCounts};
+    use crate::charts::tests::query_charts;
 
     fn page(simulation: &Simulation, view: View, q: &str) -> Page {
         let mesh = simulation.merged();
         let selection = Selection::new(&mesh, &PageQuery { view, q: q.to_owned(), range: 600 });
-        let charts = selection.series_queries().map(|query| simulation.charts(&query));
+        let charts = selection.series_queries().map(|query| query_charts(simulation, &query));
         selection.page(charts.each_ref())
     }
 
@@ -675,7 +584,7 @@ mod tests {
             assert_eq!((&chart.rate[57..], &chart.failed[59..]), (&[0.0, 9.0, 10.0][..], &[5.0][..]));
         }
         assert_eq!(page.total.series.rate[59..], [455.0]);
-        assert_eq!(page.services[0].endpoints[0].state, "limit");
+        assert_eq!(page.services[0].endpoints[0].state, EndpointHealth::Limit);
     }
 
     #[test]
@@ -686,22 +595,5 @@ mod tests {
         assert_eq!(page(&mesh, View::Service, "db").services[0].series.rate[59..], [5.0]);
         let members = page(&mesh, View::Members, "").members;
         assert_eq!((&*members[0].name, &members[0].services[..]), ("b", &["web".to_owned()][..]));
-    }
-
-    #[test]
-    fn hits_are_summed_and_older_nodes_are_named() {
-        let counts = |is_running, hits| Report {
-            route_counts: Some(RouteCounts {
-                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
-                ..RouteCounts::default()
-            }),
-            ..Report::default()
-        };
-        let reports = [counts(true, 2), counts(false, 3), Report::refusal(NO_HISTORY), Report::refusal("busy")];
-        let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
-        let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
-        let merged = FaultsReport::new(&responses, Vec::new());
-        assert_eq!(merged.faults["shop/slow"], FaultState { hits: 5, running_on: vec!["a".to_owned()] });
-        assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
     }
 }

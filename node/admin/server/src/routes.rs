@@ -14,17 +14,17 @@ use http_body_util::BodyExt;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
+use starling_admin::{
+    DocumentsPart, ErrorResponse, ForceLeaveError, KeyringError, LOGS_PATH, REQUESTS_PATH, ReloadError, RemoteError,
+    RemoteRequest, RemoteResponse, ServiceChange,
+};
+use starling_dashboard::{CONTENT_SECURITY_POLICY, FILES, PageQuery};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
-use starling_history::{HOUR, PageQuery, QuotaQuery, TimelineQuery};
+use starling_history::{HOUR, QuotaQuery, TimelineQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
-use crate::identity::{DocumentsPart, KeyringError};
 use crate::mesh_view::{LIVE_SECONDS, MeshView};
-use crate::report::{
-    ErrorResponse, ForceLeaveError, ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
-};
-use crate::search::{LOGS_PATH, REQUESTS_PATH};
 
 /// Maximum size of signed documents in a request, in bytes.
 const MAX_DOCUMENTS_BYTES: usize = 64 << 20;
@@ -451,38 +451,6 @@ impl RemoteReader {
         (status, body.unwrap_or_default())
     }
 }
-
-/// The page loads nothing but these files and the API, and no other page may frame it.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
-                                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-
-macro_rules! module {
-    ($name:literal) => {
-        (
-            concat!("/", $name),
-            "text/javascript; charset=utf-8",
-            include_str!(concat!("../../observability/dashboard/web/", $name)),
-        )
-    };
-}
-
-/// Path, media type and content.
-const FILES: &[(&str, &str, &str)] = &[
-    ("/", "text/html; charset=utf-8", include_str!("../../observability/dashboard/web/index.html")),
-    ("/style.css", "text/css; charset=utf-8", include_str!("../../observability/dashboard/web/style.css")),
-    module!("api.js"),
-    module!("charts.js"),
-    module!("dom.js"),
-    module!("format.js"),
-    module!("layout.js"),
-    module!("main.js"),
-    module!("map.js"),
-    module!("policy.js"),
-    module!("searches.js"),
-    module!("services.js"),
-    module!("state.js"),
-    module!("widgets.js"),
-];
 
 /// The routes of the page.
 pub fn dashboard_files<S: Clone + Send + Sync + 'static>() -> Router<S> {

@@ -4,10 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use serde::Serialize;
-
-use crate::mesh::{Mesh, Missing, Response, add_unreported};
-use crate::message::{ALL, Pair, Series, SeriesQuery};
-use crate::{Counts, counts};
+use starling_history::{ALL, Counts, Mesh, Missing, Pair, Response, Series, SeriesQuery, add_unreported, counts};
 
 /// Percentiles of a point cover at least this many seconds.
 const MOMENT: u64 = 30;
@@ -160,11 +157,19 @@ impl Chart {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use starling_history::testing::{Simulation, errors, requests};
     use starling_proto::ErrorCode;
 
     use super::*;
-    use crate::testing::{Simulation, errors, requests};
+
+    pub(crate) fn query_charts(simulation: &Simulation, query: &SeriesQuery) -> Charts {
+        let mesh = simulation.merged();
+        let mut responses = simulation.ask(Some(query.clone()));
+        responses.retain(|response| Charts::nodes(&mesh, query).contains(&*response.node));
+
+        Charts::new(&mesh, query, &responses, Vec::new())
+    }
 
     /// Traffic that differs in each second.
     fn run(mesh: &mut Simulation, seconds: u64) {
@@ -183,14 +188,14 @@ mod tests {
     fn kept_points_and_the_latest_ones_equal_a_whole_query() {
         let mut mesh = Simulation::new(&[("a", &["db"]), ("b", &["web"])]);
         run(&mut mesh, 300);
-        let mut charts = mesh.charts(&query(&mesh, &["web"]));
+        let mut charts = query_charts(&mesh, &query(&mesh, &["web"]));
         for seconds in [10, 0, 40] {
             run(&mut mesh, seconds);
             let query = query(&mesh, &["web", "jobs"]);
             let parts = charts.split(&mesh.merged(), &query).unwrap();
             assert_eq!(parts[1].points, seconds / 10 + 3);
-            charts = charts.join(parts.map(|part| mesh.charts(&part)));
-            for (pair, whole) in &mut mesh.charts(&query).by_pair {
+            charts = charts.join(parts.map(|part| query_charts(&mesh, &part)));
+            for (pair, whole) in &mut query_charts(&mesh, &query).by_pair {
                 for (joined, whole) in charts.by_pair[pair].clone().columns().into_iter().zip(whole.columns()) {
                     // The first percentiles of a whole query cover less time.
                     assert_eq!(joined[2..], whole[2..], "{pair:?} after {seconds} s");
@@ -204,18 +209,18 @@ mod tests {
         let mut mesh = Simulation::new(&[("a", &["db"]), ("b", &["web"])]);
         run(&mut mesh, 300);
         let query = query(&mesh, &["web"]);
-        let mut charts = mesh.charts(&query);
+        let mut charts = query_charts(&mesh, &query);
         let keeps =
             |charts: &Charts, mesh: &Simulation, query: &SeriesQuery| charts.split(&mesh.merged(), query).is_some();
         assert!(keeps(&charts, &mesh, &query));
         for (start, step) in [(query.start - 10, 10), (query.start + 270, 10), (query.start, 20)] {
             assert!(!keeps(&charts, &mesh, &SeriesQuery { start, step, ..query.clone() }));
         }
-        charts.missing.push(Missing { node: "b".to_owned(), reason: "no response in time".to_owned() });
+        charts.missing.push(Missing { node: "b".to_owned(), reason: "no response in time".into() });
         assert!(!keeps(&charts, &mesh, &query));
 
         mesh.set_down("b");
-        let charts = mesh.charts(&query);
+        let charts = query_charts(&mesh, &query);
         mesh.set_alive("b", &["web"]);
         assert!(!keeps(&charts, &mesh, &query), "the member that is back has calls of its own");
     }

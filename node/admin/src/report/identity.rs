@@ -6,6 +6,8 @@ use serde_json::Value;
 use starling_gossip::StatementError;
 use starling_proto::{NodeId, ServicePattern};
 
+use super::state::KeyState;
+
 /// `starling identity`
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityReport {
@@ -208,8 +210,8 @@ pub struct KeyringReport {
 pub struct KeyReportLine {
     /// Epoch of the key.
     pub epoch: u32,
-    /// `in-use`, `accepted` or `removed` (a moment ago).
-    pub state: String,
+    /// State on this node.
+    pub state: KeyState,
     /// The revision that installed it; 0 if it came with the identity files.
     pub since: u64,
     /// Hash of the key, in hexadecimal digits; empty for a removed key.

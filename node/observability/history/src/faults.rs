@@ -1,0 +1,95 @@
+//! Injected faults over the whole mesh: the sums of the counters that each node reports.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_proto::NO_HISTORY;
+
+use crate::mesh::{Missing, Response};
+use crate::message::FaultCount;
+
+/// A clock counts as ahead from this many seconds on: a query takes up to two.
+const MIN_CLOCK_AHEAD: u64 = 4;
+/// Maximum number of faults that count in the report of a node.
+const MAX_FAULTS: usize = 2_000;
+
+/// The response of `GET /v1/mesh/faults`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultsReport {
+    /// By namespace and name.
+    pub faults: BTreeMap<String, FaultState>,
+    /// Members that apply routes and faults.
+    pub members: Vec<String>,
+    /// Members that run a version without them.
+    pub unsupported: Vec<String>,
+    /// Members that did not respond.
+    pub missing: Vec<Missing>,
+    /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
+    #[serde(default)]
+    pub clocks_ahead: BTreeMap<String, u64>,
+}
+
+/// A fault on all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultState {
+    /// Requests that it has hit.
+    pub hits: u64,
+    /// Members on which it is in effect.
+    pub running_on: Vec<String>,
+}
+
+impl FaultsReport {
+    /// Merges the responses of the members.
+    pub fn new(responses: &[Response], mut missing: Vec<Missing>) -> Self {
+        let mut merged = Self::default();
+        for Response { node, report, .. } in responses {
+            let Some(counts) = &report.route_counts else {
+                if report.refusal.is_empty() || report.refusal == NO_HISTORY {
+                    merged.unsupported.push(node.clone());
+                } else {
+                    missing.push(Missing { node: node.clone(), reason: report.refusal.as_str().into() });
+                }
+                continue;
+            };
+            merged.members.push(node.clone());
+
+            if counts.clock_ahead >= MIN_CLOCK_AHEAD {
+                merged.clocks_ahead.insert(node.clone(), counts.clock_ahead);
+            }
+
+            for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
+                let state = merged.faults.entry(name.clone()).or_default();
+                state.hits = state.hits.saturating_add(*hits);
+                if *is_running {
+                    state.running_on.push(node.clone());
+                }
+            }
+        }
+        Self { missing, ..merged }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{Report, RouteCounts};
+
+    #[test]
+    fn hits_are_summed_and_older_nodes_are_named() {
+        let counts = |is_running, hits| Report {
+            route_counts: Some(RouteCounts {
+                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
+                ..RouteCounts::default()
+            }),
+            ..Report::default()
+        };
+        let reports = [counts(true, 2), counts(false, 3), Report::refusal(NO_HISTORY), Report::refusal("busy")];
+        let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
+        let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
+        let merged = FaultsReport::new(&responses, Vec::new());
+        assert_eq!(merged.faults["shop/slow"], FaultState { hits: 5, running_on: vec!["a".to_owned()] });
+        assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
+    }
+}
