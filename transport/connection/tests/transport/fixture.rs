@@ -11,13 +11,13 @@ use starling_proto::{ServicePattern, SpiffeId, TransportMode};
 use tempfile::TempDir;
 
 /// Far above any expected time; only a bug waits this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const CONNECT: Duration = Duration::from_secs(5);
 pub(crate) const DOMAIN: &str = "demo.example";
 
 /// Fails the test if `future` takes too long.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("too long: {what}"))
+    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap_or_else(|_| panic!("too long: {what}"))
 }
 
 /// Polls a condition until it holds.

@@ -9,6 +9,7 @@ mod files;
 mod fixture;
 mod handshake;
 mod hostile;
+mod migration;
 mod relay;
 mod restart;
 mod shards;

@@ -18,8 +18,9 @@ pub(crate) struct Relay {
 
 #[derive(Default)]
 struct State {
-    cut: AtomicBool,
-    /// Nothing of the client passes; what the server sends does.
+    /// Drops the server's packets.
+    mute: AtomicBool,
+    /// Drops the client's packets.
     deaf: AtomicBool,
     /// Which of its sockets it speaks to the server from.
     front: AtomicUsize,
@@ -54,7 +55,13 @@ impl Relay {
 
     /// From now on nothing passes, as when a host is gone.
     pub(crate) fn cut(&self) {
-        self.state.cut.store(true, Ordering::Relaxed);
+        self.deafen();
+        self.mute();
+    }
+
+    /// Drops the server's packets from now on.
+    pub(crate) fn mute(&self) {
+        self.state.mute.store(true, Ordering::Relaxed);
     }
 
     /// From now on the server hears nothing of the client, as behind a firewall that lets out and not in.
@@ -63,7 +70,7 @@ impl Relay {
     }
 
     pub(crate) fn heal(&self) {
-        self.state.cut.store(false, Ordering::Relaxed);
+        self.state.mute.store(false, Ordering::Relaxed);
         self.state.deaf.store(false, Ordering::Relaxed);
     }
 
@@ -86,7 +93,7 @@ async fn run(near: UdpSocket, far: [UdpSocket; 2], server: SocketAddr, state: Ar
         tokio::select! {
             Ok((len, from)) = near.recv_from(&mut up) => {
                 client = Some(from);
-                if !state.cut.load(Ordering::Relaxed) && !state.deaf.load(Ordering::Relaxed) {
+                if !state.deaf.load(Ordering::Relaxed) {
                     let front = state.front.load(Ordering::Relaxed) % far.len();
                     let _ = far[front].send_to(&up[..len], server).await;
                 }
@@ -99,7 +106,7 @@ async fn run(near: UdpSocket, far: [UdpSocket; 2], server: SocketAddr, state: Ar
 
 async fn deliver(near: &UdpSocket, client: Option<SocketAddr>, bytes: &[u8], state: &State) {
     if let Some(client) = client
-        && !state.cut.load(Ordering::Relaxed)
+        && !state.mute.load(Ordering::Relaxed)
     {
         let _ = near.send_to(bytes, client).await;
     }
