@@ -1,36 +1,34 @@
 //! A request for a service with routes or faults: its rule, the filters, the mirrors, the faults, and the backend.
 
+mod fault;
+mod mirror;
+mod own_response;
+
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use http::header::{CONTENT_LENGTH, HOST, LOCATION};
+use http::header::HOST;
 use http::request::Parts;
-use http::{HeaderValue, Response, Uri};
-use http_body_util::BodyExt;
-use starling_balancing::{Cluster, Clusters, Outcome, is_idempotent};
+use http::{HeaderValue, Uri};
+use starling_balancing::{Cluster, Clusters, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
-use starling_http::headers::{GRPC_STATUS, STARLING_MIRRORED, STARLING_PRIORITY, STARLING_RETRIES};
 use starling_http::http1::RawTarget;
 use starling_proto::{Endpoint, ErrorCode};
 use starling_routes::{
-    Backend, Choice, ChoiceError, ChoiceOptions, Fault, FaultAction, Filter, Mirror, Redirect, Request, Rewrite, Route,
-    RouteResult, RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
+    Backend, Choice, ChoiceError, ChoiceOptions, Fault, Filter, Mirror, Redirect, Request, Rewrite, Route, RouteResult,
+    RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
 };
 use starling_telemetry::RequestObserver;
 
+use self::own_response::OwnResponse;
 use crate::outbound::attempts::Failover;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
-use crate::outbound::{Caller, Context, Destination, request_head, select, session};
+use crate::outbound::response::ProxyResponse;
+use crate::outbound::{Destination, request_head, select, session};
 use crate::state::RoutesInEffect;
-
-/// Interval at which a delayed request checks whether its fault has ended.
-const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The decision of the routes on a request.
 pub(super) enum Decision<'r> {
@@ -100,7 +98,7 @@ async fn send_without_rule(
         return call.fail(observer, &select::unknown_service(service));
     };
     for fault in faults {
-        if let Break(end) = inject(call, fault, || call.deadline(&cluster, None, parts)).await {
+        if let Break(end) = fault::inject(call, fault, || call.deadline(&cluster, None, parts)).await {
             return end.respond(call, observer);
         }
     }
@@ -119,44 +117,6 @@ fn with_request<T>(call: &Call<'_>, parts: &Parts, read: impl FnOnce(&Request<'_
         headers: &parts.headers,
         is_grpc: call.error_format == ErrorFormat::Grpc,
     })
-}
-
-/// A response that this node gives in place of a backend.
-enum OwnResponse {
-    Error(Failure),
-    /// An error with the status of a fault.
-    Abort(Failure, http::StatusCode),
-    Redirect(http::StatusCode, HeaderValue),
-    Reset(Failure),
-}
-
-impl OwnResponse {
-    fn respond(self, call: &Call<'_>, mut observer: RequestObserver) -> ProxyResponse {
-        match self {
-            Self::Error(failure) => call.fail(observer, &failure),
-            Self::Abort(failure, _) if call.error_format == ErrorFormat::Grpc => call.fail(observer, &failure),
-            Self::Abort(failure, status) => {
-                observer.on_status(status);
-                let mut response = call.fail(observer, &failure);
-                if let ProxyResponse::Complete(response) = &mut response {
-                    *response.status_mut() = status;
-                }
-                response
-            }
-            Self::Redirect(status, location) => {
-                observer.on_status(status);
-                observer.on_done();
-                let mut response = Response::new(ResponseBody::Generated(None));
-                *response.status_mut() = status;
-                response.headers_mut().extend([(LOCATION, location), (CONTENT_LENGTH, 0.into())]);
-                ProxyResponse::Complete(response)
-            }
-            Self::Reset(failure) => {
-                observer.fail(failure.code, &failure);
-                ProxyResponse::Reset
-            }
-        }
-    }
 }
 
 /// A request with its rule.
@@ -179,7 +139,7 @@ impl RoutedRequest<'_> {
         let mut flow = self.apply(&self.rule.filters, parts, Some(&mut body)).await;
         for fault in faults {
             if flow.is_continue() {
-                flow = inject(self.call, fault, || self.deadline(parts)).await;
+                flow = fault::inject(self.call, fault, || self.deadline(parts)).await;
             }
         }
         let mut response = match flow {
@@ -211,7 +171,7 @@ impl RoutedRequest<'_> {
                     // One that also names the service would hit twice.
                     let fault = self.table.fault(&self.route.name.namespace, name);
                     if let Some(fault) = fault.filter(|fault| !fault.services.contains(&self.call.to.service)) {
-                        inject(self.call, fault, || self.deadline(parts)).await?;
+                        fault::inject(self.call, fault, || self.deadline(parts)).await?;
                     }
                 }
             }
@@ -232,7 +192,7 @@ impl RoutedRequest<'_> {
 
     fn mirror(&self, mirror: &Mirror<Backend>, parts: &Parts, body: Option<&mut RequestBody>) {
         if mirror.backend.is_for(self.call.caller.source.as_ref()) && mirror.is_drawn(&mut *self.call.context.rng()) {
-            send_to_mirror(self.call, &mirror.backend, parts, body);
+            mirror::send(self.call, &mirror.backend, parts, body);
         }
     }
 
@@ -316,8 +276,11 @@ impl RoutedRequest<'_> {
         mut observer: RequestObserver,
         mut chosen: Result<Choice, ChoiceError>,
     ) -> ProxyResponse {
-        let (call, rule) = (self.call, self.rule);
-        let (mut unread, mut body, mut failed) = (Some(body), None, None);
+        let Self { call, rule, .. } = *self;
+        let mut unread = Some(body);
+        let mut body = None;
+        let mut failed = None;
+
         loop {
             let choice = match chosen {
                 Ok(choice) => choice,
@@ -402,105 +365,4 @@ fn modify_response(filters: &[Filter<Backend>], response: &mut ProxyResponse) {
             modifier.apply(headers);
         }
     }
-}
-
-/// Applies a fault, if it hits the request. Its delay counts toward the deadline. When the fault ends, requests that wait
-/// continue.
-async fn inject(
-    call: &Call<'_>,
-    fault: &Arc<Fault>,
-    deadline: impl FnOnce() -> Option<Instant>,
-) -> ControlFlow<OwnResponse> {
-    let Some(delay) = fault.hit(call.caller.source.as_ref(), &mut *call.context.rng()) else { return Continue(()) };
-    let (name, deadline) = (&fault.name, deadline());
-    let until = (fault.action != FaultAction::Hang).then(|| Instant::now() + delay);
-    while until.is_none_or(|until| Instant::now() < until) {
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            let detail = format!("{name} held the request until its deadline");
-            return Break(OwnResponse::Error(Failure::new(ErrorCode::Deadline, detail)));
-        }
-        let next_check = Instant::now() + FAULT_CHECK_INTERVAL;
-        tokio::time::sleep_until(until.into_iter().chain(deadline).fold(next_check, Instant::min).into()).await;
-        if call
-            .context
-            .state
-            .routes
-            .load()
-            .fault(&name.namespace, &name.name)
-            .is_none_or(|now| !Arc::ptr_eq(now, fault))
-        {
-            return Continue(());
-        }
-    }
-    call.delayed.fetch_add(u32::try_from(delay.as_millis()).unwrap_or(0), Relaxed);
-    let failure = || Failure::new(ErrorCode::Fault, format!("injected by {name}"));
-    match fault.action {
-        FaultAction::Forward | FaultAction::Hang => Continue(()),
-        FaultAction::Abort(status, grpc) => {
-            Break(OwnResponse::Abort(Failure { grpc_status: Some(grpc), ..failure() }, status))
-        }
-        FaultAction::Reset => Break(OwnResponse::Reset(failure())),
-    }
-}
-
-/// Maximum time for the body of the original, and then for the whole response of the mirror.
-const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Starts to send a copy of a request. `body`: `None` if it is being read already.
-///
-/// The copy has a task of its own, and never delays or fails the original.
-fn send_to_mirror(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Option<&mut RequestBody>) {
-    if parts.headers.contains_key(STARLING_MIRRORED) {
-        return;
-    }
-    let (context, counts) = (Arc::clone(call.context), Arc::clone(&backend.counts));
-    let clusters = context.state.clusters.load();
-    let cluster = backend.cluster(clusters.cluster(&call.to.service), &clusters, Instant::now()).cloned();
-    let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
-    let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());
-    let (Some(body), Ok(permit)) = (body, Arc::clone(&context.mirrors).try_acquire_owned()) else {
-        return counts.add(RouteResult::Dropped);
-    };
-    let (body, mut parts) = (body.copy(), parts.clone());
-    remove_connection_options(&mut parts.headers);
-    for (name, value) in [(STARLING_MIRRORED, "1"), (STARLING_PRIORITY, "background"), (STARLING_RETRIES, "0")] {
-        parts.headers.insert(name, HeaderValue::from_static(value));
-    }
-    // The copy must not bind the client's connection to an instance of the mirror.
-    let caller = Caller { authenticated: Arc::default(), ..call.caller.clone() };
-    let to = Destination { service: cluster.service().clone(), port: backend.port.unwrap_or(call.to.port) };
-    tokio::spawn(Box::pin(async move {
-        let _permit = permit;
-        let Ok(Some(body)) = tokio::time::timeout(MIRROR_TIMEOUT, body).await else {
-            return counts.add(RouteResult::Dropped);
-        };
-        let outcome =
-            tokio::time::timeout(MIRROR_TIMEOUT, exchange(&context, &caller, (&to, cluster), parts, body)).await;
-        counts.add(if outcome == Ok(Some(Outcome::Success)) { RouteResult::Success } else { RouteResult::Failure });
-    }));
-}
-
-/// Sends the copy, and discards the response. `None` if that is incomplete.
-async fn exchange(
-    context: &Arc<Context>,
-    caller: &Caller,
-    (to, cluster): (&Destination, Arc<Cluster>),
-    mut parts: Parts,
-    body: RequestBody,
-) -> Option<Outcome> {
-    let interim_responses = InterimResponses::disabled();
-    let (call, mut observer) = Call::begin(context, caller, to, &mut parts, &interim_responses);
-    // The success rate of the caller stays that of its own requests.
-    observer.discard();
-    let (body, target) =
-        (replayable(body, &mut observer), Target { is_mirrored: true, ..Target::service(to, cluster) });
-    let response = call.forward(target, &parts, body, observer).await.into_response();
-    let ProxyResponse::Complete(response) = response else { return None };
-    let (head, mut body) = response.into_parts();
-    let mut last_fields = head.headers;
-    while let Some(frame) = body.frame().await {
-        last_fields = frame.ok()?.into_trailers().unwrap_or(last_fields);
-    }
-    let grpc_status = last_fields.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
-    Some(Outcome::from_response(head.status.as_u16(), grpc_status))
 }

@@ -1,0 +1,90 @@
+//! Request mirroring: sends a copy of a request to another backend, and discards the response.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::HeaderValue;
+use http::request::Parts;
+use http_body_util::BodyExt;
+use starling_balancing::{Cluster, Outcome};
+use starling_http::headers::{GRPC_STATUS, STARLING_MIRRORED, STARLING_PRIORITY, STARLING_RETRIES};
+use starling_routes::{Backend, RouteResult, remove_connection_options};
+
+use crate::outbound::call::{Call, Target, replayable};
+use crate::outbound::request_body::RequestBody;
+use crate::outbound::request_head::SwitchTo;
+use crate::outbound::response::{InterimResponses, ProxyResponse};
+use crate::outbound::{Caller, Context, Destination};
+
+/// Maximum time for the body of the original, and then for the whole response of the mirror.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts to send a copy of a request. `body`: `None` if it is being read already.
+///
+/// The copy has a task of its own, and never delays or fails the original.
+pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Option<&mut RequestBody>) {
+    if parts.headers.contains_key(STARLING_MIRRORED) {
+        return;
+    }
+
+    let context = Arc::clone(call.context);
+    let counts = Arc::clone(&backend.counts);
+    let clusters = context.state.clusters.load();
+    let cluster = backend.cluster(clusters.cluster(&call.to.service), &clusters, Instant::now()).cloned();
+    let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
+
+    let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());
+    let (Some(body), Ok(permit)) = (body, Arc::clone(&context.mirrors).try_acquire_owned()) else {
+        return counts.add(RouteResult::Dropped);
+    };
+
+    let body = body.copy();
+    let mut parts = parts.clone();
+    remove_connection_options(&mut parts.headers);
+    for (name, value) in [(STARLING_MIRRORED, "1"), (STARLING_PRIORITY, "background"), (STARLING_RETRIES, "0")] {
+        parts.headers.insert(name, HeaderValue::from_static(value));
+    }
+
+    // The copy must not bind the client's connection to an instance of the mirror.
+    let caller = Caller { authenticated: Arc::default(), ..call.caller.clone() };
+    let to = Destination { service: cluster.service().clone(), port: backend.port.unwrap_or(call.to.port) };
+
+    tokio::spawn(Box::pin(async move {
+        let _permit = permit;
+        let Ok(Some(body)) = tokio::time::timeout(MIRROR_TIMEOUT, body).await else {
+            return counts.add(RouteResult::Dropped);
+        };
+        let outcome =
+            tokio::time::timeout(MIRROR_TIMEOUT, exchange(&context, &caller, &to, cluster, parts, body)).await;
+        counts.add(if outcome == Ok(Some(Outcome::Success)) { RouteResult::Success } else { RouteResult::Failure });
+    }));
+}
+
+/// Sends the copy, and discards the response. `None` if that is incomplete.
+async fn exchange(
+    context: &Arc<Context>,
+    caller: &Caller,
+    to: &Destination,
+    cluster: Arc<Cluster>,
+    mut parts: Parts,
+    body: RequestBody,
+) -> Option<Outcome> {
+    let interim_responses = InterimResponses::disabled();
+    let (call, mut observer) = Call::begin(context, caller, to, &mut parts, &interim_responses);
+    // The success rate of the caller stays that of its own requests.
+    observer.discard();
+
+    let body = replayable(body, &mut observer);
+    let target = Target { is_mirrored: true, ..Target::service(to, cluster) };
+    let response = call.forward(target, &parts, body, observer).await.into_response();
+    let ProxyResponse::Complete(response) = response else { return None };
+
+    let (head, mut body) = response.into_parts();
+    let mut last_fields = head.headers;
+    while let Some(frame) = body.frame().await {
+        last_fields = frame.ok()?.into_trailers().unwrap_or(last_fields);
+    }
+
+    let grpc_status = last_fields.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
+    Some(Outcome::from_response(head.status.as_u16(), grpc_status))
+}
