@@ -1,6 +1,7 @@
 //! TCP services: half-close, resets, the handover of bulk transfers to their own connection, and protocol detection.
 
 use std::io::ErrorKind;
+use std::sync::LazyLock;
 
 use futures_util::future::join_all;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -203,14 +204,21 @@ async fn large_transfer_in_both_directions_is_complete_and_counted() {
 const MIB: usize = 1 << 20;
 const CHUNK: usize = 60_000;
 
-/// The test pattern from offset `at`. It differs at each offset.
-fn pattern(at: usize, len: usize) -> Vec<u8> {
-    (at..at + len).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13).to_le_bytes()[0]).collect()
+/// Up to [`CHUNK`] bytes of the test pattern, from offset `at`.
+fn pattern(at: usize, len: usize) -> &'static [u8] {
+    /// A prime, so that no lost or repeated buffer goes unnoticed.
+    const PERIOD: usize = 1_000_003;
+    static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let byte = |at: usize| ((at % PERIOD).wrapping_mul(0x9e37_79b9) >> 13).to_le_bytes()[0];
+        (0..PERIOD + CHUNK).map(byte).collect()
+    });
+
+    &PATTERN[at % PERIOD..][..len]
 }
 
 async fn send_pattern(mut to: impl AsyncWrite + Unpin, len: usize) {
     for at in (0..len).step_by(CHUNK) {
-        to.write_all(&pattern(at, CHUNK.min(len - at))).await.unwrap();
+        to.write_all(pattern(at, CHUNK.min(len - at))).await.unwrap();
     }
     to.shutdown().await.unwrap();
 }
@@ -223,7 +231,7 @@ async fn receive_pattern(mut from: impl AsyncRead + Unpin) -> usize {
         if len == 0 {
             return received;
         }
-        assert!(read[..len] == pattern(received, len), "wrong bytes at or after offset {received}");
+        assert!(&read[..len] == pattern(received, len), "wrong bytes at or after offset {received}");
         received += len;
     }
 }

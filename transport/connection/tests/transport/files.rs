@@ -226,7 +226,7 @@ fn renewed_certificate_keeps_services_owner_and_mode() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
     // Only root can give files away; the agent's user is any other.
     let owner = if is_root() { 65_534 } else { fs::metadata(&key).unwrap().uid() };
-    chown(&key, Some(owner), Some(owner)).unwrap();
+    chown(&key, Some(owner), is_root().then_some(owner)).unwrap();
     (request.force, request.services) = (true, Vec::new());
     let renewed = ca::issue(&request).unwrap();
     assert!(renewed.dropped.is_empty());
@@ -244,33 +244,6 @@ fn renewed_certificate_keeps_services_owner_and_mode() {
 
 fn is_root() -> bool {
     fs::metadata("/proc/self").unwrap().uid() == 0
-}
-
-#[test]
-fn files_created_by_root_belong_to_the_directory_owner() {
-    if !is_root() {
-        return;
-    }
-    let mesh = Mesh::new();
-    let request = mesh.request("web-1", &[]);
-    fs::create_dir(&request.out).unwrap();
-    chown(&request.out, Some(65_534), None).unwrap();
-    ca::issue(&request).unwrap();
-    assert_eq!(fs::metadata(request.out.join("node.key")).unwrap().uid(), 65_534);
-    assert_eq!(ca::check_permissions(&request.out), []);
-}
-
-#[test]
-fn secret_of_the_agents_user_in_a_directory_of_root_is_not_reported() {
-    let mesh = Mesh::new();
-    let request = mesh.request("web-1", &[]);
-    ca::issue(&request).unwrap();
-    // Only root can give files to other users.
-    if chown(request.out.join("node.key"), Some(65_534), None).is_ok() {
-        assert_eq!(ca::check_permissions(&request.out), []);
-        chown(&request.out, Some(65_533), None).unwrap();
-        assert!(ca::check_permissions(&request.out).iter().any(|warning| warning.path.ends_with("node.key")));
-    }
 }
 
 #[test]
@@ -321,5 +294,33 @@ fn damaged_authority_files_issue_no_certificate() {
         let request = mesh.request("web-1", &[]);
         let error = ca::issue(&request).unwrap_err().to_string();
         assert!(error.contains(&format!("ca/{file}: ")) && !request.out.exists(), "{error}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    #[ignore = "system tier: needs root"]
+    fn files_created_by_root_belong_to_the_directory_owner() {
+        let mesh = Mesh::new();
+        let request = mesh.request("web-1", &[]);
+        fs::create_dir(&request.out).unwrap();
+        chown(&request.out, Some(65_534), None).unwrap();
+        ca::issue(&request).unwrap();
+        assert_eq!(fs::metadata(request.out.join("node.key")).unwrap().uid(), 65_534);
+        assert_eq!(ca::check_permissions(&request.out), []);
+    }
+
+    #[test]
+    #[ignore = "system tier: needs root"]
+    fn secret_of_the_agents_user_in_a_directory_of_root_is_not_reported() {
+        let mesh = Mesh::new();
+        let request = mesh.request("web-1", &[]);
+        ca::issue(&request).unwrap();
+        chown(request.out.join("node.key"), Some(65_534), None).unwrap();
+        assert_eq!(ca::check_permissions(&request.out), []);
+        chown(&request.out, Some(65_533), None).unwrap();
+        assert!(ca::check_permissions(&request.out).iter().any(|warning| warning.path.ends_with("node.key")));
     }
 }
