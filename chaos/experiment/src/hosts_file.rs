@@ -11,7 +11,7 @@ use starling_launcher::{MAX_HOSTS, NodeConfig};
 use starling_proto::{Protocol, ServiceName};
 use toml::Table;
 
-use crate::{duration, unknown};
+use crate::{read_duration, unknown};
 
 /// Name of the agent among the programs of a host.
 pub(crate) const AGENT: &str = "agent";
@@ -31,7 +31,7 @@ pub struct HostsFile {
     config: Table,
     /// Files with documents.
     pub(crate) apply: Vec<String>,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     start_timeout: Option<Duration>,
 }
 

@@ -39,19 +39,8 @@ use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
 pub use shell::run_to_end;
 use starling_documents::{Problem, read_spec, shown};
-use starling_proto::nearest;
-use starling_routes::parse_duration;
+use starling_proto::{duration, nearest};
 pub use virtual_hosts::{HostsKeeper, ProcessChange, VirtualHost, VirtualHosts};
-
-/// The wall clock, in Unix milliseconds. All times of an experiment have this unit.
-pub fn now_ms() -> u64 {
-    whole_millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default())
-}
-
-/// A duration in whole milliseconds.
-pub fn whole_millis(duration: std::time::Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Deserializes a whole file. Unknown keys are errors.
 pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Problem>> {
@@ -80,9 +69,9 @@ pub(crate) fn unknown<'k>(
 }
 
 /// A duration such as `1m30s`.
-pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+pub(crate) fn read_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let value = Value::deserialize(deserializer)?;
-    let duration = value.as_str().and_then(parse_duration);
+    let duration = value.as_str().and_then(duration::parse_compound);
     duration.map(Some).ok_or_else(|| D::Error::custom("write a number and a unit, such as 500ms, 30s or 2m"))
 }
 

@@ -5,12 +5,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_routes::format_duration;
+use starling_proto::duration::{self, whole_millis};
 
 use crate::recorder::NodeRecord;
 use crate::scenario::{Expectation, Scenario};
 use crate::series::{CallSeries, Figures, Subject};
-use crate::whole_millis;
 
 /// Maximum number of services in tables and charts, beside those that the scenario names.
 const MAX_SHOWN_SERVICES: usize = 12;
@@ -278,10 +277,10 @@ impl std::fmt::Display for Requirement {
             Self::Success(share, after) => {
                 write!(f, "success at least {}%", (share * 1e6).round() / 1e4).map(|()| after)
             }
-            Self::P99(limit, after) => write!(f, "p99 at most {}", format_duration(limit)).map(|()| after),
-            Self::Recovery(limit) => write!(f, "recovery within {}", format_duration(limit)).map(|()| None),
+            Self::P99(limit, after) => write!(f, "p99 at most {}", duration::format_compound(limit)).map(|()| after),
+            Self::Recovery(limit) => write!(f, "recovery within {}", duration::format_compound(limit)).map(|()| None),
         };
-        after?.map_or(Ok(()), |after| write!(f, " after {}", format_duration(after)))
+        after?.map_or(Ok(()), |after| write!(f, " after {}", duration::format_compound(after)))
     }
 }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::Value;
 use starling_history::FaultsReport;
-use starling_routes::{Fault, format_duration};
+use starling_proto::duration::whole_millis;
+use starling_proto::{clock, duration};
+use starling_routes::Fault;
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 
 use crate::{
     Check, CheckResult, FaultInjector, FaultRun, FaultStep, Figures, HEALING_TIMEOUT, Prober, RunError, RunErrorKind,
-    RunOutcome, RunRecorder, Scenario, Step, StepAction, StepRun, Subject, VirtualHosts, When, now_ms, run_to_end,
-    whole_millis,
+    RunOutcome, RunRecorder, Scenario, Step, StepAction, StepRun, Subject, VirtualHosts, When, run_to_end,
 };
 
 /// Period of the live figures, and their distance from now, in which nodes deliver them. In milliseconds.
@@ -103,7 +104,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         baseline: Duration,
         mut next_signal: impl AsyncFnMut() -> &'static str,
     ) -> (RunOutcome, Result<(), RunError>) {
-        let start = now_ms();
+        let start = clock::now_millis();
         let before = whole_millis(baseline);
         {
             let mut outcome = self.outcome.borrow_mut();
@@ -175,7 +176,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             }
             self.outcome.borrow_mut().steps.push(StepRun {
                 name: step.name.clone(),
-                period: now_ms()..u64::MAX,
+                period: clock::now_millis()..u64::MAX,
                 is_complete: false,
             });
             let cause = RefCell::new(String::new());
@@ -183,7 +184,10 @@ impl<'r, I: FaultInjector> Player<'r, I> {
                 Ok(result) => result?,
                 Err(_) => return Err(timed_out(&format!("the step{}", cause.take()), step.timeout())),
             }
-            self.change_step(|run| (run.period.end, run.is_complete) = (now_ms().max(run.period.start), true));
+            self.change_step(|run| {
+                run.period.end = clock::now_millis().max(run.period.start);
+                run.is_complete = true;
+            });
         }
 
         join_all(self.probers.iter().map(Prober::drain)).await;
@@ -201,7 +205,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
                 .attempt()
                 .await
                 .map_or_else(|cause| (on_failure, cause), |()| (CheckResult::Passed, String::new()));
-            Check { name: format!("{time}: probe {}", prober.probe().name), result, detail, at: now_ms() }
+            Check { name: format!("{time}: probe {}", prober.probe().name), result, detail, at: clock::now_millis() }
         };
         let checks = join_all(self.probers.iter().filter(|prober| is_selected(prober)).map(check)).await;
         let have_passed = checks.iter().all(|check| check.result == CheckResult::Passed);
@@ -331,7 +335,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
     /// The step, and the recent figures of probes, named services, and the services with the most failures.
     fn live_figures(&self, recorder: &RunRecorder) -> Option<LiveFigures> {
         let outcome = self.outcome.borrow();
-        let end = now_ms() - LIVE_DELAY;
+        let end = clock::now_millis() - LIVE_DELAY;
         let period = end - LIVE_PERIOD..end;
         let of_probes =
             self.probers.iter().map(|one| (Subject::Probe(one.probe().name.clone()), one.series().figures(&period)));
@@ -350,7 +354,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
     fn running(&self) -> Vec<Arc<Fault>> {
         let outcome = self.outcome.borrow();
         let injected = self.injected.borrow();
-        let running = injected.iter().zip(&outcome.faults).filter(|(_, run)| run.period.end > now_ms());
+        let running = injected.iter().zip(&outcome.faults).filter(|(_, run)| run.period.end > clock::now_millis());
         running.map(|(one, _)| Arc::clone(&one.fault)).collect()
     }
 
@@ -369,7 +373,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
     /// Ends the time of the run and of its last step.
     fn end_time(&self) {
         let RunOutcome { period, steps, .. } = &mut *self.outcome.borrow_mut();
-        let now = now_ms();
+        let now = clock::now_millis();
         period.end = now;
         for step in steps {
             cut_at(&mut step.period, now);
@@ -379,7 +383,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
     /// Deletes the faults whose time is not over.
     async fn end_faults(&self) -> Result<(), RunError> {
         let names = self.running().iter().map(|fault| fault.name.clone()).collect::<Vec<_>>();
-        let now = now_ms();
+        let now = clock::now_millis();
         self.injected.borrow_mut().iter_mut().for_each(|one| one.is_deleted = true);
         let deleted = if names.is_empty() { Ok(()) } else { self.injector.delete(names).await };
         self.outcome.borrow_mut().faults.iter_mut().for_each(|run| cut_at(&mut run.period, now));
@@ -390,7 +394,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
     fn stopped_elsewhere(&self, confirmed: usize, report: &FaultsReport) -> Option<String> {
         let mut outcome = self.outcome.borrow_mut();
         let injected = self.injected.borrow();
-        let now = now_ms();
+        let now = clock::now_millis();
         let mut runs = outcome.faults.iter_mut().zip(&*injected).take(confirmed);
         let (run, _) =
             runs.find(|(run, one)| run.period.end > now && !one.is_deleted && !report.faults.contains_key(&run.name))?;
@@ -407,7 +411,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             recorder.poll().await;
             let is_healed = !has_cut || recorder.silent().all(|node| absent.contains(node));
             if (is_healed && recorder.has_reached(end))
-                || Duration::from_millis(now_ms().saturating_sub(end)) > HEALING_TIMEOUT
+                || Duration::from_millis(clock::now_millis().saturating_sub(end)) > HEALING_TIMEOUT
             {
                 break;
             }
@@ -453,13 +457,13 @@ fn cut_at(period: &mut Range<u64>, end: u64) {
 fn timed_out(what: &str, limit: Duration) -> RunError {
     RunError::new(
         RunErrorKind::TimedOut,
-        format!("{what} takes longer than {}", format_duration(limit)),
+        format!("{what} takes longer than {}", duration::format_compound(limit)),
         "raise its timeout",
     )
 }
 
 async fn sleep_until(unix_ms: u64) {
-    sleep(Duration::from_millis(unix_ms.saturating_sub(now_ms()) + 1)).await;
+    sleep(Duration::from_millis(unix_ms.saturating_sub(clock::now_millis()) + 1)).await;
 }
 
 #[cfg(test)]

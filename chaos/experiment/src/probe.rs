@@ -17,14 +17,13 @@ use parking_lot::{Mutex, MutexGuard};
 use starling_admin::{Client, EndpointState, MemberState};
 use starling_documents::shown;
 use starling_history::Counts;
-use starling_routes::format_duration;
+use starling_proto::{clock, duration};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::now_ms;
 use crate::scenario::{HttpProbe, MeshProbe, Probe};
 use crate::series::CallSeries;
 use crate::shell::run_to_end;
@@ -140,7 +139,8 @@ impl Shared {
             ticks.tick().await;
             let (this, permit) = (Arc::clone(&self), Arc::clone(&self.in_flight).try_acquire_owned());
             tokio::spawn(async move {
-                let (slot, start) = (now_ms() / SLOT_WIDTH * SLOT_WIDTH, Instant::now());
+                let slot = clock::now_millis() / SLOT_WIDTH * SLOT_WIDTH;
+                let start = Instant::now();
                 let (failure, latency) = match &permit {
                     Ok(_) => (this.attempt().await.err(), start.elapsed()),
                     Err(_) => (Some(format!("{MAX_IN_FLIGHT} attempts are in flight")), this.probe.timeout()),
@@ -160,7 +160,7 @@ impl Shared {
         };
         let timeout: Duration = self.probe.timeout();
         let result = tokio::time::timeout(timeout, attempt).await;
-        result.unwrap_or_else(|_| Err(format!("no response within {}", format_duration(timeout))))
+        result.unwrap_or_else(|_| Err(format!("no response within {}", duration::format_compound(timeout))))
     }
 
     fn command(&self, script: &str) -> Command {

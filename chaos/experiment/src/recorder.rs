@@ -6,8 +6,8 @@ use std::ops::Range;
 use futures_util::future::join_all;
 use starling_admin::Client;
 use starling_history::{EventKind, EventReport, HOUR, NodeTimeline};
+use starling_proto::clock;
 
-use crate::now_ms;
 use crate::outcome::RunOutcome;
 use crate::series::{CallSeries, Subject};
 
@@ -131,7 +131,7 @@ impl RunRecorder {
         if !self.is_full && self.series.values().map(CallSeries::len).sum::<usize>() > MAX_SLOTS {
             self.is_full = true;
             self.lost.push((
-                now_ms() - QUERY_SECONDS * 1_000..u64::MAX / 2,
+                clock::now_millis() - QUERY_SECONDS * 1_000..u64::MAX / 2,
                 "all nodes: the run has too much data".to_owned(),
             ));
         }
@@ -147,7 +147,7 @@ impl RunRecorder {
         let kept = before.filter(|before| before.abs_diff(offset) <= MAX_OFFSET_JITTER).unwrap_or(offset);
         let corrected = |second: u64| second.saturating_add_signed(kept - offset);
         // Another node may report any time.
-        let last = corrected(last).min(now_ms() / 1_000 + QUERY_SECONDS);
+        let last = corrected(last).min(clock::now_secs() + QUERY_SECONDS);
         if corrected(first).min(last) > known + 1 {
             self.lost
                 .push((end_of(known)..end_of(corrected(first).min(last)), format!("{node}: it has too much data")));

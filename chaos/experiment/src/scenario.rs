@@ -7,12 +7,12 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 use serde::Deserialize;
 use serde_json::Value;
 use starling_documents::{DocumentName, Problem, shown};
-use starling_proto::ServiceName;
-use starling_routes::{FAULT_KIND, Fault, FaultBody, format_duration};
+use starling_proto::{ServiceName, duration};
+use starling_routes::{FAULT_KIND, Fault, FaultBody};
 
 use crate::series::Subject;
 use crate::virtual_hosts::{ProcessChange, VirtualHosts};
-use crate::{duration, percentage, unknown};
+use crate::{percentage, read_duration, unknown};
 
 /// Maximum timeout of a run. Nodes keep the figures of one hour.
 const MAX_RUN_TIME: Duration = Duration::from_hours(1);
@@ -33,7 +33,7 @@ const MAX_RATE: f64 = 1_000.0;
 pub struct Scenario {
     /// Title of the reports.
     pub name: String,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     timeout: Option<Duration>,
     /// In the order of the file.
     pub probes: Vec<Probe>,
@@ -58,7 +58,7 @@ pub struct Probe {
     /// The virtual host that sends it.
     pub host: Option<String>,
     rate: Option<f64>,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     timeout: Option<Duration>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct MeshProbe {
 pub struct Step {
     /// Unique among probes and steps.
     pub name: String,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     wait: Option<Duration>,
     wait_for: Option<String>,
     fault: Option<Value>,
@@ -121,7 +121,7 @@ pub struct Step {
     restart: Option<Processes>,
     pause: Option<Processes>,
     resume: Option<Processes>,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     timeout: Option<Duration>,
     pub(crate) expect: Vec<Expectation>,
 }
@@ -183,12 +183,12 @@ pub(crate) struct Expectation {
     service: Option<ServiceName>,
     #[serde(deserialize_with = "percentage")]
     pub(crate) success: Option<f64>,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     pub(crate) p99: Option<Duration>,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     pub(crate) recovery: Option<Duration>,
     /// Time at the start of the period that `success` and `p99` leave out.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "read_duration")]
     pub(crate) after: Option<Duration>,
 }
 
@@ -346,9 +346,13 @@ impl Scenario {
         }
         let planned = self.planned_time();
         if self.timeout() > MAX_RUN_TIME {
-            problems.push(Problem::new("timeout", format!("it is at most {}", format_duration(MAX_RUN_TIME)), ""));
+            problems.push(Problem::new(
+                "timeout",
+                format!("it is at most {}", duration::format_compound(MAX_RUN_TIME)),
+                "",
+            ));
         } else if planned >= self.timeout() {
-            let [planned, timeout] = [planned, self.timeout()].map(format_duration);
+            let [planned, timeout] = [planned, self.timeout()].map(duration::format_compound);
             problems.push(Problem::new(
                 "timeout",
                 format!("the steps take {planned}, and the timeout is {timeout}"),

@@ -23,13 +23,14 @@ use serde::{Deserialize, Serialize};
 use starling_admin::{Client, EndpointState, MemberState};
 use starling_documents::Problem;
 use starling_launcher::{Host, Mesh, NamespaceId, Net, NodeConfig, QUIC_PORT, namespace_of, process_ids};
-use starling_routes::format_duration;
+use starling_proto::duration::whole_millis;
+use starling_proto::{clock, duration};
 use tokio::time::Instant;
 
 use crate::hosts_file::{AGENT, HostsFile, ServiceSpec, text_of};
 use crate::scenario::Processes;
 use crate::shell::run_to_end;
-use crate::{now_ms, unknown, whole_millis};
+use crate::unknown;
 
 /// Variable with the directory of the hosts, for commands that run on them.
 const DIRECTORY_VARIABLE: &str = "CHAOS_DIR";
@@ -149,7 +150,7 @@ impl HostsKeeper {
             hosts: hosts.collect(),
             services,
             start_timeout,
-            until: now_ms().saturating_add(whole_millis(lifetime)),
+            until: clock::now_millis().saturating_add(whole_millis(lifetime)),
         };
         let mesh = Mesh::open(&program, &hosts.directory)?;
         for (host, made) in hosts.hosts.iter().zip(net.hosts()) {
@@ -255,7 +256,7 @@ impl VirtualHosts {
 
     /// Time until they end by themselves.
     pub fn remaining(&self) -> Duration {
-        Duration::from_millis(self.until.saturating_sub(now_ms()))
+        Duration::from_millis(self.until.saturating_sub(clock::now_millis()))
     }
 
     /// All hosts, by zone and number.
@@ -464,9 +465,12 @@ impl VirtualHosts {
                 Some(address) if address.is_none_or(|address| host.listens_on(address.port())) => return Ok(()),
                 _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
                 Some(Some(address)) => {
-                    break format!("does not listen on {address} after {}", format_duration(self.start_timeout));
+                    break format!(
+                        "does not listen on {address} after {}",
+                        duration::format_compound(self.start_timeout)
+                    );
                 }
-                _ => break format!("is not ready after {}", format_duration(self.start_timeout)),
+                _ => break format!("is not ready after {}", duration::format_compound(self.start_timeout)),
             }
         };
         let log = String::from_utf8_lossy(&fs::read(host.file(&name, "log"))?).into_owned();

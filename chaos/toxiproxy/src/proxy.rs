@@ -11,6 +11,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use socket2::SockRef;
+use starling_host::accept::next_connection;
 use starling_host::loopback::listen_hint;
 use starling_host::sock_diag::find_port_owner;
 use tokio::io::AsyncWriteExt;
@@ -287,8 +288,6 @@ async fn respond(mut client: TcpStream, status: u16) -> io::Result<u64> {
 }
 
 const MAX_BACKLOG: u32 = 4096;
-/// Pause after a failed accept, which usually means that no file descriptor is left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Listener {
     socket: TcpListener,
@@ -331,13 +330,7 @@ impl Listener {
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
-                accepted = self.socket.accept() => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(handle(stream))),
-                    Err(error) => {
-                        tracing::warn!(address = %self.address, %error, "cannot accept a connection");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                },
+                stream = next_connection(&self.socket, "a proxy") => drop(connections.spawn(handle(stream))),
             }
         }
     }

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use starling_gossip::{Certificate, View};
-use starling_proto::NodeId;
+use starling_proto::{NodeId, atomic_file, clock};
 
-use crate::data_dir::{CERTIFICATES, if_writable, read_limited, write_secret_atomically};
-use crate::unix_now;
+use crate::data_dir::{CERTIFICATES, if_writable, read_limited};
 
 /// Maximum number of certificates: 500 hosts renew daily and keep each certificate for 7 days.
 const MAX_CERTIFICATES: usize = 8_192;
@@ -78,7 +77,7 @@ impl CertificateHistory {
                 name: member.name.clone(),
                 issuer: certificate.issuer.to_string(),
                 not_after: certificate.not_after,
-                seen: unix_now(),
+                seen: clock::now_secs(),
             });
         }
         let has_new = known.len() != before;
@@ -91,7 +90,7 @@ impl CertificateHistory {
     /// Writes the file. Call it on a thread that may block.
     pub fn write(&self) {
         let text: String = self.known.lock().values().map(line).collect();
-        if let Err(error) = if_writable(write_secret_atomically(&self.path, text.as_bytes())) {
+        if let Err(error) = if_writable(atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PRIVATE)) {
             tracing::warn!(path = %self.path.display(), %error, "certificates that were seen cannot be stored");
         }
     }

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use rand::seq::IteratorRandom;
 use starling_connection::ConnectError;
 use starling_gossip::{HeldKey, Input, Member, State, View};
 use starling_identity::Refusal;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
+use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId, clock};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -314,7 +314,7 @@ fn evaluate_response(
     since: Duration,
 ) -> ProbeResponse {
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-    let ours = millis(sent_at.duration_since(UNIX_EPOCH).unwrap_or_default() + round_trip_time / 2);
+    let ours = millis(clock::since_epoch(sent_at) + round_trip_time / 2);
     let theirs = i64::try_from(pong.clock).unwrap_or(i64::MAX);
     // Both clocks and half the round-trip time are rounded down to milliseconds.
     let clock_skew = ClockSkew { ahead_ms: theirs.saturating_sub(ours), max_error_ms: millis(round_trip_time / 2) + 2 };
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn clock_is_compared_with_the_middle_of_the_round_trip() {
-        let sent_at = UNIX_EPOCH + MS(1_000_000);
+        let sent_at = std::time::UNIX_EPOCH + MS(1_000_000);
         for (clock, round_trip_time, ahead_ms) in [(1_000_010, 20, 0), (1_005_010, 20, 5_000), (970_050, 100, -30_000)]
         {
             let pong = v1::Pong { clock, ..Default::default() };
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn datagrams_before_the_probe_do_not_count() {
-        let sent_at = UNIX_EPOCH + MS(1_000_000);
+        let sent_at = std::time::UNIX_EPOCH + MS(1_000_000);
         let received_gossip = |heard_ago_ms| {
             let pong = v1::Pong { clock: 1, heard_ago_ms, ..Default::default() };
             evaluate_response(&pong, MS(20), sent_at, MS(300)).received_gossip
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn response_of_an_older_version_has_no_clock_and_keys() {
-        let response = evaluate_response(&v1::Pong::default(), MS(20), UNIX_EPOCH, MS(300));
+        let response = evaluate_response(&v1::Pong::default(), MS(20), std::time::UNIX_EPOCH, MS(300));
         assert_eq!((response.clock_skew, response.received_gossip, response.keys.len()), (None, None, 0));
     }
 }

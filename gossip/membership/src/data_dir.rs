@@ -28,13 +28,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_gossip::Snapshot;
-use starling_proto::Generation;
 use starling_proto::mesh::v1::{KeyringState, SignedValue};
+use starling_proto::{Generation, atomic_file};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-pub use self::file::write_atomically;
-pub(crate) use self::file::{if_writable, is_unwritable, read_limited, write_secret_atomically};
+pub(crate) use self::file::{if_writable, is_unwritable, read_limited};
 use self::keyring_file::KeyringFile;
 use self::members_file::MembersFile;
 use self::records_file::RecordsFile;
@@ -182,7 +181,8 @@ impl GenerationFile {
     pub(super) fn raise(&self, generation: Generation, rejoin: u16) -> io::Result<()> {
         let mut written = self.written.lock();
         if *written < (generation, rejoin) {
-            write_atomically(&self.path, format!("{FORMAT_VERSION} {generation} {rejoin}\n").as_bytes())?;
+            let line = format!("{FORMAT_VERSION} {generation} {rejoin}\n");
+            atomic_file::replace(&self.path, line.as_bytes(), atomic_file::PUBLIC)?;
             *written = (generation, rejoin);
         }
         Ok(())

@@ -17,15 +17,14 @@ use starling_identity::{Identity, IdentityStore, Refusal, Trust};
 use starling_proto::mesh::v1::{
     self, DocumentExchange, SignedDocument, control_request, control_response, enroll_request, enroll_response,
 };
-use starling_proto::{ErrorCode, NodeId};
+use starling_proto::{ErrorCode, NodeId, atomic_file, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::command::{Command, Commands};
 use crate::config::MembershipConfig;
 use crate::counters::{Counters, increment};
-use crate::data_dir::{DOCUMENTS, TRIALS, if_writable, read_limited, write_secret_atomically};
+use crate::data_dir::{DOCUMENTS, TRIALS, if_writable, read_limited};
 use crate::peers::{MAX_RESPONSE, Peers, RESPONSE_TIMEOUT, RequestError, UNKNOWN_REQUEST};
-use crate::{unix_millis, unix_now};
 
 /// Maximum number of changes that wait. Senders wait for free space.
 const MAX_CHANGES: usize = 16;
@@ -228,7 +227,7 @@ fn merge(
         }
     }
     let mut store = store.clone();
-    let merged = store.merge(verified, unix_now());
+    let merged = store.merge(verified, clock::now_secs());
     refused.extend(merged.refused.into_iter().map(|(name, error)| (Some(name), error)));
     let written = if merged.changed { write(path, &store) } else { Ok(()) };
     let lost = merged.lost.iter().filter_map(|one| {
@@ -241,7 +240,7 @@ fn merge(
 
 fn write(path: &Path, store: &Store) -> std::io::Result<()> {
     let text = starling_documents::to_text(store.documents());
-    if_writable(write_secret_atomically(path, text.as_bytes())).map(drop)
+    if_writable(atomic_file::replace(path, text.as_bytes(), atomic_file::PRIVATE)).map(drop)
 }
 
 /// Owners of the mesh with their terms, who may change the group keys.
@@ -257,7 +256,7 @@ fn restore(path: &Path, identity: &Identity) -> Store {
     let mut store = if documents.is_empty() {
         Store::new(domain.clone(), identity.administrators().iter().copied().map(PublicKey).collect(), None)
     } else {
-        Store::of_trusted(domain.clone(), documents.to_vec(), unix_now())
+        Store::of_trusted(domain.clone(), documents.to_vec(), clock::now_secs())
     };
     match std::fs::read_to_string(path) {
         Ok(text) => {
@@ -265,7 +264,7 @@ fn restore(path: &Path, identity: &Identity) -> Store {
             for (line, error) in errors {
                 tracing::warn!(path = %path.display(), line, %error, "a signed document is left out");
             }
-            store.merge(stored, unix_now());
+            store.merge(stored, clock::now_secs());
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => tracing::warn!(path = %path.display(), %error, "signed documents cannot be read"),
@@ -374,7 +373,7 @@ impl Trials {
     fn write(&self) -> bool {
         let _writing = self.writing.lock();
         let text = self.arrivals.lock().to_text();
-        let written = write_secret_atomically(&self.path, text.as_bytes());
+        let written = atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PRIVATE);
         if let Err(error) = &written {
             tracing::warn!(path = %self.path.display(), %error, "the record of trials cannot be written; no new trial begins here");
         }
@@ -388,7 +387,7 @@ fn now() -> HostTime {
     let uptime = read("/proc/uptime").split(' ').next().and_then(|seconds| seconds.parse().ok());
     let uptime = uptime.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
     let boot = read("/proc/sys/kernel/random/boot_id").trim().to_owned();
-    HostTime { unix: unix_millis(), uptime: u64::try_from(uptime.as_millis()).unwrap_or(0), boot }
+    HostTime { unix: clock::now_millis(), uptime: u64::try_from(uptime.as_millis()).unwrap_or(0), boot }
 }
 
 /// Maximum number of pages received in one exchange. The next exchange continues.
@@ -561,7 +560,7 @@ mod tests {
         let mesh =
             format!(r#"{{"term": 1, "owner": "{0}", "recovery": "{0}", "authorities": []}}"#, owner.public_key());
         let tried = DocumentName { kind: "Rule".into(), namespace: "shop".into(), name: "orders".into() };
-        let until = unix_millis() + 60_000;
+        let until = clock::now_millis() + 60_000;
         let trial = format!(
             r#"{{"kind": "Rule", "name": "orders", "covers": {{"revision": 0}}, "until": {until}, "seconds": 60}}"#
         );

@@ -15,7 +15,7 @@ use starling_connection::Tls;
 use starling_gossip::catalog::Key;
 use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
-use starling_proto::{Generation, NodeId, ServiceName};
+use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -33,7 +33,6 @@ use crate::member_index::{MemberIndex, SharedMemberIndex};
 use crate::peers::{Peers, RequestError, join_state};
 use crate::previous_members::PreviousMembers;
 use crate::replication::ReceivedValue;
-use crate::{unix_millis, unix_now};
 
 /// Maximum number of datagrams or values handled before other events get their turn.
 const MAX_BATCH: usize = 64;
@@ -223,7 +222,7 @@ impl Driver {
 
     /// Marks members with expired certificates as down and closes their connections.
     async fn check_certificates(&mut self) {
-        self.handle_input(Input::WallClock(unix_now())).await;
+        self.handle_input(Input::WallClock(clock::now_secs())).await;
         self.tls.close_refused(&self.engine.expired_certificates());
     }
 
@@ -404,7 +403,7 @@ impl Driver {
         let heard = from.and_then(|node| self.engine.last_heard(node)).map(|at| at.elapsed().as_millis());
         let keys = self.engine.held_keys();
         v1::Pong {
-            clock: unix_millis(),
+            clock: clock::now_millis(),
             key_epochs: keys.iter().map(|key| key.epoch).collect(),
             key_prints: keys.iter().filter_map(|key| key.fingerprint).collect(),
             heard_ago_ms: heard.map(|ago| u64::try_from(ago).unwrap_or(u64::MAX)),

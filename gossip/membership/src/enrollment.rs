@@ -23,7 +23,7 @@ use starling_identity::enrollment::{self, Binding, CHALLENGE, Proof, VerifiedEnr
 use starling_identity::service_account::{Pod, PodTokenError};
 use starling_identity::{CertificateRequest, Enroller, IdentityStore, SigningKey};
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
-use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, decode};
+use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, atomic_file, clock, decode};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -35,11 +35,10 @@ pub use self::rules::{PodRules, PodRulesSource};
 pub(crate) use self::token_exchange::TokenExchange;
 pub(crate) use self::token_uses::TokenUses;
 use crate::counters::increment;
-use crate::data_dir::{ABSENCES, write_atomically};
+use crate::data_dir::ABSENCES;
 use crate::documents::mesh_response;
 use crate::enrollment::rules::Interval;
 use crate::handle::Membership;
-use crate::unix_now;
 
 /// Maximum number of connections served at a time. Of more, silent ones are closed.
 const MAX_CONNECTIONS: usize = 256;
@@ -157,7 +156,7 @@ impl EnrollmentServer {
             documents,
             enrollers: self.enrollers(),
             challenge: Bytes::copy_from_slice(&new),
-            clock: unix_now(),
+            clock: clock::now_secs(),
         })
     }
 
@@ -427,7 +426,7 @@ struct Absences {
 impl Absences {
     fn open(path: PathBuf) -> Self {
         let mut record = Record::parse(&std::fs::read_to_string(&path).unwrap_or_default());
-        record.start(unix_now());
+        record.start(clock::now_secs());
         Self { path, started: Instant::now(), record: Mutex::new(record) }
     }
 
@@ -444,10 +443,10 @@ impl Absences {
         self.confirmed(view, store);
         let text = {
             let mut record = self.record.lock();
-            record.ran = unix_now();
+            record.ran = clock::now_secs();
             record.to_text()
         };
-        if let Err(error) = write_atomically(&self.path, text.as_bytes()) {
+        if let Err(error) = atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PUBLIC) {
             tracing::debug!(%error, "not written that this enroller runs");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use starling_gossip::{
 };
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
-use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
+use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,6 @@ use crate::member_index::SharedMemberIndex;
 use crate::peers::Peers;
 use crate::previous_members::PreviousMembers;
 use crate::remote_read::{AdminReader, HistoryReader, RemoteReadError};
-use crate::unix_now;
 
 /// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
 /// delays this node's own breakers.
@@ -375,7 +374,7 @@ impl CredentialVerifier for RootVerifier {
             gossip_key: checked.gossip_key,
             node_id: checked.node_id,
             issued_at: checked.issued_at,
-            not_after: checked.not_after.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
+            not_after: clock::since_epoch(checked.not_after).as_secs(),
             services: checked.services,
             issuer: checked.issuer,
             fingerprint: checked.fingerprint.0,
@@ -391,7 +390,7 @@ async fn gossip_socket(config: &MembershipConfig) -> Result<UdpSocket, Membershi
 /// Higher than the last generation on disk and the clock. If other members know a higher one, the engine raises it
 /// later.
 fn initial_generation(stored: &StoredState) -> Generation {
-    Generation::at_boot(unix_now(), stored.generation.map(|(generation, _)| generation), None)
+    Generation::at_boot(clock::now_secs(), stored.generation.map(|(generation, _)| generation), None)
 }
 
 fn engine(

@@ -3,6 +3,7 @@
 use prost::Message as _;
 use starling_gossip::{ChangeError, KeyringStatement, StatementError};
 use starling_identity::ca::{Administrator, CaError};
+use starling_proto::clock;
 use starling_proto::mesh::v1::{GroupKey, KeyringState, SignedKeyring};
 
 /// The steps of a group key rotation: install, use, remove.
@@ -119,7 +120,7 @@ impl SignedStatement {
     /// # Errors
     /// If the step is invalid now, or the directory is unusable.
     pub fn step(&self, administrator: &Administrator, step: Step) -> Result<Self, StepError> {
-        let now = crate::unix_now();
+        let now = clock::now_secs();
         let epoch = self.epoch_of(step)?;
         let current = self.statement.clone().in_term(administrator.term()?);
         let statement = match step {

@@ -47,7 +47,7 @@ pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
 pub use counters::{Counts, Heartbeat};
-pub use data_dir::{DataDirError, known_addresses, write_atomically};
+pub use data_dir::{DataDirError, known_addresses};
 pub use documents::{Documents, DocumentsMerged, LostVersion, Trials};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, EnrollmentConfig, EnrollmentServer, JoinRequest, PodJoinRequest, PodRules,
@@ -58,13 +58,3 @@ pub use handle::Membership;
 pub use joins::{JoinAttempt, JoinOutcome};
 pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
 pub use starling_gossip::Backoff;
-
-/// The wall clock in milliseconds since 1970.
-fn unix_millis() -> u64 {
-    u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// The wall clock in seconds since 1970.
-fn unix_now() -> u64 {
-    unix_millis() / 1_000
-}

@@ -16,7 +16,7 @@ use starling_connection::{
 use starling_gossip::{ConnectedPeer, Engine};
 use starling_identity::{PeerIdentity, Refusal, RefusedCertificate};
 use starling_proto::mesh::v1::{self, control_request, control_response};
-use starling_proto::{ErrorCode, NodeId, TransportMode};
+use starling_proto::{ErrorCode, NodeId, TransportMode, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -29,7 +29,6 @@ use crate::member_index::SharedMemberIndex;
 use crate::nat::Tunnels;
 use crate::remote_read::RemoteReadError;
 use crate::replication::OutboundMessage;
-use crate::unix_millis;
 
 /// Timeout of a dial. QUIC repeats its first packet after 300 and 900 ms.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -716,7 +715,7 @@ struct QuicRetry {
 
 /// This node's state for a peer.
 pub(crate) fn join_state(engine: &Engine, receiver: Option<NodeId>) -> v1::JoinState {
-    v1::JoinState { clock: unix_millis(), ..engine.join_state(receiver) }
+    v1::JoinState { clock: clock::now_millis(), ..engine.join_state(receiver) }
 }
 
 pub(crate) fn connected(peer: &PeerIdentity) -> ConnectedPeer {

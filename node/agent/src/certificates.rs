@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use starling_config::{ConfigProblem, Loaded};
 use starling_connection::edge::{CertificateFile, EdgeServer};
 use starling_identity::Identity;
+use starling_proto::duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::{IdentityManager, renewal_time};
@@ -100,7 +101,8 @@ impl Certificate {
             let hint = "wait until then, or set this host's clock";
             (true, format!("{name} is not valid yet: it begins on {}", date(*not_before)), hint)
         } else if now >= warn_from {
-            (false, format!("{name} ends in {}, on {}", format_time_left(left), date(*not_after)), hint)
+            let left = duration::in_units(left, &[duration::DAY, duration::HOUR]);
+            (false, format!("{name} ends in {left}, on {}", date(*not_after)), hint)
         } else {
             return self.problem.clone().map(|message| Finding { is_invalid: false, message, hint: PROBLEM_HINT });
         };
@@ -108,14 +110,6 @@ impl Certificate {
             message = format!("{message}: {cause}");
         }
         Some(Finding { is_invalid, message, hint })
-    }
-}
-
-/// Days, or hours if under two days.
-fn format_time_left(left: Duration) -> String {
-    match left.as_secs() / 3_600 {
-        hours @ 0..48 => format!("{hours} hours"),
-        hours => format!("{} days", hours / 24),
     }
 }
 

@@ -14,13 +14,13 @@ use starling_host::dns::VirtualIpTable;
 use starling_host::fd_limit;
 use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
-use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName};
+use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName, clock};
 use starling_proxy::inbound::{Application, EndpointSettings, LocalInstance, LocalServices};
 use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
-use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState, Routes};
+use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes};
 use starling_telemetry::Telemetry;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::watch;
@@ -150,7 +150,7 @@ pub(crate) fn proxy_state(
         move || passthrough_counts.publish()
     });
     let clusters = Clusters::new(Instant::now()).in_zone(&config.node.zone).with_routes(config.routes.clone());
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = clock::since_epoch(SystemTime::now());
     ProxyState {
         identity: identity.clone(),
         attestor: ArcSwap::from_pointee(Attestor::new(config)),
@@ -168,7 +168,7 @@ pub(crate) fn proxy_state(
         context_propagation: Arc::default(),
         expected: ArcSwap::from_pointee(expected_services(config)),
         clusters: ArcSwap::from_pointee(clusters.rebuild(&membership.view().load().services, Instant::now())),
-        routes: Routes::default(),
+        routes: SharedRoutes::default(),
         services: watch::Sender::default(),
         started: Instant::now(),
         vips: Arc::clone(vips),

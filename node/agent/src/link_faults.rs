@@ -10,12 +10,10 @@ use starling_connection::{LinkFault, LinkFaults};
 use starling_documents::Store;
 use starling_gossip::{Member, View};
 use starling_membership::Membership;
-use starling_proto::LinkEffect;
+use starling_proto::{LinkEffect, clock};
 use starling_proxy::ProxyState;
 use starling_routes::{Fault, LINK_LEAD_TIME};
 use tokio::sync::watch;
-
-use crate::recorder::wall_ms;
 
 /// Number of members on the other side to which each node brings the deletion of a fault. They pass it on.
 const MAX_NOTIFIED_MEMBERS: usize = 3;
@@ -84,7 +82,7 @@ pub(crate) async fn follow_link_faults(
 
 /// Time until the start that the signer meant. A clock that is behind delays it by at most the lead time.
 fn time_to_start(fault: &Fault) -> Duration {
-    let remaining = Duration::from_millis(fault.until.unwrap_or(0).saturating_sub(wall_ms()));
+    let remaining = Duration::from_millis(fault.until.unwrap_or(0).saturating_sub(clock::now_millis()));
     (remaining + LINK_LEAD_TIME).saturating_sub(fault.duration.unwrap_or_default()).min(LINK_LEAD_TIME)
 }
 

@@ -22,13 +22,12 @@ use starling_history::{
 };
 use starling_logs::Level;
 use starling_membership::{HistoryReader, RemoteReadError};
-use starling_proto::VERSION_LABEL;
+use starling_proto::{VERSION_LABEL, clock};
 use starling_store::Order;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use crate::identity::IdentityManager;
-use crate::recorder::wall_ms;
 use crate::reports::member_state;
 use crate::state::State;
 use crate::{quotas, routes};
@@ -101,7 +100,7 @@ impl MeshHistory {
 
     fn certificate_problem(&self) -> String {
         let identity = crate::reports::identity(&self.state, &self.identity);
-        let ends_soon = identity.not_after.as_second() < (wall_ms() / 1_000 + CERTIFICATE_WARNING).cast_signed();
+        let ends_soon = identity.not_after.as_second() < (clock::now_secs() + CERTIFICATE_WARNING).cast_signed();
         match (identity.problem, identity.renews) {
             (Some(_), _) if ends_soon => {
                 "its renewal fails; `starling identity` on that host gives the reason".to_owned()
@@ -133,7 +132,7 @@ fn mark_edges(route: &mut RouteReport, config: &Config) {
 #[async_trait]
 impl Members for MeshHistory {
     fn now(&self) -> u64 {
-        wall_ms() / 1_000
+        clock::now_secs()
     }
 
     fn catalog(&self) -> Catalog {
@@ -317,7 +316,7 @@ fn filter(trace: Option<&str>, text: Option<&str>, seconds: u64) -> SpanFilter {
     SpanFilter {
         trace: trace.map(|trace| u128::from_str_radix(trace, 16).ok().filter(|id| *id != 0).unwrap_or(u128::MAX)),
         text: text.map(str::to_lowercase),
-        since: wall_ms().saturating_sub(seconds * 1_000) * 1_000,
+        since: clock::now_millis().saturating_sub(seconds * 1_000) * 1_000,
         ..SpanFilter::default()
     }
 }

@@ -12,9 +12,9 @@ use starling_admin::CheckReport;
 use starling_documents::{Document, Hash, Store};
 use starling_gossip::{State, View};
 use starling_history::QuotaQuery;
-use starling_membership::{Membership, write_atomically};
+use starling_membership::Membership;
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
-use starling_proto::{NodeId, ServiceName};
+use starling_proto::{NodeId, ServiceName, atomic_file, clock};
 use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
 use starling_routes::{Filter, Route, RouteTable, Rule};
 use tokio::sync::watch;
@@ -22,7 +22,6 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use crate::check::list;
-use crate::recorder::wall_ms;
 
 /// Name of the file with the counts, in the data directory.
 const FILE: &str = "quotas";
@@ -34,7 +33,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 fn wall() -> Duration {
-    Duration::from_millis(wall_ms())
+    Duration::from_millis(clock::now_millis())
 }
 
 /// The quotas of this node, with the counts of the previous process. Documents are still to be applied.
@@ -173,7 +172,7 @@ impl Saver {
             return;
         }
         let clock = SavedQuotas { clock: saved.clock, limits: Vec::new() }.encode_to_vec();
-        let written = write_atomically(&self.path, &[clock, counts].concat());
+        let written = atomic_file::replace(&self.path, &[clock, counts].concat(), atomic_file::PUBLIC);
         if let (Err(error), Some(_)) = (&written, self.written) {
             tracing::warn!(file = %self.path.display(), %error, "cannot save the counts of quotas");
         }

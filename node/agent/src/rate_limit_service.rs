@@ -12,6 +12,7 @@ use h2::server::SendResponse;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use prost::Message;
+use starling_host::accept::next_connection;
 use starling_identity::IdentityStore;
 use starling_proto::{ErrorCode, ServiceName};
 use starling_quota::{Descriptor, Per, Quotas, Status};
@@ -34,8 +35,6 @@ const MAX_DESCRIPTORS: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection without a call for this long is closed, so that its place becomes free.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
-/// Delay after a failed `accept`, so that the loop does not spin.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const INVALID_ARGUMENT: u16 = 3;
 const PERMISSION_DENIED: u16 = 7;
@@ -145,16 +144,9 @@ impl RateLimitService {
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let shared = Arc::clone(&shared);
-                tokio::spawn(async move { (serve_connection(stream, shared).await, permit) });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "the rate limit service cannot accept a connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
+        let stream = next_connection(&listener, "the rate limit service").await;
+        let shared = Arc::clone(&shared);
+        tokio::spawn(async move { (serve_connection(stream, shared).await, permit) });
     }
 }
 

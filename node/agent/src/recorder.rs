@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use starling_gossip::{Member, State as GossipState, View};
 use starling_history::{Event, EventKind, Frame, HOUR};
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, clock};
 use starling_proxy::ProxyState;
 use starling_routes::{FAULT_KIND, Fault, RouteTable};
 use starling_store::{Order, Store};
@@ -56,7 +56,7 @@ pub(crate) struct HistoryClock {
 
 impl HistoryClock {
     pub(crate) fn new() -> Self {
-        Self { start: Instant::now(), start_ms: wall_ms() }
+        Self { start: Instant::now(), start_ms: clock::now_millis() }
     }
 
     pub(crate) fn now_ms(self) -> u64 {
@@ -65,15 +65,10 @@ impl HistoryClock {
 
     /// Moves the times of a frame to the wall clock, on which the next run starts.
     fn to_wall(self, frame: &mut Frame) {
-        let offset = (wall_ms().cast_signed() - self.now_ms().cast_signed()) / 1_000;
+        let offset = (clock::now_millis().cast_signed() - self.now_ms().cast_signed()) / 1_000;
         frame.second = frame.second.saturating_add_signed(offset);
         frame.events.iter_mut().for_each(|event| event.at = event.at.saturating_add_signed(offset * 1_000));
     }
-}
-
-/// The wall clock, in Unix milliseconds.
-pub(crate) fn wall_ms() -> u64 {
-    u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Recorder {
@@ -219,7 +214,8 @@ impl Recorder {
     }
 
     fn restore(&self) {
-        self.history.read(wall_ms().saturating_sub(HOUR * 1_000)..=u64::MAX, Order::OldestFirst, |mut block| {
+        let an_hour_ago = clock::now_millis().saturating_sub(HOUR * 1_000);
+        self.history.read(an_hour_ago..=u64::MAX, Order::OldestFirst, |mut block| {
             while !block.is_empty()
                 && let Ok(frame) = Frame::decode_length_delimited(&mut block)
             {
@@ -231,8 +227,9 @@ impl Recorder {
 
     /// Blocks. An idle node writes nothing.
     fn save(&self, is_last: bool) {
-        let (mut frames, kept, now) =
-            (self.telemetry.take_unsaved(is_last), self.telemetry.requests().take_kept(is_last), wall_ms());
+        let mut frames = self.telemetry.take_unsaved(is_last);
+        let kept = self.telemetry.requests().take_kept(is_last);
+        let now = clock::now_millis();
         let mut block = Vec::new();
         for frame in &mut frames {
             self.clock.to_wall(frame);

@@ -12,8 +12,8 @@ use starling_admin::{ChangeReport, Registration, ReloadError, ReloadReport, Serv
 use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded, Service};
 use starling_connection::edge::EdgeClient;
 use starling_identity::{Identity, IdentityFiles};
-use starling_membership::{MembershipError, write_atomically};
-use starling_proto::{Endpoint, ServiceName};
+use starling_membership::MembershipError;
+use starling_proto::{Endpoint, ServiceName, atomic_file};
 use starling_proxy::inbound::LocalInstance;
 use starling_proxy::outbound::Attestor;
 use starling_telemetry::AccessLog;
@@ -394,7 +394,7 @@ impl Registrations {
     fn store(&mut self, services: BTreeMap<ServiceName, Registration>) -> Result<(), ReloadError> {
         let text = serde_json::to_vec_pretty(&services).unwrap_or_default();
         let failed = |error| ReloadError::Refused(format!("{} cannot be written: {error}", self.path.display()));
-        write_atomically(&self.path, &text).map_err(failed)?;
+        atomic_file::replace(&self.path, &text, atomic_file::PUBLIC).map_err(failed)?;
         self.services = services;
         Ok(())
     }

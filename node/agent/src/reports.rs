@@ -1,7 +1,7 @@
 //! Builds the reports of the admin API on endpoints, route settings, certificates, documents and group keys.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -18,7 +18,7 @@ use starling_documents::{Document, Hash, PublicKey, Store, TrialDocument};
 use starling_gossip::{KeyReport, Member, State as GossipState, View};
 use starling_membership::SeenCertificate;
 use starling_proto::mesh::v1::{self, KeyringStatement};
-use starling_proto::{Breaker, NodeId, RouteSettings};
+use starling_proto::{Breaker, NodeId, RouteSettings, clock};
 
 use crate::identity::{IdentityManager, renewal_time};
 use crate::state::State;
@@ -130,7 +130,7 @@ fn timestamp(unix: u64) -> Timestamp {
 }
 
 pub(crate) fn timestamp_of(time: SystemTime) -> Timestamp {
-    timestamp(time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()))
+    timestamp(clock::since_epoch(time).as_secs())
 }
 
 pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityReport {

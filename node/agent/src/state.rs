@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use starling_connection::{ConnectionPool, Tls};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
-use starling_proto::{MemberIdentity, Seed, ServiceName};
+use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
 use starling_proxy::ProxyState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -192,7 +192,7 @@ impl State {
 
     pub(crate) fn own_certificate(&self) -> Certificate {
         let identity = self.proxy.identity.load();
-        let not_after = identity.not_after().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let not_after = clock::since_epoch(identity.not_after()).as_secs();
         let services = identity.services().clone();
         Certificate { issuer: identity.issuer(), not_after, fingerprint: identity.fingerprint().0, services }
     }

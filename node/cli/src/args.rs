@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use starling_admin::{Client, SharedSigner};
-use starling_config::{self as config, Sources, default, suggest};
+use starling_config::{Sources, default, suggest};
 use starling_identity::SigningKey;
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, duration};
 
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Graph};
@@ -114,7 +114,7 @@ impl Configuration {
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    match config::parse_duration(text) {
+    match duration::parse(text) {
         Some(Duration::ZERO) => Err("it must be greater than 0".to_owned()),
         Some(duration) => Ok(duration),
         None => Err(match suggest::duration(text) {

@@ -14,8 +14,7 @@ use serde_json::{Value, json};
 use starling_documents::RefusalKind;
 use starling_experiment::{Scenario, VirtualHosts};
 use starling_manifest::{read_one, refuse_file};
-use starling_proto::ServiceName;
-use starling_routes::format_duration;
+use starling_proto::{ServiceName, duration};
 
 use crate::args::{Global, duration, path, service};
 use crate::chaos::faults::Injector;
@@ -228,7 +227,7 @@ impl Target {
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Delay { by, jitter, fault } => {
-            let delay = json!({ "by": format_duration(by), "jitter": jitter.map(format_duration) });
+            let delay = json!({ "by": duration::format_compound(by), "jitter": jitter.map(duration::format_compound) });
             fault.inject(global, "delay", delay).await
         }
         Verb::Abort { status, grpc_status, fault } => {
@@ -284,7 +283,7 @@ impl LinkArguments {
 impl RunArguments {
     /// `spec`: that of the fault, without its time.
     async fn inject(&self, target: &Target, mut spec: Value) -> Result<(), Failure> {
-        spec["for"] = json!(format_duration(self.time));
+        spec["for"] = json!(duration::format_compound(self.time));
         let injector = Injector::new(target, self.experiment.force);
         if !self.detach {
             let name = faults::validate(&spec)?.to_string();

@@ -2,7 +2,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use starling_config::{parse_duration, suggest};
+use starling_config::suggest;
+use starling_proto::duration;
 
 use crate::failure::Failure;
 use crate::runtime::ShutdownSignals;
@@ -24,7 +25,7 @@ fn seconds(text: &str) -> Result<u64, String> {
         return Ok(seconds);
     }
     let written = suggest::duration(text).unwrap_or_else(|| text.to_owned());
-    let meant = parse_duration(&written).map(|duration| duration.as_secs()).filter(|seconds| RANGE.contains(seconds));
+    let meant = duration::parse(&written).map(|duration| duration.as_secs()).filter(|seconds| RANGE.contains(seconds));
     Err(match meant.filter(|_| text.parse::<u64>().is_err()) {
         Some(meant) => format!("it is a number of seconds: did you mean {meant}?"),
         None => "write a whole number of seconds from 4 to 3600".to_owned(),

@@ -1,11 +1,13 @@
 //! Output of the commands: tables, JSON and YAML. Tables round numbers and times; JSON and YAML have exact values.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 use jiff::Timestamp;
 use serde::Serialize;
+use starling_proto::duration;
 
 use crate::failure::{Exit, Failure};
 
@@ -183,32 +185,16 @@ fn lines(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
 }
 
-/// Formats seconds with at most two units: `3d4h`, `5m12s`.
-pub(super) fn short_duration(seconds: u64) -> String {
-    let parts = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
-    let first = parts.iter().position(|(unit, _)| seconds >= *unit).unwrap_or(parts.len() - 1);
-    let mut rest = seconds;
-    let mut text = String::new();
-    for (unit, letter) in parts.iter().skip(first).take(2) {
-        if rest >= *unit || text.is_empty() {
-            text.push_str(&(rest / unit).to_string());
-            text.push_str(letter);
-        }
-        rest %= unit;
-    }
-    text
-}
-
 /// Time since `time`. A future time counts as now, because the clocks of nodes differ.
 pub(super) fn ago(time: Timestamp) -> String {
     let seconds = Timestamp::now().as_second().saturating_sub(time.as_second());
-    short_duration(u64::try_from(seconds).unwrap_or(0)) + " ago"
+    duration::short(Duration::from_secs(u64::try_from(seconds).unwrap_or(0))) + " ago"
 }
 
 /// A time, followed by its distance from now.
 pub(super) fn time_and_remaining(time: Timestamp) -> String {
     match u64::try_from(time.as_second().saturating_sub(Timestamp::now().as_second())) {
-        Ok(seconds) => format!("{time:.0} (in {})", short_duration(seconds)),
+        Ok(seconds) => format!("{time:.0} (in {})", duration::short(Duration::from_secs(seconds))),
         Err(_) => format!("{time:.0} ({}: past)", ago(time)),
     }
 }
@@ -265,14 +251,5 @@ mod tests {
     #[test]
     fn control_characters_are_replaced() {
         assert_eq!(LISTING.table(Format::Table, &["\u{1b}[2J"], false), "\u{fffd}[2J  \u{fffd}[2J\n");
-    }
-
-    #[test]
-    fn duration_has_at_most_two_units() {
-        for (seconds, text) in
-            [(0, "0s"), (59, "59s"), (60, "1m"), (3_612, "1h"), (312, "5m12s"), (86_400 + 7_200 + 5, "1d2h")]
-        {
-            assert_eq!(short_duration(seconds), text);
-        }
     }
 }

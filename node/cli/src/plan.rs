@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, MemberReport};
 use starling_manifest::{Manifest, test_all};
-use starling_policy::{Caller, Policies, Request, ServicePolicy, comparable};
+use starling_policy::{Caller, Policies, Request, ServicePolicy};
+use starling_proto::path::comparable;
 use starling_proto::{ServiceName, ServicePatterns};
 use starling_routes::Rule;
 

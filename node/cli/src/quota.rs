@@ -1,6 +1,7 @@
 //! Quotas in commands: `starling usage`, and what `apply` and `plan` say about a new quota.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
@@ -8,16 +9,14 @@ use starling_admin::Client;
 use starling_history::{CallersReport, HOUR, KeyView, LimitView, Missing, NodeView, UNKNOWN};
 use starling_manifest::Manifest;
 use starling_policy::Caller;
-use starling_proto::{ServiceName, ServicePatterns};
+use starling_proto::{ServiceName, ServicePatterns, duration};
 use starling_quota::{Attribute, Limit, Per, QUOTA_KIND, Quota, max_per_second};
 
 use crate::args::{self, Global};
 use crate::documents::file::warn;
 use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
-use crate::output::{
-    Format, Listing, column, counted, joined, print_document, sanitize, short_duration, wide_column, write_stdout,
-};
+use crate::output::{Format, Listing, column, counted, joined, print_document, sanitize, wide_column, write_stdout};
 use crate::routes::Instances;
 
 /// The nodes admit at most this much more than a rate limit, on average over a minute.
@@ -68,7 +67,9 @@ const KEYS: Listing<Row<KeyView>> = Listing {
         column("USED", |row| optional(row.1.used)),
         column("LEFT", |row| optional(row.1.left)),
         column("RESETS", |row| {
-            row.0.resets_in.map_or_else(|| "-".to_owned(), |time| format!("in {}", short_duration(time)))
+            row.0
+                .resets_in
+                .map_or_else(|| "-".to_owned(), |time| format!("in {}", duration::short(Duration::from_secs(time))))
         }),
         wide_column("QUOTA", |row| row.0.quota.clone()),
     ],

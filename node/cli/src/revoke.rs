@@ -8,11 +8,11 @@ use serde_json::json;
 use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
-use starling_proto::NodeId;
+use starling_proto::{NodeId, clock};
 
 use crate::args::Global;
 use crate::documents::sign::{
-    KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, merge_checked, read_text, unix_now,
+    KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, merge_checked, read_text,
 };
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
@@ -58,7 +58,7 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
     let mut signed = Vec::new();
     for (id, name) in keys.iter().filter(|(id, _)| !revoked.has_key(**id)) {
         let revocation =
-            Revocation { node: name.clone(), reason: reason.clone(), expires: unix_now() + REVOCATION_SECONDS };
+            Revocation { node: name.clone(), reason: reason.clone(), expires: clock::now_secs() + REVOCATION_SECONDS };
         let body = serde_json::to_vec(&revocation).map_err(anyhow::Error::from)?;
         signed.push(signing.sign(Revocation::name(*id), Some(body))?);
     }

@@ -10,12 +10,10 @@ use starling_admin::{
 };
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
-use starling_experiment::now_ms;
 use starling_manifest::Manifest;
-use starling_proto::{Protocol, RouteSettings, ServiceName, VERSION_LABEL, nearest};
+use starling_proto::{Protocol, RouteSettings, ServiceName, VERSION_LABEL, clock, duration, nearest};
 use starling_routes::{
     Backend, Fault, Filter, Links, Parent, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
-    format_duration,
 };
 
 use crate::args::Global;
@@ -29,7 +27,7 @@ const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
 /// The routes and faults of a store, by this machine's clock.
 pub(super) fn table_of(store: &Store) -> RouteTable {
     let periods = store.effective_of(starling_routes::FAULT_KIND).filter_map(|found| Fault::period(found.document));
-    let running: BTreeSet<_> = periods.filter(|one| one.until > now_ms()).map(|one| one.id).collect();
+    let running: BTreeSet<_> = periods.filter(|one| one.until > clock::now_millis()).map(|one| one.id).collect();
     RouteTable::default().updated(store, |id| running.contains(&id))
 }
 
@@ -471,7 +469,8 @@ async fn settings(
         global.client().why(service).await.map(|report| report.settings).unwrap_or_default()
     });
     let (parent, mut settings) = (parent.await, backend.await);
-    let time = |time| if time == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { format_duration(time) };
+    let time =
+        |time| if time == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(time) };
     let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.to_owned());
     let sources = [
         ("timeout", header("starling-timeout").or_else(|| header("grpc-timeout")), rule.timeout.map(time)),

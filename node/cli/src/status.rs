@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::Duration;
 
 use starling_admin::StatusReport;
+use starling_proto::duration;
 
 use crate::args::Global;
 use crate::failure::Failure;
-use crate::output::{Format, joined, print_result, short_duration, time_and_remaining};
+use crate::output::{Format, joined, print_result, time_and_remaining};
 
 pub(super) async fn status(global: &Global) -> Result<(), Failure> {
     let report = global.client().status().await?;
@@ -24,7 +26,7 @@ fn status_rows(report: &StatusReport, wide: bool) -> Vec<(&'static str, String)>
         ("zone", if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() }),
         ("version", node.version.clone()),
         ("generation", report.generation.to_string()),
-        ("uptime", short_duration(report.uptime)),
+        ("uptime", duration::short(Duration::from_secs(report.uptime))),
         ("certificate", format!("until {}", time_and_remaining(report.certificate_expires))),
         ("members", counts(&report.members, wide)),
         ("services", format!("{} known, {} endpoints", report.services.known, report.services.endpoints)),

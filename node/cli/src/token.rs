@@ -8,10 +8,10 @@ use starling_admin::{MemberState, TokenReport};
 use starling_config as config;
 use starling_documents::Revocation;
 use starling_identity::{JoinToken, TokenRequest};
-use starling_proto::{NodeId, Seed, ServicePattern};
+use starling_proto::{NodeId, Seed, ServicePattern, clock};
 
 use crate::args::{Global, duration};
-use crate::documents::sign::{OutArguments, SignerArguments, unix_now};
+use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
 
@@ -90,7 +90,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
         let up = members.iter().filter(|member| member.state == MemberState::Alive);
         seeds = up.map(|member| member.address.to_string()).take(DEFAULT_SEEDS).collect();
     }
-    let expires = unix_now() + ttl.as_secs();
+    let expires = clock::now_secs() + ttl.as_secs();
     let request = TokenRequest { name, services, uses, expires, seeds };
     let token = JoinToken::create(request, &signing.store, &*signing.signer).map_err(Failure::failed)?;
     let text = token.to_text();
@@ -111,7 +111,7 @@ async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &Ou
         Err(error) => {
             let id: NodeId =
                 token.parse().map_err(|_| Failure::new(Exit::Failed, error.to_string(), "give the token or its id"))?;
-            (id, "token".to_owned(), unix_now() + 365 * 86_400)
+            (id, "token".to_owned(), clock::now_secs() + 365 * 86_400)
         }
     };
     let signing = signer.open(global).await?;

@@ -13,7 +13,7 @@ use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Trial, TrialDocument, TrialResult,
     TrialTerms,
 };
-use starling_experiment::now_ms;
+use starling_proto::clock;
 use tokio::time::Instant;
 
 use crate::args::{Global, duration};
@@ -104,7 +104,7 @@ impl TrialArguments {
 
     /// The time of a trial begins now. Call this once, so that all trials of a command end together.
     pub(super) fn options(&self, force: bool) -> ChangeOptions {
-        let trial = self.time.map(|time| TrialTerms::new(time, self.hosts.clone(), now_ms()));
+        let trial = self.time.map(|time| TrialTerms::new(time, self.hosts.clone(), clock::now_millis()));
         ChangeOptions { trial, force }
     }
 
@@ -267,7 +267,7 @@ pub(super) fn shown_name(signed: &Document) -> DocumentName {
 /// Refuses a trial that was signed elsewhere and has expired.
 pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
     let trials = signed.iter().filter_map(TrialDocument::read);
-    match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= now_ms()) {
+    match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= clock::now_millis()) {
         Some(one) => {
             let message =
                 format!("{}: the time of the trial is over since {:.0}", one.tried, timestamp(one.trial.until));
@@ -438,7 +438,7 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
             Ok(report) if runs(&report.trials) => {}
             Ok(_) => break,
             // The agent may restart.
-            Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| now_ms() < one.trial.until) => {}
+            Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| clock::now_millis() < one.trial.until) => {}
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

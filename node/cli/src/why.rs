@@ -6,7 +6,8 @@ use serde_json::json;
 use starling_admin::{ClientError, SettingReport, WhyReport};
 use starling_config::default;
 use starling_documents::Store;
-use starling_policy::{Caller, Policies, comparable};
+use starling_policy::{Caller, Policies};
+use starling_proto::path::comparable;
 use starling_proto::{Protocol, ServiceName, ServicePatterns};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 

@@ -11,13 +11,14 @@ use ipnet::Ipv4Net;
 use starling_host::dns::{VirtualIpRange, VirtualIpRangeError};
 use starling_proto::{
     MAX_SHARDS, NodeAddress, Seed, ServiceName, ServiceNameError, ServicePattern, SpiffeId, TransportMode, TrustDomain,
+    duration,
 };
 use tracing::level_filters::LevelFilter;
 
 use super::default::{ADMIN_SOCKET, DATA_DIR, DNS_SUFFIX, GOSSIP_PORT, QUIC_PORT};
 use super::problem::Source;
 use super::raw::{Raw, Value};
-use super::read::{Invalid, OFF, Read, invalid, is_off, parse_duration, text, unknown_word};
+use super::read::{Invalid, OFF, Read, invalid, is_off, text, unknown_word};
 use super::schema::{Diagnostics, Field, Section, Type, keys};
 use super::suggest::did_you_mean;
 use super::{otlp, read, schema, suggest};
@@ -423,7 +424,7 @@ fn read_advertise(raw: &Raw) -> Read<IpAddr> {
 fn read_renew_grace(raw: &Raw) -> Read<Duration> {
     const MAX: Duration = Duration::from_hours(365 * 24);
     let text = text(raw)?;
-    match parse_duration(text) {
+    match duration::parse(text) {
         _ if text == "off" => Ok(Duration::ZERO),
         Some(duration) if duration <= MAX => Ok(duration),
         _ => {

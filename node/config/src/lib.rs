@@ -32,7 +32,6 @@ pub use host::Host;
 pub use loaded::{Loaded, load, read_service};
 pub use otlp::{Collector, Otlp, OtlpProtocol, Signal};
 pub use problem::{ConfigError, ConfigProblem, Key, Location, SetValue, Source, without_secrets};
-pub use read::parse_duration;
 pub use route::status_codes;
 pub use schema::KeyChanges;
 pub use service::{Health, Listener, Probe, Service, User};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_proto::{Protocol, RouteSettings, ServiceName, ServiceNameError};
+use starling_proto::{Protocol, RouteSettings, ServiceName, ServiceNameError, duration};
 
 use super::problem::Source;
 use super::raw::{Raw, Value};
@@ -310,22 +310,6 @@ pub(crate) fn shown_path(raw: &Raw) -> serde_json::Value {
     }
 }
 
-/// A number and a unit: `250ms`, `15s`, `2m`, `1h`, `90d`.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let number: u64 = text[..digits].parse().ok()?;
-    let unit: u64 = match text[digits..].trim() {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    Some(Duration::from_millis(number.saturating_mul(unit)))
-}
-
 /// From 1 ms to 24 h.
 pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
     const RANGE: &str = "write a duration from \"1ms\" to \"24h\"";
@@ -335,7 +319,7 @@ pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
         Value::Float(number) => format!("{number}s"),
         _ => text(raw)?.trim().to_owned(),
     };
-    match parse_duration(&number) {
+    match duration::parse(&number) {
         Some(duration) if in_range(&duration) => return Ok(duration),
         Some(_) => return Err(invalid(format!("'{number}' is out of range"), RANGE)),
         None => {}
@@ -345,7 +329,7 @@ pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
         return Err(invalid(format!("{number} is not a duration"), RANGE));
     }
     let meant = suggest::duration(&number);
-    if meant.as_deref().and_then(parse_duration).is_some_and(|meant| !in_range(&meant)) {
+    if meant.as_deref().and_then(duration::parse).is_some_and(|meant| !in_range(&meant)) {
         return Err(invalid(format!("'{number}' is out of range"), RANGE));
     }
     let hint = match (meant, seconds) {

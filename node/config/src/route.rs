@@ -5,12 +5,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use starling_balancing::{CircuitBreakerPolicy, MAX_ATTEMPTS, RoutePolicy};
-use starling_proto::{Balance, Breaker, Priority, RetryOn, RouteSettings, ServiceName};
+use starling_proto::{Balance, Breaker, Priority, RetryOn, RouteSettings, ServiceName, duration};
 
 use super::raw::{Raw, Value};
 use super::read::{Read, invalid};
 use super::schema::{Field, Keys, Row, Type, keys};
-use super::suggest::format_duration;
 use super::{read, schema, suggest};
 
 /// Names of the gRPC status codes, starting at code 1.
@@ -61,7 +60,7 @@ keys! {
         ).optional(code("\"load\""));
         /// Time in which a new endpoint reaches its full share of the requests.
         slow_start: Option<Duration> = Type::new("duration up to `1h`, or `\"off\"`", read_slow_start)
-            .optional(code(format_duration(RoutePolicy::default().slow_start)));
+            .optional(code(duration::format(RoutePolicy::default().slow_start)));
         /// Priority of requests without a `starling-priority` header. Load shedding rejects low priorities first.
         priority: Option<Priority> = schema::choice(
             &[
@@ -87,9 +86,9 @@ keys! {
         /// The circuit breaker opens if fewer than this percentage of the requests of the last 10 seconds succeed. At least 5 requests are needed.
         success: Option<u32> = schema::integer(1..=100).optional(code(CircuitBreakerPolicy::default().success_percent));
         /// Time that the circuit breaker stays open the first time. It doubles each further time.
-        open: Option<Duration> = up_to_an_hour().optional(code(format_duration(CircuitBreakerPolicy::default().open_min)));
+        open: Option<Duration> = up_to_an_hour().optional(code(duration::format(CircuitBreakerPolicy::default().open_min)));
         /// Maximum time that the circuit breaker stays open.
-        open_max: Option<Duration> = up_to_an_hour().optional(code(format_duration(CircuitBreakerPolicy::default().open_max)));
+        open_max: Option<Duration> = up_to_an_hour().optional(code(duration::format(CircuitBreakerPolicy::default().open_max)));
     }
 }
 

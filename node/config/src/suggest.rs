@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_proto::ServiceName;
 pub use starling_proto::nearest;
+use starling_proto::{ServiceName, duration};
 
 use crate::problem::without_tokens;
 
@@ -88,16 +88,10 @@ pub fn duration(text: &str) -> Option<String> {
     let seconds = (days * 24 + i64::from(span.get_hours())) * 3_600 + span.get_minutes() * 60 + span.get_seconds();
     let below = span.get_microseconds() * 1_000 + span.get_nanoseconds();
     let millis = seconds * 1_000 + span.get_milliseconds() + (below + 999_999) / 1_000_000;
-    u64::try_from(millis).ok().filter(|millis| *millis > 0).map(|millis| format_duration(Duration::from_millis(millis)))
-}
-
-/// A whole number with the largest possible unit.
-pub fn format_duration(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let unit = units.into_iter().find(|(size, _)| millis >= *size && millis.is_multiple_of(*size));
-    let (size, unit) = unit.unwrap_or((1, "ms"));
-    format!("{}{unit}", millis / size)
+    u64::try_from(millis)
+        .ok()
+        .filter(|millis| *millis > 0)
+        .map(|millis| duration::format(Duration::from_millis(millis)))
 }
 
 /// An address with a port: `8080`, `localhost:8080`, `*:8080`, `http://127.0.0.1:8080/`, `::1:8080`. `any` stands for `*`.

@@ -7,6 +7,7 @@
 //! - [`loopback`]: this host's addresses, and listeners that only it reaches
 //! - [`memory`]: the only unsafe code
 
+pub mod accept;
 pub mod capture;
 pub mod dial;
 pub mod dns;

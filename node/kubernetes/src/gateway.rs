@@ -13,6 +13,7 @@ use std::time::Duration;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use starling_host::accept::next_connection;
 use starling_host::capture::agent_name;
 use starling_proto::{NodeId, ServiceName};
 use tokio::net::{TcpListener, TcpStream};
@@ -197,10 +198,9 @@ pub(crate) async fn listen(port: u16) -> io::Result<TcpListener> {
 /// Forwards each connection to `target`; without one, closes it.
 async fn accept(listener: TcpListener, target: Option<(String, u16)>, connections: TaskTracker) {
     loop {
-        match (listener.accept().await, target.clone()) {
-            (Ok((client, _)), Some(target)) => drop(connections.spawn(forward(client, target))),
-            (Ok(_), None) => {}
-            (Err(_), _) => tokio::time::sleep(RETRY_DELAY).await,
+        let client = next_connection(&listener, "the gateway").await;
+        if let Some(target) = &target {
+            connections.spawn(forward(client, target.clone()));
         }
     }
 }

@@ -21,17 +21,15 @@ pub mod sidecar;
 pub mod webhook;
 
 use std::fs::Permissions;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Replaces a file atomically. A running program cannot be overwritten, and the runtime may read at any moment.
+use starling_proto::atomic_file::{self, Draft};
+
+/// Replaces a file atomically, with exactly this mode whatever the umask is.
 fn replace_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let new = tempfile::Builder::new().prefix(".starling").tempfile_in(path.parent().unwrap_or(path));
-    // Without the random name, so that a repeated error is logged once.
-    let mut new = new.map_err(|error| error.kind())?;
-    new.write_all(content)?;
-    new.as_file().set_permissions(Permissions::from_mode(mode))?;
-    new.as_file().sync_all()?;
-    new.persist(path).map(drop).map_err(|failed| failed.error)
+    let draft = Draft::new(path, atomic_file::PRIVATE)?;
+    draft.file().set_permissions(Permissions::from_mode(mode))?;
+    draft.replace(content)
 }

@@ -17,6 +17,7 @@ use hyper_util::service::TowerToHyperService;
 use kube::api::{DynamicObject, PostParams};
 use serde_json::{Value, json};
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
+use starling_host::accept::next_connection;
 use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -61,10 +62,7 @@ pub async fn run(sidecar: Sidecar, port: u16) -> anyhow::Result<()> {
 async fn accept(listener: TcpListener, tls: &EdgeServer, router: Router) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        };
+        let stream = next_connection(&listener, "the webhook").await;
         let (tls, service) = (tls.clone(), TowerToHyperService::new(router.clone()));
         tokio::spawn(async move {
             if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {

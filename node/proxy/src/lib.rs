@@ -17,7 +17,7 @@ use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
 pub use relay::Handovers;
-pub use state::{DownstreamRetries, NonHttpClients, ProxyState, Routes, StartGate};
+pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
 /// parts: a future of 4 KB may begin with 300 used bytes.

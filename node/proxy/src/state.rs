@@ -63,7 +63,7 @@ pub struct ProxyState {
     /// Load balancing state of each service.
     pub clusters: ArcSwap<Clusters>,
     /// Routes and faults.
-    pub routes: Routes,
+    pub routes: SharedRoutes,
     /// The services from which `clusters` and `vips` are built.
     pub services: watch::Sender<Arc<Services>>,
     /// When the node started.
@@ -158,7 +158,7 @@ fn update_gone(gone: &mut BTreeMap<ServiceName, (Instant, Protocol)>, before: &S
 
 /// The routes and faults of this node.
 #[derive(Debug, Default)]
-pub struct Routes {
+pub struct SharedRoutes {
     current: ArcSwap<RoutesInEffect>,
     /// Spares inbound requests the search for `baggage`.
     has_affinities: AtomicBool,
@@ -172,7 +172,7 @@ pub struct RoutesInEffect {
     trials: BTreeMap<ServiceName, Vec<Arc<AtomicU64>>>,
 }
 
-impl Routes {
+impl SharedRoutes {
     /// The current ones. Not to be held across an `.await`.
     pub fn load(&self) -> Guard<Arc<RoutesInEffect>> {
         self.current.load()

@@ -11,7 +11,7 @@ use starling_documents::{Document, Merged, Revocations, Store};
 use starling_gossip::Keyring;
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{PeerIdentity, Trust};
-use starling_proto::{NodeId, ServiceName};
+use starling_proto::{NodeId, ServiceName, clock};
 
 /// Maximum rounds of exchange between all hosts. Documents that differ after them never converge.
 const MAX_ROUNDS: usize = 10;
@@ -41,10 +41,6 @@ pub(crate) struct Mesh {
     pub(crate) now: i64,
 }
 
-pub(crate) fn unix_now() -> u64 {
-    unix_time(SystemTime::now()).as_secs()
-}
-
 impl Host {
     fn trust(&self, revocations: Revocations) -> Trust {
         let mesh = &self.store.mesh().expect("each host has the Mesh document").spec;
@@ -69,7 +65,7 @@ impl Host {
 
     /// Adds documents.
     pub(crate) fn merge(&mut self, documents: Vec<Document>) -> Merged {
-        let merged = self.store.merge(documents, unix_now());
+        let merged = self.store.merge(documents, clock::now_secs());
         if merged.changed {
             self.keys.set_owners(self.store.owners().map(|(term, key)| (term, key.0)).collect());
         }
@@ -91,7 +87,7 @@ impl Host {
         let (stored, errors) = starling_documents::parse(&stored, &domain);
         assert!(errors.is_empty(), "{errors:?}");
         let before = self.store.hash();
-        self.store = Store::of_trusted(domain, self.identity.clone(), unix_now());
+        self.store = Store::of_trusted(domain, self.identity.clone(), clock::now_secs());
         self.merge(stored);
         assert_eq!(self.store.hash(), before, "{} has other documents after a restart", self.name);
     }

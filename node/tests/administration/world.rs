@@ -15,7 +15,7 @@ use starling_documents::{DefaultAction, PublicKey, Signer as _};
 use starling_gossip::Keyring;
 use starling_identity::{Identity, SigningKey};
 use starling_policy::{Caller, Policies, Request};
-use starling_proto::{NodeId, ServiceName};
+use starling_proto::{NodeId, ServiceName, clock};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -231,7 +231,7 @@ impl World {
             certificate: identity.certificate().to_vec(),
             service: "web.shop".parse().unwrap(),
             side: 0,
-            store: starling_documents::Store::of_trusted(domain.clone(), documents.clone(), super::mesh::unix_now()),
+            store: starling_documents::Store::of_trusted(domain.clone(), documents.clone(), clock::now_secs()),
             identity: documents,
             seen: BTreeMap::new(),
             keys: keys.with_administrators(domain, identity.administrators().to_vec()),

@@ -14,9 +14,9 @@ use starling_balancing::{
     Outcome, Timeline,
 };
 use starling_documents::DocumentName;
-use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy, comparable};
-use starling_proto::mesh::v1;
-use starling_proto::mesh::v1::SavedQuotas;
+use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy};
+use starling_proto::mesh::v1::{self, SavedQuotas};
+use starling_proto::path::comparable;
 use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName, SpiffeId};
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody, Quotas, ServiceQuota};
 use starling_routes::{ChoiceOptions, HTTP_ROUTE, Rights, Route, RouteTable, Selection, StickyKey};

@@ -28,7 +28,7 @@ use rustls::{CipherSuite, NamedGroup};
 use starling_identity::PeerIdentity;
 use starling_identity::certificate::{Refusal, Refusals};
 use starling_identity::trust::Role;
-use starling_proto::{NodeId, SpiffeId};
+use starling_proto::{NodeId, SpiffeId, clock};
 use tokio::sync::watch;
 
 pub use self::verifier::Expected;
@@ -440,7 +440,7 @@ struct Keys {
 impl Keys {
     fn derive(gossip_seed: &[u8; 32]) -> Self {
         let secret = Salt::new(HKDF_SHA256, b"starling transport v1").extract(gossip_seed);
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since = clock::since_epoch(SystemTime::now());
         let [.., boot] = (since.as_millis() / 100).to_be_bytes();
         Self { reset: derived(&secret, b"stateless reset"), connection_id: derived(&secret, b"connection id"), boot }
     }

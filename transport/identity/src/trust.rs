@@ -8,6 +8,7 @@ use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use starling_documents::{Authority, Hash, MeshSpec, Revocation, Revocations, Store};
 use starling_proto::{NodeId, ServicePatterns, TrustDomain};
+use starling_proto::{clock, duration};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::ca::BACKDATE;
@@ -181,28 +182,26 @@ fn refused(error: &webpki::Error) -> RefusedCertificate {
         ),
         Error::CertExpired { time, not_after } => {
             let ago = time.as_secs().saturating_sub(not_after.as_secs());
-            RefusedCertificate::new(Refusal::Expired, format!("the certificate ended {} ago", span(ago)))
+            RefusedCertificate::new(
+                Refusal::Expired,
+                format!("the certificate ended {} ago", duration::in_words(Duration::from_secs(ago))),
+            )
         }
         Error::CertNotValidYet { time, not_before } => {
             let ahead = not_before.as_secs().saturating_sub(time.as_secs());
-            let detail = format!("the certificate begins in {}: is a clock wrong?", span(ahead));
+            let detail = format!(
+                "the certificate begins in {}: is a clock wrong?",
+                duration::in_words(Duration::from_secs(ahead))
+            );
             RefusedCertificate::new(Refusal::NotYetValid, detail)
         }
         other => RefusedCertificate::new(Refusal::BadCertificate, format!("{other:?}")),
     }
 }
 
-/// Duration in its largest unit: `24 days`, `1 hour`.
-fn span(seconds: u64) -> String {
-    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
-    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= *size).unwrap_or((1, "second"));
-    let count = seconds / size;
-    format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
-}
-
 /// Converts a time for webpki; times before 1970 count as 1970.
 pub fn unix_time(now: SystemTime) -> UnixTime {
-    UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO))
+    UnixTime::since_unix_epoch(clock::since_epoch(now))
 }
 
 /// An authority with its limits.
@@ -447,12 +446,5 @@ mod tests {
             IssueRequest { dir, name: "c".into(), services: Vec::new(), ttl: WEEK, out: out.clone(), force: false };
         ca::issue(&issue).unwrap();
         assert_eq!(Identity::load(&out).unwrap().documents().len(), 2);
-    }
-
-    #[test]
-    fn span_has_one_unit() {
-        for (seconds, text) in [(0, "0 seconds"), (90, "1 minute"), (7_300, "2 hours"), (2_102_253, "24 days")] {
-            assert_eq!(span(seconds), text);
-        }
     }
 }

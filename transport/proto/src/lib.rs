@@ -6,8 +6,12 @@
 //! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`RouteSettings`]: settings for requests to it
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
+//! - [`atomic_file`], [`clock`], [`duration`], [`path`], [`text_file`]: helpers that all layers share
 
+pub mod atomic_file;
+pub mod clock;
 pub mod decode;
+pub mod duration;
 mod endpoint;
 pub mod error_code;
 pub mod frame;
@@ -15,6 +19,7 @@ pub mod hop_header;
 mod macros;
 pub mod mesh;
 mod node;
+pub mod path;
 mod rejected;
 mod route;
 mod service;
@@ -52,4 +57,13 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     let limit = (word.chars().count() / 3).max(1);
     let similar = known.into_iter().map(|known| (strsim::osa_distance(word, known), known));
     similar.filter(|(distance, _)| word.len() <= 64 && *distance <= limit).min().map(|(_, known)| known)
+}
+
+/// Joins the first `limit` names and counts the rest: `a, b and 3 more`.
+pub fn short_list(names: &[impl std::borrow::Borrow<str>], limit: usize) -> String {
+    if names.len() <= limit {
+        return names.join(", ");
+    }
+
+    format!("{} and {} more", names[..limit].join(", "), names.len() - limit)
 }

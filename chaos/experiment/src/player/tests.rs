@@ -5,6 +5,7 @@ use std::future::ready;
 use serde_json::json;
 use starling_admin::Client;
 use starling_documents::DocumentName;
+use starling_proto::clock;
 use starling_routes::{FaultBody, RouteTable};
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -65,7 +66,11 @@ impl FaultInjector for FakeMesh {
     fn prepare(&self, spec: &Value) -> impl Future<Output = Result<Injection<()>, RunError>> {
         let body = FaultBody { api_version: "starling/v1".to_owned(), until: None, spec: spec.clone() };
         let fault = Fault::read(&fault_name(spec, &RouteTable::default()), &body).unwrap();
-        ready(Ok(Injection { fault: Arc::new(fault), period: now_ms()..now_ms() + 60_000, signed: () }))
+        ready(Ok(Injection {
+            fault: Arc::new(fault),
+            period: clock::now_millis()..clock::now_millis() + 60_000,
+            signed: (),
+        }))
     }
 
     fn start(&self, injection: Injection<()>) -> impl Future<Output = Result<(), RunError>> {
@@ -105,7 +110,7 @@ async fn signal_deletes_the_running_fault() {
 
     assert_eq!(error.kind, RunErrorKind::Interrupted("SIGINT"));
     assert_eq!(mesh.events.take(), ["start hang-orders", "delete hang-orders"]);
-    assert!(outcome.faults[0].period.end <= now_ms());
+    assert!(outcome.faults[0].period.end <= clock::now_millis());
 }
 
 #[tokio::test]

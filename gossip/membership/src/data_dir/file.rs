@@ -1,8 +1,7 @@
-//! Writes that survive a crash: atomic replacement of a file, and append-only logs.
+//! Files of the data directory: bounded reads, unwritable disks, and append-only logs that survive a crash.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::Path;
 
 use aws_lc_rs::digest::{self, SHA256};
@@ -19,30 +18,6 @@ pub(crate) fn if_writable<T>(written: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if is_unwritable(&error) => Ok(None),
         written => written.map(Some),
     }
-}
-
-/// Replaces a file atomically: after a crash, either the old or the new content is found.
-pub fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
-    write_with_mode(path, contents, 0o644)
-}
-
-/// Like [`write_atomically`], with access only for the user of this process.
-pub(crate) fn write_secret_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
-    write_with_mode(path, contents, 0o600)
-}
-
-fn write_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    let new = path.with_added_extension("new");
-    // A file left by a crash would keep its old permissions.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-    file.write_all(contents)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Reads a file. Empty if it does not exist, or if it is longer than `limit` bytes and therefore not written by a node.

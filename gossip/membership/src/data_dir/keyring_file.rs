@@ -7,10 +7,11 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
+use starling_proto::atomic_file;
 use starling_proto::mesh::v1::KeyringState;
 use zeroize::Zeroizing;
 
-use super::file::{if_writable, log_record, read_limited, read_log, write_secret_atomically};
+use super::file::{if_writable, log_record, read_limited, read_log};
 
 /// Maximum size in bytes. A longer file was not written by a node; a record has less than 500 bytes.
 const MAX_FILE: u64 = 1 << 20;
@@ -62,7 +63,7 @@ impl KeyringFile {
 
     fn rewrite(&mut self, state: Option<&KeyringState>) -> io::Result<()> {
         let bytes = state.map(record).transpose()?.unwrap_or_default();
-        write_secret_atomically(&self.path, &bytes)?;
+        atomic_file::replace(&self.path, &bytes, atomic_file::PRIVATE)?;
         self.file = Some(OpenOptions::new().append(true).open(&self.path)?);
         Ok(())
     }

@@ -13,9 +13,9 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use starling_gossip::SnapshotMember;
-use starling_proto::{Generation, NodeAddress, NodeId, SpiffeId, TrustDomain};
+use starling_proto::{Generation, NodeAddress, NodeId, SpiffeId, TrustDomain, atomic_file};
 
-use super::file::{if_writable, read_limited, write_atomically};
+use super::file::{if_writable, read_limited};
 
 /// Maximum size in bytes. A longer file was not written by a node; 500 members with many changes use less.
 const MAX_FILE: u64 = 16 << 20;
@@ -84,7 +84,7 @@ fn parse_all(text: &[u8]) -> (BTreeMap<NodeId, SnapshotMember>, usize) {
 
 fn rewrite(path: &Path, members: &BTreeMap<NodeId, SnapshotMember>) -> io::Result<File> {
     let short: String = members.values().map(member_line).collect();
-    write_atomically(path, short.as_bytes())?;
+    atomic_file::replace(path, short.as_bytes(), atomic_file::PUBLIC)?;
     OpenOptions::new().append(true).open(path)
 }
 

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
-use starling_proto::NodeId;
 use starling_proto::mesh::v1::SignedValue;
+use starling_proto::{NodeId, atomic_file};
 
-use super::file::{if_writable, log_record, read_limited, read_log, write_atomically};
+use super::file::{if_writable, log_record, read_limited, read_log};
 
 /// Maximum size in bytes. A longer file was not written by a node; the values of 500 nodes use less than half.
 const MAX_FILE: u64 = 80 << 20;
@@ -108,7 +108,7 @@ impl RecordsFile {
     fn rewrite(&mut self, values: &[SignedValue]) -> io::Result<()> {
         self.file = None;
         let bytes: Vec<u8> = values.iter().flat_map(record).collect();
-        write_atomically(&self.path, &bytes)?;
+        atomic_file::replace(&self.path, &bytes, atomic_file::PUBLIC)?;
         self.file = Some(OpenOptions::new().append(true).open(&self.path)?);
         self.length = bytes.len() as u64;
         Ok(())

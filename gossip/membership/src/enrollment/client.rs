@@ -25,14 +25,13 @@ use starling_identity::{
     SigningKey, Trust, pem, service_account,
 };
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
-use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, TrustDomain};
+use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, TrustDomain, clock};
 use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;
 use crate::documents::{enroll_request, mesh_request};
 use crate::joins::Resolver;
 use crate::peers::RequestError;
-use crate::unix_now;
 
 /// Timeout of a connection. An enroller may be far away.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -119,7 +118,7 @@ impl EnrollClient {
         let (node, _) = read_name_and_services(&certificate).map_err(|error| EnrollError::Identity(error.detail))?;
         let fingerprint = first_hash(&documents).ok_or_else(|| EnrollError::Identity(NO_MESH.to_owned()))?;
         let mut store = Store::new(domain_of(&certificate)?, Vec::new(), Some(fingerprint));
-        store.merge(documents, unix_now());
+        store.merge(documents, clock::now_secs());
         let mesh = self.find_mesh(&seeds, store, fingerprint, Some((0, 0)), &[]).await?;
         let keys = EnrollmentKeys { gossip: gossip_key, certificate: SigningKey::generate(), proof: key };
         let proof = enrollment_content::Proof::Certificate(certificate);
@@ -575,7 +574,7 @@ fn domain_in(documents: &[v1::SignedDocument], fingerprint: Hash) -> Option<Trus
 fn merge(store: &mut Store, documents: Vec<v1::SignedDocument>) {
     let domain = store.domain().clone();
     let verified = documents.into_iter().filter_map(|document| Document::verify(document, &domain).ok());
-    store.merge(verified.collect(), unix_now());
+    store.merge(verified.collect(), clock::now_secs());
 }
 
 /// Term and revision of the `Mesh` document.
@@ -590,7 +589,7 @@ fn key_of(spec: &MeshSpec, node: NodeId) -> Option<PublicKey> {
 /// How far this host's clock is ahead of another one, if that is too much: valid certificates look expired or not valid yet
 /// then.
 fn minutes_ahead(theirs: u64) -> Option<i64> {
-    let ahead = unix_now().cast_signed().saturating_sub(theirs.cast_signed());
+    let ahead = clock::now_secs().cast_signed().saturating_sub(theirs.cast_signed());
     (theirs != 0 && ahead.unsigned_abs() > MAX_CLOCK_OFFSET.as_secs()).then_some(ahead / 60)
 }
 
@@ -613,7 +612,7 @@ pub fn renew_own_certificate(dir: &Path, request: &RenewRequest) -> Result<Optio
     let (node, services) = read_name_and_services(certificate).map_err(|error| identity(error.detail))?;
     let domain = domain_of(certificate)?;
     let mut store = Store::new(domain.clone(), Vec::new(), first_hash(documents));
-    store.merge(documents.clone(), unix_now());
+    store.merge(documents.clone(), clock::now_secs());
     let entry = store.mesh().and_then(|mesh| {
         let mut enrollers = mesh.spec.enrollers();
         enrollers.find(|(authority, _)| authority.certificate == enroller.certificate()).map(|(_, entry)| entry.clone())
@@ -636,7 +635,7 @@ mod tests {
 
     #[test]
     fn difference_of_clocks_counts_from_five_minutes_on() {
-        let now = unix_now();
+        let now = clock::now_secs();
         for (theirs, ahead) in [
             (0, None),
             (now - 200, None),

@@ -11,6 +11,7 @@ use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError};
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
+use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
 use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern};
 
 /// Maximum difference between an enroller's clock and those of the members.
@@ -173,7 +174,8 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     }
     let now = unix_time(context.now).as_secs();
     if grant.expires <= now {
-        return Err(Refused::TokenExpired(span(now - grant.expires)));
+        let ago = Duration::from_secs(now - grant.expires);
+        return Err(Refused::TokenExpired(duration::in_units(ago, &[HOUR, MINUTE, SECOND])));
     }
     if context.trust.is_key_revoked(grant.id()) {
         return Err(Refused::TokenRevoked);
@@ -298,14 +300,6 @@ fn check_key(
 /// Seconds of `off` between two times.
 fn seconds_off(off: &[Interval], from: u64, until: u64) -> u64 {
     off.iter().map(|(start, end)| until.min(*end).saturating_sub(from.max(*start))).sum()
-}
-
-fn span(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} seconds"),
-        120..7_200 => format!("{} minutes", seconds / 60),
-        _ => format!("{} hours", seconds / 3_600),
-    }
 }
 
 /// A pod with a valid token.

@@ -15,14 +15,13 @@ use starling_gossip::Input;
 use starling_identity::IdentityStore;
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_proto::mesh::v1::{self, TokenUse, control_request, control_response};
-use starling_proto::{Generation, NodeId};
+use starling_proto::{Generation, NodeId, clock};
 use tokio::task::JoinSet;
 
 use super::rules::{self, PodGrant, Refused, UsedToken};
 use super::token_uses::{TokenUses, catalog_key, from_catalog};
 use crate::driver::Shared;
 use crate::peers::{RequestError, UNKNOWN_REQUEST};
-use crate::{unix_millis, unix_now};
 
 /// Interval of looking for enrollers that do not know all uses of tokens.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +62,7 @@ impl TokenExchange {
             (_, Ok(grant)) => (grant.pod.id, grant.pod.issued),
             _ => return Vec::new(),
         };
-        let now = unix_now();
+        let now = clock::now_secs();
         let registered = self.token_uses_in_catalog().await;
         self.uses.merge(registered.into_iter().filter(|one| one.expires > now));
         let identity = identity.load_full();
@@ -108,7 +107,7 @@ impl TokenExchange {
             order: 0,
             issued: token.issued,
         };
-        let (one, is_new) = self.uses.add(one, unix_millis());
+        let (one, is_new) = self.uses.add(one, clock::now_millis());
         if let Err(error) = self.uses.save().await {
             if is_new {
                 self.uses.remove(&one);
@@ -135,7 +134,8 @@ impl TokenExchange {
     pub(super) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
         let known = self.uses.all().into_iter().find(|one| one.pod && one.gossip_key[..] == key.0[..]);
         let Some(known) = known else { return };
-        let (this, one) = (Arc::clone(self), v1::TokenUse { expires: unix_now() + lifetime.as_secs(), ..known });
+        let this = Arc::clone(self);
+        let one = v1::TokenUse { expires: clock::now_secs() + lifetime.as_secs(), ..known };
         self.shared.peers.spawn(|_| async move {
             this.uses.merge([one.clone()]);
             if let Err(error) = this.uses.save().await {
@@ -179,7 +179,7 @@ impl TokenExchange {
     pub(super) async fn keep_uses_equal(&self) {
         let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|one| !one.pod).collect();
         tokens.sort_by_key(|one| std::cmp::Reverse(one.order));
-        for one in tokens.iter().take(MAX_USES_IN_CATALOG).filter(|one| one.expires > unix_now()) {
+        for one in tokens.iter().take(MAX_USES_IN_CATALOG).filter(|one| one.expires > clock::now_secs()) {
             self.register(one).await;
         }
         let mut interval = tokio::time::interval(SYNC_INTERVAL);

@@ -10,11 +10,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use starling_proto::NodeId;
 use starling_proto::mesh::v1::{self, TokenUse};
+use starling_proto::{NodeId, atomic_file};
 
 use crate::counters::Counters;
-use crate::data_dir::write_atomically;
 
 /// Start of the keys in the catalog.
 const KEY: &str = "token/";
@@ -122,7 +121,7 @@ impl TokenUses {
             let version = this.known.lock().version;
             let uses = this.all();
             let text: String = uses.iter().map(|one| BASE64_STANDARD.encode(one.encode_to_vec()) + "\n").collect();
-            write_atomically(&this.path, text.as_bytes()).map(|()| version)
+            atomic_file::replace(&this.path, text.as_bytes(), atomic_file::PUBLIC).map(|()| version)
         });
         *written = writing.await.map_err(io::Error::other)??;
         Ok(())

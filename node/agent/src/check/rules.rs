@@ -454,12 +454,7 @@ pub(super) fn documents(
 
 /// Joins the first five names, and counts the rest.
 pub(crate) fn list(names: &[String]) -> String {
-    const SHOWN: usize = 5;
-    let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
+    starling_proto::short_list(names, 5)
 }
 
 #[cfg(test)]

@@ -11,12 +11,13 @@ use starling_admin::Client;
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{
     FaultInjector, FaultLimits, HEALING_TIMEOUT, Injection, MAX_UNFORCED_DURATION, RunError, RunErrorKind,
-    VirtualHosts, active_time, fault_name, now_ms, whole_millis,
+    VirtualHosts, active_time, fault_name,
 };
 use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_manifest::{API_VERSION, Manifest, to_manifest};
-use starling_proto::{ServiceName, nearest};
-use starling_routes::{FAULT_KIND, Fault, RouteTable, format_duration};
+use starling_proto::duration::whole_millis;
+use starling_proto::{ServiceName, clock, duration, nearest};
+use starling_routes::{FAULT_KIND, Fault, RouteTable};
 use tokio::time::Instant;
 
 use super::Target;
@@ -80,7 +81,7 @@ impl<'t> Injector<'t> {
         let (global, fault) = (self.target.global(), validate(spec)?);
         let time = active_time(&fault);
         if self.is_limited && time > MAX_UNFORCED_DURATION {
-            let message = format!("a fault takes at most {}", format_duration(MAX_UNFORCED_DURATION));
+            let message = format!("a fault takes at most {}", duration::format_compound(MAX_UNFORCED_DURATION));
             return Err(Failure::new(Exit::Usage, message, "--force allows up to 24h"));
         }
         let signing = self.target.signer.open(&global).await?;
@@ -112,8 +113,9 @@ impl<'t> Injector<'t> {
         // Other commands can sign while this one waits.
         drop(signing);
         let runs_on_all = |report: &FaultsReport| running_on(report, &id).len() == report.members.len();
-        let mut report = poll(&global, EFFECT_TIMEOUT, |report| runs_on_all(report) || now_ms() >= period.end).await?;
-        if !runs_on_all(&report) && now_ms() < period.end {
+        let mut report =
+            poll(&global, EFFECT_TIMEOUT, |report| runs_on_all(report) || clock::now_millis() >= period.end).await?;
+        if !runs_on_all(&report) && clock::now_millis() < period.end {
             let idle = report.members.iter().filter(|member| !running_on(&report, &id).contains(member));
             eprintln!(
                 "warning: the fault does not run on {}\n  hint: `starling check` there compares the clocks",

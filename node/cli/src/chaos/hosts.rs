@@ -14,7 +14,7 @@ use serde::Serialize;
 use starling_documents::RefusalKind;
 use starling_experiment::{HostsFile, HostsKeeper, VirtualHost, VirtualHosts};
 use starling_manifest::{read_one, refuse_file};
-use starling_routes::format_duration;
+use starling_proto::duration;
 
 use crate::args::{Global, duration, path};
 use crate::failure::{Exit, Failure};
@@ -98,7 +98,10 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
             let rows: Vec<_> = keeper.hosts.all().iter().map(row).collect();
             keeper.detach()?;
             HOSTS.print(global.output, &rows)?;
-            eprintln!("the hosts run for {}, or until `starling chaos down`", format_duration(arguments.lifetime));
+            eprintln!(
+                "the hosts run for {}, or until `starling chaos down`",
+                duration::format_compound(arguments.lifetime)
+            );
             return Ok(());
         }
     };
@@ -138,7 +141,8 @@ async fn execute(
         status = child.wait() => return Ok(status.map(|status| status.code().unwrap_or(128 + status.signal().unwrap_or(0)))?),
         signal = signals.next() => Failure::ended_by(signal, "; the virtual hosts have ended"),
         () = tokio::time::sleep(lifetime) => {
-            Failure::new(Exit::TimedOut, format!("the command runs longer than {}", format_duration(lifetime)), "raise --for")
+            let message = format!("the command runs longer than {}", duration::format_compound(lifetime));
+            Failure::new(Exit::TimedOut, message, "raise --for")
         }
     };
     let _ = killpg(group, Signal::SIGTERM);

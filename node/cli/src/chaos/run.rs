@@ -13,7 +13,7 @@ use starling_experiment::{
     Check, FaultRun, FaultStep, Figures, LiveFigures, Player, RunError, RunErrorKind, RunObserver, RunOutcome,
     Scenario, StepAction, StepRun, Subject, html, junit,
 };
-use starling_routes::format_duration;
+use starling_proto::duration;
 use tokio::time::Instant;
 
 use super::faults::Injector;
@@ -183,7 +183,7 @@ struct Console {
 
 impl RunObserver for Console {
     fn fault_starts(&self, FaultRun { name, effect, period, .. }: &FaultRun) {
-        let time = format_duration(Duration::from_millis(period.end - period.start));
+        let time = duration::format_compound(Duration::from_millis(period.end - period.start));
         eprintln!("{name}: {effect}, for {time}; Ctrl-C ends it");
     }
 

@@ -7,12 +7,12 @@ use serde_json::json;
 use starling_documents::{Document, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced, test_all};
 use starling_policy::Policies;
+use starling_proto::clock;
 
 use crate::args::Global;
 use crate::documents::file::{FileArguments, read, warn_of_unknown_names};
 use crate::documents::sign::{
     MAX_FILE, OutArguments, Published, SignerArguments, Signing, is_signed, publish, read_signed, read_text, store_of,
-    unix_now,
 };
 use crate::failure::{Exit, Failure};
 use crate::trial::{TrialArguments, check_time, shown_name, sign_change};
@@ -147,7 +147,7 @@ async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
     if new.is_empty() {
         eprintln!("{}: unchanged", file.display());
     }
-    check_age(&present, &documents, &new, unix_now())?;
+    check_age(&present, &documents, &new, clock::now_secs())?;
     check_time(&new)?;
     publish(global, &store, &new).await?;
     report_applied(global, &Published::InEffect, &new, &[])

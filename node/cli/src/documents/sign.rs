@@ -8,10 +8,9 @@ use clap::Args;
 use serde_json::{Value, json};
 use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 use starling_documents::{Author, Document, DocumentName, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, Store, TRIAL_KIND};
-use starling_experiment::now_ms;
 use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
-use starling_proto::{TrustDomain, text_file};
+use starling_proto::{TrustDomain, clock, text_file};
 use tokio::time::Instant;
 
 use crate::args::{Global, path};
@@ -179,7 +178,7 @@ impl Signing {
             signer: &*self.signer,
             present: &self.present,
             store: &self.store,
-            now_ms: now_ms(),
+            now_ms: clock::now_millis(),
             change_id: rand::random(),
         }
     }
@@ -229,11 +228,7 @@ impl Published {
 /// The documents of the mesh, without those that only the directory has and that may never have been applied. Without
 /// an agent, all documents of `store`.
 pub(crate) fn present(store: &Store, known: Vec<Document>) -> Store {
-    if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, unix_now()) }
-}
-
-pub(crate) fn unix_now() -> u64 {
-    u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or(0)
+    if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, clock::now_secs()) }
 }
 
 /// The documents of the running mesh; `None` if no agent runs here.
@@ -250,7 +245,7 @@ pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsR
 pub(crate) fn store_of(report: &DocumentsReport) -> Result<Store, Failure> {
     let domain: TrustDomain = report.mesh.parse().map_err(Failure::failed)?;
     let documents = verified_documents(report, &domain)?;
-    Ok(Store::of_trusted(domain, documents, unix_now()))
+    Ok(Store::of_trusted(domain, documents, clock::now_secs()))
 }
 
 /// The documents in effect on the reporting host, including its trials. Not a base for signing.
@@ -307,7 +302,7 @@ pub(crate) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Resu
     if let Some((line, error)) = errors.into_iter().next() {
         return Err(not_signed(file, &format!("line {line}: {error}")));
     }
-    let store = Store::of_trusted(domain.clone(), documents.clone(), unix_now());
+    let store = Store::of_trusted(domain.clone(), documents.clone(), clock::now_secs());
     if store.mesh().is_none() {
         return Err(not_signed(file, "the Mesh document is missing"));
     }
@@ -317,7 +312,7 @@ pub(crate) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Resu
 /// Adds documents to a copy of the store. Fails if one is refused, displaces another, or exceeds the size limit.
 pub(crate) fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Failure> {
     let mut after = store.clone();
-    let merged = after.merge(signed.to_vec(), unix_now());
+    let merged = after.merge(signed.to_vec(), clock::now_secs());
     if let Some((name, error)) = merged.refused.into_iter().next() {
         return Err(Failure::new(
             Exit::Denied,
@@ -358,7 +353,7 @@ pub(crate) async fn publish(global: &Global, store: &Store, signed: &[Document])
     // A new Mesh document can invalidate documents that others replace. Send the replacements first, where allowed.
     if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
         let refused: Vec<_> =
-            present.merge(signed.to_vec(), unix_now()).refused.into_iter().map(|(name, _)| name).collect();
+            present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
         // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
         let may_go_first = |one: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*one.name().kind);
         let allowed: Vec<_> = signed.iter().filter(may_go_first).filter(|one| !refused.contains(one.name())).collect();

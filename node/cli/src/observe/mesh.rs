@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_history::{CallStats, HOUR, Missing, StatsReport};
+use starling_proto::duration;
 
 use crate::args::{Global, duration};
 use crate::failure::{Exit, Failure};
-use crate::output::{
-    Format, Listing, column, joined, millis, percent, print_document, sanitize, short_duration, wide_column,
-};
+use crate::output::{Format, Listing, column, joined, millis, percent, print_document, sanitize, wide_column};
 use crate::services::is_named;
 
 /// Maximum number of nodes that a warning names for one reason.
@@ -28,10 +27,8 @@ pub(crate) fn warn_of_missing(missing: &[Missing]) {
         by_reason.entry(reason.as_str()).or_default().push(node);
     }
     for (reason, nodes) in by_reason {
-        let more = nodes.len().saturating_sub(MAX_NAMED_NODES);
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let nodes = joined(nodes.iter().take(MAX_NAMED_NODES));
-        eprintln!("{}", sanitize(&format!("warning: without {nodes}{more}: {reason}")));
+        let nodes = starling_proto::short_list(&nodes, MAX_NAMED_NODES);
+        eprintln!("{}", sanitize(&format!("warning: without {nodes}: {reason}")));
     }
 }
 
@@ -82,7 +79,7 @@ pub(super) fn print_calls(
         let message = format!(
             "no calls to or from {} in the last {}",
             sanitize(&joined(services)),
-            short_duration(report.seconds)
+            duration::short(Duration::from_secs(report.seconds))
         );
         return Err(Failure::new(
             Exit::NotFound,

@@ -4,7 +4,6 @@
 //! JSON of nft 1.0.6 (Debian 12) has no statement that updates a map.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,6 +12,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_proto::SOCKET_MARK;
+use starling_proto::atomic_file::{self, Draft};
 
 use super::nftables::{self, NftError, Table, differs, equals, meta, one_of, payload, run, run_script};
 use super::redirect::was_dropped;
@@ -390,14 +390,12 @@ impl RememberedFile {
         if all == before {
             return Ok(());
         }
-        let directory = self.0.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        serde_json::to_writer_pretty(&mut file, &all)?;
-        file.write_all(b"\n")?;
-        file.as_file().sync_all()?;
-        file.persist(&self.0)?;
-        Ok(())
+
+        let mut text = serde_json::to_vec_pretty(&all)?;
+        text.push(b'\n');
+
+        fs::create_dir_all(atomic_file::directory_of(&self.0))?;
+        Draft::new(&self.0, atomic_file::PRIVATE)?.replace(&text)
     }
 
     fn all(&self) -> io::Result<BTreeMap<String, Remembered>> {

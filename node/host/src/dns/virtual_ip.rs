@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fmt, fs, io};
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_proto::{ServiceName, Services};
+use starling_proto::{atomic_file, clock};
 use tokio::sync::Notify;
 
 /// Maximum number of services, which limits the file and the memory of the table (about 2 MB when full).
@@ -347,7 +348,7 @@ fn hash(name: &ServiceName) -> u32 {
 }
 
 fn unix(now: SystemTime) -> u64 {
-    now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    clock::since_epoch(now).as_secs()
 }
 
 #[derive(Serialize, Deserialize)]
@@ -397,16 +398,7 @@ fn read(path: &Path) -> io::Result<Option<Stored>> {
 
 fn store(path: &Path, range: VirtualIpRange, vips: &Vips) -> io::Result<()> {
     let text = serde_json::to_vec(&Stored { range: range.net(), services: vips.of_service.clone(), has_uses: true })?;
-    let draft = path.with_extension("json.new");
-    let mut file = File::create(&draft)?;
-    file.write_all(&text)?;
-    file.sync_all()?;
-    fs::rename(&draft, path)?;
-    // Syncs the rename to disk.
-    if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
-        File::open(directory)?.sync_all()?;
-    }
-    Ok(())
+    atomic_file::replace(path, &text, atomic_file::PUBLIC)
 }
 
 /// Loopback range of virtual IPs, `127.77.0.0/16` by default.
@@ -507,6 +499,8 @@ impl fmt::Debug for VirtualIpRange {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::fs;
+
     use proptest::prelude::*;
     use starling_proto::testing::endpoint;
     use starling_proto::{Endpoint, Protocol};
@@ -524,7 +518,7 @@ pub(super) mod tests {
     }
 
     fn at(seconds: u64) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(seconds)
+        std::time::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
     fn names(text: &[&str]) -> BTreeSet<ServiceName> {

@@ -639,8 +639,7 @@ fn hosts<'a>(names: impl Iterator<Item = &'a str>) -> String {
     match names.len() {
         0 => String::new(),
         1 => format!("host {}", names[0]),
-        2..=MAX_NAMES => format!("hosts {}", names.join(", ")),
-        count => format!("hosts {} and {} more", names[..MAX_NAMES].join(", "), count - MAX_NAMES),
+        _ => format!("hosts {}", starling_proto::short_list(&names, MAX_NAMES)),
     }
 }
 

@@ -10,13 +10,14 @@ use std::time::UNIX_EPOCH;
 
 use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
+use starling_proto::clock;
 use starling_store::checksum;
 
 use crate::access::{denied, fixed_directory, no_match_problem, open_log, read_problem};
 use crate::container;
 use crate::line::RawLine;
 use crate::problem::LogProblem;
-use crate::records::{Loss, RETENTION, Sink, extend_line, unix_millis};
+use crate::records::{Loss, RETENTION, Sink, extend_line};
 
 const MAX_OPEN_FILES: usize = 128;
 const MAX_MATCHES: usize = 10_000;
@@ -50,7 +51,7 @@ fn file_id(metadata: &Metadata) -> FileId {
 }
 
 fn modified(metadata: &Metadata) -> u64 {
-    metadata.modified().map_or(0, unix_millis)
+    metadata.modified().map_or(0, clock::unix_millis)
 }
 
 /// The rest of `path` after `prefix`, which may end within a file name.
@@ -444,7 +445,7 @@ impl Files {
         let file = open_log(path, &self.directory)?;
         let metadata = file.metadata()?;
         let (id, size) = (file_id(&metadata), metadata.len());
-        let is_old = metadata.created().map_or(modified(&metadata), unix_millis) < self.skip_before;
+        let is_old = metadata.created().map_or(modified(&metadata), clock::unix_millis) < self.skip_before;
         if self.is_known(id) || !is_old && size > 0 && self.may_be_copy(&file, &metadata) {
             return Ok(());
         }

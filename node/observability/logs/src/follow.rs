@@ -2,25 +2,26 @@
 //! positions.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{fmt, fs};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_store::{Store, StoreStatus, create_private};
+use starling_proto::{atomic_file, clock};
+use starling_store::{Store, StoreStatus, create_private_directory};
 
 use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
 use crate::line::{Line, Pattern};
 use crate::problem::LogProblem;
-use crate::records::{Forward, Found, Query, RETENTION, Records, Sink, unix_millis};
+use crate::records::{Forward, Found, Query, RETENTION, Records, Sink};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Work of one poll, in bytes. The sources with a backlog share it.
@@ -86,10 +87,6 @@ enum Reader {
     Journal(Box<Journal>),
 }
 
-fn now() -> u64 {
-    unix_millis(SystemTime::now())
-}
-
 impl Logs {
     /// Opens the store in `directory`. `forward` gets each new line, on the thread that reads; it must not block.
     pub fn new(directory: &Path, max_bytes: u64, forward: Option<Box<dyn Fn(Line) + Send + Sync>>) -> Self {
@@ -106,7 +103,7 @@ impl Logs {
             let (shared, (stop, stopped)) = (self.shared.clone(), mpsc::channel());
             let started = std::thread::Builder::new().name("logs".into()).spawn(move || {
                 while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    shared.poll(now());
+                    shared.poll(clock::now_millis());
                 }
             });
             match started {
@@ -118,7 +115,7 @@ impl Logs {
 
     /// The newest matching lines. Blocks for at most about 1 s.
     pub fn search(&self, query: &Query) -> Found {
-        self.shared.records.search(query, now())
+        self.shared.records.search(query, clock::now_millis())
     }
 
     /// Counters and problems.
@@ -147,14 +144,14 @@ impl Shared {
     fn new(directory: &Path, max_bytes: u64, forward: Option<Forward>, programs: Programs) -> Self {
         let path = directory.join(POSITIONS_FILE);
         let store = Store::open(directory, max_bytes);
-        store.expire(now().saturating_sub(RETENTION));
+        store.expire(clock::now_millis().saturating_sub(RETENTION));
         let saved = fs::read(&path).map_or(Some(Saved::default()), |bytes| serde_json::from_slice(&bytes).ok());
         let saved = saved.unwrap_or_else(|| {
             store.report_damage(&path);
             Saved::default()
         });
         // Fewer than 1,000 lines are stored in a millisecond, so cursors rise even if the saved one is lost.
-        let records = Records::new(store, saved.cursor.max(now() * 1000), forward);
+        let records = Records::new(store, saved.cursor.max(clock::now_millis() * 1000), forward);
         let sources = Mutex::new(Sources { saved, ..Sources::default() });
         Self {
             directory: (max_bytes > 0).then(|| directory.into()),
@@ -178,12 +175,12 @@ impl Shared {
             } else if sources.followers.iter().all(|follower| follower.key != key) {
                 let reader = match &source {
                     Source::Files(glob) => {
-                        let mut sink = Sink::new(&self.records, &service, now(), 0);
+                        let mut sink = Sink::new(&self.records, &service, clock::now_millis(), 0);
                         Reader::Files(Files::new(glob, sources.saved.files.remove(&key), &mut sink).into())
                     }
                     Source::Journal(unit) => {
                         let saved = sources.saved.journals.remove(&key);
-                        Reader::Journal(Journal::new(unit, self.programs.clone(), saved, now()).into())
+                        Reader::Journal(Journal::new(unit, self.programs.clone(), saved, clock::now_millis()).into())
                     }
                 };
                 sources.followers.push(Follower { service, key, reader, has_backlog: false });
@@ -245,9 +242,9 @@ impl Shared {
             }
         }
         let write = || -> io::Result<()> {
-            let temporary = directory.join("positions.new");
-            create_private(directory, &temporary)?.write_all(&serde_json::to_vec(&saved)?)?;
-            fs::rename(temporary, directory.join(POSITIONS_FILE))
+            let positions = serde_json::to_vec(&saved)?;
+            create_private_directory(directory)?;
+            atomic_file::replace_without_sync(&directory.join(POSITIONS_FILE), &positions, atomic_file::PRIVATE)
         };
         // The store reports the problems of this directory.
         if let Err(error) = write() {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use regex::bytes::{Regex, RegexBuilder};
@@ -28,10 +28,6 @@ const LINE_COST: usize = 32;
 const FORWARD_COST: usize = 1024;
 
 pub(crate) type Forward = Box<dyn Fn(Line) + Send + Sync>;
-
-pub(crate) fn unix_millis(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))
-}
 
 /// Conditions that a line must all meet.
 #[derive(Debug, Clone, PartialEq, Eq)]

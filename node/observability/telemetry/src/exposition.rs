@@ -10,6 +10,7 @@ use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandl
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
 use starling_history::counts::{BOUNDS, Histogram, upper_edge};
+use starling_proto::clock;
 
 use super::edge::{Edge, Exemplar, RequestCount};
 
@@ -332,7 +333,8 @@ impl<'a> Families<'a> {
 }
 
 fn exemplar_text(Exemplar { trace, duration, end }: &Exemplar) -> String {
-    let (value, end) = (duration.as_nanos() as f64 / 1e9, end.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let value = duration.as_nanos() as f64 / 1e9;
+    let end = clock::since_epoch(*end);
     format!(r#" # {{trace_id="{trace}"}} {value} {}.{:03}"#, end.as_secs(), end.subsec_millis())
 }
 

@@ -9,7 +9,7 @@ use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
 use starling_history::{Frame, Pair, RecentPath};
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, clock};
 
 use crate::RequestRecord;
 
@@ -207,7 +207,7 @@ fn remove_old_paths(paths: &mut HashMap<u64, Path>, minute: u64) -> bool {
 }
 
 fn minute(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60
+    clock::since_epoch(at).as_secs() / 60
 }
 
 /// Hashes a path. Segments that look like an id count as equal.

@@ -7,12 +7,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use starling_history::{AttemptRef, SpanRef};
-use starling_proto::{ErrorCode, ServiceName, SpiffeId};
+use starling_proto::{ErrorCode, ServiceName, SpiffeId, clock};
 
 use crate::edge::micros;
 use crate::{Direction, Edge, Peer, RequestRecord, SpanId};
@@ -146,7 +146,7 @@ impl RequestLog {
             ended: micros(*ended),
         });
         let span = SpanRef {
-            at: micros(record.at.duration_since(UNIX_EPOCH).unwrap_or_default()),
+            at: micros(clock::since_epoch(record.at)),
             duration,
             trace: hop.map_or(0, |hop| u128::from_be_bytes(hop.context.trace_id().to_bytes())),
             span: hop.map_or(0, |hop| id(hop.context.span_id())),

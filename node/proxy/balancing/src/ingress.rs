@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
-use starling_policy::comparable;
 use starling_proto::ServiceName;
+use starling_proto::path::comparable;
 
 /// Maximum number of times that a program is assumed to decode a path.
 const MAX_DECODINGS: usize = 4;

@@ -1,5 +1,5 @@
 //! The document `AuthorizationPolicy` and its parser. What cannot be read becomes a condition that cannot be decided, and a
-//! [`Problem`].
+//! [`PolicyDefect`].
 
 use std::fmt::{self, Write as _};
 
@@ -50,7 +50,7 @@ pub struct AuthorizationPolicy {
     /// Any of them may match. An Allow policy without rules allows nothing.
     pub(crate) rules: Vec<Conditions>,
     pub(crate) tests: Vec<Test>,
-    problems: Vec<Problem>,
+    problems: Vec<PolicyDefect>,
 }
 
 impl AuthorizationPolicy {
@@ -128,12 +128,12 @@ impl AuthorizationPolicy {
 
     /// All that does not say what it seems to.
     #[must_use]
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[PolicyDefect] {
         &self.problems
     }
 
     /// What this version cannot read.
-    pub fn unreadable(&self) -> impl Iterator<Item = &Problem> {
+    pub fn unreadable(&self) -> impl Iterator<Item = &PolicyDefect> {
         self.problems.iter().filter(|problem| problem.effect == Effect::Undecided)
     }
 
@@ -188,7 +188,7 @@ impl AuthorizationPolicy {
 
 /// Reads an object with the keys `from` and `to`. The keys of the problems are relative to it.
 #[must_use]
-pub fn read_selector(namespace: &str, rule: &Value) -> (RequestSelector, Vec<Problem>) {
+pub fn read_selector(namespace: &str, rule: &Value) -> (RequestSelector, Vec<PolicyDefect>) {
     let mut reader = Reader { namespace, path: Vec::new(), unread: Effect::Undecided, problems: Vec::new() };
     (RequestSelector(reader.rule(rule, Action::Deny)), reader.problems)
 }
@@ -210,7 +210,7 @@ pub(crate) struct Test {
 
 /// A part of a policy that does not say what it seems to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct PolicyDefect {
     /// Path of the key, such as `spec.rules[0].to[1].ports`.
     pub key: String,
     /// The cause.
@@ -221,7 +221,7 @@ pub struct Problem {
     pub effect: Effect,
 }
 
-/// Consequence of a [`Problem`] for decisions.
+/// Consequence of a [`PolicyDefect`] for decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     /// This version cannot read it: a condition that cannot be decided.
@@ -232,7 +232,7 @@ pub enum Effect {
     Suspicious,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for PolicyDefect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.key, self.cause)
     }
@@ -263,7 +263,7 @@ struct Reader<'p> {
     path: Vec<Step>,
     /// Consequence of what cannot be read.
     unread: Effect,
-    problems: Vec<Problem>,
+    problems: Vec<PolicyDefect>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -299,7 +299,7 @@ impl Reader<'_> {
     }
 
     fn problem(&mut self, effect: Effect, cause: impl Into<String>, hint: impl Into<String>) {
-        self.problems.push(Problem { key: self.place(), cause: cause.into(), hint: hint.into(), effect });
+        self.problems.push(PolicyDefect { key: self.place(), cause: cause.into(), hint: hint.into(), effect });
     }
 
     /// Reports a value that cannot be read.
@@ -317,7 +317,7 @@ impl Reader<'_> {
         };
         let unknown: Vec<_> = fields.keys().filter(|key| !level.keys.contains(&key.as_str())).collect();
         for key in &unknown {
-            self.problems.push(Problem {
+            self.problems.push(PolicyDefect {
                 key: format!("{}.{}", self.place(), key.escape_debug()),
                 cause: "unknown key".to_owned(),
                 hint: key_hint(key, level.keys),

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use starling_proto::path::ComparablePath;
 use starling_proto::{ServiceName, ServicePattern, ServicePatterns};
 
 use crate::authorize::Action;
-use crate::path::{ComparablePath, PathPattern, alike, folded};
+use crate::path::{PathPattern, alike, folded};
 
 /// Result of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

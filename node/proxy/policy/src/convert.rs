@@ -20,7 +20,7 @@ use crate::authorize::Action;
 /// Result of a conversion.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conversion {
-    /// Documents without a [`Problem`](crate::Problem).
+    /// Documents without a [`PolicyDefect`](crate::PolicyDefect).
     pub documents: Vec<Converted>,
     /// All that has no counterpart.
     pub notes: Vec<Note>,

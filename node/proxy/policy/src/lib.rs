@@ -17,8 +17,8 @@ pub mod convert;
 mod path;
 mod service_policy;
 
-pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, Problem, key_hint, read_selector};
+pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, PolicyDefect, key_hint, read_selector};
 pub use authorize::{Action, Decision, Mode, Reason};
 pub use conditions::{Caller, Match, Request, RequestSelector};
-pub use path::{ComparablePath, PathPattern, comparable, folded, plain_path};
+pub use path::{PathPattern, folded};
 pub use service_policy::{Policies, ServicePolicy, TestFailure, run_tests};

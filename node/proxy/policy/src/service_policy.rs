@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use starling_documents::{DefaultAction, Store};
+use starling_proto::path::comparable;
 use starling_proto::{ServiceName, ServicePatterns};
 
-use crate::authorization_policy::{AuthorizationPolicy, KIND, Problem, Test};
+use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect, Test};
 use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
 use crate::conditions::{Caller, Compared, Conditions, Match, Operation, Request};
-use crate::path::{PathPattern, comparable};
+use crate::path::PathPattern;
 
 /// Maximum number of callers whose rules are kept. They are computed again for more.
 const MAX_CALLERS: usize = 1_024;
@@ -304,7 +305,7 @@ impl Policies {
     }
 
     /// What this version cannot read, with the policy.
-    pub fn unreadable(&self) -> impl Iterator<Item = (&AuthorizationPolicy, &Problem)> {
+    pub fn unreadable(&self) -> impl Iterator<Item = (&AuthorizationPolicy, &PolicyDefect)> {
         self.iter().flat_map(|policy| policy.unreadable().map(move |problem| (policy, problem)))
     }
 }
@@ -361,7 +362,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::path::comparable;
     use crate::{Effect, run_tests};
 
     const BY_DEFAULT: &str = "the default of the mesh";

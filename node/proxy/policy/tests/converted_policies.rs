@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 use starling_policy::convert::{Conversion, Effect, convert};
-use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, comparable};
+use starling_policy::{AuthorizationPolicy, Caller, Policies, Request};
+use starling_proto::path::comparable;
 
 fn policies(conversion: &Conversion) -> Policies {
     conversion.documents.iter().fold(Policies::default(), |all, document| {

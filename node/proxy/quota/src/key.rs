@@ -8,9 +8,10 @@ use std::net::{IpAddr, SocketAddr};
 use http::HeaderName;
 use siphasher::sip::SipHasher13;
 use starling_documents::shown;
-use starling_policy::{comparable, folded};
+use starling_policy::folded;
 use starling_proto::mesh::v1::Header;
 use starling_proto::nearest;
+use starling_proto::path::comparable;
 
 /// Key of a limit without `by`.
 pub(crate) const ALL: u64 = 0;

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use starling_policy::{Caller, comparable};
+use starling_policy::Caller;
 use starling_proto::mesh::v1::{Header, LimitReport, QuotaUsage};
+use starling_proto::path::comparable;
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId};
 
 use crate::counters::{Counters, Group, Slot};

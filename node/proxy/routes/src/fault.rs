@@ -12,9 +12,9 @@ use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, shown};
-use starling_proto::{LinkEffect, ServiceName, ServicePattern};
+use starling_proto::{LinkEffect, ServiceName, ServicePattern, duration};
 
-use crate::validation::{Validation, format_duration};
+use crate::validation::Validation;
 
 /// Kind of the document.
 pub const FAULT_KIND: &str = "Fault";
@@ -234,7 +234,11 @@ impl FaultSpec {
         });
         let duration = validation.duration("for", self.r#for.as_deref());
         if duration.is_some_and(|duration| duration.is_zero() || duration > MAX_DURATION) {
-            validation.error("for", format!("it is above 0s, and at most {}", format_duration(MAX_DURATION)), "");
+            validation.error(
+                "for",
+                format!("it is above 0s, and at most {}", duration::format_compound(MAX_DURATION)),
+                "",
+            );
         } else if self.r#for.is_none() && (links.is_some() || !services.is_empty()) {
             validation.error("", "a fault with services or between needs an end", "write for: 10m");
         }
@@ -299,9 +303,12 @@ impl fmt::Display for Fault {
         if let Some(links) = &self.links {
             return links.fmt(f);
         }
-        let jitter =
-            if self.jitter.is_zero() { String::new() } else { format!(" ± {}", format_duration(self.jitter)) };
-        let delay = (!self.delay.is_zero()).then(|| format!("delay {}{jitter}", format_duration(self.delay)));
+        let jitter = if self.jitter.is_zero() {
+            String::new()
+        } else {
+            format!(" ± {}", duration::format_compound(self.jitter))
+        };
+        let delay = (!self.delay.is_zero()).then(|| format!("delay {}{jitter}", duration::format_compound(self.delay)));
         let action = match self.action {
             FaultAction::Forward => None,
             FaultAction::Abort(status, _) => Some(format!("abort {}", status.as_u16())),

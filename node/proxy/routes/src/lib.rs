@@ -12,6 +12,7 @@ pub mod baggage;
 mod fault;
 mod filter;
 mod matching;
+mod rights;
 mod route;
 mod rule;
 mod table;
@@ -22,9 +23,9 @@ mod validation;
 pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
 pub use matching::Request;
+pub use rights::Rights;
 pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,
 };
 pub use rule::{Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, RouteResult, Rule, StickyKey};
 pub use table::{RouteTable, Selection, ServiceRoutes};
-pub use validation::{Rights, format_duration, parse_duration};

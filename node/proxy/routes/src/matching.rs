@@ -10,8 +10,8 @@ use regex_automata::meta::Regex;
 use regex_syntax::hir::{Hir, Look};
 use serde::Deserialize;
 use starling_documents::shown;
-use starling_policy::{comparable, plain_path};
 use starling_proto::ServiceName;
+use starling_proto::path::{comparable, plain_path};
 
 use crate::baggage::{self, BAGGAGE};
 use crate::validation::Validation;

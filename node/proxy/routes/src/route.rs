@@ -11,8 +11,9 @@ use starling_documents::{DocumentName, Problem, read_spec, shown};
 use starling_proto::{ServiceName, SplitBy, nearest};
 
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
+use crate::rights::Rights;
 use crate::rule::{RouteResult, Rule, RuleReader, RuleSpec, Totals};
-use crate::validation::{Rights, Validation};
+use crate::validation::Validation;
 
 /// Kind of routes for HTTP requests.
 pub const HTTP_ROUTE: &str = "HTTPRoute";

@@ -17,7 +17,8 @@ use starling_proto::{Endpoint, RetryOn, RouteSettings, ServiceName};
 
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
-use crate::validation::{Rights, Validation};
+use crate::rights::Rights;
+use crate::validation::Validation;
 
 /// Limits of Gateway API.
 const MAX_MATCHES: usize = 64;

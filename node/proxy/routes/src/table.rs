@@ -10,9 +10,9 @@ use starling_proto::{IndexMap, ServiceName};
 use crate::baggage;
 use crate::fault::{FAULT_KIND, Fault};
 use crate::matching::{MatchIndex, Request};
+use crate::rights::Rights;
 use crate::route::{GRPC_ROUTE, HTTP_ROUTE, Route};
 use crate::rule::Rule;
-use crate::validation::Rights;
 
 /// Maximum length of a version that is remembered for a call chain, in bytes: that of a service name.
 const MAX_VERSION: usize = 63;

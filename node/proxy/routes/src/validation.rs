@@ -1,14 +1,10 @@
-//! Validation of a document: errors and warnings with the key that causes them, the namespaces that its signer may act in,
-//! and the value types that several parts share.
+//! Collects the errors and warnings of a document, each with the key that causes it.
 
-use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use starling_documents::{Problem, PublicKey, Role, Store, shown};
-use starling_proto::ServiceName;
-
-const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+use starling_documents::{Problem, shown};
+use starling_proto::{ServiceName, duration};
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -101,7 +97,7 @@ impl Validation {
 
     pub(crate) fn duration(&mut self, key: &str, text: Option<&str>) -> Option<Duration> {
         let text = text?;
-        let duration = parse_duration(text);
+        let duration = duration::parse_compound(text);
         if duration.is_none() {
             self.error(key, format!("{} is no duration", shown(text)), "write it as 500ms, 2s or 1m30s");
         }
@@ -151,77 +147,4 @@ impl Validation {
 
 fn is_dns_name(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(|label| ServiceName::try_new(label, label).is_ok())
-}
-
-/// Parses a duration of Gateway API (GEP-2257): up to four numbers of up to five digits, each with `h`, `m`, `s` or `ms`.
-pub fn parse_duration(mut text: &str) -> Option<Duration> {
-    let mut millis = 0;
-    for _ in 0..4 {
-        let (number, rest) = text.split_at(text.find(|one: char| !one.is_ascii_digit()).filter(|digits| *digits <= 5)?);
-        let (unit, rest) = rest.split_at(rest.find(|one: char| one.is_ascii_digit()).unwrap_or(rest.len()));
-        millis += number.parse::<u64>().ok()? * UNITS.iter().find(|(name, _)| *name == unit)?.1;
-        if rest.is_empty() {
-            return Some(Duration::from_millis(millis));
-        }
-        text = rest;
-    }
-    None
-}
-
-/// A duration in the syntax of documents, such as `1m30s`.
-#[must_use]
-pub fn format_duration(duration: Duration) -> String {
-    let (mut rest, mut text) = (duration.as_millis(), String::new());
-    for (unit, size) in UNITS.map(|(unit, size)| (unit, u128::from(size))) {
-        if rest >= size {
-            let _ = write!(text, "{}{unit}", rest / size);
-            rest %= size;
-        }
-    }
-    if text.is_empty() { "0s".to_owned() } else { text }
-}
-
-/// The rights of a signer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rights {
-    /// All namespaces.
-    Owner,
-    /// These namespaces.
-    Editor(BTreeSet<String>),
-}
-
-impl Rights {
-    /// By the `Mesh` document of the store.
-    #[must_use]
-    pub fn of(store: &Store, signer: PublicKey) -> Self {
-        let mesh = store.mesh().map(|mesh| &mesh.spec);
-        if mesh.is_some_and(|mesh| mesh.owner == signer) {
-            return Self::Owner;
-        }
-        let editors = mesh.iter().flat_map(|mesh| &mesh.administrators).filter(|one| one.role == Role::Editor);
-        Self::Editor(editors.filter(|one| one.key == signer).flat_map(|one| one.namespaces.iter().cloned()).collect())
-    }
-
-    pub(crate) fn covers(&self, namespace: &str) -> bool {
-        match self {
-            Self::Owner => true,
-            Self::Editor(namespaces) => namespaces.contains(namespace),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_have_the_syntax_of_gateway_api() {
-        for (text, millis) in [("0s", 0), ("500ms", 500), ("1m30s", 90_000), ("1h2m3s4ms", 3_723_004)] {
-            assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)), "{text}");
-            assert_eq!(format_duration(Duration::from_millis(millis)), text);
-        }
-        for text in ["", "1", "s", "1.5s", "-1s", "1d", "100000s", "1s1s1s1s1s", "1 s", "1s "] {
-            assert_eq!(parse_duration(text), None, "{text}");
-        }
-    }
 }

@@ -7,8 +7,9 @@ use http::Method;
 use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
-use starling_policy::{Caller, Decision, Reason, Request, comparable};
+use starling_policy::{Caller, Decision, Reason, Request};
 use starling_proto::mesh::v1;
+use starling_proto::path::comparable;
 use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::{AuthorizationResult, DecidedBy, Direction, Peer, RequestRecord, Telemetry};
 

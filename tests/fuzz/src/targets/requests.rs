@@ -10,8 +10,9 @@ use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 use serde_json::{Value, json};
 use starling_documents::DocumentName;
-use starling_policy::{PathPattern, comparable};
+use starling_policy::PathPattern;
 use starling_proto::mesh::v1::{CounterReport, LimitReport, QuotaCount, QuotaReport, QuotaReports, SavedQuotas};
+use starling_proto::path::comparable;
 use starling_proto::{Generation, NodeId};
 use starling_quota::{Descriptor, Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, STEP};
 use starling_routes::{

@@ -20,6 +20,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use starling_proto::duration;
 use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
@@ -53,7 +54,7 @@ struct Programs {
 async fn echo(listener: TcpListener, version: &'static str, programs: Arc<Mutex<Programs>>) {
     let respond = move |request: Request<Incoming>| {
         let (head, mut programs) = (request.into_parts().0, programs.lock());
-        let delay = head.uri.query().and_then(|query| starling_config::parse_duration(query.strip_prefix("delay=")?));
+        let delay = head.uri.query().and_then(|query| duration::parse(query.strip_prefix("delay=")?));
         let mut response =
             Response::builder().header("x-instance", format!("echo-{version}")).header("grpc-status", "0");
         for (name, value) in pairs(&programs.sends["headers"]) {

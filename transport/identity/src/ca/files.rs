@@ -1,11 +1,11 @@
 //! Key files: written atomically, and readable by their owner only. Also checks the permissions of existing ones.
 
-use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
+use starling_proto::atomic_file::{self, Draft};
 use starling_proto::text_file;
 
 use super::name;
@@ -77,24 +77,29 @@ fn read_up_to(path: &Path, limit: u64) -> Result<String, FileError> {
 
 /// Writes or replaces a file atomically.
 pub(crate) fn write(path: &Path, text: &str, secret: Secret) -> Result<(), FileError> {
-    put(path, text, secret, |temporary| fs::rename(temporary, path))
+    let written = draft(path, secret).and_then(|draft| draft.replace(text.as_bytes()));
+    written.map_err(|error| FileError::new("write", path, error))
 }
 
 /// Creates a new file. Of several concurrent calls one succeeds.
 pub(super) fn create(path: &Path, text: &str, secret: Secret) -> Result<(), FileError> {
-    // Unlike a rename, this fails if the file exists.
-    put(path, text, secret, |temporary| fs::hard_link(temporary, path).and_then(|()| fs::remove_file(temporary)))
+    let written = draft(path, secret).and_then(|draft| draft.create(text.as_bytes()));
+    written.map_err(|error| FileError::new("write", path, error))
 }
 
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn draft(path: &Path, secret: Secret) -> io::Result<Draft<'_>> {
+    let mode = if secret == Secret::Yes { atomic_file::PRIVATE } else { atomic_file::PUBLIC };
+    let draft = Draft::new(path, mode)?;
+
+    keep_access(draft.file(), path, fs::metadata(path).ok().as_ref())?;
+    Ok(draft)
 }
 
 /// Keeps the owner and mode of a replaced file, since root renews certificates that an unprivileged agent reads. New
 /// files created by root get the owner of the directory.
 fn keep_access(file: &File, path: &Path, replaced: Option<&Metadata>) -> io::Result<()> {
     let ours = file.metadata()?;
-    let dir = fs::metadata(parent(path))?;
+    let dir = fs::metadata(atomic_file::directory_of(path))?;
     let wanted = replaced.unwrap_or(&dir);
     let differs = (wanted.uid(), wanted.gid()) != (ours.uid(), ours.gid());
     if ours.uid() == 0 && differs {
@@ -108,35 +113,6 @@ fn keep_access(file: &File, path: &Path, replaced: Option<&Metadata>) -> io::Res
     }
     // After the change of owner, so that nobody else can read the file in between.
     replaced.map_or(Ok(()), |replaced| file.set_permissions(replaced.permissions()))
-}
-
-/// Writes a uniquely named temporary file, then calls `name` to give it its final name.
-fn put(path: &Path, text: &str, secret: Secret, name: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), FileError> {
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let file = path.file_name().unwrap_or_default().display();
-    let temporary = path.with_file_name(format!(".{file}.{}-{number}.new", std::process::id()));
-    let mode = if secret == Secret::Yes { 0o600 } else { 0o644 };
-    let written = || {
-        // A leftover of a crash would keep its own mode.
-        match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        keep_access(&file, path, fs::metadata(path).ok().as_ref())?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        name(&temporary)?;
-        // Without this, a power cut can undo the new name. Not all file systems can sync a directory.
-        let _synced = File::open(parent(path)).and_then(|directory| directory.sync_all());
-        Ok(())
-    };
-    written().map_err(|error| {
-        // The partial file may contain a secret.
-        let _ = fs::remove_file(&temporary);
-        FileError::new("write", path, error)
-    })
 }
 
 /// A secret file with wrong permissions.

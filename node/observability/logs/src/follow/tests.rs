@@ -1,9 +1,10 @@
 //! Sources and searches on real files. The tests drive the polls. The system tier uses the real `logrotate` and `journalctl`.
 
 use std::fs::{File, OpenOptions, Permissions};
+use std::io::Write as _;
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use nix::sys::stat::Mode;
 use tempfile::TempDir;
@@ -84,11 +85,11 @@ impl Host {
     }
 
     fn poll(&self, polls: u32) {
-        (0..polls).for_each(|_| self.agent().poll(now()));
+        (0..polls).for_each(|_| self.agent().poll(clock::now_millis()));
     }
 
     fn search(&self, query: &Query) -> Found {
-        self.agent().records.search(query, now())
+        self.agent().records.search(query, clock::now_millis())
     }
 
     fn texts_of(&self, query: &Query) -> Vec<String> {
@@ -227,8 +228,8 @@ fn odd_bytes_cost_only_themselves_and_long_line_is_cut_between_characters() {
 fn last_line_without_newline_keeps_its_order() {
     let host = Host::started(&["log/a"]);
     host.write("log/a", "one\ntwo");
-    host.agent().poll(now() + 100);
-    (0..15).for_each(|_| host.agent().poll(now() + 3000));
+    host.agent().poll(clock::now_millis() + 100);
+    (0..15).for_each(|_| host.agent().poll(clock::now_millis() + 3000));
     assert_eq!(host.texts_after(0), ["one", "two"]);
 }
 
@@ -273,7 +274,7 @@ fn log_directory_that_becomes_a_link_shows_no_key() {
 #[test]
 fn parts_of_container_lines_are_joined_by_stream_also_across_a_restart() {
     let mut host = Host::started(&["log/pod-*/*/*.log"]);
-    let at = now() - 5000;
+    let at = clock::now_millis() - 5000;
     let time = jiff::Timestamp::from_millisecond(at.try_into().unwrap()).unwrap();
     let file = "log/pod-1/app/0.log";
     host.write(file, format!("{time} stdout P {{\"msg\":\"pa\n{time} stderr P oo\n{time} stderr F ps\n{time} std"));
@@ -300,7 +301,7 @@ fn search_filters_and_hides_expired_lines() {
     }
     assert_eq!(host.texts_of(&Query { service: Some("log/b".into()), ..Query::default() }), ["other"]);
     assert_eq!(host.texts_of(&Query { level: Some(Level::Warning), ..Query::default() }), ["WARN aXb"]);
-    let later = now() + RETENTION + 1000;
+    let later = clock::now_millis() + RETENTION + 1000;
     assert!(host.agent().records.search(&Query::default(), later).lines.is_empty());
     host.agent().poll(later);
     assert_eq!(host.agent().status().store.bytes, 0);
@@ -372,7 +373,7 @@ fn thread_forwards_lines_and_saves_positions_on_drop() {
 #[test]
 fn bad_message_of_journalctl_is_passed_and_counted() {
     let mut host = Host::new(&["journal:a.service"]);
-    let micros = now() * 1000;
+    let micros = clock::now_millis() * 1000;
     host.programs.journalctl = script(&format!(
         r#"entry() {{ printf '__CURSOR=s=1;i=%s;b=1\n__REALTIME_TIMESTAMP={micros}\nMESSAGE=%s\n\n' $1 $2; }}
         if [ -e "{0}" ] && [ "${{*%--since*}}" != "$*" ]; then entry 5 two; exec tail -f /dev/null; fi
@@ -460,8 +461,8 @@ mod system {
     fn journal_is_followed_across_a_restart() {
         let mut host = Host::new(&["journal:a.service"]);
         host.journal("1", &[("a.service", 6, b"old")]);
-        let written = now();
-        wait_until(|| now() > written);
+        let written = clock::now_millis();
+        wait_until(|| clock::now_millis() > written);
         host.restart();
         host.poll(1);
         host.journal("1", &[("a.service", 3, b"caf\xE9\n\nb"), ("b.service", 6, b"other")]);

@@ -1,11 +1,11 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde_json::ser::Formatter;
-use starling_proto::{ErrorCode, Protocol, ServiceName, SpiffeId};
+use starling_proto::{ErrorCode, Protocol, ServiceName, SpiffeId, clock};
 
 use crate::{Peer, RequestRecord, UNKNOWN};
 
@@ -152,7 +152,7 @@ pub(super) struct Clock {
 impl Clock {
     /// Times before 1970 or after the year 9999 are written as the epoch.
     fn write(&mut self, buffer: &mut Vec<u8>, at: SystemTime) {
-        let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since = clock::since_epoch(at);
         if self.second != since.as_secs() || self.text.is_empty() {
             let second = i64::try_from(since.as_secs()).ok();
             let time = second.and_then(|second| jiff::Timestamp::from_second(second).ok()).unwrap_or_default();

@@ -2,7 +2,7 @@
 //! text of `/metrics`, so both always have the same data.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
@@ -20,7 +20,7 @@ use opentelemetry_proto::tonic::resource::v1;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span, status};
 use prost::Message;
 use starling_logs::{Level, Line};
-use starling_proto::ErrorCode;
+use starling_proto::{ErrorCode, clock};
 
 use crate::{Direction, Hop, RequestRecord};
 
@@ -62,7 +62,7 @@ pub(super) fn scope() -> InstrumentationScope {
 }
 
 pub(super) fn nanos(time: SystemTime) -> u64 {
-    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(clock::since_epoch(time).as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Cuts between characters: collectors refuse a whole batch for one text that is not UTF-8.
