@@ -12,7 +12,14 @@ permissions:
 concurrency: release
 
 jobs:
+  checks:
+    uses: ./.github/workflows/ci.yml
+
+  extended:
+    uses: ./.github/workflows/extended.yml
+
   release:
+    needs: [checks, extended]
     # The program needs no newer C library than that of the machine that builds it.
     runs-on: ubuntu-22.04
     permissions:

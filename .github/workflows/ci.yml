@@ -1,0 +1,24 @@
+name: CI
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the released commits.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/run-as-root
+        with:
+          script: .ci/run
