@@ -1,11 +1,14 @@
 //! Upgrades a mesh of an older version host by host under load. It has enrollers, an editor, an operator, policies and a revoked
 //! host, and administrators use both versions meanwhile. Authorization decisions must not change.
 
+mod stored_data;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
+use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
 use crate::offer::{LoadPhase, OfferReport, RequestResult, start_offer};
@@ -56,9 +59,23 @@ pub struct UpgradeOptions {
     /// The older program.
     #[arg(long, value_name = "STARLING")]
     pub from: PathBuf,
+    /// The data format of the older program.
+    #[arg(long)]
+    pub format: DataFormat,
     /// Requests per second of each of the two clients.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=5_000))]
     pub rate: u32,
+}
+
+/// The format of the data that a released version stores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum DataFormat {
+    /// With signed documents. That version ignores routes and quotas.
+    #[value(name = "2")]
+    Documents,
+    /// With history, logs and quota counts.
+    #[value(name = "3")]
+    History,
 }
 
 /// Version of the command line that an administrator uses.
@@ -79,9 +96,11 @@ struct Upgrade<'o> {
 /// decision changes.
 #[track_caller]
 pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
-    let (mut upgrade, _backends) = Upgrade::start(&options.from);
+    let (mut upgrade, _backends) = Upgrade::start(&options.from, options.format);
     upgrade.administer();
     upgrade.check("before the upgrade");
+    let stored_data = (options.format == DataFormat::History).then(|| StoredData::create(&upgrade));
+
     let rate = f64::from(options.rate);
     let start = |caller: usize| {
         let (host, seed) = (upgrade.mesh.host(caller), caller as u64);
@@ -95,16 +114,20 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         upgrade.mesh.restart_agent(number, CONVERGENCE_TIMEOUT);
         upgrade.wait_for_members();
         match step {
-            0 => {
+            0 if options.format == DataFormat::Documents => {
                 upgrade.check_history();
                 upgrade.change_policies();
                 upgrade.apply_route();
                 upgrade.apply_quota();
             }
+            0 => upgrade.change_policies(),
             1 => upgrade.change_members(),
             _ => {}
         }
         upgrade.check(&format!("after the upgrade of node-{number}"));
+        if let Some(stored_data) = &stored_data {
+            stored_data.check(&upgrade);
+        }
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
     }
     for caller in CALLERS {
@@ -127,15 +150,20 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
 
 impl<'o> Upgrade<'o> {
     #[track_caller]
-    fn start(older: &'o Path) -> (Self, [Backend; 3]) {
+    fn start(older: &'o Path, format: DataFormat) -> (Self, [Backend; 3]) {
         let plan = MeshPlan::new("upgrade", REVOKED + 1).captured().managed().old_program(older);
         let mesh = plan.start(|number, node| {
             if SERVERS.contains(&number) {
-                node.service("orders", "127.0.0.1:9000").protocol("http").port(80);
+                let log = node.identity().with_file_name(LOG_FILE);
+                let orders = node.service("orders", "127.0.0.1:9000").protocol("http").port(80);
+                if format == DataFormat::History {
+                    orders.set("log", log.display().to_string());
+                }
             } else {
                 // Programs of a host with one service belong to it.
                 node.service("web", "127.0.0.1:9100");
                 node.listener(&PROXY_ADDRESS.to_string(), "orders").listener_of(CART, "orders", "cart");
+                node.listener_of(EARLY_LISTENER, "orders", EARLY_CALLER);
             }
         });
         let backends =
@@ -177,6 +205,14 @@ impl<'o> Upgrade<'o> {
         );
         std::fs::write(&file, policy).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         self.starling(version, number, &["apply", "-f", &file.display().to_string(), signer[0], signer[1]]);
+    }
+
+    #[track_caller]
+    fn apply_as_editor(&self, version: Version, document: &str) -> Output {
+        let file = self.mesh.host(SERVERS[0]).directory().join("document.yaml");
+        std::fs::write(&file, document).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+
+        self.starling(version, SERVERS[0], &["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")])
     }
 
     /// Uses every administrative feature of the older version.
@@ -232,10 +268,7 @@ impl<'o> Upgrade<'o> {
     /// Members of the older version keep a route without applying it, and `apply` names them.
     #[track_caller]
     fn apply_route(&self) {
-        let file = self.mesh.host(SERVERS[0]).directory().join("route.yaml");
-        std::fs::write(&file, ROUTE).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        let apply = ["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")];
-        let Output { stderr, .. } = self.starling(Version::New, SERVERS[0], &apply);
+        let stderr = self.apply_as_editor(Version::New, ROUTE).stderr;
         assert!(stderr.contains("node-0") && stderr.contains("ignores routes"), "{stderr}");
         assert!(!self.is_routed(CALLERS[0]));
     }
@@ -243,10 +276,7 @@ impl<'o> Upgrade<'o> {
     /// A caller of the older version passes the refusal of an upgraded server on, and `apply` names the older servers.
     #[track_caller]
     fn apply_quota(&self) {
-        let file = self.mesh.host(SERVERS[0]).directory().join("quota.yaml");
-        std::fs::write(&file, QUOTA).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        let apply = ["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")];
-        let Output { stderr, .. } = self.starling(Version::New, SERVERS[0], &apply);
+        let stderr = self.apply_as_editor(Version::New, QUOTA).stderr;
         assert!(stderr.contains("does not enforce quotas"), "{stderr}");
         let url = format!("http://{PROXY_ADDRESS}/limited");
         wait_until(CONVERGENCE_TIMEOUT, "the upgraded server refuses a request", || {
