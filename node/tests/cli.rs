@@ -430,8 +430,10 @@ fn children(parent: u32) -> Vec<u32> {
 fn demo_leaves_no_process_or_file_after_a_signal() {
     for (signal, expected) in [(Signal::SIGTERM, 143), (Signal::SIGINT, 130)] {
         let dir = tempfile::tempdir().unwrap();
+        // As in `starling demo | head`, which must not end the demo with a panic.
+        let (_, closed_pipe) = std::io::pipe().unwrap();
         let mut demo = Command::new(STARLING);
-        let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stdout(Stdio::null()).spawn().unwrap();
+        let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stdout(closed_pipe).spawn().unwrap();
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         // Three nodes and five services.
         wait_for("the processes of the demo", || children(demo.id()).len() >= 8);
@@ -445,6 +447,22 @@ fn demo_leaves_no_process_or_file_after_a_signal() {
             wait_for("the exit of a process", || !Path::new(&path).exists());
         }
     }
+}
+
+#[test]
+fn demo_names_a_temporary_directory_that_is_too_long() {
+    let dir = tempfile::TempDir::with_prefix("x".repeat(110)).unwrap();
+    let output = Command::new(STARLING).arg("demo").env("TMPDIR", dir.path()).output().unwrap();
+
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("TMPDIR is too long"), "{output:?}");
+}
+
+#[test]
+fn manual_page_has_the_options_of_nested_commands() {
+    let output = Command::new(STARLING).arg("man").output().unwrap();
+
+    assert!(String::from_utf8_lossy(&output.stdout).contains(r"\-\-trust\-domain"));
 }
 
 #[test]

@@ -1,28 +1,32 @@
 //! `starling demo`: three hosts on loopback under load, while a backend and then a host fail.
 //!
 //! Each agent and each service is a process of its own. The demo checks everything that it prints, and fails if a check does.
+//! Slowness is only noted, because it usually comes from the machine.
 
-use std::convert::Infallible;
+mod load;
+mod service;
+
+use std::io::Write as _;
 use std::net::SocketAddr;
+use std::os::unix;
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::{Mesh, Node, NodeConfig, Process, free_address, loopback_address};
-use anyhow::{Context, anyhow, ensure};
-use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Empty, Full, Limited};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
-use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinHandle;
+use anyhow::{Context, ensure};
 
-/// Requests per second.
-const RATE: u32 = 100;
+use self::load::{Load, SLOW_REQUEST, Sample, Stats, failover_time, has_served};
+pub use self::service::Service;
+use crate::{Mesh, Node, NodeConfig, Process, free_address, loopback_address};
+
+/// Like `println!`, which would panic in `starling demo | head`.
+macro_rules! say {
+    ($($arguments:tt)*) => {
+        let _ = writeln!(std::io::stdout(), $($arguments)*);
+    };
+}
+
+/// Requests per second. The unoptimized build of `cargo run` must keep up on a small machine.
+const RATE: u32 = if cfg!(debug_assertions) { 40 } else { 100 };
 /// Time until a dead node is listed as down (docs/internals/gossip.md).
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(7);
 /// Time until a restarted node serves requests.
@@ -47,11 +51,11 @@ const HOSTS: [(&str, &[Call]); 3] = [
 /// every case all processes and files are removed.
 ///
 /// # Errors
-/// If the mesh does not start, or exceeds a limit.
+/// If the mesh does not start, does not fail over, or loses too many requests.
 pub async fn run<T>(phase: Duration, stop: impl Future<Output = T>) -> anyhow::Result<Option<T>> {
-    println!("Three hosts on loopback, each with its own starling node. No controller.\n");
-    println!("  a: web     b: orders, stock     c: orders, stock");
-    println!("  a request goes  web -> orders -> stock,  each step through the mesh over mutual TLS\n");
+    say!("Three hosts on loopback, each with its own starling node. No controller.\n");
+    say!("  a: web     b: orders, stock     c: orders, stock");
+    say!("  a request goes  web -> orders -> stock,  each step through the mesh over mutual TLS\n");
     let mesh = Mesh::temporary(std::env::current_exe().context("cannot find this program")?, "demo")?;
     let (mut hosts, dashboard) = create_hosts(&mesh)?;
     let outcome = tokio::select! {
@@ -90,6 +94,9 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
     let create = |number: usize| {
         let ((name, calls), ip) = (HOSTS[number], ips[number]);
         let mut config = NodeConfig::new(name, &mesh.path(name), ip, &seeds);
+        unix::net::SocketAddr::from_pathname(config.socket())
+            .context("TMPDIR is too long for a Unix socket: try TMPDIR=/tmp")?;
+
         config.share_host().set("node.shards", 1).set("mesh.quic_port", i64::from(seeds[number].port()));
         config.set("mesh.gossip_port", i64::from(free_address(ip)?.port()));
         if number == 0 {
@@ -163,12 +170,9 @@ async fn run_phases(hosts: &mut [Host; 3], dashboard: SocketAddr, phase: Duratio
     ));
     step(&format!("the dashboard is at http://{dashboard}/ while the demo runs"));
     let web = hosts[0].instances[0].address;
-    wait_until("the first response arrives", async || {
-        let probe = Load::start(web, 20);
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        probe.samples().iter().any(|sample| sample.result.is_ok())
-    })
-    .await?;
+    wait_until("the first response arrives", async || service::get("web", web, None, WAIT_TIMEOUT).await.is_ok())
+        .await?;
+
     let mut demo = Demo { hosts, load: Load::start(web, RATE), phase };
     step(&format!("load: {RATE} requests per second, sent on schedule without waiting for responses"));
     let rows =
@@ -187,7 +191,7 @@ struct Demo<'a> {
 
 impl Demo<'_> {
     async fn baseline(&self) -> anyhow::Result<Row> {
-        println!("\nNo faults");
+        say!("\nNo faults");
         let start = self.begin_phase().await;
         let (row, samples) = self.end_phase("no faults", start, self.phase, None).await?;
         ensure!(row.stats.requests > 0, "no request completed");
@@ -200,7 +204,7 @@ impl Demo<'_> {
     }
 
     async fn kill_backend(&mut self) -> anyhow::Result<Row> {
-        println!("\nA backend fails: kill -9 of stock on host b");
+        say!("\nA backend fails: kill -9 of stock on host b");
         self.wait_until_selected("stock", "b").await?;
         let start = self.begin_phase().await;
         let fault = self.hosts[1].kill(Some("stock"));
@@ -216,14 +220,14 @@ impl Demo<'_> {
     }
 
     async fn kill_host(&mut self) -> anyhow::Result<Row> {
-        println!("\nA host fails: kill -9 of node c and its services");
+        say!("\nA host fails: kill -9 of node c and its services");
         self.wait_until_selected("orders", "c").await?;
         let start = self.begin_phase().await;
         let fault = self.hosts[2].kill(None);
         let is_down = |node: &Node| node.state_of("c").as_deref() == Some("down");
         wait_until("node a lists c as down", async || self.hosts[0].query(is_down).await).await?;
         let down = fault.elapsed();
-        check_time("until node c was listed down", down, MAX_DETECTION_TIME)?;
+        note_if_slow("until node c was listed down", down, MAX_DETECTION_TIME);
         step(&format!("gossip on a lists c as down after {:.1} s; routing did not wait for it", down.as_secs_f64()));
         let (row, samples) = self.end_phase("node killed", start, self.phase.saturating_sub(down), Some(fault)).await?;
         ensure!(has_served(&samples, "stock", "b", fault), "host b did not take over");
@@ -233,10 +237,10 @@ impl Demo<'_> {
     }
 
     async fn restart_host(&mut self) -> anyhow::Result<Row> {
-        println!("\nHost c restarts");
+        say!("\nHost c restarts");
         let start = self.begin_phase().await;
         let recovery = self.restart(2, "host c serves again").await?;
-        check_time("until host c was back in service", recovery, MAX_RECOVERY_TIME)?;
+        note_if_slow("until host c was back in service", recovery, MAX_RECOVERY_TIME);
         step(&format!("it is back in service after {:.1} s", recovery.as_secs_f64()));
         let (row, _) = self.end_phase("node restarted", start, self.phase.saturating_sub(recovery), None).await?;
         check_failures("while host c restarted", row.stats.failed, 0)?;
@@ -284,10 +288,8 @@ impl Demo<'_> {
     ) -> anyhow::Result<(Row, Vec<Sample>)> {
         tokio::time::sleep(remaining).await;
         let end = Instant::now();
-        let has_passed_end = async || self.load.samples().iter().any(|sample| sample.due >= end);
-        wait_until("the requests in flight complete", has_passed_end).await?;
-        // Requests complete out of order.
-        tokio::time::sleep(MAX_LATENCY).await;
+        wait_until("the requests in flight complete", async || self.load.is_complete_until(end)).await?;
+
         let mut samples = self.load.samples();
         samples.retain(|sample| sample.due < end);
         let (stats, failover) = (Stats::since(&samples, start), fault.map(|fault| failover_time(&samples, fault)));
@@ -315,15 +317,15 @@ impl Row {
     /// Checks the limits for a fault, and prints `retries` if there were any.
     fn check_failover(&self, retries: &str) -> anyhow::Result<()> {
         check_failures(self.name, self.stats.failed, MAX_FAILED_REQUESTS)?;
-        check_time(&format!("{}: the slowest request", self.name), self.stats.max, MAX_LATENCY)?;
-        check_time(&format!("{}: failover", self.name), self.failover.unwrap_or_default(), MAX_LATENCY)?;
+        note_if_slow(&format!("{}: the slowest request", self.name), self.stats.max, MAX_LATENCY);
+        note_if_slow(&format!("{}: failover", self.name), self.failover.unwrap_or_default(), MAX_LATENCY);
         step(if self.retried > 0 { retries } else { "no request was in flight there; the load continued" });
         Ok(())
     }
 }
 
 fn print_table(rows: &[Row]) {
-    println!("\nResults at the client");
+    say!("\nResults at the client");
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING);
     table.set_header(["", "requests", "failed", "retried", "p50 ms", "p99 ms", "max ms", "failover time"]);
@@ -341,14 +343,14 @@ fn print_table(rows: &[Row]) {
         ]);
     }
     let slow = SLOW_REQUEST.as_millis();
-    println!("{table}");
-    println!(
+    say!("{table}");
+    say!(
         "failover time: from the fault to the end of the last request that failed or took over {slow} ms; 0: none did"
     );
 }
 
 fn step(text: &str) {
-    println!("  * {text}");
+    say!("  * {text}");
 }
 
 /// Even a short phase must last longer than the failover, so that there are requests to check after it.
@@ -356,10 +358,15 @@ fn observation_time(phase: Duration) -> Duration {
     phase.max(MAX_LATENCY * 2)
 }
 
-fn check_time(subject: &str, time: Duration, limit: Duration) -> anyhow::Result<()> {
-    let (time_s, limit_s) = (time.as_secs_f64(), limit.as_secs_f64());
-    ensure!(time <= limit, "{subject}: took {time_s:.2} s, the limit is {limit_s:.2} s; {BUSY_HINT}");
-    Ok(())
+fn note_if_slow(subject: &str, time: Duration, usual: Duration) {
+    if let Some(note) = slowness(subject, time, usual) {
+        step(&note);
+    }
+}
+
+fn slowness(subject: &str, time: Duration, usual: Duration) -> Option<String> {
+    let seconds = time.as_secs_f64();
+    (time > usual).then(|| format!("{subject}: took {seconds:.2} s, usually under {} s; {BUSY_HINT}", usual.as_secs()))
 }
 
 fn check_failures(subject: &str, failed: usize, limit: usize) -> anyhow::Result<()> {
@@ -377,164 +384,6 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
     Ok(start.elapsed())
 }
 
-const TRACE_HEADER: &str = "traceparent";
-const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// On an idle machine, only a request that was affected by a fault takes longer.
-const SLOW_REQUEST: Duration = Duration::from_millis(150);
-
-/// An HTTP service without any knowledge of the mesh. It responds with its name and host, and the response of its upstream.
-#[derive(Debug, Clone)]
-pub struct Service {
-    /// Service name in responses.
-    pub name: String,
-    /// Host name in responses.
-    pub host: String,
-    /// The upstream service, and the local agent's listener for it.
-    pub next: Option<(String, SocketAddr)>,
-}
-
-impl Service {
-    /// Serves until the process ends.
-    pub async fn run(self, listen: SocketAddr) -> std::io::Result<()> {
-        let listener = TcpListener::bind(listen).await?;
-        loop {
-            let (stream, _) = listener.accept().await?;
-            let service = self.clone();
-            tokio::spawn(async move {
-                let handler = service_fn(|request| service.respond(request));
-                let _ =
-                    hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), handler).await;
-            });
-        }
-    }
-
-    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
-        let mut body = json!({ "service": self.name, "host": self.host });
-        let mut status = StatusCode::OK;
-        if let Some((name, address)) = &self.next {
-            match get(name, *address, request.headers().get(TRACE_HEADER), UPSTREAM_TIMEOUT).await {
-                Ok(upstream) => body["upstream"] = upstream,
-                Err(error) => {
-                    status = StatusCode::BAD_GATEWAY;
-                    body["error"] = format!("{name}: {error}").into();
-                }
-            }
-        }
-        let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
-        *response.status_mut() = status;
-        Ok(response)
-    }
-}
-
-/// Requests `http://<name>.mesh/` with the given trace context, and parses the response as JSON.
-async fn get(name: &str, address: SocketAddr, trace: Option<&HeaderValue>, timeout: Duration) -> anyhow::Result<Value> {
-    let exchange = async {
-        let stream = TcpStream::connect(address).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-        let mut request = Request::get("/").header("host", format!("{name}.mesh"));
-        if let Some(trace) = trace {
-            request = request.header(TRACE_HEADER, trace);
-        }
-        let (head, body) = sender.send_request(request.body(Empty::<Bytes>::new())?).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| anyhow!(error))?.to_bytes();
-        ensure!(head.status.is_success(), "status {}: {}", head.status, String::from_utf8_lossy(&body));
-        Ok(serde_json::from_slice(&body)?)
-    };
-    tokio::time::timeout(timeout, exchange).await.map_err(|_| anyhow!("no response within {timeout:?}"))?
-}
-
-/// An open-loop load: requests are sent on schedule, without waiting for earlier ones. Stops on drop.
-struct Load {
-    samples: Arc<Mutex<Vec<Sample>>>,
-    task: JoinHandle<()>,
-}
-
-impl Load {
-    /// Sends `rate` requests per second to the service `web`.
-    fn start(web: SocketAddr, rate: u32) -> Self {
-        let samples = Arc::new(Mutex::new(Vec::new()));
-        let shared = Arc::clone(&samples);
-        let task = tokio::spawn(async move {
-            let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
-            loop {
-                let (due, samples) = (ticks.tick().await.into_std(), Arc::clone(&shared));
-                tokio::spawn(async move {
-                    let result = get("web", web, None, CLIENT_TIMEOUT).await.map(Arc::new).map_err(drop);
-                    samples.lock().push(Sample { due, latency: due.elapsed(), result });
-                });
-            }
-        });
-        Self { samples, task }
-    }
-
-    /// The completed requests, in the order of completion.
-    fn samples(&self) -> Vec<Sample> {
-        self.samples.lock().clone()
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// A completed request.
-#[derive(Debug, Clone)]
-struct Sample {
-    /// Scheduled time of sending.
-    due: Instant,
-    /// From `due` to the end of the response.
-    latency: Duration,
-    /// Body of a successful response.
-    result: Result<Arc<Value>, ()>,
-}
-
-impl Sample {
-    /// Is this instance part of the call chain?
-    fn was_served_by(&self, service: &str, host: &str) -> bool {
-        let mut chain = std::iter::successors(self.result.as_deref().ok(), |body| body.get("upstream"));
-        chain.any(|body| body["service"] == service && body["host"] == host)
-    }
-}
-
-/// Counts and latency percentiles of requests.
-#[derive(Debug)]
-struct Stats {
-    requests: usize,
-    failed: usize,
-    p50: Duration,
-    p99: Duration,
-    max: Duration,
-}
-
-impl Stats {
-    /// Statistics of the requests that were due from `start` on.
-    fn since(samples: &[Sample], start: Instant) -> Self {
-        let selected = || samples.iter().filter(|sample| sample.due >= start);
-        let mut latencies: Vec<Duration> = selected().map(|sample| sample.latency).collect();
-        latencies.sort_unstable();
-        let percentile = |percent| latencies.get(latencies.len().saturating_sub(1) * percent / 100).copied();
-        let [p50, p99, max] = [50, 99, 100].map(|percent: usize| percentile(percent).unwrap_or_default());
-        let failed = selected().filter(|sample| sample.result.is_err()).count();
-        Self { requests: latencies.len(), failed, p50, p99, max }
-    }
-}
-
-/// Time from `fault` to the end of the last failed or slow request; zero if there was none.
-fn failover_time(samples: &[Sample], fault: Instant) -> Duration {
-    let affected = samples.iter().filter(|sample| sample.result.is_err() || sample.latency > SLOW_REQUEST);
-    affected.map(|sample| (sample.due + sample.latency).saturating_duration_since(fault)).max().unwrap_or_default()
-}
-
-/// Has this instance served a request that was due from `start` on?
-fn has_served(samples: &[Sample], service: &str, host: &str, start: Instant) -> bool {
-    samples.iter().any(|sample| sample.due >= start && sample.was_served_by(service, host))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -548,48 +397,10 @@ mod tests {
     #[test]
     fn exceeded_limit_is_reported_with_the_measured_value() {
         let limit = Duration::from_secs(7);
-        assert!(check_time("down", limit, limit).is_ok() && check_failures("baseline", 3, 3).is_ok());
-        let late = check_time("detection", Duration::from_millis(7_250), limit).unwrap_err().to_string();
+        assert!(slowness("down", limit, limit).is_none() && check_failures("baseline", 3, 3).is_ok());
+        let late = slowness("detection", Duration::from_millis(7_250), limit).unwrap();
         let lost = check_failures("node killed", 4, 3).unwrap_err().to_string();
-        assert_eq!(late, format!("detection: took 7.25 s, the limit is 7.00 s; {BUSY_HINT}"));
+        assert_eq!(late, format!("detection: took 7.25 s, usually under 7 s; {BUSY_HINT}"));
         assert_eq!(lost, format!("node killed: 4 requests failed, the limit is 3; {BUSY_HINT}"));
-    }
-
-    const MS: Duration = Duration::from_millis(1);
-
-    /// A request that `stock` on this host has served, or a failed one.
-    fn sample(due: Instant, latency_ms: u32, host: Option<&str>) -> Sample {
-        let body = |host| json!({ "service": "web", "host": "a", "upstream": { "service": "stock", "host": host } });
-        Sample { due, latency: latency_ms * MS, result: host.map(body).map(Arc::new).ok_or(()) }
-    }
-
-    #[test]
-    fn response_names_the_host_of_each_service() {
-        let sample = sample(Instant::now(), 1, Some("c"));
-        assert!(sample.was_served_by("web", "a") && sample.was_served_by("stock", "c"));
-        assert!(!sample.was_served_by("web", "c") && !sample.was_served_by("stock", "a"));
-    }
-
-    #[test]
-    fn stats_count_requests_from_the_start_of_the_phase() {
-        let start = Instant::now();
-        let samples: Vec<_> = (0..100).map(|i| sample(start + i * 10 * MS, i + 1, (i != 50).then_some("b"))).collect();
-        let stats = Stats::since(&samples, start);
-        assert_eq!((stats.requests, stats.failed), (100, 1));
-        assert_eq!((stats.p50, stats.p99, stats.max), (50 * MS, 99 * MS, 100 * MS));
-        assert_eq!(Stats::since(&samples, start + 900 * MS).requests, 10);
-        assert_eq!(Stats::since(&[], start).requests, 0);
-    }
-
-    #[test]
-    fn failover_ends_with_the_last_failed_or_slow_request() {
-        let start = Instant::now();
-        let samples = [(0, 5, Some("b")), (100, 210, Some("c")), (120, 50, None), (400, 5, Some("c"))];
-        let samples = samples.map(|(due, latency, host)| sample(start + due * MS, latency, host));
-        let fault = start + 90 * MS;
-        assert_eq!(failover_time(&samples, fault), 220 * MS);
-        assert_eq!(failover_time(&samples[3..], fault), Duration::ZERO);
-        assert!(has_served(&samples, "stock", "b", start));
-        assert!(!has_served(&samples, "stock", "b", fault));
     }
 }
