@@ -307,13 +307,21 @@ fn man(mut command: Command) -> Result<(), Failure> {
     let mut page = Vec::new();
     command.build();
     clap_mangen::Man::new(command.clone()).render(&mut page)?;
-    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
-        let verb = clap_mangen::Man::new(verb.clone());
-        verb.render_name_section(&mut page)?;
-        verb.render_synopsis_section(&mut page)?;
-        verb.render_options_section(&mut page)?;
-    }
+    render_subcommands(&command, &mut page)?;
     Ok(write_stdout(&String::from_utf8_lossy(&page))?)
+}
+
+fn render_subcommands(command: &Command, page: &mut Vec<u8>) -> std::io::Result<()> {
+    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
+        let sections = clap_mangen::Man::new(verb.clone());
+        sections.render_name_section(page)?;
+        sections.render_synopsis_section(page)?;
+        sections.render_options_section(page)?;
+
+        render_subcommands(verb, page)?;
+    }
+
+    Ok(())
 }
 
 fn version(format: Format) -> Result<(), Failure> {
