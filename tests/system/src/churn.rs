@@ -21,13 +21,15 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use starling_launcher::metric;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::pair::{Agent, Offer, Pair, Services, addresses, listen};
 use counters::Outcome;
 use counters::{Counters, Kind, KindCounters, Session};
 
-/// More than ten times the duration of any connection, so only a hanging one exceeds it.
+/// A connection counts as hanging if it neither ends nor begins a request for this long.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Requests before the first snapshot, so that it includes one-time allocations.
 const WARM_UP_REQUESTS: u64 = 500;
@@ -101,12 +103,19 @@ async fn run_clients(listeners: Listeners, counters: Arc<Counters>, requests: u6
         let mut rng = StdRng::seed_from_u64(seed ^ worker.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (counters, left) = (KindCounters::new(Arc::clone(&counters), Kind::Http1), Arc::clone(&left));
         workers.spawn(async move {
-            let mut session = Session { counters, left, rng: StdRng::seed_from_u64(rng.random()) };
+            let progress = Arc::new(Notify::new());
+            let mut session =
+                Session { counters, left, progress: Arc::clone(&progress), rng: StdRng::seed_from_u64(rng.random()) };
             while session.left.load(Ordering::Relaxed) > 0 {
                 let left = session.left.load(Ordering::Relaxed);
                 let choice = rng.random_range(0..100);
-                let ended = tokio::time::timeout(CONNECTION_TIMEOUT, session.run(listeners, choice)).await;
-                if ended.is_err() {
+                let stalled = async { while timeout(CONNECTION_TIMEOUT, progress.notified()).await.is_ok() {} };
+
+                let hangs = tokio::select! {
+                    () = session.run(listeners, choice) => false,
+                    () = stalled => true,
+                };
+                if hangs {
                     session
                         .counters
                         .violation(format!("a connection of kind {choice} hangs; {left} requests are left"));

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use tokio::sync::Notify;
 
 /// Further violations are only counted.
 const MAX_REPORTED_VIOLATIONS: usize = 50;
@@ -151,6 +152,8 @@ pub(super) struct Session {
     pub(super) counters: KindCounters,
     /// Remaining requests of all workers.
     pub(super) left: Arc<AtomicU64>,
+    /// Notified when this worker begins a request.
+    pub(super) progress: Arc<Notify>,
     pub(super) rng: StdRng,
 }
 
@@ -158,6 +161,7 @@ impl Session {
     pub(super) fn begin(&self) {
         self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(1))).ok();
         self.counters.count(Outcome::Started);
+        self.progress.notify_one();
     }
 
     /// `true` with a probability of `share` percent.

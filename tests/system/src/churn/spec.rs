@@ -135,7 +135,7 @@ fn size(rng: &mut StdRng) -> usize {
 /// The repeated nonce, so that any part of a body identifies its request.
 pub(super) fn body(nonce: u64, len: usize) -> Bytes {
     let unit = format!("{nonce:016x};");
-    unit.into_bytes().into_iter().cycle().take(len).collect::<Vec<u8>>().into()
+    Bytes::from(unit.repeat(len.div_ceil(unit.len()))).slice(..len)
 }
 
 /// Checks a streamed body against a nonce.
@@ -154,7 +154,9 @@ impl BodyChecker {
     pub(super) fn take(&mut self, bytes: &[u8]) -> bool {
         let place = self.seen % self.unit.len();
         self.seen += bytes.len();
-        bytes.iter().eq(self.unit.iter().cycle().skip(place).take(bytes.len()))
+
+        let expected = self.unit.repeat((place + bytes.len()).div_ceil(self.unit.len()));
+        expected[place..].starts_with(bytes)
     }
 }
 

@@ -37,7 +37,9 @@ fn crashed_backend_is_avoided_under_load() {
 
 /// Requests may fail only until the host is listed as down, and not at its return.
 fn check(result: &FailoverReport) {
-    assert!(result.failed < result.sent, "{}", result.report);
+    // Callers do not wait for gossip: the host's whole share of these requests would fail.
+    let sent_until_listed_down = result.listed_down.as_secs_f64() * f64::from(RATE);
+    assert!(result.failed as f64 <= sent_until_listed_down / 10.0, "{}", result.report);
     assert!(result.last_failure.is_none_or(|after| after <= result.listed_down), "{}", result.report);
 }
 

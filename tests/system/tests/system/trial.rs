@@ -74,6 +74,7 @@ fn trial_ends_on_time_although_its_host_restarted_and_its_author_is_cut_off() {
     author.args(["apply", "-f", &tried, "--for", &seconds, "--wait", "--dir", &mesh.ca()]);
     let mut author = mesh.host(0).spawn(&author);
     wait_until(CONVERGENCE_TIMEOUT, "the trial is in effect", || author.log().contains("trying"));
+    let latest_end = Instant::now() + Duration::from_secs(TRIAL + 3);
     assert_eq!(status(&mesh, 1, CART), 403);
     assert_eq!(status(&mesh, 1, WEB), 200);
     assert_eq!(orders(&mesh, 1).0, 1, "a trial is no revision");
@@ -87,7 +88,9 @@ fn trial_ends_on_time_although_its_host_restarted_and_its_author_is_cut_off() {
     wait_until(CONVERGENCE_TIMEOUT, "the caller reaches the service again", || status(&mesh, 1, WEB) == 200);
     let mut denied = 0;
     wait_until(CONVERGENCE_TIMEOUT, "the version before is in effect again", || {
+        let is_over = Instant::now() > latest_end;
         let status = status(&mesh, 1, CART);
+        assert!(!(is_over && status == 403), "a request after the end of the trial was denied");
         denied += u32::from(status == 403);
         status == 200
     });
