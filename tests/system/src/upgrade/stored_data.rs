@@ -18,7 +18,7 @@ const QUOTA: &str = "
 apiVersion: starling/v1
 kind: Quota
 metadata: { name: orders }
-spec: { service: orders, limits: [{ requests: 100000, per: month, to: [{ paths: [/12] }] }] }
+spec: { service: orders, limits: [{ requests: 100000, per: month, to: [{ paths: [/counted/1] }] }] }
 ";
 
 pub(super) struct StoredData {
@@ -35,7 +35,7 @@ impl StoredData {
         let stored = Self { resets_in: Usage::read(upgrade).resets_in };
 
         for _ in 0..COUNTED_REQUESTS {
-            assert_eq!(status(mesh, CALLERS[0], &PROXY_ADDRESS.to_string(), "/12"), "200");
+            assert_eq!(status(mesh, CALLERS[0], &PROXY_ADDRESS.to_string(), "/counted/1"), "200");
         }
         assert_eq!(status(mesh, CALLERS[0], EARLY_LISTENER, "/1"), "403");
 
