@@ -305,7 +305,8 @@ async fn one_peer_cannot_take_the_connections_of_others(over: TransportMode) {
 async fn concurrent_clients_prove_their_address() {
     let mesh = Mesh::new();
     let address = start_node(&mesh.tls("web-1"), &Limits { handshakes: 16, ..Limits::default() });
-    let dialer = std::sync::Arc::new(mesh.dialer("web-2"));
+    // The TCP fallback would hide a broken Retry. On a busy machine it would also start further handshakes.
+    let dialer = std::sync::Arc::new(mesh.dialer_over("web-2", TransportMode::Quic));
     let mut dials = tokio::task::JoinSet::new();
     for _ in 0..14 {
         let dialer = dialer.clone();
