@@ -107,17 +107,17 @@ impl Client {
         &self.path
     }
 
-    /// See [`Source::status`](super::Source::status).
+    /// Summary of the node and its mesh.
     pub async fn status(&self) -> Result<StatusReport, ClientError> {
         self.get("/v1/status").await
     }
 
-    /// See [`Source::members`](super::Source::members).
+    /// All members including this node, sorted by name.
     pub async fn members(&self) -> Result<Vec<MemberReport>, ClientError> {
         self.get("/v1/members").await
     }
 
-    /// See [`Source::members_after`](super::Source::members_after).
+    /// Waits until the version of the member list differs from `after`, or for a timeout. Then returns the list.
     pub async fn members_after(&self, after: Option<u64>) -> Result<MembersReport, ClientError> {
         match after {
             Some(after) => self.get(&format!("/v1/members/watch?after={after}")).await,
@@ -125,32 +125,34 @@ impl Client {
         }
     }
 
-    /// See [`Source::services`](super::Source::services).
+    /// All known services, sorted by name.
     pub async fn services(&self) -> Result<Vec<ServiceReport>, ClientError> {
         self.get("/v1/services").await
     }
 
-    /// See [`Source::why`](super::Source::why).
+    /// Route settings and endpoints of a service.
     pub async fn why(&self, service: &ServiceName) -> Result<WhyReport, ClientError> {
         self.get(&format!("/v1/why/{service}")).await
     }
 
-    /// See [`Source::endpoints`](super::Source::endpoints).
+    /// The endpoints of a service.
     pub async fn endpoints(&self, service: &ServiceName) -> Result<Vec<EndpointReport>, ClientError> {
         self.get(&format!("/v1/endpoints/{service}")).await
     }
 
-    /// See [`Source::routes`](super::Source::routes).
+    /// Statistics of the traffic through this node.
     pub async fn routes(&self) -> Result<Vec<RouteStatReport>, ClientError> {
         self.get("/v1/stat").await
     }
 
-    /// See [`Source::check`](super::Source::check).
+    /// Checks host, node and mesh. Probes other nodes, which takes a few seconds.
     pub async fn check(&self) -> Result<Vec<CheckReport>, ClientError> {
         self.get("/v1/check").await
     }
 
-    /// See [`Source::force_leave`](super::Source::force_leave). A name that no member can have is not found.
+    /// Announces that a down member will not return. It then counts as left, or with `prune` is removed from the list.
+    /// `member` is its name or id.
+    /// A name that no member can have is not found.
     pub async fn force_leave(&self, member: &str, prune: bool) -> Result<MemberReport, ClientError> {
         if !is_plain(member) {
             return Err(unknown_member(member));
@@ -158,37 +160,37 @@ impl Client {
         self.request(Method::POST, &format!("/v1/force-leave/{member}?prune={prune}"), Bytes::new()).await
     }
 
-    /// See [`Source::keyring`](super::Source::keyring).
+    /// The group keys, and which members have them.
     pub async fn keyring(&self) -> Result<KeyringReport, ClientError> {
         self.get("/v1/keyring").await
     }
 
-    /// See [`Source::group_keys`](super::Source::group_keys).
+    /// The secret group keys with their epochs. Only for clients that may read the node's files.
     pub async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, ClientError> {
         self.get("/v1/keyring/keys").await
     }
 
-    /// See [`Source::change_keyring`](super::Source::change_keyring).
+    /// Applies and publishes a change of the group keys, an encoded `mesh.v1.KeyringState`.
     pub async fn change_keyring(&self, state: Bytes) -> Result<KeyringReport, ClientError> {
         self.request(Method::POST, "/v1/keyring", state).await
     }
 
-    /// See [`Source::identity`](super::Source::identity).
+    /// The certificate of this node.
     pub async fn identity(&self) -> Result<IdentityReport, ClientError> {
         self.get("/v1/identity").await
     }
 
-    /// See [`Source::renew`](super::Source::renew).
+    /// Renews the certificate now. After an error, the current one stays in use.
     pub async fn renew(&self) -> Result<IdentityReport, ClientError> {
         self.request(Method::POST, "/v1/identity/renew", Bytes::new()).await
     }
 
-    /// See [`Source::tokens`](super::Source::tokens).
+    /// Used join tokens, as all enrollers report them.
     pub async fn tokens(&self) -> Result<Vec<TokenReport>, ClientError> {
         self.get("/v1/tokens").await
     }
 
-    /// See [`Source::documents`](super::Source::documents).
+    /// The signed documents.
     pub async fn documents(&self) -> Result<DocumentsReport, ClientError> {
         self.get(DOCUMENTS_PATH).await
     }
@@ -203,7 +205,9 @@ impl Client {
         self.get(&format!("{DOCUMENTS_PATH}?part=spread")).await
     }
 
-    /// See [`Source::add_documents`](super::Source::add_documents). Returns which members have them.
+    /// Adds signed documents, one per line in Base64. They are in effect here on return, and propagate to the other
+    /// members. If one is refused, the others are still added.
+    /// Returns which members have them.
     pub async fn add_documents(&self, text: String) -> Result<DocumentsReport, ClientError> {
         self.request(Method::POST, &format!("{DOCUMENTS_PATH}?part=spread"), text.into()).await
     }
@@ -213,17 +217,17 @@ impl Client {
         self.get(TRIALS_PATH).await
     }
 
-    /// See [`Source::seen_certificates`](super::Source::seen_certificates).
+    /// Certificates of members, also of former ones.
     pub async fn seen_certificates(&self) -> Result<Vec<SeenCertificateReport>, ClientError> {
         self.get(CERTIFICATES_PATH).await
     }
 
-    /// See [`Source::reload`](super::Source::reload).
+    /// Reloads the configuration, and returns once it is in effect. An error changes nothing.
     pub async fn reload(&self) -> Result<ReloadReport, ClientError> {
         self.request(Method::POST, "/v1/reload", Bytes::new()).await
     }
 
-    /// See [`Source::change_services`](super::Source::change_services).
+    /// Changes the services of this node, and returns once its own programs see the change.
     pub async fn change_services(&self, change: &ServiceChange) -> Result<ReloadReport, ClientError> {
         match change {
             ServiceChange::Register(name, keys) => {
@@ -237,7 +241,7 @@ impl Client {
         }
     }
 
-    /// See [`Source::calls`](super::Source::calls).
+    /// Calls of the last hour.
     pub async fn calls(&self) -> Result<CallsReport, ClientError> {
         self.get(CALLS_PATH).await
     }
