@@ -8,7 +8,7 @@ use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
 use starling_balancing::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::headers;
-use starling_proto::Rejected;
+use starling_proto::{Rejected, header_name};
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
 
@@ -50,14 +50,14 @@ pub struct ExternalRequest;
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// Whether only proxies or services of the mesh may send this header.
 fn is_reserved(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
+    let name = header_name::folded(name);
     headers::is_proxy_header(&name) || headers::is_mesh_header(&name)
 }
 
 /// Removes headers that bypass the other checks: those that CGI-style servers cannot tell from a reserved name, and
 /// reserved names in `Connection`, which would remove the headers set by this node.
 fn remove_bypassing_headers(headers: &mut HeaderMap) {
-    headers::remove(headers, |name| name.as_str().contains('_') && is_reserved(&name.as_str().replace('_', "-")));
+    headers::remove(headers, |name| header_name::folded(name.as_str()) != name.as_str() && is_reserved(name.as_str()));
     if headers::list_members(headers, CONNECTION).any(is_reserved) {
         let rest: Vec<_> = headers::list_members(headers, CONNECTION).filter(|name| !is_reserved(name)).collect();
         if let Ok(rest) = HeaderValue::try_from(rest.join(", ")) {
@@ -183,6 +183,8 @@ mod tests {
             ("forwarded", "for=1.2.3.4"),
             ("starling_source", "ns/a/svc/b"),
             ("x_forwarded-for", "1.2.3.4"),
+            ("starling.source", "ns/a/svc/b"),
+            ("x.real~ip", "1.2.3.4"),
             ("connection", "close, X-Forwarded-For"),
             ("connection", "x-private"),
             ("x-kept", "1"),

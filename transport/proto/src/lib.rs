@@ -6,7 +6,7 @@
 //! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`RouteSettings`]: settings for requests to it
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
-//! - [`atomic_file`], [`clock`], [`duration`], [`path`], [`text_file`]: helpers that all layers share
+//! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`text_file`]: helpers that all layers share
 
 pub mod atomic_file;
 pub mod clock;
@@ -15,6 +15,7 @@ pub mod duration;
 mod endpoint;
 pub mod error_code;
 pub mod frame;
+pub mod header_name;
 pub mod hop_header;
 mod macros;
 pub mod mesh;

@@ -9,6 +9,7 @@ use http::HeaderName;
 use siphasher::sip::SipHasher13;
 use starling_documents::shown;
 use starling_policy::folded;
+use starling_proto::header_name;
 use starling_proto::mesh::v1::Header;
 use starling_proto::nearest;
 use starling_proto::path::comparable;
@@ -146,13 +147,9 @@ pub(crate) fn name(key: u64, caller: &str) -> String {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RepeatedHeader;
 
-/// The value of a header; empty if it is missing. CGI-style servers cannot tell `_` from `-` in its name.
+/// The value of a header; empty if it is missing. All spellings that a server may read as `name` count.
 pub(crate) fn header<'h>(headers: &'h [Header], name: &str) -> Result<&'h [u8], RepeatedHeader> {
-    let dashed = |byte: &u8| if *byte == b'_' { b'-' } else { *byte };
-    let is_it = |header: &&Header| {
-        header.name.len() == name.len()
-            && (header.name == name || header.name.iter().map(dashed).eq(name.as_bytes().iter().map(dashed)))
-    };
+    let is_it = |header: &&Header| header_name::is_alike(&header.name, name.as_bytes());
     let mut values = headers.iter().filter(is_it).map(|header| &header.value[..]);
     let first = values.next().unwrap_or_default();
     if values.all(|value| value == first) { Ok(first) } else { Err(RepeatedHeader) }

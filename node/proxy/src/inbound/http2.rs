@@ -327,8 +327,7 @@ fn request(
     let fields = starling_telemetry::with_b3_of(context, &head.headers).unwrap_or_else(|| head.headers.clone());
     let mut headers = headers::from_wire(fields, 6).map_err(|error| invalid(&error.to_string()))?;
     let host = headers.remove(header::HOST);
-    headers.remove(headers::STARLING_SOURCE);
-    headers.remove(headers::STARLING_SOURCE_CGI);
+    headers::remove(&mut headers, |name| headers::is_source_header(name.as_ref()));
     if let Some(timeout) = TimeLeft::new(head.deadline_ms) {
         timeout.update_headers(&mut headers);
     }

@@ -191,7 +191,7 @@ pub(super) fn is_external(parts: &Parts) -> bool {
 
 /// Headers that are not forwarded: the hop protocol has separate fields for them, or only the mesh may set them.
 fn is_excluded(name: &HeaderName) -> bool {
-    matches!(name.as_str(), "host" | "content-length" | "traceparent" | "starling-source")
+    matches!(name.as_str(), "host" | "content-length" | "traceparent") || headers::is_source_header(name.as_ref())
 }
 
 /// Path and query. A target in absolute form may lack the path (RFC 9112, section 3.2.1).
