@@ -28,7 +28,7 @@ pub struct Ingress {
 pub enum IngressTarget {
     /// Routes HTTP requests by host and path. The most specific route applies.
     Routes(Vec<IngressRule>),
-    /// Forwards all bytes to one service.
+    /// Sends everything to one service: HTTP as requests, other protocols as bytes.
     Service(Destination),
 }
 

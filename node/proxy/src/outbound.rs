@@ -5,6 +5,7 @@ mod attest;
 mod call;
 mod caller;
 mod destination;
+mod detect;
 mod dispatch;
 mod http1;
 mod http2;

@@ -88,6 +88,11 @@ impl From<RelayError> for Failure {
     }
 }
 
+/// Whether a server that sends these bytes first speaks HTTP: the SETTINGS frame of HTTP/2, or a response such as 408.
+pub(crate) fn is_http_greeting(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"HTTP/") || matches!(bytes, [0, _, _, 4, 0, 0, 0, 0, 0, ..])
+}
+
 /// Records the end of a relay. Returns the error code of a failure. A client or an application that closes its
 /// connection early is not a failure: many protocols end like that.
 pub(crate) fn record_end(observer: &mut RequestObserver, result: Result<(), impl Into<Failure>>) -> Option<ErrorCode> {

@@ -125,6 +125,8 @@ impl Heads {
             tells_taken: false,
             client_connection: 0,
             mirrored: false,
+            parent: "",
+            parent_target: &[],
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

@@ -13,7 +13,7 @@ use std::{fmt, io};
 use arc_swap::ArcSwap;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -22,7 +22,7 @@ use starling_identity::pem::{self, PemError};
 use starling_proto::text_file;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, TlsStream};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use zeroize::Zeroizing;
@@ -156,6 +156,20 @@ impl EdgeServer {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<EdgeStream> {
         let accepted = TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await?;
         Ok(EdgeStream(accepted.into()))
+    }
+
+    /// Like [`Self::accept`], but negotiates HTTP with a client that offers it. Other clients are not refused for their protocols.
+    pub async fn accept_preferring_http(&self, stream: TcpStream) -> io::Result<EdgeStream> {
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+
+        let http = EdgeProtocol::Http.alpn();
+        let mut config = Arc::clone(&self.config);
+        if handshake.client_hello().alpn().into_iter().flatten().any(|offered| http.iter().any(|name| name == offered))
+        {
+            Arc::make_mut(&mut config).alpn_protocols = http;
+        }
+
+        Ok(EdgeStream(handshake.into_stream(config).await?.into()))
     }
 }
 

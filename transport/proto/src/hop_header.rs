@@ -58,6 +58,8 @@ pub struct RequestHeaderFields<'a, F> {
     pub tells_taken: bool,
     pub client_connection: u64,
     pub mirrored: bool,
+    pub parent: &'a str,
+    pub parent_target: &'a [u8],
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -86,6 +88,8 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         number(buffer, 25, self.tells_taken.into());
         number(buffer, 26, self.client_connection);
         number(buffer, 27, self.mirrored.into());
+        bytes(buffer, 28, self.parent.as_bytes());
+        bytes(buffer, 29, self.parent_target);
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -228,6 +232,9 @@ impl DecodeHeader for v1::StreamHeader {
                 25 => head.tells_taken = parts.long(part)? != 0,
                 26 => head.client_connection = parts.long(part)?,
                 27 => head.mirrored = parts.long(part)? != 0,
+                28 => head.parent = parts.text(part)?,
+                29 => head.parent_target = parts.bytes(part)?,
+                30 => head.speculative = parts.long(part)? != 0,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -480,7 +487,7 @@ mod tests {
             fields in some_fields(),
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
             (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
-            upgrade in some_bytes(),
+            (upgrade, parent, parent_target) in (some_bytes(), "[a-z/]{0,20}", some_bytes()),
         ) -> v1::StreamHeader {
             v1::StreamHeader {
                 protocol: v1::Protocol::Http2.into(),
@@ -508,6 +515,9 @@ mod tests {
                 tells_taken,
                 client_connection,
                 mirrored,
+                parent,
+                parent_target: parent_target.into(),
+                speculative: false,
             }
         }
     }
@@ -536,6 +546,8 @@ mod tests {
             tells_taken: message.tells_taken,
             client_connection: message.client_connection,
             mirrored: message.mirrored,
+            parent: &message.parent,
+            parent_target: &message.parent_target,
         };
         encoded(head, compression)
     }
@@ -573,7 +585,7 @@ mod tests {
             load in proptest::option::of(load()),
             (relay, takes_over) in any::<(u64, bool)>(),
         ) {
-            let request = v1::StreamHeader { relay, takes_over, ..request };
+            let request = v1::StreamHeader { relay, takes_over, speculative: !takes_over, ..request };
             let compression = &mut HeaderCompression::default();
             prop_assert_eq!(&v1::StreamHeader::read(encoded(&request, compression), MAX_HEAD, compression).unwrap(), &request);
             let answer = v1::ResponseHead { status, headers: headers(&fields), error, detail, load, ..Default::default() };

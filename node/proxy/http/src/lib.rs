@@ -15,6 +15,7 @@ pub mod headers;
 pub mod hop_body;
 pub mod http1;
 pub mod http2_io;
+pub mod http2_tunnel;
 pub mod socks5;
 pub mod stream;
 

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use std::io;
 use std::io::IoSlice;
 use std::net::Shutdown;
@@ -14,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use starling_connection::edge::EdgeStream;
-use tokio::io::{AsyncWrite, Interest};
+use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
@@ -32,8 +33,31 @@ const MAX_SLICES: usize = 16;
 pub enum Stream {
     /// Plaintext.
     Plain(TcpStream),
-    /// TLS. Both directions share one state.
-    Tls(Box<Mutex<EdgeStream>>),
+    /// TLS, or a tunnel in an HTTP/2 stream. Both directions share one state.
+    Layered(Mutex<Box<dyn Layer>>),
+}
+
+/// A byte stream on top of another protocol.
+pub trait Layer: AsyncRead + AsyncWrite + Debug + Send + Unpin {
+    /// Makes the peer see an error instead of the end of the stream.
+    fn abort(&mut self);
+
+    /// Acknowledges the received data immediately.
+    fn send_ack(&self) {}
+}
+
+impl Layer for EdgeStream {
+    fn abort(&mut self) {
+        reset_on_close(self.tcp());
+    }
+
+    fn send_ack(&self) {
+        let _ = self.tcp().set_quickack(true);
+    }
+}
+
+fn reset_on_close(stream: &TcpStream) {
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 impl From<TcpStream> for Stream {
@@ -42,15 +66,10 @@ impl From<TcpStream> for Stream {
     }
 }
 
-impl From<EdgeStream> for Stream {
-    fn from(stream: EdgeStream) -> Self {
-        Self::Tls(Box::new(Mutex::new(stream)))
+impl<L: Layer + 'static> From<L> for Stream {
+    fn from(stream: L) -> Self {
+        Self::Layered(Mutex::new(Box::new(stream)))
     }
-}
-
-/// Takes the TLS stream out of its lock.
-pub fn into_tls_stream(stream: Box<Mutex<EdgeStream>>) -> EdgeStream {
-    stream.into_inner()
 }
 
 impl Stream {
@@ -63,7 +82,7 @@ impl Stream {
                     read => return Poll::Ready(read),
                 }
             },
-            Self::Tls(stream) => poll_read_buf(Pin::new(&mut *stream.lock()), cx, buffer),
+            Self::Layered(stream) => poll_read_buf(Pin::new(&mut *stream.lock()), cx, buffer),
         }
     }
 
@@ -93,7 +112,7 @@ impl Stream {
                     written => return Poll::Ready(written),
                 }
             },
-            Self::Tls(stream) => Pin::new(&mut *stream.lock()).poll_write_vectored(cx, slices),
+            Self::Layered(stream) => Pin::new(&mut *stream.lock()).poll_write_vectored(cx, slices),
         }
     }
 
@@ -101,7 +120,7 @@ impl Stream {
     pub fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(_) => Poll::Ready(Ok(())),
-            Self::Tls(stream) => Pin::new(&mut *stream.lock()).poll_flush(cx),
+            Self::Layered(stream) => Pin::new(&mut *stream.lock()).poll_flush(cx),
         }
     }
 
@@ -113,7 +132,7 @@ impl Stream {
                 stream.try_read_buf(&mut byte).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             }
             // The rest of a TLS handshake may still be unread. It is no application data.
-            Self::Tls(_) => self.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending(),
+            Self::Layered(_) => self.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending(),
         }
     }
 
@@ -123,7 +142,7 @@ impl Stream {
             Self::Plain(stream) => drop(SockRef::from(stream).shutdown(Shutdown::Write)),
             // The close message is written at once or not at all. There is space for it, since the last response was
             // written.
-            Self::Tls(stream) => {
+            Self::Layered(stream) => {
                 drop(Pin::new(&mut *stream.lock()).poll_shutdown(&mut Context::from_waker(Waker::noop())));
             }
         }
@@ -131,10 +150,9 @@ impl Stream {
 
     /// Makes closing the connection send an RST.
     pub fn abort(&self) {
-        let abort = |stream: &TcpStream| drop(SockRef::from(stream).set_linger(Some(Duration::ZERO)));
         match self {
-            Self::Plain(stream) => abort(stream),
-            Self::Tls(stream) => abort(stream.lock().tcp()),
+            Self::Plain(stream) => reset_on_close(stream),
+            Self::Layered(stream) => stream.lock().abort(),
         }
     }
 
@@ -142,7 +160,7 @@ impl Stream {
     pub fn send_ack(&self) {
         match self {
             Self::Plain(stream) => drop(stream.set_quickack(true)),
-            Self::Tls(stream) => drop(stream.lock().tcp().set_quickack(true)),
+            Self::Layered(stream) => stream.lock().send_ack(),
         }
     }
 }

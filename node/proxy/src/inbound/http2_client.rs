@@ -10,7 +10,6 @@ use bytes::Bytes;
 use h2::Ping;
 use h2::client::{Builder, SendRequest};
 use parking_lot::Mutex;
-use starling_http::stream::into_tls_stream;
 use starling_http::{Rewind, Stream, headers};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -249,7 +248,7 @@ impl Connection {
     async fn open(application: &Application, resolver: &Resolver) -> Result<Self, LocalError> {
         let result = match application.connect(resolver).await? {
             Stream::Plain(stream) => start_connection(stream).await,
-            Stream::Tls(stream) => start_connection(into_tls_stream(stream)).await,
+            Stream::Layered(stream) => start_connection(stream.into_inner()).await,
         };
         let sender = result.map_err(|error| LocalError::Connect {
             application: application.to_string(),

@@ -70,8 +70,14 @@ fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, deta
     ProxyResponse::Complete(response::error_response(&failure, "", ErrorFormat::from_headers(request.headers())))
 }
 
-/// Serves a CONNECT request: sends 200 once the application has accepted, and then relays bytes.
+/// Serves a CONNECT request: a TCP service must accept the connection first.
 async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
+    if let Some(protocol) = context.state.protocol(&to.service).await
+        && !matches!(protocol, Protocol::Tcp | Protocol::Udp)
+    {
+        return ProxyResponse::Connected(to.clone(), protocol);
+    }
+
     match tcp::open(context, caller, to, Protocol::Tcp).await {
         Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
         Err((observer, failure)) => {

@@ -31,12 +31,13 @@ use self::external::{AfterExternal, ExternalRoute};
 use self::reader::{HeadError, Reader};
 use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
 use crate::MAX_REPLAY_BYTES;
+use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
-use crate::state::NonHttpBehavior;
+use crate::state::{NonHttpBehavior, ProxyState};
 
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
 /// close at once could lose a request that is on its way.
@@ -77,8 +78,8 @@ enum NextStep {
     Gone,
     /// Relay another protocol.
     Tunnel(Box<Tunnel>),
-    /// Serve the requests in a CONNECT tunnel to this service.
-    Service(Box<ListenerRoute>),
+    /// Serve a CONNECT tunnel that may carry HTTP.
+    Connected(Box<Undetected>),
     /// Relay bytes to a host outside the mesh.
     External(OutgoingConnection),
     /// Serve HTTP/2: the connection begins with its preface.
@@ -98,13 +99,12 @@ pub(super) async fn serve(
     // nothing.
     let mut first_request_hold = Some(context.state.drain.hold());
     let mut is_first = true;
-    let mut connection = Connection::new(context, stream, buffered, route, caller);
+    let connection = Connection::new(context, stream, buffered, route, caller);
     let interim_responses = InterimResponses::new();
     let period = connection.context.state.limits.load().header_timeout;
     let accepted_at = Instant::now();
     let mut check_interval = tokio::time::interval_at(accepted_at + period, period);
-    let mut first_request_deadline =
-        accepted_at + FIRST_REQUEST_TIMEOUT.min(connection.context.state.defaults.load().drain_timeout / 2);
+    let mut first_request_deadline = accepted_at + first_request_timeout(&connection.context.state);
     // The interval is not polled while a request is served, however long that takes.
     check_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -118,7 +118,13 @@ pub(super) async fn serve(
         let drain_hold = first_request_hold.take().unwrap_or_else(|| connection.context.state.drain.hold());
         let next = match head {
             Ok(Some(head)) => connection.serve_request(head, &interim_responses, &drain_hold).await,
-            Ok(None) | Err(HeadError::Gone) => NextStep::Gone,
+            Ok(None) | Err(HeadError::Gone) => {
+                // Dropping a tunnel would reset it, and lose the rest of the last response.
+                if matches!(*connection.stream, Stream::Layered(_)) {
+                    connection.stream.shutdown_write();
+                }
+                NextStep::Gone
+            }
             Err(HeadError::Http2) => NextStep::Http2,
             Err(HeadError::Rejected(why)) => connection.reject(why, &drain_hold).await,
         };
@@ -136,10 +142,12 @@ pub(super) async fn serve(
                 }
                 return;
             }
-            NextStep::Service(route) => {
-                let (context, caller) = (Arc::clone(&connection.context), connection.caller.clone());
-                let Some((stream, buffered)) = connection.into_stream() else { return };
-                connection = Connection::new(context, stream, buffered, *route, caller);
+            NextStep::Connected(tunnel) => {
+                drop(drain_hold);
+                if let Some((stream, buffered)) = connection.into_stream() {
+                    tunnel.serve(stream, buffered).await;
+                }
+                return;
             }
             NextStep::External(dialed) => {
                 drop(drain_hold);
@@ -248,11 +256,6 @@ impl Connection {
         };
         let mut body = self.reader.body(state.limits.load().body_timeout, &state.telemetry);
         match route {
-            ExternalRoute::Mesh if parts.method == Method::CONNECT => {
-                if let Some(next) = Box::pin(self.connect_to_routes(&parts)).await {
-                    return next;
-                }
-            }
             ExternalRoute::Mesh => {}
             ExternalRoute::External(dialed) => {
                 return Box::pin(self.forward_external(&mut parts, body, dialed, response_options)).await;
@@ -300,29 +303,19 @@ impl Connection {
                     Err(_) => NextStep::Gone,
                 }
             }
+            ProxyResponse::Connected(to, protocol) => {
+                let tunnel = Undetected::local(Arc::clone(&self.context), self.caller.clone(), to, protocol);
+                let tunnel = Box::new(tunnel);
+                match self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await {
+                    Ok(()) => NextStep::Connected(tunnel),
+                    Err(_) => NextStep::Gone,
+                }
+            }
             ProxyResponse::Reset => {
                 self.stream.abort();
                 NextStep::Gone
             }
         }
-    }
-
-    /// Ends a CONNECT tunnel at this node if its service has routes or faults, so that they apply to the requests in it. gRPC
-    /// clients use an HTTP proxy in this way.
-    async fn connect_to_routes(&self, parts: &Parts) -> Option<NextStep> {
-        let state = &self.context.state;
-        let destination = Destination::from_target(&parts.uri, &state.suffix).ok()?;
-        if !matches!(self.route, ListenerRoute::Proxy) || state.routes.load().service(&destination.service).is_none() {
-            return None;
-        }
-        let protocol = state.protocol(&destination.service).await.filter(|protocol| protocol.is_http())?;
-        let route = Box::new(ListenerRoute::Service { destination, protocol: Some(protocol) });
-        Some(
-            self.writer()
-                .send_raw(Bytes::from_static(ESTABLISHED))
-                .await
-                .map_or(NextStep::Gone, |()| NextStep::Service(route)),
-        )
     }
 
     /// The protocol that a request upgrades to. Its body, if it has one, must be short: all of it precedes the other
@@ -532,6 +525,11 @@ impl Connection {
             }
         }
     }
+}
+
+/// Time for which a new connection without a request delays the stop of the node.
+pub(super) fn first_request_timeout(state: &ProxyState) -> Duration {
+    FIRST_REQUEST_TIMEOUT.min(state.defaults.load().drain_timeout / 2)
 }
 
 /// Waits until the node stops, and then for the first request or for one that is on its way.

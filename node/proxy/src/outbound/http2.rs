@@ -16,16 +16,18 @@ use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 use starling_config::Limits;
+use starling_connection::Activity;
 use starling_connection::drain::DrainHold;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http2_io::{HeaderCorrections, MalformedStreams};
-use starling_http::stream::into_tls_stream;
+use starling_http::http2_tunnel::Http2Tunnel;
 use starling_http::{Failure, Rewind, Stream, headers};
 use starling_proto::{ErrorCode, Rejected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
@@ -81,7 +83,7 @@ pub(super) async fn serve_stream(
 ) {
     match stream {
         Stream::Plain(stream) => serve(context, Rewind::new(buffered, stream), route, caller).await,
-        Stream::Tls(stream) => serve(context, Rewind::new(buffered, into_tls_stream(stream)), route, caller).await,
+        Stream::Layered(stream) => serve(context, Rewind::new(buffered, stream.into_inner()), route, caller).await,
     }
 }
 
@@ -302,12 +304,22 @@ async fn serve_request(
             }
             Ok(())
         }
+        (ProxyResponse::Connected(to, protocol), Some(recv)) => {
+            let send = respond.send_response(Response::new(()), false)?;
+            let _released = drain_hold.release();
+
+            // Each tunnel is a connection of its own, whose silence says nothing about the other streams.
+            let caller = Caller { activity: Activity::default(), authenticated: Arc::default(), ..caller.clone() };
+            let tunnel = Undetected::local(Arc::clone(context), caller, to, protocol);
+            tunnel.serve(Http2Tunnel::new(recv, send).into(), Bytes::new()).await;
+            Ok(())
+        }
         (ProxyResponse::Reset, _) => {
             respond.send_reset(Reason::INTERNAL_ERROR);
             Ok(())
         }
         // Only CONNECT requests get a tunnel.
-        (ProxyResponse::Tunnel(..), None) => Ok(()),
+        (ProxyResponse::Tunnel(..) | ProxyResponse::Connected(..), None) => Ok(()),
     }
 }
 

@@ -15,6 +15,7 @@ use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_http::{Failure, error_response, headers};
+use starling_proto::Protocol;
 use starling_proto::mesh::v1;
 use starling_telemetry::RequestObserver;
 use tokio::sync::Notify;
@@ -30,6 +31,8 @@ pub(super) enum ProxyResponse {
     Complete(Response<ResponseBody>),
     /// After this head, the connection or stream carries another protocol.
     Tunnel(Response<()>, Box<Tunnel>),
+    /// A CONNECT request for a service of this protocol is accepted. The tunnel may carry HTTP.
+    Connected(Destination, Protocol),
     /// A fault resets the connection or the HTTP/2 stream.
     Reset,
 }
@@ -39,7 +42,7 @@ impl ProxyResponse {
         match self {
             Self::Complete(response) => Some(response.headers_mut()),
             Self::Tunnel(head, _) => Some(head.headers_mut()),
-            Self::Reset => None,
+            Self::Connected(..) | Self::Reset => None,
         }
     }
 

@@ -9,10 +9,9 @@ use starling_proto::{Protocol, Rejected};
 use tokio::net::TcpStream;
 
 use crate::outbound::destination::ProxyTarget;
+use crate::outbound::detect::{self, Undetected};
 use crate::outbound::passthrough::PassthroughError;
-use crate::outbound::{
-    Caller, Context, Destination, ListenerConfig, ListenerRoute, destination, listener, passthrough, tcp,
-};
+use crate::outbound::{Caller, Context, Destination, ListenerConfig, destination, passthrough, tcp};
 
 /// Maximum time for a client to send its request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,12 +58,11 @@ async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destinatio
     if !offered && !context.state.is_only_routed(&to.service) {
         return reject(&mut stream, Reply::HostUnreachable).await;
     }
-    let protocol = listener::protocol_of(&context, &to).await;
-    if protocol.is_http() || protocol == Protocol::Detect {
+    let protocol = context.state.protocol(&to.service).await.unwrap_or(Protocol::Detect);
+    if detect::may_be_http(protocol) {
         // Later failures get an HTTP error response.
         if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {
-            let route = ListenerRoute::Service { destination: to, protocol: Some(protocol) };
-            listener::serve_route(context, stream, route, caller).await;
+            Undetected::local(context, caller, to, protocol).serve(stream.into(), bytes::Bytes::new()).await;
         }
         return;
     }

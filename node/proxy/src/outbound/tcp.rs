@@ -25,25 +25,22 @@ use crate::outbound::{Caller, Context, Destination, select, session};
 /// Maximum time that an application has to close a connection that was discarded unused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves one connection. If the service cannot be reached the connection is reset, since TCP has no other way to
-/// report an error.
-pub(super) async fn serve(context: Arc<Context>, stream: Stream, buffered: Bytes, to: Destination, caller: Caller) {
-    match open(&context, &caller, &to, Protocol::Tcp).await {
-        Ok(tunnel) => tunnel.relay(stream, buffered).await,
-        Err((mut observer, failure)) => {
-            observer.fail(failure.code, &failure);
-            stream.abort();
-        }
-    }
-}
+/// An open stream, or its failure, which is still to be recorded.
+pub(super) type Opened = Result<Tunnel, (RequestObserver, Failure)>;
 
 /// Opens a TCP stream or a UDP flow to an application of the service `to`.
-pub(super) async fn open(
+pub(super) async fn open(context: &Arc<Context>, caller: &Caller, to: &Destination, protocol: Protocol) -> Opened {
+    open_with(context, caller, to, protocol, false).await
+}
+
+/// Like [`open`]. The serving node counts a speculative stream only once it is used.
+pub(super) async fn open_with(
     context: &Arc<Context>,
     caller: &Caller,
     to: &Destination,
     protocol: Protocol,
-) -> Result<Tunnel, (RequestObserver, Failure)> {
+    is_speculative: bool,
+) -> Opened {
     let drain_hold = context.state.drain.hold();
     let (started, telemetry) = (Instant::now(), &context.state.telemetry);
     let record = caller.record(&to.service, protocol);
@@ -53,7 +50,7 @@ pub(super) async fn open(
         return Err((RequestObserver::new(telemetry, record, started), failure));
     };
     let mut observer = RequestObserver::new(telemetry, record, started);
-    let mut opener = Opener::new(context, caller, to, &cluster, protocol);
+    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol) };
     match opener.open(cluster, &mut observer).await {
         Ok(OpenStream { send, recv, pick, handover }) => {
             let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
@@ -76,6 +73,7 @@ pub(super) struct Opener {
     caller: Caller,
     to: Destination,
     protocol: Protocol,
+    is_speculative: bool,
     session: Option<Session>,
     deadline: Deadline,
     retry_state: RetryState,
@@ -94,6 +92,7 @@ impl Opener {
             caller: caller.clone(),
             to: to.clone(),
             protocol,
+            is_speculative: false,
             session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
             deadline: Deadline::undeclared(timeout, now),
             retry_state: RetryState::new(cluster.policy().retry),
@@ -193,6 +192,7 @@ impl Opener {
             attempt: self.retry_state.attempt_number(),
             instance: endpoint.key.instance,
             relay: self.context.rng().next_u64(),
+            speculative: self.is_speculative,
             ..Default::default()
         }
     }
@@ -245,7 +245,7 @@ async fn open_stream(
 }
 
 /// Reports the failure of an open stream to the metrics and the circuit breaker.
-pub(super) fn record_failure(pick: Pick, failure: Failure, observer: &mut RequestObserver) {
+fn record_failure(pick: Pick, failure: Failure, observer: &mut RequestObserver) {
     if let Some(code) = record_end(observer, Err(failure)) {
         pick.finish(Outcome::from_error(code), Instant::now());
     }
@@ -269,9 +269,23 @@ pub(super) struct Tunnel {
 impl Tunnel {
     /// Waits for the first bytes of the application; false if it closed the connection instead.
     pub(super) async fn wait_for_data(&mut self) -> Result<bool, Failure> {
+        let _idle = self.drain_hold.release();
         let Some(bytes) = self.recv.read_raw(MAX_READ_SIZE).await? else { return Ok(false) };
         self.first_data = bytes;
         Ok(true)
+    }
+
+    /// Replaces an unused stream that has failed, if its node was lost and the route is repeatable.
+    pub(super) async fn replace(mut self, failure: Failure) -> Opened {
+        let (Some(opener), ErrorCode::ConnectionLost) = (&mut self.opener, failure.code) else {
+            self.pick.finish(Outcome::from_error(failure.code), Instant::now());
+            return Err((self.observer, failure));
+        };
+
+        match opener.reopen(self.pick, failure, &mut self.observer).await {
+            Ok(OpenStream { send, recv, pick, handover }) => Ok(Self { send, recv, pick, handover, ..self }),
+            Err(failure) => Err((self.observer, failure)),
+        }
     }
 
     /// Closes a stream on which nothing was sent, so that the application sees the end of a connection and no error.
@@ -298,7 +312,7 @@ impl Tunnel {
         self.relay_between(http2_ends(recv, send, reset_reason), Bytes::new()).await;
     }
 
-    async fn relay_between(self, ends: (impl Source, impl Sink), mut buffered: Bytes) {
+    pub(super) async fn relay_between(self, ends: (impl Source, impl Sink), mut buffered: Bytes) {
         let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, mut opener } = self;
         let counts = Arc::new(ByteCounts::default());
         observer.on_switched(&counts);

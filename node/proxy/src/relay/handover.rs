@@ -115,7 +115,7 @@ async fn request_handover(
 ) -> Option<(Connection, SendHalf, RecvHalf)> {
     let connection = pool.dial_dedicated_tcp(target).await.ok()?;
     let (mut send, mut recv) = connection.open().await.ok()?;
-    send.send_head(&v1::StreamHeader { takes_over: true, ..head }).await.ok()?;
+    send.send_head(&v1::StreamHeader { takes_over: true, speculative: false, ..head }).await.ok()?;
     let response = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.ok()?;
     response.error.is_empty().then_some((connection, send, recv))
 }

@@ -12,9 +12,8 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use parking_lot::Mutex;
 use socket2::SockRef;
-use starling_connection::edge::EdgeStream;
 use starling_http::Stream;
-use starling_http::stream::{MAX_READ_SIZE, into_tls_stream, read_available};
+use starling_http::stream::{Layer, MAX_READ_SIZE, read_available};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -58,24 +57,24 @@ pub(crate) fn stream_ends(stream: Stream) -> (impl Source, impl Sink) {
             let (source, sink) = tcp_ends(stream);
             (End::Plain(source), End::Plain(sink))
         }
-        Stream::Tls(stream) => {
-            let (source, sink) = tls_ends(into_tls_stream(stream));
-            (End::Tls(source), End::Tls(sink))
+        Stream::Layered(stream) => {
+            let (source, sink) = layer_ends(stream.into_inner());
+            (End::Layered(source), End::Layered(sink))
         }
     }
 }
 
-/// One direction, with or without TLS.
+/// One direction of a [`Stream`].
 enum End<P, T> {
     Plain(P),
-    Tls(T),
+    Layered(T),
 }
 
 impl<P: Source, T: Source> Source for End<P, T> {
     async fn next(&mut self) -> io::Result<Bytes> {
         match self {
             Self::Plain(source) => source.next().await,
-            Self::Tls(source) => source.next().await,
+            Self::Layered(source) => source.next().await,
         }
     }
 }
@@ -84,28 +83,28 @@ impl<P: Sink, T: Sink> Sink for End<P, T> {
     async fn send(&mut self, bytes: Bytes) -> io::Result<()> {
         match self {
             Self::Plain(sink) => sink.send(bytes).await,
-            Self::Tls(sink) => sink.send(bytes).await,
+            Self::Layered(sink) => sink.send(bytes).await,
         }
     }
 
     async fn send_all(&mut self, buffers: &mut Vec<Bytes>) -> io::Result<()> {
         match self {
             Self::Plain(sink) => sink.send_all(buffers).await,
-            Self::Tls(sink) => sink.send_all(buffers).await,
+            Self::Layered(sink) => sink.send_all(buffers).await,
         }
     }
 
     async fn end(&mut self) {
         match self {
             Self::Plain(sink) => sink.end().await,
-            Self::Tls(sink) => sink.end().await,
+            Self::Layered(sink) => sink.end().await,
         }
     }
 
     fn abort(self) {
         match self {
             Self::Plain(sink) => sink.abort(),
-            Self::Tls(sink) => sink.abort(),
+            Self::Layered(sink) => sink.abort(),
         }
     }
 }
@@ -177,17 +176,17 @@ impl Sink for TcpSink {
     fn abort(self) {}
 }
 
-/// The two directions of a TLS connection.
-fn tls_ends(stream: EdgeStream) -> (impl Source, impl Sink) {
+/// The two directions of a TLS connection or a tunnel.
+fn layer_ends(stream: Box<dyn Layer>) -> (impl Source, impl Sink) {
     let (reader, writer) = tokio::io::split(stream);
-    (EdgeSource(reader), EdgeSink(writer))
+    (LayerSource(reader), LayerSink(writer))
 }
 
-struct EdgeSource(ReadHalf<EdgeStream>);
+struct LayerSource(ReadHalf<Box<dyn Layer>>);
 
-struct EdgeSink(WriteHalf<EdgeStream>);
+struct LayerSink(WriteHalf<Box<dyn Layer>>);
 
-impl Source for EdgeSource {
+impl Source for LayerSource {
     async fn next(&mut self) -> io::Result<Bytes> {
         let mut buffer = bytes::BytesMut::with_capacity(MAX_READ_SIZE / 4);
         match self.0.read_buf(&mut buffer).await {
@@ -199,7 +198,7 @@ impl Source for EdgeSource {
     }
 }
 
-impl Sink for EdgeSink {
+impl Sink for LayerSink {
     async fn send(&mut self, bytes: Bytes) -> io::Result<()> {
         self.0.write_all(&bytes).await?;
         self.0.flush().await

@@ -1,0 +1,161 @@
+//! Protocol detection for connections that may carry anything: tunnels, an ingress with one service, and services of protocol
+//! `detect`. HTTP takes the request pipeline, and other bytes are relayed as TCP (decision 56).
+
+mod first_line;
+mod speculation;
+
+use std::future::{pending, poll_fn};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use starling_http::Stream;
+use starling_proto::Protocol;
+use tokio::time::{Instant, timeout_at};
+
+use self::first_line::{Detected, MAX_REQUEST_LINE, NotHttp};
+use self::speculation::{Greeting, Speculation};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, http1};
+use crate::relay::stream_ends;
+
+/// Time for the rest of a first line that may belong to another protocol, whose client would wait for a response.
+const FIRST_LINE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Whether connections to a service of this protocol need detection.
+pub(super) const fn may_be_http(protocol: Protocol) -> bool {
+    !matches!(protocol, Protocol::Tcp | Protocol::Udp)
+}
+
+/// A connection whose caller and destination are known, but not its protocol.
+pub(super) struct Undetected {
+    pub(super) context: Arc<Context>,
+    pub(super) caller: Caller,
+    /// The route of its requests, if it is HTTP.
+    pub(super) route: ListenerRoute,
+    pub(super) to: Destination,
+    /// The protocol of the service.
+    pub(super) protocol: Protocol,
+}
+
+impl Undetected {
+    /// A connection of a local program.
+    pub(super) fn local(context: Arc<Context>, caller: Caller, to: Destination, protocol: Protocol) -> Self {
+        let route = ListenerRoute::Service { destination: to.clone(), protocol: None };
+        Self { context, caller, route, to, protocol }
+    }
+
+    /// Serves the connection until it ends. `buffered`: bytes that were read from it before.
+    // Boxed, because the HTTP servers call this for their CONNECT requests.
+    pub(super) fn serve(self, stream: Stream, buffered: Bytes) -> BoxFuture<'static, ()> {
+        Box::pin(self.detect_and_serve(stream, buffered.into()))
+    }
+
+    async fn detect_and_serve(self, stream: Stream, mut buffered: BytesMut) {
+        let mut speculation = Speculation::new(&self.context, &self.caller, &self.to);
+        let Some(detected) = self.detect(&stream, &mut buffered, &mut speculation).await else {
+            return stream.shutdown_write();
+        };
+
+        if detected == Detected::Http {
+            drop(speculation);
+            return Box::pin(http1::serve(self.context, stream, buffered.freeze(), self.route, self.caller)).await;
+        }
+
+        match speculation.into_tunnel().await {
+            Ok(tunnel) => {
+                let is_in_doubt = self.is_strict() && detected == Detected::Incomplete;
+                let (source, sink) = stream_ends(stream);
+                let source = NotHttp::new(source, is_in_doubt.then_some(&buffered));
+                Box::pin(tunnel.relay_between((source, sink), buffered.freeze())).await;
+            }
+            // TCP has no other way to report an error.
+            Err((mut observer, failure)) => {
+                observer.fail(failure.code, &failure);
+                stream.abort();
+            }
+        }
+    }
+
+    /// The side that sends first decides. `None` if the connection has ended.
+    async fn detect(
+        &self,
+        stream: &Stream,
+        buffered: &mut BytesMut,
+        speculation: &mut Speculation<'_>,
+    ) -> Option<Detected> {
+        if !may_be_http(self.protocol) {
+            return Some(Detected::Opaque);
+        }
+
+        if self.protocol.is_http() {
+            self.caller.activity.silent();
+        }
+        let detected = tokio::select! {
+            biased;
+            detected = self.read_first_line(stream, buffered) => detected.ok(),
+            greeting = speculation.greeting(self.protocol) => match greeting {
+                Greeting::Http => Some(Detected::Http),
+                Greeting::Opaque | Greeting::Failed => Some(Detected::Opaque),
+                Greeting::Closed => None,
+            },
+            () = self.idle_timeout() => None,
+        };
+        self.caller.activity.busy();
+
+        detected
+    }
+
+    /// Whether slow and malformed HTTP must not be relayed as TCP, which would bypass the rules for requests.
+    fn is_strict(&self) -> bool {
+        self.protocol.is_http() || matches!(self.route, ListenerRoute::Ingress(_))
+    }
+
+    async fn read_first_line(&self, stream: &Stream, buffered: &mut BytesMut) -> io::Result<Detected> {
+        let state = &self.context.state;
+        if buffered.is_empty() && fill(stream, buffered).await? == 0 {
+            // A load balancer's TCP check is no call to an HTTP service.
+            return Ok(if self.protocol.is_http() { Detected::Http } else { Detected::Opaque });
+        }
+
+        let started = Instant::now();
+        loop {
+            let detected = if self.is_strict() {
+                first_line::strict(buffered)
+            } else {
+                first_line::lenient(buffered, &state.suffix)
+            };
+            if detected != Detected::Incomplete || buffered.len() > MAX_REQUEST_LINE {
+                return Ok(detected);
+            }
+
+            let is_slow_http = self.is_strict() && first_line::begins_request(buffered);
+            let timeout = if is_slow_http { state.limits.load().header_timeout } else { FIRST_LINE_TIMEOUT };
+            match timeout_at(started + timeout, fill(stream, buffered)).await.ok().transpose()? {
+                None if is_slow_http => return Ok(Detected::Http),
+                None | Some(0) => return Ok(Detected::Incomplete),
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Waits until a silent client is closed. At first it delays the stop of the node: its request is about to arrive.
+    async fn idle_timeout(&self) {
+        let state = &self.context.state;
+        let drain_hold = state.drain.hold();
+        tokio::time::sleep(http1::first_request_timeout(state)).await;
+        drop(drain_hold);
+
+        if !self.protocol.is_http() {
+            return pending().await;
+        }
+        let timeout = state.limits.load().idle_timeout;
+        tokio::time::sleep(timeout).await;
+    }
+}
+
+/// Appends the next bytes of the client; returns 0 at their end.
+async fn fill(stream: &Stream, buffered: &mut BytesMut) -> io::Result<usize> {
+    poll_fn(|cx| stream.poll_fill(cx, buffered)).await
+}
