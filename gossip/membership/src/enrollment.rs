@@ -242,6 +242,7 @@ impl EnrollmentServer {
                 off: &self.absences.confirmed(&self.membership.view().load_full(), &store),
                 member: &member,
                 pod: &pod,
+                pod_rules: self.config.pods.rules_without_keys().as_ref(),
                 is_of_other_host: &is_of_other_host,
                 uses: &uses,
             },
@@ -300,13 +301,15 @@ fn certificate(
     admitted: Admitted,
     lifetime: Duration,
 ) -> Result<Bytes, String> {
-    let certificate = enroller.issue(&CertificateRequest {
+    let request = CertificateRequest {
         spiffe: SpiffeId::try_new(domain, &admitted.name).map_err(|error| error.to_string())?,
         services: admitted.services,
         gossip_key: request.gossip_key,
         key: request.certificate_key,
         lifetime,
-    });
+    };
+
+    let certificate = enroller.issue_with_account(&request, admitted.account.as_ref());
     certificate.map(Bytes::from).map_err(|error| error.to_string())
 }
 

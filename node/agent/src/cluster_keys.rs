@@ -76,12 +76,18 @@ impl PodRulesSource for ClusterKeys {
             let read = ca::read(config.jwks.as_ref()?);
             read.inspect_err(|error| tracing::error!(%error, "no pod can join")).ok()
         };
-        Some(PodRules {
-            issuer: config.issuer.clone(),
-            key_set: self.downloaded(&config, is_outdated).await.or_else(from_file).or_else(|| config.keys.clone()),
-            accounts: config.accounts.iter().map(|account| (account.name.clone(), account.services.clone())).collect(),
-        })
+        let key_set = self.downloaded(&config, is_outdated).await.or_else(from_file).or_else(|| config.keys.clone());
+        Some(pod_rules(&config, key_set))
     }
+
+    fn rules_without_keys(&self) -> Option<PodRules> {
+        self.config.load().as_deref().map(|config| pod_rules(config, None))
+    }
+}
+
+fn pod_rules(config: &Pods, key_set: Option<String>) -> PodRules {
+    let accounts = config.accounts.iter().map(|account| (account.name.clone(), account.services.clone()));
+    PodRules { issuer: config.issuer.clone(), key_set, accounts: accounts.collect() }
 }
 
 async fn download(url: &Uri, config: &Pods) -> Result<String, Box<dyn Error + Send + Sync>> {

@@ -248,7 +248,7 @@ impl NodeLauncher for Launcher {
     }
 
     async fn refresh_identity(&self) {
-        // A renewal keeps the services of the old certificate. Only a token gets those that the enrollers grant now.
+        // Gets the services that the enrollers grant now, without waiting for the next renewal.
         if let Some(config) = &self.rejoin
             && let Err(error) = join::join_as_pod(config, true).await
         {

@@ -13,12 +13,15 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use crate::pem;
+use crate::service_account::ServiceAccount;
 
 /// The extension that lists services: `SEQUENCE OF UTF8String`, each `ns/<namespace>/svc/<service>`, globs allowed.
 /// Under the UUID arc 2.25 (X.667), which needs no registration; see docs/decisions/0005.
 pub const SERVICES_OID: &[u64] = &[2, 25, 2_179_726_146_485_910_188];
 /// The extension that binds a certificate to the node's gossip key: `OCTET STRING` of 32 bytes (Ed25519).
 pub const GOSSIP_KEY_OID: &[u64] = &[2, 25, 1_402_738_460_172_905_331];
+/// The extension that names a pod's service account: `SEQUENCE OF UTF8String` with issuer, namespace and name.
+pub(crate) const SERVICE_ACCOUNT_OID: &[u64] = &[2, 25, 3_871_406_259_718_340_527];
 /// Maximum number of services in a certificate.
 pub const MAX_SERVICES: usize = 256;
 
@@ -171,7 +174,7 @@ fn services(certificate: &X509Certificate<'_>) -> Result<ServicePatterns, Refuse
     let extension = only_extension(certificate, SERVICES_OID)
         .map_err(|Twice| bad("the list of services appears twice".to_owned()))?;
     let Some(value) = extension else { return Ok(ServicePatterns::default()) };
-    let texts = read_services(value).ok_or_else(|| bad("the list of services is malformed".to_owned()))?;
+    let texts = read_strings(value).ok_or_else(|| bad("the list of services is malformed".to_owned()))?;
     texts.into_iter().map(|text| text.parse().map_err(|error| bad(format!("{error}")))).collect()
 }
 
@@ -190,6 +193,24 @@ pub fn write_gossip_key(key: &[u8]) -> Vec<u8> {
     let mut der = Vec::new();
     write_der(&mut der, OCTET_STRING, key);
     der
+}
+
+/// The service account that a pod has joined with. `None` for hosts, and for certificates from older enrollers.
+pub fn read_service_account(der: &[u8]) -> Result<Option<ServiceAccount>, RefusedCertificate> {
+    let malformed = || RefusedCertificate::new(Refusal::BadCertificate, "the service account in it is malformed");
+    let certificate = parse(der)?;
+    let Some(value) = only_extension(&certificate, SERVICE_ACCOUNT_OID).map_err(|Twice| malformed())? else {
+        return Ok(None);
+    };
+
+    let texts = read_strings(value).ok_or_else(malformed)?;
+    let [issuer, namespace, name] = texts[..] else { return Err(malformed()) };
+    Ok(Some(ServiceAccount { issuer: issuer.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }))
+}
+
+/// Encodes the value of [`SERVICE_ACCOUNT_OID`] (DER).
+pub(crate) fn write_service_account(account: &ServiceAccount) -> Vec<u8> {
+    write_strings(&[&account.issuer, &account.namespace, &account.name])
 }
 
 /// An extension appears twice.
@@ -219,11 +240,15 @@ const SEQUENCE: u8 = 0x30;
 const UTF8_STRING: u8 = 0x0c;
 const OCTET_STRING: u8 = 0x04;
 
-/// Encodes the extension's value (DER).
+/// Encodes the value of [`SERVICES_OID`] (DER).
 pub fn write_services(services: &[ServicePattern]) -> Vec<u8> {
+    write_strings(services)
+}
+
+fn write_strings(values: &[impl fmt::Display]) -> Vec<u8> {
     let mut body = Vec::new();
-    for service in services {
-        write_der(&mut body, UTF8_STRING, service.to_string().as_bytes());
+    for value in values {
+        write_der(&mut body, UTF8_STRING, value.to_string().as_bytes());
     }
     let mut der = Vec::new();
     write_der(&mut der, SEQUENCE, &body);
@@ -242,8 +267,8 @@ fn write_der(out: &mut Vec<u8>, tag: u8, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// Decodes the output of [`write_services`]; `None` if it is invalid.
-fn read_services(der: &[u8]) -> Option<Vec<&str>> {
+/// Decodes the output of [`write_strings`]; `None` if it is invalid.
+fn read_strings(der: &[u8]) -> Option<Vec<&str>> {
     let (mut body, rest) = read_der(der, SEQUENCE)?;
     if !rest.is_empty() {
         return None;
@@ -406,7 +431,7 @@ mod tests {
             let patterns: Vec<ServicePattern> =
                 (0..count).map(|n| format!("shop/orders-{n}-*").parse().unwrap()).collect();
             let der = write_services(&patterns);
-            let texts = read_services(&der).unwrap();
+            let texts = read_strings(&der).unwrap();
             let read: Vec<ServicePattern> = texts.iter().map(|text| text.parse().unwrap()).collect();
             assert_eq!(read, patterns);
         }
@@ -416,13 +441,13 @@ mod tests {
     fn service_list_with_trailing_bytes_is_refused() {
         let mut der = write_services(&["web".parse().unwrap()]);
         der.push(0);
-        assert_eq!(read_services(&der), None);
+        assert_eq!(read_strings(&der), None);
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = read_services(&bytes);
+            let _ = read_strings(&bytes);
             let _ = is_oid(&bytes, SERVICES_OID);
             let _ = read_leaf(&bytes, &"demo.example".parse().unwrap());
         }

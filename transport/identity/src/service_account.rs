@@ -26,6 +26,17 @@ const LEEWAY: u64 = 30;
 /// Prefix of the hashed bytes of [`Pod::id`].
 const ID_DOMAIN: &[u8] = b"starling/pod/1\0";
 
+/// A service account of a Kubernetes cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceAccount {
+    /// Issuer of the cluster's tokens.
+    pub issuer: String,
+    /// Kubernetes namespace.
+    pub namespace: String,
+    /// Unique within the namespace.
+    pub name: String,
+}
+
 /// A pod with a valid token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {

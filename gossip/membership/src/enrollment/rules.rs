@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use rustls_pki_types::CertificateDer;
 use starling_documents::{Enroller, PublicKey, REVOCATION_KIND, Revocation, Store};
-use starling_identity::certificate::{public_key, validity};
+use starling_identity::certificate::{public_key, read_service_account, validity};
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
-use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError};
+use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError, ServiceAccount};
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
 use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
@@ -39,6 +39,8 @@ pub(super) struct Context<'c> {
     pub(super) member: &'c (dyn Fn(&str) -> Option<NodeId> + Sync),
     /// Result of the check of a service account token.
     pub(super) pod: &'c Result<PodGrant, Refused>,
+    /// Current rules for service accounts; `None` if this enroller admits no pods.
+    pub(super) pod_rules: Option<&'c PodRules>,
     /// Has another host had this name? Not asked for pods of the same namespace.
     pub(super) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
     /// Gossip keys that have used the token or the pod's UID, the first one first.
@@ -50,6 +52,8 @@ pub(super) struct Context<'c> {
 pub(super) struct Admitted {
     pub(super) name: String,
     pub(super) services: Vec<ServicePattern>,
+    /// Service account of a pod.
+    pub(super) account: Option<ServiceAccount>,
     /// What it uses up.
     pub(super) token: Option<UsedToken>,
 }
@@ -105,6 +109,8 @@ pub(super) enum Refused {
     OtherKey,
     #[error("this enroller accepts no service account tokens")]
     ServiceAccount,
+    #[error("this enroller has no [identity.pods] with the issuer '{0}', so it cannot renew this pod's certificate")]
+    OtherCluster(String),
     #[error("this enroller cannot read the keys of the cluster; its log says more")]
     NoKeySet,
     #[error("{0}")]
@@ -130,7 +136,7 @@ impl Refused {
             Self::Service(_) | Self::Account(_) => "services",
             Self::Clock(_) => "clock",
             Self::Certificate(_) => "certificate",
-            Self::ServiceAccount => "unsupported",
+            Self::ServiceAccount | Self::OtherCluster(_) => "unsupported",
             Self::NoKeySet => "internal",
             Self::PodToken(_) => "pod-token",
         }
@@ -191,7 +197,7 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     check_uses(request, max_uses, context.uses).map_err(Refused::Spent)?;
     let (expires, signer) = (grant.expires, Some(grant.signer));
     let token = UsedToken { id: grant.id(), max_uses, expires, namespace: None, signer, issued: 0 };
-    Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), token: Some(token) })
+    Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), account: None, token: Some(token) })
 }
 
 /// A revoked host joins again only with a token that was signed after the revocation: it may have older ones.
@@ -213,7 +219,7 @@ fn check_revocations(grant: &Grant, context: &Context<'_>) -> Result<(), Refused
 }
 
 fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_>) -> Result<Admitted, Refused> {
-    let PodGrant { pod, services } = grant;
+    let PodGrant { pod, account, services } = grant;
     if services.is_empty() {
         return Err(Refused::Account(format!("{}/{}", pod.namespace, pod.account)));
     }
@@ -225,7 +231,12 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
     let expires = pod.expires.max(unix_time(context.now).as_secs() + context.entry.max_lifetime_seconds);
     let (namespace, issued) = (Some(pod.namespace.clone()), pod.issued);
     let token = UsedToken { id: pod.id, max_uses: 1, expires, namespace, signer: None, issued };
-    Ok(Admitted { name: name_of_pod(request, pod, context), services: services.clone(), token: Some(token) })
+    Ok(Admitted {
+        name: name_of_pod(request, pod, context),
+        services: services.clone(),
+        account: Some(account.clone()),
+        token: Some(token),
+    })
 }
 
 /// Agents of older versions ask for the name of the pod alone. If it is also their `node.name`, they start with no other.
@@ -273,7 +284,26 @@ fn renew(
         return Err(Refused::TooLate(context.renew_grace.as_secs() / 86_400));
     }
     check_key(request, &peer, certificate, signature, is_late)?;
-    Ok(Admitted { name: peer.spiffe.node().to_owned(), services: peer.services.to_vec(), token: None })
+
+    let account = read_service_account(certificate)?;
+    let services = match &account {
+        Some(account) => current_services(account, context.pod_rules)?,
+        None => peer.services.to_vec(),
+    };
+    Ok(Admitted { name: peer.spiffe.node().to_owned(), services, account, token: None })
+}
+
+/// The services that a new pod of this account would get.
+fn current_services(account: &ServiceAccount, rules: Option<&PodRules>) -> Result<Vec<ServicePattern>, Refused> {
+    let Some(rules) = rules.filter(|rules| rules.issuer == account.issuer) else {
+        return Err(Refused::OtherCluster(account.issuer.clone()));
+    };
+
+    let services = rules.services(account);
+    if services.is_empty() {
+        return Err(Refused::Account(format!("{}/{}", account.namespace, account.name)));
+    }
+    Ok(services)
 }
 
 /// Does the request come from the owner of the last certificate?
@@ -306,6 +336,7 @@ fn seconds_off(off: &[Interval], from: u64, until: u64) -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PodGrant {
     pub(super) pod: Pod,
+    pub(super) account: ServiceAccount,
     /// Services of its service account. Empty: it may not join.
     pub(super) services: Vec<ServicePattern>,
 }
@@ -326,6 +357,9 @@ pub struct PodRules {
 pub trait PodRulesSource: Send + Sync {
     /// `None` if this node admits no pods. `is_outdated`: the last rules lack the key of a token.
     async fn rules(&self, is_outdated: bool) -> Option<PodRules>;
+
+    /// The rules without the key set, which a renewal does not need.
+    fn rules_without_keys(&self) -> Option<PodRules>;
 }
 
 impl PodRules {
@@ -335,13 +369,16 @@ impl PodRules {
         let fingerprints = store.mesh_documents().map(|version| format!("{AUDIENCE}:{}", version.hash()));
         let audiences: Vec<_> = fingerprints.chain([AUDIENCE.to_owned()]).collect();
         let pod = service_account::verify(token, &self.issuer, &audiences, key_set)?;
-        Ok(PodGrant { services: self.services(&pod), pod })
+
+        let account =
+            ServiceAccount { issuer: self.issuer.clone(), namespace: pod.namespace.clone(), name: pod.account.clone() };
+        Ok(PodGrant { services: self.services(&account), account, pod })
     }
 
     /// Without a rule, a pod runs the service with the name and namespace of its service account.
-    fn services(&self, pod: &Pod) -> Vec<ServicePattern> {
+    fn services(&self, account: &ServiceAccount) -> Vec<ServicePattern> {
         // Names of service accounts may have dots, those of services not.
-        let Ok(account) = ServiceName::try_new(&pod.namespace, &pod.account) else { return Vec::new() };
+        let Ok(account) = ServiceName::try_new(&account.namespace, &account.name) else { return Vec::new() };
         let rule = self.accounts.iter().find(|(accounts, _)| accounts.matches(&account));
         rule.map_or_else(|| vec![ServicePattern::from(&account)], |(_, services)| services.clone())
     }
@@ -400,6 +437,10 @@ mod tests {
 
         /// A certificate that the enroller issued.
         fn certificate(&self) -> Vec<u8> {
+            self.certificate_with(None)
+        }
+
+        fn certificate_with(&self, account: Option<&ServiceAccount>) -> Vec<u8> {
             let request = CertificateRequest {
                 spiffe: SpiffeId::try_new(self.store.domain().clone(), "web-1").unwrap(),
                 services: vec!["shop/web".parse().unwrap()],
@@ -407,7 +448,7 @@ mod tests {
                 key: key(2),
                 lifetime: 7 * DAY,
             };
-            Issuer::load(&self.dir.path().join("a")).unwrap().unwrap().issue(&request).unwrap()
+            Issuer::load(&self.dir.path().join("a")).unwrap().unwrap().issue_with_account(&request, account).unwrap()
         }
 
         fn decide<'c>(
@@ -432,10 +473,15 @@ mod tests {
                 off: &[],
                 member: &|_| None,
                 pod: &Err(Refused::ServiceAccount),
+                pod_rules: None,
                 is_of_other_host: &|_, _| false,
                 uses: &[],
             }
         }
+    }
+
+    fn account(namespace: &str, name: &str) -> ServiceAccount {
+        ServiceAccount { issuer: "issuer".to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
     fn pod(services: &[&str]) -> PodGrant {
@@ -448,7 +494,11 @@ mod tests {
             issued: 0,
             host: Some("worker-1".to_owned()),
         };
-        PodGrant { pod, services: services.iter().map(|service| service.parse().unwrap()).collect() }
+        PodGrant {
+            pod,
+            account: account("shop", "web"),
+            services: services.iter().map(|service| service.parse().unwrap()).collect(),
+        }
     }
 
     fn trust(store: &Store, revocations: Revocations) -> Trust {
@@ -715,11 +765,8 @@ mod tests {
     #[test]
     fn service_account_maps_to_the_service_of_its_name_unless_a_rule_matches() {
         let rules = rules(&[("shop/web", &["shop/web", "shop/api"]), ("ci/*", &[])]);
-        let services = |namespace: &str, account: &str| {
-            let id = NodeId::from_bytes([0; 16]);
-            let (namespace, account) = (namespace.to_owned(), account.to_owned());
-            let pod = Pod { id, name: "pod".to_owned(), namespace, account, expires: 0, issued: 0, host: None };
-            rules.services(&pod).iter().map(ToString::to_string).collect::<Vec<_>>()
+        let services = |namespace: &str, name: &str| {
+            rules.services(&account(namespace, name)).iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(services("shop", "orders"), ["ns/shop/svc/orders"]);
         assert_eq!(services("shop", "web"), ["ns/shop/svc/web", "ns/shop/svc/api"]);
@@ -731,5 +778,23 @@ mod tests {
     fn no_pod_joins_without_the_key_set() {
         let store = Store::new("demo.example".parse().unwrap(), Vec::new(), None);
         assert_eq!(rules(&[]).verify("a.b.c", &store), Err(Refused::NoKeySet));
+    }
+
+    #[test]
+    fn pod_renews_with_the_current_services_of_its_account() {
+        let mesh = Mesh::new();
+        let web = account("shop", "web");
+        let request = renewing(&mesh.certificate_with(Some(&web)));
+        let renew = |pod_rules: Option<&PodRules>| decide(&request, &Context { pod_rules, ..mesh.context() });
+
+        let admitted = renew(Some(&rules(&[("shop/web", &["shop/api"])]))).unwrap();
+        assert_eq!(admitted.services, ["shop/api".parse::<ServicePattern>().unwrap()]);
+        assert_eq!(admitted.account, Some(web), "the next renewal is checked too");
+        assert_eq!(renew(Some(&rules(&[("shop/*", &[])]))), Err(Refused::Account("shop/web".to_owned())));
+
+        let other_cluster = PodRules { issuer: "other".to_owned(), ..rules(&[]) };
+        for pod_rules in [None, Some(&other_cluster)] {
+            assert_eq!(renew(pod_rules), Err(Refused::OtherCluster("issuer".to_owned())));
+        }
     }
 }

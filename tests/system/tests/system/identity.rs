@@ -186,6 +186,19 @@ fn pod_joins_with_its_service_account_token_and_serves() {
     wait_until(WAIT_TIMEOUT, "its UID is used", || mesh.agent(2).log().contains("this pod has joined already"));
     start_pod(&mut mesh, 2, &fingerprint, &cluster.token("orders-1"));
     wait_until(WAIT_TIMEOUT, "another pod is a member", || is_up(&mesh, "orders-1.default.pod"));
+
+    // Each renewal applies the current rules of the account.
+    let config = fs::read_to_string(mesh.node(0).config()).unwrap();
+    for service in ["stock", "billing"] {
+        let rule = format!("[[identity.pods.account]]\nname = 'default/orders'\nservices = ['{service}']\n");
+        fs::write(mesh.node(0).config(), format!("{config}\n{rule}")).unwrap();
+        mesh.starling(0, &["reload"]).expect_success("reload");
+
+        mesh.starling(1, &["identity", "--renew"]).expect_success("renewal");
+        let services = mesh.json(1, &["identity"])["services"].to_string();
+        assert!(services.contains(service) && !services.contains("orders"), "{services}");
+    }
+    wait_until(WAIT_TIMEOUT, "only the other pod offers the service", || mesh.instances(0, "orders") == 1);
 }
 
 /// Serves the files of a directory at `https://127.0.0.1:6443`.

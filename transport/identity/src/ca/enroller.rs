@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use rcgen::{Issuer, KeyPair, SubjectPublicKeyInfo};
+use rcgen::{CustomExtension, Issuer, KeyPair, SubjectPublicKeyInfo};
 use serde_json::Map;
 use starling_documents::{Authority, Document, PublicKey, Signer};
 use starling_proto::{ServicePattern, SpiffeId};
@@ -15,7 +15,9 @@ use super::{
     Administrator, CaError, IssueRequest, Issued, MeshChange, ROOT_LIFE, Secret, change_mesh, files, name, new_key,
     open_store, root_params,
 };
+use crate::certificate::{SERVICE_ACCOUNT_OID, write_service_account};
 use crate::pem::{self, PemError};
+use crate::service_account::ServiceAccount;
 use crate::{SigningKey, group_key};
 
 /// Shortest and longest lifetime of certificates of an enroller.
@@ -58,8 +60,22 @@ impl Enroller {
     /// # Errors
     /// If the name cannot stand in a certificate.
     pub fn issue(&self, request: &CertificateRequest) -> Result<Vec<u8>, CaError> {
+        self.issue_with_account(request, None)
+    }
+
+    /// Like [`Self::issue`]. The certificate of a pod also names its service account, for later renewals.
+    pub fn issue_with_account(
+        &self,
+        request: &CertificateRequest,
+        account: Option<&ServiceAccount>,
+    ) -> Result<Vec<u8>, CaError> {
         let CertificateRequest { spiffe, services, gossip_key, key, lifetime } = request;
-        let params = leaf_params(spiffe, services, &gossip_key.0, SystemTime::now(), *lifetime)?;
+        let mut params = leaf_params(spiffe, services, &gossip_key.0, SystemTime::now(), *lifetime)?;
+        if let Some(account) = account {
+            let extension = CustomExtension::from_oid_content(SERVICE_ACCOUNT_OID, write_service_account(account));
+            params.custom_extensions.push(extension);
+        }
+
         let key = SubjectPublicKeyInfo::from_der(&group_key::public_key_info(&key.0))?;
         Ok(params.signed_by(&key, &self.issuer)?.der().to_vec())
     }
