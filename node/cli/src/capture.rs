@@ -18,7 +18,6 @@ use starling_host::capture::{
     self, AddressFamilies, CaptureConfig, CaptureError, NftError, RedirectLease, Remembered, RememberedFile,
     ResolverError, ResolverKind, Selection,
 };
-use starling_proto::Protocol;
 use tokio::net::TcpStream;
 
 use crate::args::{Configuration, Global, MainFile, path};
@@ -104,7 +103,9 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             } else {
                 options.selection(before.selection, namespace.netns.is_some())?
             };
-            let selection = Selection { blocked_ports, ..selection };
+            let is_blocked = |port: &u16| blocked_ports.contains(port) || configured.shut.contains(port);
+            let mesh_udp_ports = configured.mesh_ports.into_iter().filter(is_blocked).collect();
+            let selection = Selection { blocked_ports, mesh_udp_ports, ..selection };
             let remembered = Remembered { selection, configured: configured.shut.clone() };
             let mut settings = configured.select(&remembered.selection);
             (settings.netns, settings.remembered) = (namespace.netns, Some(file));
@@ -244,8 +245,6 @@ struct AgentSettings {
     mesh_ports: [u16; 2],
     /// `capture.shut`
     shut: BTreeSet<u16>,
-    /// Ports of UDP services.
-    udp: BTreeSet<u16>,
 }
 
 impl AgentSettings {
@@ -256,13 +255,13 @@ impl AgentSettings {
         if is_unconfigured && !Path::new(default::FILE).exists() {
             let settings = CaptureConfig { agents: owner(admin).into_iter().collect(), ..CaptureConfig::default() };
             let mesh_ports = [default::GOSSIP_PORT, default::QUIC_PORT];
-            return Ok(Self { settings, mesh_ports, shut: BTreeSet::new(), udp: BTreeSet::new() });
+            return Ok(Self { settings, mesh_ports, shut: BTreeSet::new() });
         }
         let mut host = Host::detect();
         // Rules do not depend on the address of the host, which may have none yet. This one is for documentation (RFC 5737).
         host.address = host.address.or(Some(Ipv4Addr::new(192, 0, 2, 1).into()));
         let loaded = config::load(&configuration.sources(), &host)?;
-        let Config { capture, dns, mesh, identity, services, .. } = &loaded.config;
+        let Config { capture, dns, mesh, identity, .. } = &loaded.config;
         let settings = CaptureConfig {
             range: dns.vip_range,
             listen: address(&loaded, "capture.listen", capture.listen)?,
@@ -271,13 +270,7 @@ impl AgentSettings {
             agents: [owner(&identity.dir.join(NODE_KEY)), owner(admin)].into_iter().flatten().collect(),
             ..CaptureConfig::default()
         };
-        let udp = services.iter().filter(|service| service.protocol == Protocol::Udp);
-        Ok(Self {
-            settings,
-            mesh_ports: [mesh.gossip_port, mesh.quic_port],
-            shut: capture.shut.clone(),
-            udp: udp.map(|service| service.address.port()).collect(),
-        })
+        Ok(Self { settings, mesh_ports: [mesh.gossip_port, mesh.quic_port], shut: capture.shut.clone() })
     }
 
     /// Combines the configuration with the selection of the options.
@@ -285,7 +278,6 @@ impl AgentSettings {
         let mut selection = options.clone();
         selection.exclude_ports.extend(self.mesh_ports);
         selection.blocked_ports.extend(&self.shut);
-        selection.blocked_udp_ports = selection.blocked_ports.intersection(&self.udp).copied().collect();
         if selection.agent_users.is_empty() {
             selection.agent_users.extend(User::Name(AGENT_USER.to_owned()).uid());
         }
@@ -339,10 +331,10 @@ pub(super) struct SelectionArguments {
     /// that user exists]
     #[arg(long, value_name = "USER")]
     agent_user: Option<String>,
-    /// Reset connections of other hosts to this TCP port, so that they must use the mesh; until --open or `uninstall`
+    /// Reject TCP and UDP traffic from other hosts to this port, so that they must use the mesh; until --open or `uninstall`
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     shut: Vec<u16>,
-    /// Accept connections of other hosts to this port again
+    /// Accept traffic from other hosts to this port again
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     open: Vec<u16>,
 }
@@ -362,7 +354,7 @@ impl SelectionArguments {
                 exclude_nets: self.exclude_cidr,
                 agent_users: before.agent_users,
                 blocked_ports: before.blocked_ports,
-                blocked_udp_ports: BTreeSet::new(),
+                mesh_udp_ports: before.mesh_udp_ports,
             }
         } else {
             before

@@ -204,6 +204,7 @@ fn forget(config: &CaptureConfig, keep_shut: bool) -> io::Result<()> {
         if keep_shut {
             let before = file.read(config.netns.as_deref())?;
             left.selection.blocked_ports = before.selection.blocked_ports;
+            left.selection.mesh_udp_ports = before.selection.mesh_udp_ports;
             left.configured = before.configured;
         }
         file.write(config.netns.as_deref(), &left)?;

@@ -105,7 +105,7 @@ pub(super) fn installed(nft: &Path) -> Result<(bool, InstalledRules), NftError> 
     nftables::list(nft).map(|ruleset| (has_redirect(&ruleset), InstalledRules::of(&ruleset)))
 }
 
-/// Is this TCP port shut? Listing the rules needs privileges; this does not.
+/// Is this port shut? Listing the rules needs privileges; this does not.
 pub fn is_shut(port: u16) -> bool {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
     socket.is_ok_and(|socket| was_dropped(&socket.send_to(&port.to_be_bytes(), (Ipv4Addr::LOCALHOST, QUESTION_PORT))))
@@ -226,9 +226,14 @@ fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
     // A firewall may exclude packets from connection tracking (`notrack`): then the flags of the first packet tell.
     let (syn, ack) = (0x02, 0x10);
     reject(&tcp, &equals(&json!({"&": [payload("tcp", "flags"), syn | ack]}), syn), &reset);
-    if let Some(udp) = any_of(&port_of("udp"), &selection.blocked_udp_ports) {
-        reject(&udp, &tracked, &json!({"reject": {"type": "icmpx", "expr": "port-unreachable"}}));
+
+    if let Some(udp) = any_of(&port_of("udp"), &(&selection.blocked_ports - &selection.mesh_udp_ports)) {
+        let unreachable = json!({"reject": {"type": "icmpx", "expr": "port-unreachable"}});
+        let untracked = json!({"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": "untracked"}});
+        reject(&udp, &tracked, &unreachable);
+        reject(&udp, &untracked, &unreachable);
     }
+
     let number = one_of(&json!({"payload": {"base": "th", "offset": 64, "len": 16}}), &selection.blocked_ports);
     let to_localhost = equals(&payload("ip", "daddr"), Ipv4Addr::LOCALHOST);
     commands.push(SHUT.rule("question", &[to_localhost, equals(&port_of("udp"), QUESTION_PORT), number, drop]));
@@ -308,10 +313,10 @@ pub struct Selection {
     pub exclude_nets: Vec<IpNet>,
     /// Never TCP connections of these users: those of unprivileged agents.
     pub agent_users: BTreeSet<u32>,
-    /// TCP connections from other hosts to these ports are reset: clients must use the mesh.
+    /// Connections and datagrams from other hosts to these ports are rejected: clients must use the mesh.
     pub blocked_ports: BTreeSet<u16>,
-    /// Those of them that also reject datagrams: ports of UDP services.
-    pub blocked_udp_ports: BTreeSet<u16>,
+    /// Those of them that stay open for datagrams, because the agent uses them for gossip or QUIC.
+    pub mesh_udp_ports: BTreeSet<u16>,
 }
 
 impl Selection {
@@ -538,8 +543,7 @@ mod tests {
     }
 
     fn verdicts(chain: &str, rejects_early: bool) -> Vec<Value> {
-        let selection =
-            Selection { blocked_ports: [5353, 8080].into(), blocked_udp_ports: [5353].into(), ..Selection::default() };
+        let selection = Selection { blocked_ports: [5353, 8080].into(), ..Selection::default() };
         let commands = shut(&selection, rejects_early);
         let rules = commands.into_iter().map(|command| command["add"]["rule"].clone());
         let expressions = rules.filter(|rule| rule["chain"] == chain).map(|rule| rule["expr"].clone());
@@ -550,10 +554,20 @@ mod tests {
     fn port_is_shut_before_and_after_packets_are_redirected() {
         for chain in ["prerouting", LAST_SHUT_CHAIN] {
             let verdicts = verdicts(chain, true);
-            assert_eq!(verdicts.len(), 3, "tracked, untracked, and UDP");
+            assert_eq!(verdicts.len(), 4, "TCP and UDP, each tracked and untracked");
             assert!(verdicts.iter().all(|verdict| !verdict["reject"].is_null()), "{chain}: {verdicts:?}");
         }
         assert!(verdicts("prerouting", false).iter().all(|verdict| verdict.get("drop").is_some()), "Linux 5.4");
+    }
+
+    #[test]
+    fn gossip_port_stays_open_for_datagrams() {
+        let selection =
+            Selection { blocked_ports: [7946, 8125].into(), mesh_udp_ports: [7946].into(), ..Selection::default() };
+        let rules = json!(shut(&selection, true)).to_string();
+
+        assert!(rules.contains(&one_of(&port_of("tcp"), [7946, 8125]).to_string()), "{rules}");
+        assert!(rules.contains(&one_of(&port_of("udp"), [8125]).to_string()), "{rules}");
     }
 
     #[test]

@@ -16,7 +16,7 @@ table ip containers {
   chain publish { type nat hook prerouting priority -100; fib daddr type local tcp dport 8080 dnat to 10.78.0.3:80; }
   chain reply { type nat hook postrouting priority 100; ip daddr 10.78.0.3 masquerade; }
 }
-table inet fast { chain raw { type filter hook prerouting priority -300; tcp dport 9000 notrack; }; }
+table inet fast { chain raw { type filter hook prerouting priority -300; tcp dport 9000 notrack; udp dport 9000 notrack; }; }
 ";
 
 struct Ports {
@@ -99,4 +99,38 @@ fn configured_ports_are_shut_without_an_address_of_the_host_and_while_the_config
     let refused = ports.mesh.starling(0, &["capture", "install", "-c", &config.display().to_string()]);
     assert!(!refused.status.success() && refused.stderr.contains("starling.toml:"), "{refused:?}");
     assert_eq!(ports.open(), [0_u16; 0], "the last known ports are shut");
+}
+
+/// UDP echo server on port `$1` of all addresses.
+const UDP_ECHO: &str = r"
+import socket, sys
+server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+server.bind(('0.0.0.0', int(sys.argv[1])))
+while True: server.sendto(*server.recvfrom(99))
+";
+
+/// Prints whether UDP port `$1` of host 0 is `open` or `shut`.
+const UDP_PROBE: &str = r"
+import socket, sys
+client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+client.connect(('10.78.0.1', int(sys.argv[1])))
+client.send(b'open')
+try: print(client.recv(99).decode())
+except ConnectionRefusedError: print('shut')
+";
+
+#[test]
+fn shut_port_rejects_datagrams_with_and_without_connection_tracking() {
+    let ports = Ports::new("shut-udp");
+
+    for number in [8125, 9000] {
+        let port = number.to_string();
+        let _echo = ports.mesh.host(0).python_server(number, UDP_ECHO, &[&port]);
+        let probe_from = |host| ports.mesh.host(host).run("python3", ["-c", UDP_PROBE, &port]).stdout;
+        assert_eq!(probe_from(1), "open\n");
+
+        ports.install(&["--shut", &port]);
+        assert_eq!(probe_from(1), "shut\n", "{port}");
+        assert_eq!(probe_from(0), "open\n", "the host itself still reaches port {port}");
+    }
 }
