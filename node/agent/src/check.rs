@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_gossip::{State as GossipState, View};
+use starling_host::sock_diag::{Transport, open_ports};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
+use starling_proto::Protocol;
 use starling_proxy::inbound::{Readiness, Resolver};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -125,9 +127,11 @@ impl Checker {
         let has_policy = |service: &&starling_config::Service| policies.for_service(&service.name).is_some();
         let mut services = config.services.iter().filter(has_policy).peekable();
         services.peek()?;
-        let open = starling_host::sock_diag::open_ports();
+        let open_tcp = open_ports(Transport::Tcp);
+        let open_udp = open_ports(Transport::Udp);
         let exposed = |service: &&starling_config::Service| {
             let port = service.address.port();
+            let open = if service.protocol == Protocol::Udp { &open_udp } else { &open_tcp };
             open.contains(&port) && !capture::is_shut(port)
         };
         let exposed: Vec<_> = services.filter(exposed).collect();

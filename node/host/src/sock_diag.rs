@@ -112,10 +112,10 @@ pub fn ports_in_use(transport: Transport) -> BTreeSet<u16> {
     receivers(transport).iter().map(|receiver| receiver.address.port()).collect()
 }
 
-/// TCP ports at which programs accept connections of other hosts, unless a firewall closes them.
+/// Ports at which programs accept traffic from other hosts, unless a firewall closes them.
 #[must_use]
-pub fn open_ports() -> BTreeSet<u16> {
-    let listeners = receivers(Transport::Tcp).into_iter().map(|listener| listener.address);
+pub fn open_ports(transport: Transport) -> BTreeSet<u16> {
+    let listeners = receivers(transport).into_iter().map(|listener| listener.address);
     listeners.filter(|address| !address.ip().to_canonical().is_loopback()).map(|address| address.port()).collect()
 }
 
@@ -536,7 +536,7 @@ mod tests {
                 assert_eq!(tcp.map(|address| has(Transport::Tcp, address)), [true, true, false]);
                 assert_eq!(udp.map(|address| has(Transport::Udp, address)), [true, false]);
             }
-            let open = open_ports();
+            let open = open_ports(Transport::Tcp);
             assert_eq!(tcp.map(|address| open.contains(&address.port())), [false, true, false]);
         }
 

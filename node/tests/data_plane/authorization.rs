@@ -138,3 +138,15 @@ async fn restarted_seed_serves_no_request_that_a_missed_policy_denies() {
     .await;
     assert_eq!(backend.requests().len(), served, "the service got a request");
 }
+
+#[tokio::test]
+async fn check_names_a_udp_port_that_bypasses_the_policy() {
+    let program = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+    let port = program.local_addr().unwrap().port();
+    let mesh = TestMesh::new();
+    let names = udp::names(&mesh, ([127, 0, 0, 1], port).into());
+    mesh.apply(&names, "names", Some(&deny_all("names"))).await;
+
+    let report = names.starling("check").await.stdout;
+    assert!(report.contains(&format!("names (port {port})")), "{report}");
+}
