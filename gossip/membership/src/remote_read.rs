@@ -101,13 +101,14 @@ impl RemoteReads {
             return refused("this key may not read here");
         }
         self.log(key, &read.path);
-        let (status, body) = reader(read.path).await;
+        let (status, body) = reader(read.path, store.readable_namespaces(key)).await;
         control_response::Kind::Remote(v1::RemoteResponse { status: status.into(), body, nonce: Bytes::new() })
     }
 }
 
-/// Responds to a GET request with status and body.
-pub type AdminReader = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = (u16, Bytes)> + Send>> + Send + Sync>;
+/// Responds to a GET request with status and body. Takes the path and [`Store::readable_namespaces`].
+pub type AdminReader =
+    Arc<dyn Fn(String, Option<Vec<String>>) -> Pin<Box<dyn Future<Output = (u16, Bytes)> + Send>> + Send + Sync>;
 
 /// Responds to an encoded query of the history with an encoded report, or with the reason why it cannot.
 pub type HistoryReader =

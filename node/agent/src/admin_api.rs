@@ -89,11 +89,11 @@ impl AdminApi {
     /// Lets administrators on other nodes read this API while the node runs.
     pub(crate) fn remote_reader(self: &Arc<Self>) -> AdminReader {
         let api = Arc::downgrade(self);
-        Arc::new(move |path| {
+        Arc::new(move |path, namespaces| {
             let reader = api.upgrade().map(|api| RemoteReader::new(api));
             Box::pin(async move {
                 match reader {
-                    Some(reader) => reader.read(&path).await,
+                    Some(reader) => reader.read(&path, namespaces).await,
                     None => (503, Bytes::new()),
                 }
             })

@@ -104,6 +104,11 @@ async fn plan_decisions(
     let ports = services.iter().map(|(name, service)| (name.clone(), service.port)).collect();
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(&store, None)?))).collect();
     review(global, &store, manifests, &routes).await?;
+    if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
+        && !namespaces.is_empty()
+    {
+        eprintln!("with this key, other nodes report only calls to services in {}", namespaces.join(", "));
+    }
     let (calls, missing) = calls(global).await?;
     let mut changes = compare(&before, &after, &ports, &calls);
     let denied = changes.iter().filter(|change| change.after == "denied").count();

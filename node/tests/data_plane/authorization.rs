@@ -150,3 +150,24 @@ async fn check_names_a_udp_port_that_bypasses_the_policy() {
     let report = names.starling("check").await.stdout;
     assert!(report.contains(&format!("names (port {port})")), "{report}");
 }
+
+#[tokio::test]
+async fn editor_reads_only_calls_to_the_own_namespaces() {
+    let backend = Backend::fixed("served").await;
+    let (mesh, _orders, web) = pair(backend.address).await;
+    assert_eq!(web.call(get("/private")).await.error(), (200, ""));
+
+    for (name, role, sees_call) in [
+        ("alice", "editor --namespace default", true),
+        ("bob", "editor --namespace shop", false),
+        ("carol", "auditor", true),
+    ] {
+        let key = mesh.path(name).display().to_string();
+        web.starling(&format!("admin key {key}")).await.succeeds();
+        mesh.signed(&web, &format!("admin add {name} {key}.pub --role {role}")).await.succeeds();
+
+        let plan = web.starling(&format!("plan --default deny --remote-key {key}")).await.succeeds();
+        assert_eq!(plan.stdout.contains("/private"), sees_call, "{role}: {plan:?}");
+        assert_eq!(plan.stderr.contains("only calls to services in"), role != "auditor", "{plan:?}");
+    }
+}

@@ -91,6 +91,16 @@ impl MeshSpec {
             || self.administrators.iter().any(|administrator| administrator.key == key && may_read(administrator))
     }
 
+    pub(crate) fn readable_namespaces(&self, key: PublicKey) -> Option<Vec<String>> {
+        let rights =
+            |role: Role| self.administrators.iter().filter(move |right| right.key == key && right.role == role);
+        if key == self.owner || rights(Role::Auditor).next().is_some() {
+            return None;
+        }
+
+        Some(rights(Role::Editor).flat_map(|right| right.namespaces.clone()).collect())
+    }
+
     /// Records which parts differ from those in `before`. `id`: a random number.
     pub fn record_changes(&mut self, before: &Self, id: u32) {
         let mut parts = Vec::new();

@@ -85,6 +85,12 @@ impl Store {
         self.mesh().map_or_else(|| self.mesh.may_begin(key), |mesh| mesh.spec.may_read(key, path))
     }
 
+    /// The namespaces whose calls this key may read. `None` for the owner and auditors, who read all.
+    #[must_use]
+    pub fn readable_namespaces(&self, key: PublicKey) -> Option<Vec<String>> {
+        self.mesh()?.spec.readable_namespaces(key)
+    }
+
     /// Fingerprint of the mesh; `None` without a `Mesh` document.
     #[must_use]
     pub fn fingerprint(&self) -> Option<Hash> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
+use axum::extract::{DefaultBodyLimit, Extension, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
@@ -67,7 +67,6 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
     let api = if access == Access::Remote { api } else { api.merge(mesh_routes(view)).merge(dashboard_files()) };
     // Not for local programs: policies would show them which requests are allowed.
     let for_administrators = || {
-        let calls = get(|State(node): State<Node>| async move { Json(node.calls()) });
         let tokens = get(|State(node): State<Node>| async move { Json(node.tokens().await) });
         let certificates = get(|State(node): State<Node>| async move { Json(node.seen_certificates()) });
         let requests = get(|State(node): State<Node>, Query(query)| async move { Json(node.requests(query).await) });
@@ -77,7 +76,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route(LOGS_PATH, logs)
             .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
-            .route("/v1/calls", calls)
+            .route("/v1/calls", get(calls))
             .route(TRIALS_PATH, get(trials))
             .route(CERTIFICATES_PATH, certificates)
     };
@@ -103,6 +102,19 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         Access::Public => api.layer(middleware::from_fn(deny_public)),
     };
     monitoring.merge(api).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(source)
+}
+
+/// The namespaces that a remote administrator is limited to; `None`: all.
+#[derive(Clone)]
+struct ReadableNamespaces(Option<Vec<String>>);
+
+async fn calls(State(node): State<Node>, readable: Option<Extension<ReadableNamespaces>>) -> Response {
+    let mut report = node.calls();
+    if let Some(Extension(ReadableNamespaces(Some(namespaces)))) = readable {
+        report.calls.retain(|call| namespaces.iter().any(|namespace| namespace == call.dst.namespace()));
+    }
+
+    Json(report).into_response()
 }
 
 /// Length of a period in seconds.
@@ -440,9 +452,9 @@ impl RemoteReader {
         Self(TowerToHyperService::new(router(source, Access::Remote)))
     }
 
-    /// Status and body for a path.
-    pub async fn read(&self, path: &str) -> (u16, Bytes) {
-        let Ok(request) = Request::get(path).body(Body::empty()) else {
+    /// Status and body for a path. With `namespaces`, only calls to their services are listed.
+    pub async fn read(&self, path: &str, namespaces: Option<Vec<String>>) -> (u16, Bytes) {
+        let Ok(request) = Request::get(path).extension(ReadableNamespaces(namespaces)).body(Body::empty()) else {
             return (StatusCode::BAD_REQUEST.as_u16(), Bytes::new());
         };
         let Ok(response) = self.0.call(request).await;
