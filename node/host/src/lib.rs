@@ -5,10 +5,12 @@
 //! - [`sock_diag`]: user and process of a connection
 //! - [`fd_store`]: listening sockets that survive a restart of the agent
 //! - [`loopback`]: this host's addresses, and listeners that only it reaches
+//! - [`container_bridge`]: listeners that only this host and its containers reach
 //! - [`memory`]: the only unsafe code
 
 pub mod accept;
 pub mod capture;
+pub mod container_bridge;
 pub mod dial;
 pub mod dns;
 pub mod fd_limit;

@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 
 use metrics::gauge;
 use starling_connection::{ConnectionPool, Dialer, Incoming, Limits, Listener, PoolTarget, ShardSocket, Tls};
-use starling_proto::{ErrorCode, Generation, Liveness, NodeId, NodeStatus, ServiceDirectory, ServiceName, SpiffeId};
+use starling_host::container_bridge;
+use starling_proto::{
+    ErrorCode, Generation, Liveness, NodeId, NodeStatus, Rejected, ServiceDirectory, ServiceName, SpiffeId,
+};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -224,10 +227,20 @@ async fn dial_on_request(context: Arc<inbound::Context>, dialer: Arc<Dialer>, tl
 /// Accepts connections until the listener is closed or the node drains. Accepted connections continue.
 fn listen(context: &Arc<outbound::Context>, (socket, live): BoundListener) {
     let stop = live.stop().clone();
+    let exposed_address = socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_loopback());
     let clients = if live.load().is_ingress() { &context.external_clients } else { &context.local_clients };
-    let serve = move |context, stream, activity| {
+    let serve = move |context: Arc<outbound::Context>, stream: TcpStream, activity| {
         let live = live.clone();
-        async move { outbound::listener::serve(context, stream, &live, activity).await }
+        async move {
+            if let Some(local) = exposed_address
+                && !live.load().is_ingress()
+                && !stream.peer_addr().is_ok_and(|peer| container_bridge::admits(local, peer.ip()))
+            {
+                return context.state.telemetry.on_rejected(Rejected::OutsideBridge);
+            }
+
+            outbound::listener::serve(context, stream, &live, activity).await;
+        }
     };
     let accepting = outbound::listener::accept(Arc::clone(context), socket, clients.clone(), serve);
     tokio::spawn(async move { stop.run_until_cancelled(accepting).await });

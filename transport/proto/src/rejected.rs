@@ -68,6 +68,8 @@ rejected! {
     SlowReader = "slow-reader", Cancelled, "nothing of the answer was taken within limits.send_timeout";
     /// A silent connection made room for another one.
     Displaced = "displaced", Cancelled, "nothing came over the connection, and its place was needed";
+    /// Another machine has dialed the address of a container bridge.
+    OutsideBridge = "outside-bridge", Denied, "an address on a container bridge serves only this host and its containers";
     /// A violation of HTTP/2.
     Http2 = "http2", BadRequest, "the connection breaks the rules of HTTP/2";
     /// Excessive stream resets (CVE-2023-44487).

@@ -13,7 +13,8 @@ use crate::relay::{datagrams, record_end};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_connection::Activity;
-use starling_proto::{Protocol, ServiceName};
+use starling_host::container_bridge;
+use starling_proto::{Protocol, Rejected, ServiceName};
 use starling_telemetry::{ByteCounts, DroppedDatagram};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -112,6 +113,9 @@ fn queue_datagram(context: &Arc<Context>, listener: &Arc<UdpListener>, peer: Soc
             return;
         }
         flows.remove(&peer);
+    }
+    if !container_bridge::admits(listener.dialed.ip(), peer.ip()) {
+        return context.state.telemetry.on_rejected(Rejected::OutsideBridge);
     }
     if flows.len() >= context.state.limits.load().flows {
         end_idle_flows(&mut flows);

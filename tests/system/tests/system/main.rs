@@ -7,6 +7,7 @@ mod capture_choice;
 mod carrier;
 mod check;
 mod churn;
+mod container_bridge;
 mod examples;
 mod experiments;
 mod goodput;
