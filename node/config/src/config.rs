@@ -548,4 +548,14 @@ open_max = "10s"
             }
         }
     }
+
+    #[test]
+    fn split_by_is_a_list_or_text_with_commas() {
+        for keys in ["['header:x-user', 'cookie:io']", "'header:x-user, cookie:io'"] {
+            let files = Files::new(&format!("[[service]]\nname = 'a'\naddress = '127.0.0.1:1'\nsplit_by = {keys}"));
+            let config = files.load().unwrap().config;
+
+            assert_eq!(config.services[0].split_by, Some("header:x-user,cookie:io".parse().unwrap()));
+        }
+    }
 }

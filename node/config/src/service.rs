@@ -186,8 +186,13 @@ fn read_limit(raw: &Raw) -> Read<ConcurrencyLimit> {
 }
 
 fn read_split_by(raw: &Raw) -> Read<SplitBy> {
-    const HINT: &str = "write \"cookie:NAME\", \"header:NAME\" or \"caller\", or several with commas between them";
-    let keys = text(raw)?;
+    const HINT: &str = "write \"cookie:NAME\", \"header:NAME\" or \"caller\", or a list of them";
+    let keys = match &raw.value {
+        Value::List(keys) if keys.is_empty() => return Err(invalid("is empty", "remove the key to get the default")),
+        Value::List(_) => read::list(raw)?.join(","),
+        _ => text(raw)?.to_owned(),
+    };
+
     if keys.len() > MAX_LABEL_BYTES {
         return Err(invalid(format!("has {} bytes", keys.len()), format!("write at most {MAX_LABEL_BYTES}")));
     }
