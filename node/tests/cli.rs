@@ -54,8 +54,14 @@ fn identity(dir: &Path) -> [String; 2] {
 
 #[test]
 fn wrong_usage_exits_with_2_and_an_error_on_stderr() {
-    for arguments in [&["flock"][..], &["endpoints"], &["members", "-o", "xml"], &["ca", "issue"], &["endpoints", "A"]]
-    {
+    for arguments in [
+        &["flock"][..],
+        &["endpoints"],
+        &["members", "-o", "xml"],
+        &["ca", "issue"],
+        &["endpoints", "A"],
+        &["why", "orders", "GET"],
+    ] {
         let (code, stdout, error) = run(arguments);
         assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}");
         assert!(error.starts_with("error: "), "{error}");

@@ -13,7 +13,7 @@ use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{ENDPOINTS, look_up};
@@ -27,11 +27,13 @@ pub(super) struct Arguments {
     /// Show whether this service may call it, and which policy decides
     #[arg(long, value_name = "SERVICE", value_parser = service)]
     from: Option<ServiceName>,
-    /// Method and path of the request, such as GET /items/1; without them, a TCP connection
-    #[arg(num_args = 0..=2, value_names = ["METHOD", "PATH"])]
-    request: Vec<String>,
+    /// Method of the request, such as GET; without it, a TCP connection
+    #[arg(requires = "path")]
+    method: Option<String>,
+    /// Path of the request, such as /items/1
+    path: Option<String>,
     /// A header of the request, for the routes of the service
-    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = header, requires = "request")]
+    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = header, requires = "method")]
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -52,7 +54,7 @@ const SETTINGS: Listing<SettingReport> = Listing {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let (client, documents) = (global.client(), agent_documents(global).await);
-    let is_request = arguments.from.is_some() || !arguments.request.is_empty();
+    let is_request = arguments.from.is_some() || arguments.method.is_some();
     // The settings can be read with fewer rights than the documents.
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
     let store = documents.as_ref().map(store_with_trials).transpose()?;
@@ -103,11 +105,7 @@ async fn explain_request(
     store: Option<&Store>,
     table: &RouteTable,
 ) -> Result<(), Failure> {
-    let http = match &arguments.request[..] {
-        [] => None,
-        [method, path] => Some((method.as_str(), path.as_str())),
-        _ => return Err(Failure::new(Exit::Failed, "a request has a method and a path", "such as GET /items/1")),
-    };
+    let http = arguments.method.as_deref().zip(arguments.path.as_deref());
     let (services, caller) = (global.client().services().await?, arguments.from.as_ref());
     let find = |name: &ServiceName| services.iter().find(|service| service.name == *name);
     let routes = table.service(to);
