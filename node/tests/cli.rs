@@ -597,3 +597,21 @@ fn keyring_change_signed_offline_is_applied_unless_stale_or_of_another_ca() {
     assert_eq!(code, 5, "{error}");
     assert_eq!(one.keyring(), (3, 2, vec![2], 1));
 }
+
+#[test]
+fn control_characters_are_escaped_in_the_log() {
+    let mesh = Mesh::temporary(STARLING, "log").unwrap();
+    let node = mesh.add(&mesh.loopback_node("node-1").unwrap()).unwrap();
+    let mut agent = node.start(&[]).unwrap();
+    wait_for("the agent is ready", || agent.log().contains(" ready"));
+
+    // The error of the reload quotes the name of this file.
+    let drop_ins = node.config().with_file_name("conf.d");
+    std::fs::create_dir(&drop_ins).unwrap();
+    write(&drop_ins, "a\nforged\r\x1b[2J\u{2028}.toml", "invalid");
+    agent.hang_up();
+    wait_for("the error is logged", || agent.log().contains("[2J"));
+
+    let log = agent.log();
+    assert!(log.contains(r"a\nforged\r") && !log.contains(['\r', '\x1b', '\u{2028}']), "{log:?}");
+}

@@ -22,10 +22,11 @@ use starling_proto::{Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
 
-use crate::agent::{self, Prepared, start_log};
+use crate::agent::{self, Prepared};
 use crate::args::{Configuration, Global, path};
 use crate::failure::{Exit, Failure};
 use crate::join;
+use crate::log::start_log;
 use crate::output::{Format, print_document, write_stdout};
 use crate::runtime::{ShutdownSignals, block_on};
 

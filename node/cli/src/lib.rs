@@ -26,6 +26,7 @@ mod identity;
 mod join;
 mod keyring;
 mod kubernetes;
+mod log;
 mod members;
 mod observe;
 mod output;
