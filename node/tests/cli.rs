@@ -1,5 +1,7 @@
 //! The built program: exit codes, output, and the verbs `validate`, `ca` and `keyring`.
 
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -473,8 +475,6 @@ fn manual_page_has_the_options_of_nested_commands() {
 
 #[test]
 fn command_that_crashes_writes_no_core_file() {
-    use std::os::unix::process::ExitStatusExt;
-
     let dir = tempfile::tempdir().unwrap();
     let mut join = Command::new("sh");
     join.args(["-c", r#"ulimit -c "$(ulimit -H -c)" && exec "$@""#, "sh", STARLING, "join", "-"]).current_dir(&dir);
@@ -614,4 +614,44 @@ fn control_characters_are_escaped_in_the_log() {
 
     let log = agent.log();
     assert!(log.contains(r"a\nforged\r") && !log.contains(['\r', '\x1b', '\u{2028}']), "{log:?}");
+}
+
+#[test]
+fn sighup_does_not_end_an_agent_that_is_still_joining() {
+    let dir = tempfile::tempdir().unwrap();
+    let (token, seed) = join_token(dir.path());
+    let config = write(dir.path(), "starling.toml", "[mesh]\nadvertise = '127.0.0.1'\n[identity]\ndir = 'new'\n");
+    let mut command = isolated(STARLING.as_ref());
+    command.args(["agent", "-c", &config, "--join", &token]);
+    let mut agent = Process::start(&mut command, "agent", &dir.path().join("log")).unwrap();
+    seed.set_nonblocking(true).unwrap();
+    wait_for("the agent dials its seed", || seed.recv(&mut [0; 1]).is_ok());
+
+    agent.hang_up();
+    agent.terminate();
+
+    let status = agent.wait(Duration::from_mins(1));
+    assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
+}
+
+#[test]
+fn stopping_agent_asks_systemd_for_its_drain_timeout() {
+    let mesh = Mesh::temporary(STARLING, "notify").unwrap();
+    let node = mesh.add(mesh.loopback_node("node-1").unwrap().set("defaults.drain_timeout", "2h")).unwrap();
+    let systemd = UnixDatagram::bind(mesh.path("notify")).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
+    let receive = |state: &str| loop {
+        let mut buffer = [0; 1024];
+        let length = systemd.recv(&mut buffer).unwrap();
+        let message = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        if message.contains(state) {
+            break message;
+        }
+    };
+
+    let mut agent = node.start(&["env", &format!("NOTIFY_SOCKET={}", mesh.path("notify").display())]).unwrap();
+    receive("READY=1");
+    agent.terminate();
+
+    assert_eq!(receive("STOPPING=1"), "STOPPING=1\nEXTEND_TIMEOUT_USEC=7220000000\n");
 }

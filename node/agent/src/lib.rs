@@ -245,6 +245,11 @@ impl Node {
         tokio::spawn(async move { reloader.reload().await });
     }
 
+    /// Maximum time for which [`Self::stop`] waits for open requests.
+    pub fn drain_timeout(&self) -> Duration {
+        self.state.proxy.defaults.load().drain_timeout
+    }
+
     /// Asks peers to prefer other nodes, finishes open requests and leaves the mesh. The node serves until then: it may
     /// be the only instance of a service, and a new process may replace it at once (decision 32).
     ///

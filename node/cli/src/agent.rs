@@ -1,6 +1,7 @@
 //! `starling agent`: runs the node as a process, with its signals and its notifications to systemd.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use clap::Args;
 use sd_notify::NotifyState;
@@ -14,8 +15,11 @@ use tracing_appender::non_blocking::WorkerGuard;
 use crate::args::Configuration;
 use crate::failure::{Exit, Failure};
 use crate::log::start_log;
-use crate::runtime::{ShutdownSignals, block_on};
+use crate::runtime::{ShutdownSignals, block_on, unblock_hangup};
 use crate::{configuration, join};
+
+/// Time that systemd allows beyond the drain timeout, to leave the mesh and write the state.
+const STOP_MARGIN: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -97,6 +101,8 @@ fn log_start(loaded: &Loaded, identity: &Identity) {
 async fn serve(programs: Programs, prepared: Prepared) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen()?;
     let mut hangup = signal(SignalKind::hangup())?;
+    unblock_hangup();
+
     let (name, advertised) = (prepared.loaded.config.node.name.clone(), prepared.loaded.config.mesh.advertise);
     let (node, _log_writer) = prepared.start(programs).await?;
     let mut ready = false;
@@ -123,7 +129,11 @@ async fn serve(programs: Programs, prepared: Prepared) -> Result<(), Failure> {
             }
         }
     }
-    notify(&[NotifyState::Stopping]);
+
+    // `NotifyState::ExtendTimeoutUsec` has 32 bits, which hold only 71 minutes.
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", (node.drain_timeout() + STOP_MARGIN).as_micros());
+    notify(&[NotifyState::Stopping, NotifyState::Custom(&extension)]);
+
     tokio::select! {
         stopped = node.stop() => {
             tracing::info!(whole = stopped.is_ok(), "stopped");

@@ -201,11 +201,20 @@ enum Verb {
 
 /// Runs the command given in the process arguments.
 pub fn run() -> ExitCode {
+    // SIGHUP must not end an agent that is still starting. The agent unblocks it once it can reload.
+    runtime::block_hangup();
+
     // Many commands read private keys, not only the agent.
     if let Err(error) = forbid_core_files() {
         eprintln!("warning: a core file of this process would contain its keys: {error}");
     }
-    match dispatch(parse()) {
+
+    let cli = parse();
+    if !matches!(cli.verb, Verb::Agent(_)) {
+        runtime::unblock_hangup();
+    }
+
+    match dispatch(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use nix::sys::signal::{SIGHUP, SigSet};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
@@ -9,6 +10,17 @@ use crate::failure::Failure;
 /// Runs an async command on a single-threaded runtime.
 pub(super) fn block_on<T>(task: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task)
+}
+
+/// Keeps SIGHUP pending until [`unblock_hangup`]. Call it before any thread starts.
+pub(super) fn block_hangup() {
+    // Fails only for an invalid argument.
+    let _ = SigSet::from(SIGHUP).thread_block();
+}
+
+/// Delivers SIGHUP again, including one that is pending.
+pub(super) fn unblock_hangup() {
+    let _ = SigSet::from(SIGHUP).thread_unblock();
 }
 
 /// SIGTERM and SIGINT.
