@@ -8,14 +8,16 @@
 //! - [`OnDemandListeners`]: opens listeners when a service is looked up
 //! - [`DnsServer`]: the sockets
 
+mod host_resolver;
 mod rebinding;
 mod server;
 mod upstream;
 mod virtual_ip;
 mod zone;
 
+pub use host_resolver::HostResolver;
 pub use rebinding::{LeadsIntoMesh, RebindingGuard};
 pub use server::{DnsCounts, DnsServer, ListenerRequest, OnDemandListeners};
-pub use upstream::{HostResolver, Upstreams};
+pub use upstream::Upstreams;
 pub use virtual_ip::{TableChanges, VirtualIpRange, VirtualIpRangeError, VirtualIpTable};
 pub use zone::{AGENT_NAME, Zone, ZoneError, ZoneResponse};

@@ -1,19 +1,15 @@
 //! The host's DNS servers, for names outside the mesh: queried in turn, moving on before the client times out.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::ResolverOpts;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -354,82 +350,6 @@ fn is_failure(reply: &[u8]) -> bool {
     reply.get(3).is_some_and(|flags| matches!(flags & 0x0f, 2 | 4 | 5))
 }
 
-/// Interval at which the host's configuration is checked for changes.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Files that determine how names outside the mesh are resolved.
-const FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
-
-/// A resolver that follows changes of the host's configuration, as made by DHCP and VPNs.
-pub struct HostResolver {
-    files: [PathBuf; 2],
-    adjust: fn(&mut ResolverOpts),
-    current: Mutex<Option<Current>>,
-}
-
-struct Current {
-    /// `None` if the configuration is unreadable.
-    resolver: Option<Arc<TokioResolver>>,
-    versions: [Option<Version>; 2],
-    looked_at: Instant,
-}
-
-/// Identifies a version of a file: inode, size, and modification time in seconds and nanoseconds.
-type Version = (u64, u64, i64, i64);
-
-impl Default for HostResolver {
-    fn default() -> Self {
-        Self::new(|_| {})
-    }
-}
-
-impl HostResolver {
-    /// `adjust` changes options of the configuration.
-    pub fn new(adjust: fn(&mut ResolverOpts)) -> Self {
-        Self { files: FILES.map(PathBuf::from), adjust, current: Mutex::new(None) }
-    }
-
-    /// The addresses of a name. Boxed, so that the resolver's code is not compiled again into each calling crate.
-    pub fn lookup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(async move {
-            let resolver = self.current().ok_or(io::ErrorKind::Unsupported)?;
-            Ok(resolver.lookup_ip(name).await.map_err(io::Error::other)?.iter().collect())
-        })
-    }
-
-    /// The current resolver; `None` if the host's configuration is unreadable.
-    fn current(&self) -> Option<Arc<TokioResolver>> {
-        let mut current = self.current.lock();
-        let now = Instant::now();
-        if let Some(current) = current.as_mut().filter(|current| now < current.looked_at + CHECK_INTERVAL) {
-            return current.resolver.clone();
-        }
-        let versions = [0, 1].map(|file| version(&self.files[file]));
-        if let Some(current) = current.as_mut().filter(|current| current.versions == versions) {
-            current.looked_at = now;
-            if current.resolver.is_some() {
-                return current.resolver.clone();
-            }
-        }
-        let resolver = self.build();
-        *current = Some(Current { resolver: resolver.clone(), versions, looked_at: now });
-        resolver
-    }
-
-    fn build(&self) -> Option<Arc<TokioResolver>> {
-        let built = TokioResolver::builder_tokio().and_then(|mut builder| {
-            (self.adjust)(builder.options_mut());
-            builder.build()
-        });
-        built.inspect_err(|error| tracing::warn!(%error, "no DNS resolver on this host")).ok().map(Arc::new)
-    }
-}
-
-fn version(path: &Path) -> Option<Version> {
-    let file = fs::metadata(path).ok()?;
-    Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -531,26 +451,6 @@ mod tests {
         took.push(time(&down, 1_000, &silent).await.1);
         for (took, expected) in took.into_iter().zip([505_u128, 105, 5, 505, 505]) {
             assert!(took.abs_diff(expected) <= 5, "{took} ms, not {expected}");
-        }
-    }
-
-    #[tokio::test]
-    async fn resolver_is_rebuilt_after_a_file_changes() {
-        let directory = tempfile::tempdir().unwrap();
-        let files = ["resolv.conf", "hosts"].map(|name| directory.path().join(name));
-        let resolver = HostResolver { files: files.clone(), ..HostResolver::default() };
-        let first = resolver.current().expect("the configuration of this host");
-        let look_again = || {
-            resolver.current.lock().as_mut().unwrap().looked_at -= CHECK_INTERVAL;
-            resolver.current().unwrap()
-        };
-        assert!(Arc::ptr_eq(&first, &look_again()));
-        let mut last = first;
-        for file in files {
-            fs::write(file, "nameserver 192.0.2.1\n").unwrap();
-            let next = look_again();
-            assert!(!Arc::ptr_eq(&last, &next));
-            last = next;
         }
     }
 }

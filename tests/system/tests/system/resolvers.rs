@@ -216,3 +216,20 @@ fn captured_connection_survives_the_conntrack_idle_timeout() {
     let client = "import socket; s = socket.create_connection(('db.mesh', 3306), 30); print(s.recv(99).decode())";
     wait_until(WAIT_TIMEOUT, "the message arrives", || host.run("python3", ["-c", client]).stdout == "hello\n");
 }
+
+#[test]
+fn seed_in_etc_hosts_is_found_without_a_nameserver() {
+    let mut mesh = MeshPlan::new("etc-hosts", 2).seeds(1).prepare(|number, config| {
+        if number == 1 {
+            config.set("mesh.seeds", vec!["dns:seed-1:7947"]);
+        }
+    });
+    let hosts = mesh.host(1).directory().join("hosts").display().to_string();
+    fs::write(&hosts, "10.78.0.1 seed-1\n").unwrap();
+    mesh.host(1).run("mount", ["--bind", &hosts, "/etc/hosts"]).expect_success("the host has its own file");
+    fs::write(mesh.host(1).resolv_conf(), "# no server\n").unwrap();
+
+    mesh.start_agent(0);
+    mesh.start_agent(1);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
+}
