@@ -35,12 +35,12 @@ const QUERY: &str = "@th,81,4 0";
 /// Deleting a missing table is an error; adding an existing one is not.
 pub(super) const REMOVAL_OF_IPV6: &str = "add table ip6 starling\ndelete table ip6 starling";
 
-/// Tracks the agent's own queries in a zone of their own: the kernel remembers a flow for half a minute, and another
-/// program with the same port would bypass the agent.
-pub(super) const ZONE: &str = "insert rule ip starling registrations ip ttl 119 udp dport 53 ct original zone set 119";
-/// The same for IPv6.
-pub(super) const ZONE_OF_IPV6: &str =
-    "insert rule ip6 starling registrations ip6 hoplimit 119 udp dport 53 ct original zone set 119";
+/// Conntrack zone of the agent's own queries.
+const AGENT_ZONE: u16 = 119;
+/// Conntrack zone of queries that are redirected to the reserved port.
+const RESERVED_PORT_ZONE: u16 = 120;
+/// Conntrack zone of queries that are redirected to the configured port.
+const CONFIGURED_PORT_ZONE: u16 = 121;
 
 /// Words of nft(8) that differ between IPv4 and IPv6.
 struct Family {
@@ -94,12 +94,42 @@ pub(super) fn script_of_ipv6(config: &CaptureConfig) -> String {
     format!("{REMOVAL_OF_IPV6}\n{}", of_family(&family, config))
 }
 
+/// nftables script that tracks DNS queries in a separate zone for each place that they can go to.
+///
+/// The kernel applies NAT rules only to the first packet of a flow, and each query renews the flow. In another zone, the
+/// next query of a long-lived socket starts a new flow, so it follows the agent as that starts and stops. Nor can a program
+/// bypass the agent by reusing the source port of one of the agent's queries.
+pub(super) fn zones(config: &CaptureConfig) -> String {
+    format!(
+        "{}insert rule ip starling registrations ip daddr {} udp dport 53 meta protocol @unprivileged ct original zone set {CONFIGURED_PORT_ZONE}",
+        zones_of_family("ip", "ttl"),
+        config.range.dns_address(),
+    )
+}
+
+/// The same for IPv6.
+pub(super) fn zones_of_ipv6() -> String {
+    zones_of_family("ip6", "hoplimit")
+}
+
+fn zones_of_family(name: &str, ttl: &str) -> String {
+    let queries = format!("insert rule {name} starling registrations udp dport 53");
+    let redirected = format!("{queries} {name} {ttl} != {AGENT_TTL} {name} daddr @nameservers {QUERY}");
+
+    format!(
+        "{queries} {name} {ttl} {AGENT_TTL} ct original zone set {AGENT_ZONE}
+{redirected} meta protocol != @unprivileged ct original zone set {RESERVED_PORT_ZONE}
+{redirected} meta protocol @unprivileged ct original zone set {CONFIGURED_PORT_ZONE}
+"
+    )
+}
+
 /// `unprivileged` has an element while an agent is registered that may not use reserved ports. It is there for the first
 /// seconds after the installation, too, so that such an agent loses no connection.
 ///
 /// `responses` needs connection tracking. A query that finds the agent's port closed ends the registration at once, so that
-/// the resolver's next attempt reaches the server. A flow stays redirected after the registration has ended, so other users
-/// may never respond to one.
+/// the resolver's next attempt reaches the server. Without [`zones`], a flow stays redirected after the registration has
+/// ended, so other users may never respond to one.
 fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &CaptureConfig) -> String {
     let (listen, dns) = (config.listen.port(), config.dns.port());
     let (reserved, agents) = (config.reserved_dns(), of_others(config));

@@ -81,8 +81,11 @@ pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<Option<NftError
     let ipv6 = run_script(nft, &registration::script_of_ipv6(config));
     let limits = run_script(nft, &registration::script(config)).err();
     // Optional: some kernels have no zones.
-    for script in [ipv6.is_ok().then_some(registration::ZONE_OF_IPV6), limits.is_none().then_some(registration::ZONE)] {
-        let _zone = script.map(|script| run_script(nft, script));
+    if ipv6.is_ok() {
+        let _zones = run_script(nft, &registration::zones_of_ipv6());
+    }
+    if limits.is_none() {
+        let _zones = run_script(nft, &registration::zones(config));
     }
     Ok(limits)
 }

@@ -233,3 +233,40 @@ fn seed_in_etc_hosts_is_found_without_a_nameserver() {
     mesh.start_agent(1);
     mesh.wait_until_converged(WAIT_TIMEOUT);
 }
+
+/// Keeps asking host 1 for `orders.mesh` from one socket, and prints who responds: only the agent knows the name.
+const DNS_CLIENT: &str = r"
+import socket, time
+client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+client.settimeout(1)
+while True:
+    try:
+        client.sendto(b'\0\1\1\0\0\1\0\0\0\0\0\0\6orders\4mesh\0\0\1\0\1', ('10.78.0.2', 53))
+        print('agent' if client.recv(999)[7] else 'server', flush=True)
+    except OSError: pass
+    time.sleep(0.1)
+";
+
+#[test]
+fn long_lived_dns_socket_follows_the_agent_as_it_stops_and_starts() {
+    let mut mesh = mesh("dns-socket", "nameserver 10.78.0.2\n", |_, _| {});
+    let _server = mesh.host(1).python_server(53, DNS_SERVER, &["10.78.0.2"]);
+    install(&mesh);
+    wait_until(WAIT_TIMEOUT, "queries are redirected", || {
+        dig(mesh.host(0), "10.78.0.2", "orders.mesh").starts_with("127.77.")
+    });
+
+    let client = mesh.host(0).python(DNS_CLIENT, &[]);
+    let wait_for = |responder: &str| {
+        wait_until(WAIT_TIMEOUT, &format!("the {responder} responds"), || {
+            client.log().lines().last() == Some(responder)
+        });
+    };
+    wait_for("agent");
+
+    mesh.agent(0).kill9();
+    wait_for("server");
+
+    mesh.start_agent(0);
+    wait_for("agent");
+}
