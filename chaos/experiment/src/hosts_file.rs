@@ -229,4 +229,14 @@ mod tests {
         let file = HostsFile::read(&with(json!({"name": "web", "run": "web --v2", "hosts": ["b-1"]}))).unwrap();
         assert_eq!(file.hosts().into_iter().map(|(name, _)| name).collect::<Vec<_>>(), ["a-1", "a-2", "b-1"]);
     }
+
+    #[test]
+    fn quoted_numbers_are_read() {
+        let web =
+            json!({"name": "web", "run": "true", "address": "127.0.0.1:8080", "port": "80", "calls": {"web": "9000"}});
+        let file = HostsFile::read(&json!({"zones": {"a": "2"}, "services": [web]})).unwrap();
+
+        assert_eq!(file.hosts().len(), 2);
+        assert_eq!(file.services[0].port, Some(80));
+    }
 }

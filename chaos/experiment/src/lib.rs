@@ -38,7 +38,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
 pub use shell::run_to_end;
-use starling_documents::{Problem, read_spec, shown};
+use starling_documents::{Problem, read_spec, shown, unquote};
 use starling_proto::{duration, nearest};
 pub use virtual_hosts::{HostsKeeper, ProcessChange, VirtualHost, VirtualHosts};
 
@@ -48,7 +48,10 @@ pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Prob
         let key = problem.key.trim_start_matches("spec").trim_start_matches('.').to_owned();
         Problem { key, ..problem }
     };
-    read_spec(file).map_err(|problems| problems.into_iter().map(in_file).collect())
+
+    let mut file = file.clone();
+    unquote::<T>(&mut file);
+    read_spec(&file).map_err(|problems| problems.into_iter().map(in_file).collect())
 }
 
 /// The problem of a name that is none of `known`.
@@ -71,7 +74,8 @@ pub(crate) fn unknown<'k>(
 /// A duration such as `1m30s`.
 pub(crate) fn read_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let value = Value::deserialize(deserializer)?;
-    let duration = value.as_str().and_then(duration::parse_compound);
+    // The range of Gateway API keeps sums of durations from overflowing.
+    let duration = value.as_str().and_then(duration::to_gateway_api).as_deref().and_then(duration::parse);
     duration.map(Some).ok_or_else(|| D::Error::custom("write a number and a unit, such as 500ms, 30s or 2m"))
 }
 

@@ -222,6 +222,9 @@ impl Scenario {
                 let number = share.1.as_str().and_then(|text| text.strip_suffix('%')?.trim_end().parse::<f64>().ok());
                 *share.1 = number.map_or_else(|| share.1.take(), Value::from);
             }
+            if let Some(fault) = &mut step.fault {
+                Fault::unquote(fault);
+            }
         }
         for index in 0..scenario.steps.len() {
             let (steps, step) = (&scenario.steps, &scenario.steps[index]);
@@ -591,5 +594,15 @@ mod tests {
             problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["steps[0].expect[0].service: there is no service 'order'", "steps[0].kill: this needs virtual hosts"]
         );
+    }
+
+    #[test]
+    fn quoted_numbers_are_read() {
+        let fault = json!({"services": ["orders"], "abort": {"status": "503"}, "percent": "50", "for": "1m 30s"});
+        let scenario = Scenario::read(&json!({"steps": [{"fault": fault, "repeat": "2"}]}), "file").unwrap();
+
+        let StepAction::Fault(step) = scenario.steps[0].action() else { panic!("{scenario:?}") };
+        assert_eq!(step.repeat, 2);
+        assert_eq!(step.spec["abort"]["status"], 503);
     }
 }

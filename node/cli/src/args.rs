@@ -152,6 +152,7 @@ mod tests {
     fn misspelled_values_get_a_suggestion() {
         assert_eq!(service("orders.shop.mesh"), service("orders.shop"));
         assert!(service("My_Shop").unwrap_err().contains("did you mean my-shop?"));
-        assert!(duration("1m30s").unwrap_err().contains("did you mean 90s?"));
+        assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
+        assert!(duration("1.5m").unwrap_err().contains("did you mean 90s?"));
     }
 }

@@ -73,7 +73,7 @@ pub fn count(text: &str) -> Option<i64> {
     digits.strip_suffix(".0").unwrap_or(digits).parse::<i64>().ok()?.checked_mul(unit)
 }
 
-/// `1.5s`, `1m30s`, `5 sec`, `PT5S`, and a number without a unit, as the nearest value that is valid.
+/// `1.5s`, `5 sec`, `PT5S`, and a number without a unit, as the nearest value that is valid.
 pub fn duration(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     if let Ok(number) = text.parse::<u64>() {

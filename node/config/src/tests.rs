@@ -348,8 +348,8 @@ const CASES: &[(&str, &str)] = &[
         "starling.toml:2: defaults.timeout: 500 has no unit\n  hint: did you mean \"500ms\" or \"500s\"?",
     ),
     (
-        "[defaults]\ntimeout = '1m30s'",
-        "starling.toml:2: defaults.timeout: '1m30s' is not a duration\n  hint: did you mean \"90s\"?",
+        "[defaults]\ntimeout = '1.5m'",
+        "starling.toml:2: defaults.timeout: '1.5m' is not a duration\n  hint: did you mean \"90s\"?",
     ),
     (
         "[[service]]\nname = ''\naddress = '::1:8080'",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{Protocol, ServiceName, serde_error};
 
 const PREFIX: &str = "starling.mesh/";
 /// Label of pods and namespaces: `enabled` for the node agent, `sidecar` for the webhook. That of a pod comes first.
@@ -50,7 +50,7 @@ impl Metadata {
 }
 
 /// Reads an object as users write it. Templates leave keys without a value, which the API server takes as absent.
-pub(crate) fn from_manifest<T: DeserializeOwned>(manifest: &Value) -> serde_json::Result<T> {
+pub(crate) fn from_manifest<T: DeserializeOwned>(manifest: &Value) -> Result<T, String> {
     fn remove_nulls(value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -63,7 +63,7 @@ pub(crate) fn from_manifest<T: DeserializeOwned>(manifest: &Value) -> serde_json
     }
     let mut manifest = manifest.clone();
     remove_nulls(&mut manifest);
-    serde_json::from_value(manifest)
+    serde_json::from_value(manifest).map_err(|error| serde_error::describe(&error))
 }
 
 fn own_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
@@ -147,7 +147,7 @@ struct Condition {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "a port is a name, or a number up to 65535")]
 enum Port {
     Number(u16),
     Name(String),

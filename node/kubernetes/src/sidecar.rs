@@ -81,7 +81,7 @@ impl Sidecar {
         namespace: &str,
         services: impl Iterator<Item = &'s Service>,
     ) -> Result<Vec<String>, String> {
-        let mut pod: Pod = from_manifest(manifest).map_err(|error| error.to_string())?;
+        let mut pod: Pod = from_manifest(manifest)?;
         namespace.clone_into(&mut pod.metadata.namespace);
         if pod.metadata.label(INJECT) == Some("disabled") {
             return Ok(Vec::new());

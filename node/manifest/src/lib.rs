@@ -6,6 +6,7 @@ mod checks;
 mod file;
 mod known_names;
 mod manifest;
+mod normalize;
 mod yaml;
 
 pub use checks::{check_mode, check_replaced, test_all};

@@ -17,6 +17,7 @@ use starling_routes::{
 };
 
 use crate::file::{format_error, read_yaml, refusal, sanitize_lines, shown_name};
+use crate::normalize::normalize;
 use crate::yaml::{FileError, Node, look_alike};
 
 /// The `apiVersion` of the kinds that Starling defines.
@@ -260,7 +261,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
         add_error("spec", "it is missing".to_owned(), String::new());
     }
     let metadata = read_metadata(kind, &value["metadata"], &mut add_error)?;
-    let spec = if is_route || kind == FAULT_KIND { without_nulls(&value["spec"]) } else { value["spec"].clone() };
+    let spec = normalize(kind, &value["spec"]);
     let mut manifest = Manifest { kind: kind.to_owned(), metadata, spec, content: Content::Other, source: None };
     let name = manifest.document_name();
     let (content, problems) = match kind {
@@ -300,19 +301,6 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
     }
     manifest.content = content;
     Some(manifest)
-}
-
-/// Kubernetes treats `null` as a missing key.
-fn without_nulls(value: &Value) -> Value {
-    match value {
-        Value::Object(fields) => fields
-            .iter()
-            .filter(|(_, one)| !one.is_null())
-            .map(|(key, one)| (key.clone(), without_nulls(one)))
-            .collect(),
-        Value::Array(entries) => entries.iter().map(without_nulls).collect(),
-        _ => value.clone(),
-    }
 }
 
 /// The annotations of Starling, and the creation time.
@@ -417,5 +405,17 @@ mod tests {
         for part in ["faults.yaml has 2 errors", "faults.yaml:8: metadata.name: ", "faults.yaml:10: extra: "] {
             assert!(message.contains(part), "{message}");
         }
+    }
+
+    #[test]
+    fn days_and_quoted_numbers_are_signed_as_older_nodes_read_them() {
+        let fault = read_text(&FAULT.replace("for: 1m", "for: 1d, percent: '50'")).unwrap();
+        assert_eq!(fault[0].spec, json!({"services": ["orders"], "hang": true, "for": "24h", "percent": 50}));
+
+        let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: { name: orders }\nspec:\n  \
+                     parentRefs: [{ group: '', kind: Service, name: orders }]\n  \
+                     rules: [{ timeouts: { request: 1d, backendRequest: 90s } }]\n";
+        let route = read_text(route).unwrap();
+        assert_eq!(route[0].spec["rules"][0]["timeouts"], json!({"request": "24h", "backendRequest": "90s"}));
     }
 }

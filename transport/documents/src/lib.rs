@@ -13,14 +13,14 @@ mod document;
 mod keys;
 mod mesh;
 mod refusal;
+mod spec;
 mod store;
 mod trial;
 
 pub use author::{Author, ChangeOptions, ChangeOutcome, TrialTerms};
 pub use checks::{check_age, check_majority, check_revision};
 pub use document::{
-    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, Problem, mesh_of, parse, read_spec,
-    shown, to_text,
+    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, mesh_of, parse, to_text,
 };
 pub use keys::{Hash, PublicKey, Signer};
 pub use mesh::{
@@ -28,6 +28,7 @@ pub use mesh::{
     MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, read_message,
 };
 pub use refusal::{Refusal, RefusalKind};
+pub use spec::{Problem, read_spec, shown, unquote};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{
     Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,

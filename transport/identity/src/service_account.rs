@@ -7,7 +7,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode};
 use serde::Deserialize;
-use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern};
+use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, serde_error};
 
 use crate::group_key;
 
@@ -158,7 +158,8 @@ struct Reference {
 /// # Errors
 /// If the token is not valid now, or names no pod.
 pub fn verify(token: &str, issuer: &str, audiences: &[String], key_set: &str) -> Result<Pod, PodTokenError> {
-    let key_set: JwkSet = serde_json::from_str(key_set).map_err(|error| PodTokenError::KeySet(error.to_string()))?;
+    let key_set: JwkSet =
+        serde_json::from_str(key_set).map_err(|error| PodTokenError::KeySet(serde_error::describe(&error)))?;
     if let Some(id) = es512_key_id(token) {
         let (token, key) = sign_again(token, key_of(&key_set, Some(&id))?)?;
         return pod(&token, &key, Algorithm::HS256, issuer, audiences);

@@ -1,9 +1,9 @@
-//! Durations as text.
+//! Durations as text. [`parse`] reads those of flags, configuration and documents.
 //!
 //! | used in | example | functions |
 //! | --- | --- | --- |
-//! | configuration, flags | `90s` | [`parse`], [`format()`] |
-//! | documents | `1m30s` | [`parse_compound`], [`format_compound`] |
+//! | configuration, flags | `90s` | [`format()`] |
+//! | documents | `1m30s` | [`format_compound`], [`to_gateway_api`] |
 //! | tables | `3d4h` | [`short`] |
 //! | sentences | `2 hours` | [`in_words`], [`in_units`] |
 
@@ -36,12 +36,17 @@ pub fn whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Parses a number and a unit: `250ms`, `15s`, `2m`, `1h`, `90d`.
+/// Parses whole numbers with units, and adds them up: `250ms`, `90d`, `1m30s`. Saturates.
 pub fn parse(text: &str) -> Option<Duration> {
-    let (number, symbol) = split_digits(text.trim());
-    let unit = UNITS.into_iter().find(|unit| unit.symbol == symbol.trim())?;
+    let mut millis = None::<u64>;
 
-    Some(Duration::from_millis(number.parse::<u64>().ok()?.saturating_mul(unit.millis)))
+    for (number, symbol) in terms(text.trim()) {
+        let unit = UNITS.into_iter().find(|unit| unit.symbol == symbol.trim())?;
+        let term = number.parse::<u64>().ok()?.saturating_mul(unit.millis);
+        millis = Some(millis.unwrap_or(0).saturating_add(term));
+    }
+
+    millis.map(Duration::from_millis)
 }
 
 /// Writes a whole number with the largest unit that loses nothing.
@@ -53,27 +58,19 @@ pub fn format(duration: Duration) -> String {
     format!("{}{}", millis / unit.millis, unit.symbol)
 }
 
-/// Parses a Gateway API duration (GEP-2257): up to four numbers of up to five digits, each with `h`, `m`, `s` or `ms`.
-pub fn parse_compound(mut text: &str) -> Option<Duration> {
-    let mut millis = 0;
+/// Rewrites a duration in the syntax of Gateway API, unless it has that already. `None` if it is invalid, or too long for
+/// that syntax (11 years).
+pub fn to_gateway_api(text: &str) -> Option<String> {
+    let duration = parse(text)?;
 
-    for _ in 0..4 {
-        let (number, rest) = split_digits(text);
-        if number.len() > 5 {
-            return None;
-        }
+    [text.to_owned(), format_compound(duration)].into_iter().find(|text| has_gateway_api_syntax(text))
+}
 
-        let (symbol, rest) = rest.split_at(rest.find(|next: char| next.is_ascii_digit()).unwrap_or(rest.len()));
-        let unit = GATEWAY_API_UNITS.into_iter().find(|unit| unit.symbol == symbol)?;
-        millis += number.parse::<u64>().ok()? * unit.millis;
+/// GEP-2257: up to four numbers of up to five digits, each with `h`, `m`, `s` or `ms`.
+fn has_gateway_api_syntax(text: &str) -> bool {
+    let is_unit = |symbol| GATEWAY_API_UNITS.iter().any(|unit| unit.symbol == symbol);
 
-        if rest.is_empty() {
-            return Some(Duration::from_millis(millis));
-        }
-        text = rest;
-    }
-
-    None
+    terms(text).count() <= 4 && terms(text).all(|(number, symbol)| number.len() <= 5 && is_unit(symbol))
 }
 
 /// Writes a Gateway API duration.
@@ -112,8 +109,18 @@ fn spell(millis: u64, unit: Unit) -> String {
     }
 }
 
-fn split_digits(text: &str) -> (&str, &str) {
-    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
+/// Splits a text into runs of digits, each with the characters that follow it.
+fn terms(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
+    std::iter::from_fn(move || {
+        if text.is_empty() {
+            return None;
+        }
+
+        let (number, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+        let (symbol, rest) = rest.split_at(rest.find(|next: char| next.is_ascii_digit()).unwrap_or(rest.len()));
+        text = rest;
+        Some((number, symbol))
+    })
 }
 
 fn join_units(mut millis: u64, units: impl IntoIterator<Item = Unit>) -> String {
@@ -134,13 +141,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_the_syntax_of_gateway_api() {
+    fn duration_is_a_sum_of_whole_numbers_with_units() {
         for (text, millis) in [("0s", 0), ("500ms", 500), ("1m30s", 90_000), ("1h2m3s4ms", 3_723_004)] {
-            assert_eq!(parse_compound(text), Some(Duration::from_millis(millis)), "{text}");
+            assert_eq!(parse(text), Some(Duration::from_millis(millis)), "{text}");
             assert_eq!(format_compound(Duration::from_millis(millis)), text);
         }
-        for text in ["", "1", "s", "1.5s", "-1s", "1d", "100000s", "1s1s1s1s1s", "1 s", "1s "] {
-            assert_eq!(parse_compound(text), None, "{text}");
+        for text in ["", "1", "s", "1.5s", "-1s", "1m30", "1 000s", "1,5s", "1M", "1µs"] {
+            assert_eq!(parse(text), None, "{text}");
         }
     }
 
@@ -157,6 +164,18 @@ mod tests {
             [(0, "0 seconds"), (1, "1 second"), (90, "1 minute"), (7_300, "2 hours"), (2_102_253, "24 days")]
         {
             assert_eq!(in_words(Duration::from_secs(seconds)), text);
+        }
+    }
+
+    #[test]
+    fn only_durations_outside_the_gateway_api_syntax_are_rewritten() {
+        for (text, rewritten) in
+            [("90s", "90s"), ("1d", "24h"), (" 1m 30 s", "1m30s"), ("120000ms", "2m"), ("1s1s1s1s1s", "5s")]
+        {
+            assert_eq!(to_gateway_api(text).as_deref(), Some(rewritten));
+        }
+        for text in ["", "soon", "5000d", "18446744073709551615d1s"] {
+            assert_eq!(to_gateway_api(text), None, "{text}");
         }
     }
 }

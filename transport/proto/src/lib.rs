@@ -6,7 +6,7 @@
 //! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`RouteSettings`]: settings for requests to it
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
-//! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`text_file`]: helpers that all layers share
+//! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`serde_error`], [`text_file`]: helpers that all layers share
 
 pub mod atomic_file;
 pub mod clock;
@@ -23,6 +23,7 @@ mod node;
 pub mod path;
 mod rejected;
 mod route;
+pub mod serde_error;
 mod service;
 pub mod testing;
 pub mod text_file;

@@ -11,7 +11,7 @@ use http::StatusCode;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, shown};
+use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, shown, unquote};
 use starling_proto::{LinkEffect, ServiceName, ServicePattern, duration};
 
 use crate::validation::Validation;
@@ -117,6 +117,11 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// Removes the quotes around the numbers and booleans of a user's `spec`. Nodes accept none.
+    pub fn unquote(spec: &mut Value) {
+        unquote::<FaultSpec>(spec);
+    }
+
     /// Validates a fault.
     pub fn read(name: &DocumentName, body: &FaultBody) -> Result<Self, Vec<Problem>> {
         let spec: FaultSpec = read_spec(&body.spec)?;

@@ -97,7 +97,7 @@ impl Validation {
 
     pub(crate) fn duration(&mut self, key: &str, text: Option<&str>) -> Option<Duration> {
         let text = text?;
-        let duration = duration::parse_compound(text);
+        let duration = duration::to_gateway_api(text).as_deref().and_then(duration::parse);
         if duration.is_none() {
             self.error(key, format!("{} is no duration", shown(text)), "write it as 500ms, 2s or 1m30s");
         }

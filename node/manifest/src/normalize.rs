@@ -1,0 +1,48 @@
+//! Rewrites a user's `spec` before it is signed, into the form that nodes of all versions read.
+
+use serde_json::Value;
+use starling_proto::duration;
+use starling_routes::{FAULT_KIND, Fault, GRPC_ROUTE, HTTP_ROUTE};
+
+/// Leaves invalid values as they are, for validation to report.
+pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
+    match kind {
+        FAULT_KIND => {
+            let mut spec = without_nulls(spec);
+            Fault::unquote(&mut spec);
+            rewrite_durations(&mut spec, &["/for", "/delay/by", "/delay/jitter"]);
+            spec
+        }
+        HTTP_ROUTE | GRPC_ROUTE => {
+            let mut spec = without_nulls(spec);
+            for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
+                rewrite_durations(rule, &["/timeouts/request", "/timeouts/backendRequest", "/retry/backoff"]);
+            }
+            spec
+        }
+        _ => spec.clone(),
+    }
+}
+
+fn rewrite_durations(value: &mut Value, pointers: &[&str]) {
+    for pointer in pointers {
+        if let Some(Value::String(text)) = value.pointer_mut(pointer)
+            && let Some(rewritten) = duration::to_gateway_api(text)
+        {
+            *text = rewritten;
+        }
+    }
+}
+
+/// Kubernetes treats `null` as a missing key.
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(_, one)| !one.is_null())
+            .map(|(key, one)| (key.clone(), without_nulls(one)))
+            .collect(),
+        Value::Array(entries) => entries.iter().map(without_nulls).collect(),
+        _ => value.clone(),
+    }
+}
