@@ -78,6 +78,6 @@ impl Error {
 
 impl From<serde_json::Error> for Error {
     fn from(error: serde_json::Error) -> Self {
-        Self::BadBody(error.to_string())
+        Self::BadBody(starling_proto::serde_error::describe(&error))
     }
 }
