@@ -117,7 +117,7 @@ enum Verb {
     /// Inject delays, failures and network partitions, for a limited time
     #[command(subcommand)]
     Chaos(chaos::Verb),
-    /// Delete a document
+    /// Delete a document, or those of a file
     Delete(documents::delete::DeleteArguments),
     /// Make a trial of `--for` permanent, on all hosts
     Confirm(trial::Arguments),

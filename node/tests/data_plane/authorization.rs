@@ -171,3 +171,23 @@ async fn editor_reads_only_calls_to_the_own_namespaces() {
         assert_eq!(plan.stderr.contains("only calls to services in"), role != "auditor", "{plan:?}");
     }
 }
+
+#[tokio::test]
+async fn delete_with_a_file_removes_its_documents() {
+    let backend = Backend::fixed("served").await;
+    let (mesh, orders, web) = pair(backend.address).await;
+    let policies = ["one", "two", "never-applied"].map(|name| {
+        let spec = deny_all("orders");
+        format!("---\napiVersion: starling/v1\nkind: AuthorizationPolicy\nmetadata: {{ name: {name} }}\nspec: {spec}\n")
+    });
+    mesh.apply_text(&orders, &policies[..2].concat()).await.succeeds();
+    assert_eq!(web.call(get("/")).await.error(), (403, "denied"));
+
+    let delete = format!("delete -f {} -o name", mesh.file(&policies.concat()));
+    let deleted = mesh.signed(&orders, &delete).await.succeeds();
+    assert_eq!(deleted.stdout, "AuthorizationPolicy default/one\nAuthorizationPolicy default/two\n");
+    assert!(deleted.stderr.contains("there is no AuthorizationPolicy default/never-applied"), "{deleted:?}");
+    assert_eq!(web.call(get("/")).await.error(), (200, ""));
+
+    mesh.signed(&orders, &delete).await.fails(4, "there is no");
+}

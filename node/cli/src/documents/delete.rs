@@ -1,9 +1,13 @@
-//! `starling delete`: signs and publishes the deletion of a document.
+//! `starling delete`: signs and publishes the deletion of documents.
+
+use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
+use starling_documents::DocumentName;
+use starling_manifest::Manifest;
 
-use crate::args::Global;
+use crate::args::{Global, path};
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
@@ -12,9 +16,14 @@ use crate::trial::{TrialArguments, sign_change};
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArguments {
     /// Kind, such as Revocation
-    kind: String,
+    #[arg(required_unless_present = "file")]
+    kind: Option<String>,
     /// Name, or NAMESPACE/NAME
-    name: String,
+    #[arg(required_unless_present = "file")]
+    name: Option<String>,
+    /// Delete the documents that this file names, in YAML or JSON; `-` reads stdin
+    #[arg(short, long, value_name = "FILE", value_parser = path(), conflicts_with_all = ["kind", "name"])]
+    file: Option<PathBuf>,
     #[command(flatten)]
     signer: SignerArguments,
     #[command(flatten)]
@@ -27,18 +36,43 @@ pub(crate) struct DeleteArguments {
 }
 
 pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Result<(), Failure> {
-    let DeleteArguments { kind, name, signer, out, trial, force } = arguments;
+    let DeleteArguments { kind, name, file, signer, out, trial, force } = arguments;
+    let manifests = file.as_deref().map(starling_manifest::read).transpose()?;
     let signing = signer.open(global).await?;
-    let name = known_name(&signing.present, kind, name);
-    if signing.present.effective(&name).is_none_or(|found| found.document.body().is_none()) {
-        return Err(Failure::new(Exit::NotFound, format!("there is no {name}"), "`starling get KIND` lists all"));
+    let named: Vec<DocumentName> = match (kind, name) {
+        (Some(kind), Some(name)) => vec![known_name(&signing.present, kind, name)],
+        _ => manifests.iter().flatten().map(Manifest::document_name).collect(),
+    };
+
+    let exists =
+        |name: &DocumentName| signing.present.effective(name).is_some_and(|found| found.document.body().is_some());
+    let (names, missing): (Vec<_>, Vec<_>) = named.into_iter().partition(exists);
+    if !missing.is_empty() {
+        let message = format!("there is no {}", to_strings(&missing).join(", "));
+        if names.is_empty() {
+            return Err(Failure::new(Exit::NotFound, message, "`starling get KIND` lists all"));
+        }
+        eprintln!("warning: {message}");
     }
-    trial.check(global, (&signing, &signer.known), std::slice::from_ref(&name)).await?;
-    let signed = sign_change(&signing, &name, None, &trial.options(*force))?;
+
+    trial.check(global, (&signing, &signer.known), &names).await?;
+    let options = trial.options(*force);
+    let mut signed = Vec::new();
+    for name in &names {
+        signed.extend(sign_change(&signing, name, None, &options)?);
+    }
+
     let published = signing.publish(global, out, &signed).await?;
     if trial.is_trial() {
         return trial.report(global, &signing, (&published, &signed)).await;
     }
-    let name = name.to_string();
-    published.report(global, &name, "deleted", json!({ "deleted": name }), vec![("deleted", name.clone())])
+
+    let names = to_strings(&names);
+    let deleted = if file.is_some() { json!(names) } else { json!(names[0]) };
+    let rows = names.iter().map(|name| ("deleted", name.clone())).collect();
+    published.report(global, &names.join("\n"), "deleted", json!({ "deleted": deleted }), rows)
+}
+
+fn to_strings(names: &[DocumentName]) -> Vec<String> {
+    names.iter().map(ToString::to_string).collect()
 }
