@@ -220,8 +220,8 @@ pub(crate) struct Peer {
     /// Source and time of its last signed datagram that did not come from its address. Only for diagnosis.
     pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
     pub(crate) catalog_hash: u64,
-    /// Hash of its signed documents; 0 if its version has none.
-    pub(crate) documents: u64,
+    /// Hash of its signed documents; 0 if its version has none, `None` until it has reported one.
+    pub(crate) documents: Option<u64>,
     /// Epochs for which it has another key than this node, as of the last state exchange.
     pub(crate) conflicting_keys: Vec<u32>,
     pub(crate) limits: PeerLimits,
@@ -277,7 +277,7 @@ impl Peer {
             last_heard: None,
             wrong_source: None,
             catalog_hash: 0,
-            documents: 0,
+            documents: None,
             conflicting_keys: Vec::new(),
             limits: PeerLimits::default(),
             accusers: BTreeSet::new(),

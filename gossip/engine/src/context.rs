@@ -307,6 +307,8 @@ pub enum Input {
     Pinged { from: NodeId, ping: v1::Ping },
     /// Group keys arrived: from a member over mutual TLS, or (`None`) from this node's operator.
     Keys { from: Option<NodeId>, state: v1::KeyringState },
+    /// An exchange over mutual TLS showed the hash of a member's documents; 0 if its version has none.
+    MemberDocuments { node: NodeId, hash: u64 },
     /// The signed documents of this node changed.
     Documents {
         /// Their hash, which members compare with theirs.

@@ -160,6 +160,7 @@ impl Engine {
                 cx.local.documents = hash;
                 self.send_heartbeats(DOCUMENTS_FANOUT);
             }
+            Input::MemberDocuments { node, hash } => self.documents.on_hash(cx, node, hash),
             Input::TrustChanged { members } => {
                 self.certificates.recheck(cx, &members);
                 self.discovered.recheck(cx, &self.certificates, &members);

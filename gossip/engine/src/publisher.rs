@@ -163,7 +163,7 @@ impl Publisher {
             version: local.version.clone(),
             load: local.load,
             flapping: false,
-            documents: local.documents,
+            documents: Some(local.documents),
             certificate: None,
         }
     }

@@ -240,10 +240,10 @@ pub(crate) struct DocumentSync {
 }
 
 impl DocumentSync {
-    /// A packet of an admitted peer carries the hash of its documents. Versions without documents send none.
+    /// A packet or an exchange shows the hash of a peer's documents. It is 0 for versions without documents.
     pub(crate) fn on_hash(&mut self, cx: &mut Context, node: NodeId, hash: u64) {
-        if let Some(peer) = cx.admission.get_mut(node).filter(|peer| peer.documents != hash) {
-            peer.documents = hash;
+        if let Some(peer) = cx.admission.get_mut(node).filter(|peer| peer.documents != Some(hash)) {
+            peer.documents = Some(hash);
             cx.publish.member(node, cx.now);
         }
         let own = cx.local.documents;

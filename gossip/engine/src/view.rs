@@ -90,10 +90,17 @@ pub struct Member {
     /// It repeatedly fails probes and refutes each suspicion. Its endpoints are marked unhealthy in [`View::services`]
     /// where a service has others.
     pub flapping: bool,
-    /// Hash of its signed documents; 0 if its version knows none.
-    pub documents: u64,
+    /// Hash of its signed documents; 0 if its version knows none, `None` until it has reported one.
+    pub documents: Option<u64>,
     /// Its certificate; `None` for this node.
     pub certificate: Option<Certificate>,
+}
+
+impl Member {
+    /// Whether it is up and has not confirmed the documents with this hash. False for versions without documents.
+    pub fn may_lack_documents(&self, hash: u64) -> bool {
+        self.state.is_up() && self.documents != Some(0) && self.documents != Some(hash)
+    }
 }
 
 /// What a member's certificate says.

@@ -13,6 +13,7 @@ use starling_connection::ConnectError;
 use starling_documents::{
     Arrivals, Document, DocumentError, DocumentName, Hash, HostTime, Page, Period, PublicKey, Revocation, Store,
 };
+use starling_gossip::Input;
 use starling_identity::{Identity, IdentityStore, Refusal, Trust};
 use starling_proto::mesh::v1::{
     self, DocumentExchange, SignedDocument, control_request, control_response, enroll_request, enroll_response,
@@ -402,7 +403,8 @@ pub(crate) async fn exchange_documents(peers: &Arc<Peers>, at: SocketAddr) -> Re
     let mut wanted = bytes::Bytes::new();
     for _ in 0..MAX_PAGES {
         let request = DocumentExchange { held: store.held(&verified), ..DocumentExchange::default() };
-        let response = request_documents(peers, at, request).await?;
+        let hash = verified.is_empty().then(|| store.hash());
+        let response = request_documents(peers, at, request, hash).await?;
         wanted = response.wanted;
         // A peer that sends invalid documents, or the same ones again, gets no further request.
         let valid = response.documents.iter().filter_map(|one| Document::verify(one.clone(), store.domain()).ok());
@@ -421,8 +423,9 @@ pub(crate) async fn exchange_documents(peers: &Arc<Peers>, at: SocketAddr) -> Re
     // A part could take rights away without the documents that replace what ends with them. The peer gets all of them
     // when it asks, as soon as it notices the difference.
     if !documents.is_empty() && !more {
-        let held = peers.documents().load().held([]);
-        request_documents(peers, at, DocumentExchange { held, documents, ..DocumentExchange::default() }).await?;
+        let store = peers.documents().load();
+        let request = DocumentExchange { held: store.held([]), documents, ..DocumentExchange::default() };
+        request_documents(peers, at, request, Some(store.hash())).await?;
     }
     Ok(())
 }
@@ -452,15 +455,25 @@ pub(crate) fn confirm_documents(peers: &Arc<Peers>, at: SocketAddr) {
     });
 }
 
+/// `hash`: that of the documents which the request lists as held. The engine learns if the member has the same ones.
 async fn request_documents(
     peers: &Arc<Peers>,
     at: SocketAddr,
     request: DocumentExchange,
+    hash: Option<u64>,
 ) -> Result<DocumentExchange, RequestError> {
-    match peers.request(at, control_request::Kind::Documents(request)).await?.1 {
-        control_response::Kind::Documents(response) => Ok(response),
-        _ => Err(RequestError::UnexpectedResponse),
+    let (peer, response) = peers.request(at, control_request::Kind::Documents(request)).await?;
+    let control_response::Kind::Documents(response) = response else { return Err(RequestError::UnexpectedResponse) };
+
+    let has_same = response.documents.is_empty() && response.wanted.is_empty() && !response.more;
+    if has_same
+        && let Some(hash) = hash
+        && let Some(node) = peers.member_id(&peer)
+    {
+        peers.report(Command::Input(Input::MemberDocuments { node, hash }.into())).await;
     }
+
+    Ok(response)
 }
 
 /// The response to a request of [`exchange_documents`].

@@ -34,6 +34,7 @@ use crate::joins::JoinAttempt;
 use crate::member_index::SharedMemberIndex;
 use crate::peers::Peers;
 use crate::previous_members::PreviousMembers;
+use crate::propagation::Propagation;
 use crate::remote_read::{AdminReader, HistoryReader, RemoteReadError};
 
 /// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
@@ -104,8 +105,18 @@ impl Membership {
         let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
         let views = Box::pin(driver).await?;
         let tokens = TokenExchange::new(&shared, token_uses);
+        let propagation = Propagation::new(&shared);
         Ok(Self {
-            inner: Arc::new(Inner { id: this, shared, views, server, tokens, previous_services, has_previous_members }),
+            inner: Arc::new(Inner {
+                id: this,
+                shared,
+                views,
+                server,
+                tokens,
+                propagation,
+                previous_services,
+                has_previous_members,
+            }),
         })
     }
 
@@ -311,6 +322,17 @@ impl Membership {
         Ok(self.shared().commands.read(Engine::key_report).await?)
     }
 
+    /// Like [`Self::keys`], but first asks the members that have not confirmed the current keys. Takes up to 3 s.
+    pub async fn query_keys(&self) -> Result<KeyReport, MembershipError> {
+        self.inner.propagation.query_keys().await?;
+        self.keys().await
+    }
+
+    /// Asks the members that have not confirmed the current documents. Never blocks: later views show the responses.
+    pub fn query_documents(&self) {
+        self.inner.propagation.query_documents();
+    }
+
     /// Returns the group keys with their statement. Secret.
     pub async fn group_keys(&self) -> Result<KeyringState, MembershipError> {
         Ok(self.shared().commands.read(Engine::keyring_state).await?)
@@ -352,6 +374,7 @@ struct Inner {
     views: watch::Receiver<Arc<View>>,
     server: Arc<ControlServer>,
     tokens: Arc<TokenExchange>,
+    propagation: Arc<Propagation>,
     previous_services: Arc<Services>,
     has_previous_members: bool,
 }

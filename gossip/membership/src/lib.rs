@@ -14,6 +14,7 @@
 //! | `trials` | changes on trial: since when, and which are over |
 //! | `enrollment` | certificates for new nodes, and renewed ones |
 //! | `key_rotation` | signed steps that replace the group key |
+//! | `propagation` | asks members whether a change has reached them |
 //! | `data_dir` | lock, generation; members, catalog values and group keys of the last run |
 //!
 //! Readers use the [`View`](starling_gossip::View) of [`Membership::view`], which never blocks.
@@ -37,6 +38,7 @@ mod member_index;
 mod nat;
 mod peers;
 mod previous_members;
+mod propagation;
 mod remote_read;
 mod replication;
 

@@ -111,7 +111,11 @@ impl Peers {
 
     /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial. `is_read`: it is for an
     /// operator who reads other nodes, or for quotas.
-    async fn connection(self: &Arc<Self>, at: SocketAddr, is_read: bool) -> Result<Connection, RequestError> {
+    pub(crate) async fn connection(
+        self: &Arc<Self>,
+        at: SocketAddr,
+        is_read: bool,
+    ) -> Result<Connection, RequestError> {
         let mut dialed = {
             let mut slots = self.slots.lock();
             let slot = slots.entry(at).or_default();

@@ -120,7 +120,7 @@ mod tests {
                 version: String::new(),
                 load: LoadSummary::default(),
                 flapping: false,
-                documents: 0,
+                documents: None,
                 certificate: None,
             };
             (id, member)

@@ -24,7 +24,7 @@ use starling_admin::{
 };
 use starling_admin_server::{MeshView, RemoteReader, Server, Source};
 use starling_balancing::Cluster;
-use starling_gossip::{State as GossipState, View};
+use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
@@ -79,6 +79,11 @@ impl AdminApi {
             // The runtime shuts down, and drops this task.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    fn keyring_report(&self, keys: &KeyReport) -> KeyringReport {
+        let view = self.state.membership.view().load();
+        reports::keyring(keys, &view, self.state.proxy.identity.load().trust_domain().as_str())
     }
 
     /// Returns `None` if the node has stopped.
@@ -327,9 +332,8 @@ impl Source for AdminApi {
     }
 
     async fn keyring(&self) -> Result<KeyringReport, KeyringError> {
-        let keys = self.state.membership.keys().await.map_err(|_| KeyringError::Stopped)?;
-        let (view, identity) = (self.state.membership.view().load(), self.state.proxy.identity.load());
-        Ok(reports::keyring(&keys, &view, identity.trust_domain().as_str()))
+        let keys = self.state.membership.query_keys().await.map_err(|_| KeyringError::Stopped)?;
+        Ok(self.keyring_report(&keys))
     }
 
     async fn group_keys(&self) -> Result<Vec<GroupKeyReport>, KeyringError> {
@@ -350,7 +354,10 @@ impl Source for AdminApi {
             ChangeKeysError::Stale(revision) => KeyringError::Stale(revision),
             ChangeKeysError::Membership(_) => KeyringError::Stopped,
         })?;
-        self.keyring().await
+
+        // The engine has just begun its own exchanges, which are enough for a small mesh.
+        let keys = self.state.membership.keys().await.map_err(|_| KeyringError::Stopped)?;
+        Ok(self.keyring_report(&keys))
     }
 
     fn identity(&self) -> IdentityReport {
@@ -372,6 +379,10 @@ impl Source for AdminApi {
     }
 
     fn documents(&self, part: DocumentsPart) -> DocumentsReport {
+        if part == DocumentsPart::Spread {
+            self.state.membership.query_documents();
+        }
+
         reports::documents(&self.state, part)
     }
 
@@ -394,7 +405,7 @@ impl Source for AdminApi {
             let _ = policies.changed().await;
         }
         match merged.refused.into_iter().next() {
-            None => Ok(self.documents(part)),
+            None => Ok(reports::documents(&self.state, part)),
             Some((name, error)) => {
                 let document = name.map_or_else(|| "a document".to_owned(), |name| name.to_string());
                 Err(RefusedDocument { document, reason: error.to_string() })

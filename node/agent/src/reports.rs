@@ -181,8 +181,13 @@ pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
 
 pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
     let (store, view) = (state.membership.documents().load(), state.membership.view().load_full());
+    // Revoked members get no documents.
+    let revoked = store.revocations();
     let names = |filter: &dyn Fn(&Member) -> bool| {
-        let others = view.members.values().filter(|member| member.id != view.this && filter(member));
+        let others = view
+            .members
+            .values()
+            .filter(|member| member.id != view.this && !revoked.has_key(member.id) && filter(member));
         let mut names: Vec<String> = others.map(|member| member.name.clone()).collect();
         names.sort();
         names
@@ -191,9 +196,9 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
     DocumentsReport {
         mesh: store.domain().to_string(),
         documents: if part == DocumentsPart::All { in_effect(&store) } else { Vec::new() },
-        signed: if part == DocumentsPart::Spread { Vec::new() } else { signed() },
-        behind: names(&|one| one.state.is_up() && one.documents != 0 && one.documents != store.hash()),
-        unsupported: names(&|one| one.state.is_up() && one.documents == 0),
+        signed: if matches!(part, DocumentsPart::All | DocumentsPart::Signed) { signed() } else { Vec::new() },
+        behind: names(&|one| one.may_lack_documents(store.hash())),
+        unsupported: names(&|one| one.state.is_up() && one.documents == Some(0)),
         unreachable: names(&|one| one.state == GossipState::Down),
         trials: trials(state, &store),
     }

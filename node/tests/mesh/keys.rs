@@ -2,13 +2,15 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use starling_documents::{Document, DocumentName, PublicKey};
 use starling_gossip::StatementError;
-use starling_identity::ca::Administrator;
+use starling_identity::ca::{self, Administrator};
 use starling_membership::ChangeKeysError;
 use starling_membership::key_rotation::{SignedStatement, Step};
 use starling_proto::mesh::v1;
 
 use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, refused, seed, wait_for_all_alive};
+use crate::wait::wait_for;
 
 /// The three steps of a rotation. Each builds on the previous one.
 fn rotation(fleet: &Fleet) -> [v1::KeyringState; 3] {
@@ -133,4 +135,42 @@ async fn records_of_other_nodes_are_stored_and_restored_after_a_restart() {
     b.kill();
     let b = fleet.start("b", at_b, vec![]);
     b.wait_for_view("a, without a seed", |view| alive(view) == 2 && crate::fleet::offers(view, "web") == 1).await;
+}
+
+/// As in a large mesh, no gossip packet of these members arrives while a command waits.
+#[tokio::test]
+async fn members_confirm_keys_and_documents_without_gossip_packets() {
+    let (fleet, [seed]) = Fleet::of(["seed"]);
+    let others = ["a", "b", "c", "d", "e"].map(|name| fleet.start_with_blocked_gossip(name, &seed));
+    seed.wait_for_view("all", |view| alive(view) == 6).await;
+
+    for state in rotation(&fleet) {
+        seed.membership.change_keys(state).await.unwrap();
+    }
+    wait_for("all confirm the keys", async {
+        while seed.membership.query_keys().await.unwrap().peers.values().filter(|keys| keys.current).count() < 5 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+
+    let administrator = Administrator::open(&fleet.path("ca")).unwrap();
+    let (store, _) = ca::open_store(&administrator, Vec::new()).unwrap();
+    let name = DocumentName { kind: "Note".into(), namespace: "default".into(), name: "new".into() };
+    let draft = store.draft(PublicKey(administrator.public_key()), name, Some(b"{}".to_vec()), 0);
+    let document = Document::sign(draft, store.domain(), &administrator).unwrap();
+    let signed = store.mesh_documents().chain([&document]).map(|document| document.signed().clone()).collect();
+    assert!(seed.membership.documents().merge(signed).await.changed);
+
+    let hash = seed.membership.documents().load().hash();
+    eventually("all confirm the documents", || {
+        seed.membership.query_documents();
+        seed.membership.view().load().members.values().all(|member| member.documents == Some(hash))
+    })
+    .await;
+
+    for node in &others {
+        assert_eq!(revision(node).await, 3);
+        assert_eq!(node.membership.documents().load().hash(), hash);
+    }
 }

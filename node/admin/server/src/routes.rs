@@ -356,7 +356,7 @@ async fn documents(State(node): State<Node>, Query(query): Query<DocumentsQuery>
 
 /// Omits the content of the trials, because editors of other namespaces may read this.
 async fn trials(State(node): State<Node>) -> impl IntoResponse {
-    let mut trials = node.documents(DocumentsPart::Spread).trials;
+    let mut trials = node.documents(DocumentsPart::Trials).trials;
     for trial in &mut trials {
         trial.spec = None;
     }

@@ -79,8 +79,11 @@ pub enum DocumentsPart {
     All,
     /// The signed versions, and which members have them.
     Signed,
-    /// Only which members have them.
+    /// Only which members have them. The node asks the other members, and later reports include their responses.
     Spread,
+    /// Only the state of the trials. No member is asked.
+    #[serde(skip)]
+    Trials,
 }
 
 /// The signed documents of a node.

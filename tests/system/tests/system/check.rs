@@ -50,6 +50,18 @@ fn blocked_gossip_port_is_reported_by_both_sides_and_the_member_stays() {
 }
 
 #[test]
+fn commands_get_confirmations_from_members_whose_gossip_does_not_arrive() {
+    let mesh = mesh("confirm", 3);
+    block(mesh.host(2), "udp dport 7946");
+
+    let revoked = mesh.starling(2, &["revoke", &"ab".repeat(16), "--dir", &mesh.ca()]);
+    assert!(revoked.status.success() && !revoked.stderr.contains("warning"), "{revoked:?}");
+
+    mesh.starling(0, &["keyring", "install", "--dir", &mesh.ca()]).expect_success("a key is installed");
+    mesh.starling(2, &["keyring", "rotate", "--dir", &mesh.ca()]).expect_success("another host continues");
+}
+
+#[test]
 fn dead_member_is_removed_and_duplicate_name_is_reported() {
     let mut mesh = mesh("dismiss", 3);
     let refused = mesh.starling(0, &["force-leave", "node-2"]);
