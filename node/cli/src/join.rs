@@ -18,7 +18,7 @@ use starling_membership::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, known_addresses,
     renew_own_certificate,
 };
-use starling_proto::{NodeId, Seed, TransportMode, text_file};
+use starling_proto::{NodeId, Seed, TransportMode, clock, text_file};
 
 use crate::args::{Global, path};
 use crate::failure::{Exit, Failure};
@@ -51,15 +51,13 @@ pub(super) struct Arguments {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     hide_token(Some(&arguments.token));
     let token = read_token(&arguments.token)?;
-    if !arguments.force && arguments.dir.join(ca::name::NODE_CERTIFICATE).exists() {
-        let message = format!("{} has an identity already", arguments.dir.display());
-        return Err(Failure::new(
-            Exit::Failed,
-            message,
-            "`starling identity --renew` renews it; --force replaces it, for other services",
-        ));
-    }
-    let enrolled = join(&token, arguments.name.as_deref(), &arguments.dir, arguments.force).await?;
+    let name = if !arguments.force && arguments.dir.join(ca::name::NODE_CERTIFICATE).exists() {
+        Some(name_of_repeated_join(&token, arguments)?)
+    } else {
+        arguments.name.clone()
+    };
+
+    let enrolled = join(&token, name.as_deref(), &arguments.dir, arguments.force).await?;
     let peer = &enrolled.peer;
     let until = Timestamp::try_from(peer.not_after).map_err(anyhow::Error::from)?;
     let shown = arguments.dir.display().to_string();
@@ -71,6 +69,25 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         ("next", next_step(global, peer.key).await.to_owned()),
     ];
     print_result(global.output, &shown, &value, &rows)
+}
+
+/// A join may be repeated with the same token and name, because it may have been interrupted just before its exit. The
+/// enroller decides again, so a revoked host is not told that it has joined.
+fn name_of_repeated_join(token: &JoinToken, arguments: &Arguments) -> Result<String, Failure> {
+    let grant = token.grant();
+    let used = ca::read(&arguments.dir.join(ca::name::TOKEN_ID)).unwrap_or_default();
+
+    if used.trim() == grant.id().to_string()
+        && grant.expires > clock::now_secs()
+        && let Ok(identity) = Identity::load(&arguments.dir)
+        && arguments.name.as_deref().is_none_or(|name| name == identity.spiffe().node())
+    {
+        return Ok(identity.spiffe().node().to_owned());
+    }
+
+    let message = format!("{} has an identity already", arguments.dir.display());
+    let hint = "`starling identity --renew` renews it; --force replaces it, for other services";
+    Err(Failure::new(Exit::Failed, message, hint))
 }
 
 /// The user's next step. A running agent picks up the new files, unless they have another key.

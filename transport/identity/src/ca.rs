@@ -54,6 +54,8 @@ pub mod name {
     pub const DOCUMENTS: &str = "documents";
     /// Nodes to join through, one a line, if the identity was made by `starling join`.
     pub const SEEDS: &str = "seeds";
+    /// Id of the token that the host joined with. Not secret.
+    pub const TOKEN_ID: &str = "token.id";
     /// Private key of an enroller's own authority.
     pub const ENROLLER_KEY: &str = "enroller.key";
     /// Its certificate.

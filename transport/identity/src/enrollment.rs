@@ -170,8 +170,7 @@ impl NewIdentity<'_> {
     /// The files, as text.
     #[must_use]
     pub fn files(&self) -> IdentityFiles {
-        let authorities: String = self.authorities.iter().map(|der| pem::write_certificate(der)).collect();
-        let mut files = vec![(name::CA_CERTIFICATE, authorities.into(), Secret::No)];
+        let IdentityFiles(mut files) = IdentityFiles::default().with_authorities(&self.authorities);
         let keys: Vec<GroupKey> = self.group_keys.iter().filter_map(group_key).collect();
         if !keys.is_empty() {
             files.push((name::GROUP_KEYS, group_key::write(keys), Secret::Yes));
@@ -203,6 +202,21 @@ impl IdentityFiles {
             (name::NODE_KEY, key.to_pem(), Secret::Yes),
             (name::NODE_CERTIFICATE, pem::write_certificate(certificate).into(), Secret::No),
         ])
+    }
+
+    /// Adds the certificates (DER) of the authorities. The issuer must be among them.
+    #[must_use]
+    pub fn with_authorities(mut self, authorities: &[&[u8]]) -> Self {
+        let text: String = authorities.iter().map(|der| pem::write_certificate(der)).collect();
+        self.0.push((name::CA_CERTIFICATE, text.into(), Secret::No));
+        self
+    }
+
+    /// Adds the id of the token that the host joins with.
+    #[must_use]
+    pub fn with_token_id(mut self, id: starling_proto::NodeId) -> Self {
+        self.0.push((name::TOKEN_ID, format!("{id}\n").into(), Secret::No));
+        self
     }
 
     /// Adds the gossip key, which is the identity of the node.

@@ -77,7 +77,7 @@ impl EnrollClient {
             let proof = enrollment_content::Proof::Grant(token.signed_grant());
             self.enroll(request.name, &mesh, &keys, proof, &grant.seeds).await
         };
-        let enrolled = match patiently(async || join(gossip_key(request.dir)?).await).await {
+        let mut enrolled = match patiently(async || join(gossip_key(request.dir)?).await).await {
             // The key is revoked. The token lets the host in with another one.
             Err(EnrollError::Refused { code, .. }) if code == "certificate" && request.replace_revoked_key => {
                 NewIdentity::write_gossip_key(request.dir, &SigningKey::generate())?;
@@ -85,6 +85,8 @@ impl EnrollClient {
             }
             enrolled => enrolled,
         }?;
+
+        enrolled.files = enrolled.files.with_token_id(grant.id());
         enrolled.files.write(request.dir)?;
         Ok(enrolled)
     }
@@ -495,11 +497,10 @@ fn domain_of(certificate: &[u8]) -> Result<TrustDomain, EnrollError> {
 
 /// The new certificate with what the node needs.
 fn files(mesh: &Mesh, enrolled: &v1::Enrolled, keys: &EnrollmentKeys, seeds: &[String]) -> IdentityFiles {
-    let active = mesh.spec.authorities.iter().filter(|authority| authority.removed.is_none());
     let identity = NewIdentity {
         certificate: &enrolled.certificate,
         key: &keys.certificate,
-        authorities: active.map(|authority| &authority.certificate[..]).collect(),
+        authorities: active_authorities(&mesh.spec),
         group_keys: &enrolled.keys,
         group_statement: enrolled.keyring.as_ref().map(Message::encode_to_vec),
         // As the fingerprint confirms it: the enroller could name a key of its own.
@@ -508,6 +509,11 @@ fn files(mesh: &Mesh, enrolled: &v1::Enrolled, keys: &EnrollmentKeys, seeds: &[S
         seeds,
     };
     identity.files().with_gossip_key(&keys.gossip)
+}
+
+fn active_authorities(spec: &MeshSpec) -> Vec<&[u8]> {
+    let active = spec.authorities.iter().filter(|authority| authority.removed.is_none());
+    active.map(|authority| &authority.certificate[..]).collect()
 }
 
 /// What the mesh says of itself.
@@ -613,11 +619,11 @@ pub fn renew_own_certificate(dir: &Path, request: &RenewRequest) -> Result<Optio
     let domain = domain_of(certificate)?;
     let mut store = Store::new(domain.clone(), Vec::new(), first_hash(documents));
     store.merge(documents.clone(), clock::now_secs());
-    let entry = store.mesh().and_then(|mesh| {
-        let mut enrollers = mesh.spec.enrollers();
-        enrollers.find(|(authority, _)| authority.certificate == enroller.certificate()).map(|(_, entry)| entry.clone())
-    });
-    let Some(entry) = entry else { return Ok(None) };
+
+    let Some(mesh) = store.mesh() else { return Ok(None) };
+    let own = mesh.spec.enrollers().find(|(authority, _)| authority.certificate == enroller.certificate());
+    let Some((_, entry)) = own else { return Ok(None) };
+
     let key = SigningKey::generate();
     let issued = enroller.issue(&CertificateRequest {
         spiffe: SpiffeId::try_new(domain, &node).map_err(|error| identity(error.to_string()))?,
@@ -626,7 +632,9 @@ pub fn renew_own_certificate(dir: &Path, request: &RenewRequest) -> Result<Optio
         key: key.public_key(),
         lifetime: Duration::from_secs(entry.max_lifetime_seconds),
     })?;
-    Ok(Some(IdentityFiles::of_certificate(&issued, &key)))
+
+    // Until its first renewal, an enroller's `ca.crt` lacks its own authority.
+    Ok(Some(IdentityFiles::of_certificate(&issued, &key).with_authorities(&active_authorities(&mesh.spec))))
 }
 
 #[cfg(test)]
