@@ -26,7 +26,7 @@ use prost::Message;
 pub(crate) use record::signed_bytes;
 pub use record::{
     Content, Key, KeyError, MAX_KEY, MAX_KEYS, MAX_NODE, MAX_NODE_WITHDRAWN, MAX_RECORDS, MAX_VALUE, MAX_VERSION,
-    MAX_WITHDRAWN, NODE_KEY, NodeRecord, RecordError, ServiceEntry, open, text,
+    MAX_WITHDRAWN, NODE_KEY, NodeRecord, RecordError, ServiceEntry, open, signed_size, text,
 };
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, NodeId};

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
 use crate::state::State;
-use crate::{certificates, node_metrics, reports};
+use crate::{catalog_limits, certificates, node_metrics, reports};
 pub(crate) use rules::list;
 use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
 
@@ -116,6 +116,7 @@ impl Checker {
         reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
+        reports.extend(self.unpublished_services());
         reports.extend(self.state.recorder.check(&self.state.config.load()));
         reports
     }
@@ -151,6 +152,13 @@ impl Checker {
         let open: Vec<String> = open.map(ToString::to_string).collect();
         let found = format!("capture.shut is not in effect for port {}", rules::list(&open));
         (!open.is_empty()).then(|| CheckReport::warning("capture", found, self.state.capture.install_command()))
+    }
+
+    /// Pods, and services that were registered before a start, can exceed the limits that a configuration is checked against.
+    fn unpublished_services(&self) -> Option<CheckReport> {
+        let instances = self.state.proxy.local_services.all();
+        let limit = catalog_limits::check(&instances, &self.state.config.load().node.zone).err()?;
+        Some(CheckReport::failed("services", format!("not all services can be published: {limit}"), limit.hint()))
     }
 
     /// Probes again if the first members came up during the probe.

@@ -3,6 +3,7 @@
 
 mod admin_api;
 mod bind;
+mod catalog_limits;
 mod certificates;
 mod check;
 mod cluster_keys;
@@ -36,6 +37,7 @@ use std::time::{Duration, Instant};
 
 use admin_api::{AdminApi, AdminThread};
 use bind::BoundSockets;
+pub use catalog_limits::check_catalog_limits;
 pub use certificates::certificate_warnings;
 use check::Checker;
 use cluster_keys::ClusterKeys;
@@ -102,6 +104,7 @@ impl Node {
 
     /// The same for other programs than those of the host.
     pub async fn start_for(programs: Programs, loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
+        check_catalog_limits(loaded)?;
         let config = loaded.config.clone();
         let identity = IdentityStore::new(identity);
         let tls = Tls::with_store(&identity).map_err(|error| StartError::System(error.to_string()))?;

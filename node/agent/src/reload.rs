@@ -25,7 +25,7 @@ use crate::identity::IdentityManager;
 use crate::listeners::{self, ListenerSpec, Listeners};
 use crate::state::State;
 use crate::workloads::Workloads;
-use crate::{certificates, data_plane};
+use crate::{catalog_limits, certificates, data_plane};
 
 /// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
 /// thousands of endpoints.
@@ -104,6 +104,7 @@ impl Reloader {
         self.identity.check_identity(&identity).await.map_err(|error| {
             refused(listeners::problem(&loaded.key("identity.dir"), error.to_string(), error.hint()))
         })?;
+        registrations.check_catalog_limits(&loaded.config, &registrations.services)?;
         let log = open_access_log(&current, &loaded).map_err(refused)?;
         let listening = open.prepare(specs).map_err(refused)?;
 
@@ -360,6 +361,7 @@ impl Registrations {
             }
             None => "added",
         };
+        self.check_catalog_limits(config, &services)?;
         self.store(services)?;
         self.workloads.offer(service_instance(&service)).await.map_err(|_| ReloadError::Stopped)?;
         Ok(vec![ChangeReport::new(action, format!("service {name}"))])
@@ -376,6 +378,20 @@ impl Registrations {
         self.store(services)?;
         self.workloads.withdraw(name, LocalInstance::FIRST).await.map_err(|_| ReloadError::Stopped)?;
         Ok(vec![ChangeReport::new("removed", format!("service {name}"))])
+    }
+
+    /// Checks that the node can publish the configured and the registered services together.
+    fn check_catalog_limits(
+        &self,
+        config: &Config,
+        registered: &BTreeMap<ServiceName, Registration>,
+    ) -> Result<(), ReloadError> {
+        let mut instances = catalog_limits::configured_instances(config);
+        let valid = registered.iter().filter_map(|(name, keys)| self.validate(config, name, keys).ok());
+        instances.extend(valid.map(|service| service_instance(&service)));
+
+        catalog_limits::check(&instances, &config.node.zone)
+            .map_err(|limit| refused(format!("{limit}: {}", limit.hint())))
     }
 
     /// Applies the rules of `[[service]]`.

@@ -24,6 +24,7 @@ pub(super) struct ValidateArguments {
 pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<(), Failure> {
     let loaded = config::load(&arguments.configuration.sources(), &Host::detect());
     let checked = loaded.and_then(|mut loaded| {
+        starling_agent::check_catalog_limits(&loaded)?;
         if !arguments.no_files {
             check_host(&mut loaded)?;
         }

@@ -84,6 +84,23 @@ impl RecordError {
     }
 }
 
+/// Encoded size in bytes of a signed record with this key and body, for the first two million changes of a generation.
+pub fn signed_size(key: &Key, body: Bytes) -> usize {
+    const VERSION: u64 = (1 << 21) - 1;
+
+    let value = v1::SignedValue {
+        owner: Bytes::from_static(&[0; 16]),
+        generation: u32::MAX,
+        key: key.to_string(),
+        version: VERSION,
+        sequence: VERSION,
+        withdrawn: false,
+        body,
+        signature: Bytes::from_static(&[0; 64]),
+    };
+    value.encoded_len()
+}
+
 /// The signed bytes: all fields but the signature, with their lengths.
 pub(crate) fn signed_bytes(value: &v1::SignedValue) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(DOMAIN.len() + value.owner.len() + value.key.len() + value.body.len() + 48);
