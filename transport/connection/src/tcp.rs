@@ -1,6 +1,5 @@
 //! Connections over TCP, the fallback where UDP is blocked: TLS 1.3 with the streams of [`crate::mux`].
 
-mod record_layer;
 pub(crate) mod tls_stream;
 
 use std::future::{Future, poll_fn};

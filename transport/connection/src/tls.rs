@@ -160,11 +160,9 @@ impl Tls {
         QuicServerConfig::try_from(self.server_config(verdict)?).map(Arc::new).map_err(tls_error)
     }
 
-    /// Settings for one accepted connection over TCP; `tcp` encrypts its records.
+    /// Settings for one accepted connection over TCP.
     pub(crate) fn tcp_server(&self, verdict: &PeerVerification) -> Arc<rustls::ServerConfig> {
-        let mut config = self.server_config(verdict).expect("it worked in try_new");
-        config.enable_secret_extraction = true;
-        Arc::new(config)
+        Arc::new(self.server_config(verdict).expect("it worked in try_new"))
     }
 
     /// Common to both protocols.
@@ -216,16 +214,14 @@ impl Tls {
         QuicClientConfig::try_from(self.client_config(alpn, expected, verdict)?).map(Arc::new).map_err(tls_error)
     }
 
-    /// Settings for one dialed connection over TCP; `tcp` encrypts its records.
+    /// Settings for one dialed connection over TCP.
     pub(crate) fn tcp_client(
         &self,
         alpn: Alpn,
         expected: Expected<'_>,
         verdict: &PeerVerification,
     ) -> Arc<rustls::ClientConfig> {
-        let mut config = self.client_config(alpn, expected, verdict).expect("it worked in try_new");
-        config.enable_secret_extraction = true;
-        Arc::new(config)
+        Arc::new(self.client_config(alpn, expected, verdict).expect("it worked in try_new"))
     }
 
     /// Common to both protocols.

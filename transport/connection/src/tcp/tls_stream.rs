@@ -1,147 +1,193 @@
-//! TLS over a TCP socket: the handshake, with the unbuffered API of rustls, and then record by record.
+//! TLS over a TCP socket, with the buffered API of rustls. Unlike the streams of `tokio-rustls`, it reads and writes
+//! several records per system call (docs/decisions/0058).
 
-use std::collections::VecDeque;
 use std::future::Future;
-use std::io::{self, IoSlice};
+use std::io::{self, BufRead, IoSlice, Write};
 use std::mem;
-use std::ops::Deref;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
-use rustls::client::{ClientConnectionData, UnbufferedClientConnection};
-use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
-use rustls::unbuffered::{
-    ConnectionState, EncodeError, EncodeTlsData, InsufficientSizeError, UnbufferedConnectionCommon, UnbufferedStatus,
-};
-use rustls::{AlertDescription, ClientConfig, Error, ServerConfig};
+use rustls::{ClientConfig, Connection, ServerConfig};
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::record_layer::{self, MAX_RECORD, Opened, RecordLayer};
 use crate::Alpn;
 use crate::link_faults::TcpLink;
+use crate::mux::RECORD;
 use crate::tls::SERVER_NAME;
 
 /// Maximum number of records in one write, so that urgent frames are not delayed.
 const MAX_BATCH: usize = 4;
-/// Block sizes for low and high throughput, in records of maximum size. A partial record at the end of a block is moved
-/// to the start of the next one.
-const SMALL_BLOCK: usize = 2 * MAX_RECORD;
-const LARGE_BLOCK: usize = 4 * MAX_RECORD;
-/// Maximum number of earlier blocks to keep for a peer with a certificate. Others get no memory to keep.
+/// Bytes that TLS 1.3 adds to each record: header, content type and authentication tag.
+const RECORD_OVERHEAD: usize = 5 + 1 + 16;
+/// Buffer sizes for low and high throughput, in bytes.
+const SMALL_BUFFER: usize = RECORD + RECORD_OVERHEAD;
+const LARGE_BUFFER: usize = MAX_BATCH * SMALL_BUFFER;
+/// Maximum number of used plaintext blocks to keep for reuse.
 const MAX_SPENT_BLOCKS: usize = 8;
+
+pub(crate) struct HandshakeOutput {
+    stream: TcpStream,
+    connection: Box<Connection>,
+    pub(crate) alpn: Option<Vec<u8>>,
+}
+
+impl HandshakeOutput {
+    fn new(stream: TcpStream, connection: Connection) -> Self {
+        let alpn = connection.alpn_protocol().map(<[u8]>::to_vec);
+        Self { stream, connection: Box::new(connection), alpn }
+    }
+}
+
+/// Client side of the handshake. The returned error contains the [`rustls::Error`], if any.
+pub(crate) async fn connect(config: Arc<ClientConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
+    let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
+    let (stream, connection) = Box::pin(TlsConnector::from(config).connect(name, stream)).await?.into_inner();
+    Ok(HandshakeOutput::new(stream, connection.into()))
+}
+
+/// Server side of the handshake. The returned error contains the [`rustls::Error`], if any.
+pub(crate) async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
+    let (stream, connection) = Box::pin(TlsAcceptor::from(config).accept(stream)).await?.into_inner();
+    Ok(HandshakeOutput::new(stream, connection.into()))
+}
 
 /// TLS over a TCP connection, record by record.
 pub(super) struct TlsStream {
     stream: TcpStream,
     link: TcpLink,
-    records: RecordLayer,
-    /// Read but not yet decrypted.
-    input: ReadBuffer,
-    /// Encrypted but not yet written, and the number of bytes written of the first record.
-    sealed: VecDeque<Vec<u8>>,
-    written: usize,
+    connection: Box<Connection>,
+    /// Read from the socket, but not yet passed to rustls, which by itself reads as little as 4 KiB at a time.
+    ciphertext: BytesMut,
+    plaintext: BlockPool,
+    /// Peers without a certificate get no large buffers.
+    is_authenticated: bool,
+    /// The last read filled a small buffer.
+    is_bulk: bool,
+    /// Records sealed since the last complete flush, and their bytes that are not yet written.
+    batched_records: usize,
+    unwritten_bytes: usize,
     /// The socket buffer is full.
     is_full: bool,
     /// Times the socket buffer had space again, which means that the peer's host acknowledged data.
     drained: u64,
-    /// Alert sent on shutdown.
-    alert: AlertDescription,
-    is_ended: bool,
 }
 
 impl TlsStream {
-    pub(super) fn new(
-        HandshakeOutput { stream, records, input, .. }: HandshakeOutput,
-        alpn: Alpn,
-        link: TcpLink,
-    ) -> Self {
+    pub(super) fn new(handshake: HandshakeOutput, alpn: Alpn, link: TcpLink) -> Self {
+        let HandshakeOutput { stream, mut connection, .. } = handshake;
+        // `has_room` limits the output instead, so that rustls never accepts only part of a record.
+        connection.set_buffer_limit(None);
+
         Self {
             stream,
             link,
-            records,
-            input: ReadBuffer::new(input, alpn),
-            sealed: VecDeque::new(),
-            written: 0,
+            connection,
+            ciphertext: BytesMut::new(),
+            plaintext: BlockPool::default(),
+            is_authenticated: alpn != Alpn::Enroll,
+            is_bulk: false,
+            batched_records: 0,
+            unwritten_bytes: 0,
             is_full: false,
             drained: 0,
-            alert: AlertDescription::CloseNotify,
-            is_ended: false,
         }
     }
 
     /// Payload of the next record. `None`: end of the connection.
     pub(super) fn poll_record(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<BytesMut>>> {
+        let mut processed = 0;
+
         loop {
-            match self.records.open(&mut self.input.bytes) {
-                Ok(Some(Opened::Data(bytes))) => return Poll::Ready(Ok(Some(bytes))),
-                Ok(Some(Opened::End)) => return Poll::Ready(Ok(None)),
-                Ok(None) => {}
-                Err(error) => {
-                    self.alert = alert_for(&error);
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
+            let mut reader = self.connection.reader();
+            match reader.fill_buf() {
+                Ok([]) => return Poll::Ready(Ok(None)),
+                Ok(payload) => {
+                    let payload = if self.is_bulk { self.plaintext.copy(payload) } else { payload.into() };
+                    reader.consume(payload.len());
+                    return Poll::Ready(Ok(Some(payload)));
                 }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Poll::Ready(Err(error)),
             }
-            if ready!(self.input.poll_read(&mut self.stream, cx))? == 0 {
+
+            // Records without payload, such as session tickets, must not keep other tasks waiting.
+            if processed >= LARGE_BUFFER {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+
+            if self.ciphertext.is_empty() && ready!(self.poll_socket(cx))? == 0 {
                 return Poll::Ready(Ok(None));
             }
+
+            processed += self.connection.read_tls(&mut (&mut self.ciphertext).reader())?;
+            self.connection.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
+    }
+
+    /// Replaces `ciphertext` with the next bytes of the socket. Returns their number, or 0 at the end.
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let size = if self.is_bulk { LARGE_BUFFER } else { SMALL_BUFFER };
+        self.ciphertext.clear();
+        if !self.ciphertext.try_reclaim(size) {
+            self.ciphertext = BytesMut::with_capacity(size);
+        }
+
+        let len = ready!(pin!(self.stream.read_buf(&mut self.ciphertext)).poll(cx))?;
+        self.is_bulk = self.is_authenticated && len >= SMALL_BUFFER;
+        Poll::Ready(Ok(len))
     }
 
     /// Discards received data until the end of the connection.
     pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
-            self.input.bytes.clear();
-            if ready!(self.input.poll_read(&mut self.stream, cx)).map_or(true, |len| len == 0) {
-                return Poll::Ready(());
-            }
-        }
+        while ready!(self.poll_socket(cx)).is_ok_and(|len| len > 0) {}
+        Poll::Ready(())
     }
 
     /// Can another record be sealed?
     pub(super) fn has_room(&self) -> bool {
-        self.sealed.len() < MAX_BATCH
+        self.batched_records < MAX_BATCH
     }
 
     /// Encrypts one record of at most 2^14 bytes for [`Self::poll_flush`].
     pub(super) fn seal(&mut self, pieces: &[&[u8]]) -> io::Result<()> {
-        self.records.seal(pieces, |record| self.sealed.push_back(record)).map_err(io::Error::other)
+        let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+        let accepted = self.connection.writer().write_vectored(&slices)?;
+        if accepted < pieces.iter().map(|piece| piece.len()).sum() {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+
+        self.batched_records += 1;
+        self.unwritten_bytes += accepted + RECORD_OVERHEAD;
+        Ok(())
     }
 
-    /// Writes all sealed records.
+    /// Writes all sealed records, and the alerts and key updates of rustls.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(first) = self.sealed.front() {
-            ready!(self.link.poll_write(cx, || self.sealed.iter().map(Vec::len).sum::<usize>() - self.written));
-            let mut slices = [IoSlice::new(&first[self.written..]); MAX_BATCH + 1];
-            let count = self.sealed.len().min(slices.len());
-            for (slice, record) in slices.iter_mut().zip(&self.sealed).skip(1) {
-                *slice = IoSlice::new(record);
-            }
-            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..count]) else {
-                self.is_full = true;
-                return Poll::Pending;
-            };
-            let written = written?;
-            if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            self.drained += u64::from(std::mem::take(&mut self.is_full));
-            self.on_written(written);
-        }
-        Poll::Ready(Ok(()))
-    }
+        while self.connection.wants_write() {
+            ready!(self.link.poll_write(cx, || self.unwritten_bytes));
 
-    fn on_written(&mut self, bytes: usize) {
-        self.written += bytes;
-        while let Some(first) = self.sealed.front()
-            && self.written >= first.len()
-        {
-            self.written -= first.len();
-            self.sealed.pop_front();
+            match self.connection.write_tls(&mut SocketWriter { stream: &mut self.stream, cx }) {
+                Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Ok(written) => {
+                    self.drained += u64::from(mem::take(&mut self.is_full));
+                    self.unwritten_bytes = self.unwritten_bytes.saturating_sub(written);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.is_full = true;
+                    return Poll::Pending;
+                }
+                Err(error) => return Poll::Ready(Err(error)),
+            }
         }
+
+        self.batched_records = 0;
+        Poll::Ready(Ok(()))
     }
 
     /// Times the socket buffer had space again after being full.
@@ -151,243 +197,184 @@ impl TlsStream {
 
     /// Sends a TLS alert and closes the sending side of TCP.
     pub(super) fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_ended {
-            self.is_ended = true;
-            self.sealed.push_back(self.records.seal_alert(self.alert).map_err(io::Error::other)?);
-        }
+        // Does nothing if rustls has already queued this alert or a fatal one.
+        self.connection.send_close_notify();
+
         ready!(self.poll_flush(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
     /// Frees the buffers of an idle connection.
     pub(super) fn release_buffers(&mut self) {
-        self.input.release_buffers();
-        if self.sealed.is_empty() {
-            self.sealed = VecDeque::new();
+        self.plaintext = BlockPool::default();
+        self.is_bulk = false;
+
+        if self.ciphertext.is_empty() {
+            self.ciphertext = BytesMut::new();
         }
     }
 }
 
-/// Alert for an error (RFC 8446, section 6.2).
-fn alert_for(error: &Error) -> AlertDescription {
-    match error {
-        // The peer reported the error itself.
-        Error::AlertReceived(_) => AlertDescription::CloseNotify,
-        Error::DecryptError => AlertDescription::BadRecordMac,
-        Error::PeerSentOversizedRecord => AlertDescription::RecordOverflow,
-        _ => AlertDescription::UnexpectedMessage,
+/// A socket as rustls writes to it. After `WouldBlock`, the task is woken when the socket has space.
+struct SocketWriter<'a, 'b> {
+    stream: &'a mut TcpStream,
+    cx: &'a mut Context<'b>,
+}
+
+impl Write for SocketWriter<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match Pin::new(&mut *self.stream).poll_write_vectored(self.cx, slices) {
+            Poll::Ready(written) => written,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
-/// Receive buffer of a socket. Records are decrypted in place, so a block stays in use until the streams' readers have
-/// released it; then it is reused while still cached. Allocating new memory each time would cost a sixth of the CPU
-/// time.
-#[derive(Debug, Default)]
-struct ReadBuffer {
-    /// Unprocessed data in the current block.
-    bytes: BytesMut,
+/// Memory for the payload of bulk transfers. A block is reused once the streams' readers have released it, which avoids
+/// the page faults of new memory.
+#[derive(Default)]
+struct BlockPool {
+    current: BytesMut,
     /// Earlier blocks, latest last.
     spent: Vec<BytesMut>,
-    /// Maximum number of earlier blocks to keep for reuse.
-    max_spent: usize,
-    /// The last read filled its buffer.
-    is_bulk: bool,
 }
 
-impl ReadBuffer {
-    fn new(bytes: BytesMut, alpn: Alpn) -> Self {
-        let max_spent = if alpn == Alpn::Enroll { 0 } else { MAX_SPENT_BLOCKS };
-        Self { bytes, max_spent, ..Self::default() }
-    }
+impl BlockPool {
+    fn copy(&mut self, payload: &[u8]) -> BytesMut {
+        if self.current.capacity() < payload.len() {
+            let free = self.spent.iter_mut().rposition(|block| block.try_reclaim(LARGE_BUFFER));
+            let next = free.map_or_else(|| BytesMut::with_capacity(LARGE_BUFFER), |index| self.spent.remove(index));
 
-    /// Reads as much as fits; 0 at the end.
-    fn poll_read(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.bytes.len() == self.bytes.capacity() {
-            self.take_block();
+            self.spent.push(mem::replace(&mut self.current, next));
+            if self.spent.len() > MAX_SPENT_BLOCKS {
+                self.spent.remove(0);
+            }
         }
-        let room = self.bytes.capacity() - self.bytes.len();
-        let len = ready!(pin!(stream.read_buf(&mut self.bytes)).poll(cx))?;
-        self.is_bulk = len >= room.min(SMALL_BLOCK / 2);
-        Poll::Ready(Ok(len))
-    }
 
-    /// Continues in a reusable block, or in a new one.
-    fn take_block(&mut self) {
-        let size = if self.is_bulk && self.max_spent > 0 { LARGE_BLOCK } else { SMALL_BLOCK };
-        let free = self.spent.iter_mut().rposition(|block| block.try_reclaim(size));
-        let mut block = free.map_or_else(|| BytesMut::with_capacity(size), |at| self.spent.remove(at));
-        block.extend_from_slice(&self.bytes);
-        let mut spent = mem::replace(&mut self.bytes, block);
-        spent.clear();
-        self.spent.push(spent);
-        if self.spent.len() > self.max_spent {
-            self.spent.remove(0);
-        }
-    }
-
-    /// Frees the memory of an idle connection.
-    fn release_buffers(&mut self) {
-        self.spent = Vec::new();
-        self.is_bulk = false;
-        if self.bytes.is_empty() {
-            self.bytes = BytesMut::new();
-        }
+        self.current.extend_from_slice(payload);
+        self.current.split()
     }
 }
 
-/// Maximum input of a handshake: rustls accepts messages of up to 64 KiB.
-const MAX_INPUT: usize = 80 << 10;
-const READ_SIZE: usize = 4 << 10;
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
 
-pub(crate) struct HandshakeOutput {
-    pub(super) stream: TcpStream,
-    pub(super) records: RecordLayer,
-    /// Data received after the handshake.
-    pub(super) input: BytesMut,
-    pub(crate) alpn: Option<Vec<u8>>,
-}
+    use rustls::{AlertDescription, Error};
+    use starling_identity::{Identity, ca};
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
 
-/// Client side of the handshake. The returned error contains the rustls [`Error`], if any.
-pub(crate) async fn connect(config: Arc<ClientConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
-    let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
-    Box::pin(handshake(UnbufferedClientConnection::new(config, name).map_err(invalid)?, stream)).await
-}
+    use super::*;
+    use crate::Tls;
+    use crate::tls::{Expected, PeerVerification};
 
-/// Server side of the handshake. The returned error contains the rustls [`Error`], if any.
-pub(crate) async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<HandshakeOutput> {
-    Box::pin(handshake(UnbufferedServerConnection::new(config).map_err(invalid)?, stream)).await
-}
+    /// Client and server after the handshake.
+    async fn pair(alpn: Alpn) -> [TlsStream; 2] {
+        let dir = tempfile::tempdir().unwrap();
+        let request = ca::IssueRequest {
+            dir: dir.path().join("ca"),
+            name: "n".to_owned(),
+            services: Vec::new(),
+            ttl: Duration::from_hours(1),
+            out: dir.path().join("node"),
+            force: false,
+        };
+        ca::init(&request.dir, &"demo.example".parse().unwrap()).unwrap();
+        ca::issue(&request).unwrap();
+        let tls = Tls::try_new(&Identity::load(&request.out).unwrap()).unwrap();
 
-/// One side of a handshake. rustls has the same methods on both types, but no trait.
-trait Side: Deref<Target = UnbufferedConnectionCommon<Self::Data>> + Sized {
-    type Data;
-    fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
-    fn into_records(self) -> Result<RecordLayer, Error>;
-}
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialed = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, address) = listener.accept().await.unwrap();
 
-macro_rules! side {
-    ($connection:ty, $data:ty) => {
-        impl Side for $connection {
-            type Data = $data;
-
-            fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data> {
-                self.process_tls_records(input)
-            }
-
-            fn into_records(self) -> Result<RecordLayer, Error> {
-                let (secrets, connection) = self.dangerous_into_kernel_connection()?;
-                RecordLayer::new(secrets, connection)
-            }
-        }
-    };
-}
-
-side!(UnbufferedClientConnection, ClientConnectionData);
-
-side!(UnbufferedServerConnection, ServerConnectionData);
-
-async fn handshake<S: Side>(side: S, mut stream: TcpStream) -> io::Result<HandshakeOutput> {
-    let mut handshake = Handshake { side, input: BytesMut::new(), offered: 0, output: Vec::new() };
-    loop {
-        match handshake.step() {
-            Ok(Step::Write) => {
-                stream.write_all(&handshake.output).await?;
-                handshake.output.clear();
-            }
-            Ok(Step::Read) => {
-                if handshake.input.len() > MAX_INPUT {
-                    return Err(invalid(Error::PeerSentOversizedRecord));
-                }
-                handshake.input.reserve(READ_SIZE);
-                if stream.read_buf(&mut handshake.input).await? == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-            }
-            Ok(Step::Done) => break,
-            Err(error) => {
-                handshake.take_alert();
-                // Best effort: the peer may be gone.
-                let _ = stream.write_all(&handshake.output).await;
-                return Err(invalid(error));
-            }
-        }
-    }
-    let alpn = handshake.side.alpn_protocol().map(<[u8]>::to_vec);
-    let records = handshake.side.into_records().map_err(invalid)?;
-    Ok(HandshakeOutput { stream, records, input: handshake.input, alpn })
-}
-
-/// A handshake in progress, without I/O.
-struct Handshake<S> {
-    side: S,
-    /// Received but not yet processed.
-    input: BytesMut,
-    /// Length of the complete records passed to rustls, one at a time: data after the handshake must not be passed.
-    offered: usize,
-    /// To be written.
-    output: Vec<u8>,
-}
-
-impl<S: Side> Handshake<S> {
-    fn step(&mut self) -> Result<Step, Error> {
-        loop {
-            match self.process()? {
-                Some(Step::Read) if !self.side.is_handshaking() => return Ok(Step::Done),
-                Some(Step::Read) => match record_layer::record_len(&self.input[self.offered..])? {
-                    Some(len) => self.offered += len,
-                    None => return Ok(Step::Read),
-                },
-                Some(step) => return Ok(step),
-                None => {}
-            }
-        }
+        let (client, server) = tokio::join!(
+            connect(tls.tcp_client(alpn, Expected::Member, &PeerVerification::default()), dialed),
+            accept(tls.tcp_server(&PeerVerification::default()), accepted),
+        );
+        [client, server].map(|side| TlsStream::new(side.unwrap(), alpn, TcpLink::new(Arc::default(), address.ip())))
     }
 
-    /// Runs one step of rustls.
-    fn process(&mut self) -> Result<Option<Step>, Error> {
-        let UnbufferedStatus { discard, state } = self.side.process(&mut self.input[..self.offered]);
-        let step = state.and_then(|state| match state {
-            ConnectionState::EncodeTlsData(data) => encode(data, &mut self.output).map(|()| None),
-            ConnectionState::TransmitTlsData(data) => {
-                data.done();
-                Ok(Some(Step::Write))
+    async fn receive(stream: &mut TlsStream) -> Result<Option<BytesMut>, Error> {
+        poll_fn(|cx| stream.poll_record(cx)).await.map_err(|error| error.downcast().unwrap())
+    }
+
+    /// Sends a full batch of records with `len` bytes each, and checks that each arrives whole.
+    async fn transfer(from: &mut TlsStream, to: &mut TlsStream, len: usize) {
+        let mut sent = Vec::new();
+        while from.has_room() {
+            let payload: Vec<u8> = (0..251).cycle().skip(sent.len()).take(len).collect();
+            from.seal(&[&payload[..1], &[], &payload[1..]]).unwrap();
+            sent.push(payload);
+        }
+
+        let mut received = Vec::new();
+        let (flushed, ()) = tokio::join!(poll_fn(|cx| from.poll_flush(cx)), async {
+            for _ in 0..MAX_BATCH {
+                received.push(receive(to).await.unwrap().unwrap());
             }
-            ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => Ok(Some(Step::Read)),
-            _ => Err(Error::HandshakeNotComplete),
         });
-        self.input.advance(discard);
-        self.offered -= discard;
-        step
+
+        flushed.unwrap();
+        assert_eq!(received, sent);
     }
 
-    /// Collects the alert after an error.
-    fn take_alert(&mut self) {
-        while self.side.wants_write() && matches!(self.process(), Ok(None)) {}
-    }
-}
+    #[tokio::test]
+    async fn records_arrive_whole_across_key_updates() {
+        let [mut near, mut far] = pair(Alpn::Data).await;
 
-enum Step {
-    Write,
-    Read,
-    Done,
-}
-
-fn encode<D>(mut data: EncodeTlsData<'_, D>, output: &mut Vec<u8>) -> Result<(), Error> {
-    let at = output.len();
-    loop {
-        match data.encode(&mut output[at..]) {
-            Ok(len) => {
-                output.truncate(at + len);
-                return Ok(());
-            }
-            Err(EncodeError::InsufficientSize(InsufficientSizeError { required_size })) => {
-                output.resize(at + required_size, 0);
-            }
-            Err(error) => return Err(Error::General(error.to_string())),
+        for len in [1, RECORD, RECORD, 5_000, RECORD - 1, RECORD] {
+            near.connection.refresh_traffic_keys().unwrap();
+            transfer(&mut near, &mut far, len).await;
+            transfer(&mut far, &mut near, len).await;
+            mem::swap(&mut near, &mut far);
         }
     }
-}
 
-fn invalid(error: Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
+    /// Released nodes close the connection if they receive one.
+    #[tokio::test]
+    async fn server_sends_no_session_ticket() {
+        let [mut client, mut server] = pair(Alpn::Data).await;
+        transfer(&mut server, &mut client, 1).await;
+
+        assert!(matches!(&*client.connection, Connection::Client(client) if client.tls13_tickets_received() == 0));
+    }
+
+    #[tokio::test]
+    async fn peer_without_a_certificate_gets_no_large_buffers() {
+        let [mut client, mut server] = pair(Alpn::Enroll).await;
+        transfer(&mut client, &mut server, RECORD).await;
+
+        assert!(!server.ciphertext.try_reclaim(LARGE_BUFFER));
+        assert!(server.plaintext.spent.is_empty());
+    }
+
+    #[tokio::test]
+    async fn corrupt_record_is_reported_to_both_sides() {
+        let [mut client, mut server] = pair(Alpn::Data).await;
+        client.stream.write_all(&[&[23, 3, 3, 0, 20][..], &[0; 20]].concat()).await.unwrap();
+        assert_eq!(receive(&mut server).await, Err(Error::DecryptError));
+
+        poll_fn(|cx| server.poll_shutdown(cx)).await.unwrap();
+        assert_eq!(receive(&mut client).await, Err(Error::AlertReceived(AlertDescription::BadRecordMac)));
+    }
+
+    #[tokio::test]
+    async fn shutdown_delivers_sealed_records_first() {
+        let [mut client, mut server] = pair(Alpn::Data).await;
+        client.seal(&[b"last"]).unwrap();
+        poll_fn(|cx| client.poll_shutdown(cx)).await.unwrap();
+
+        assert_eq!(receive(&mut server).await, Ok(Some("last".into())));
+        assert_eq!(receive(&mut server).await, Ok(None));
+    }
 }
