@@ -41,6 +41,7 @@ def parse_arguments(description: str) -> argparse.Namespace:
     known = {peer.name: peer for peer in PEERS}
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--starling", nargs=2, metavar=("A", "B"), help="commands that start the two nodes")
+    parser.add_argument("--baseline", nargs=2, metavar=("A", "B"), help="the same for another build, to compare with")
     parser.add_argument("--vs", default="", metavar="PEER,...", help=f"any of {', '.join(known)}")
     parser.add_argument("--control", action="store_true", help="run the last peer twice, to show the noise")
     parser.add_argument("--tests", default="sat,low,rate,conn,connop,bulk,bulkr", help="default: %(default)s")
@@ -61,6 +62,8 @@ def parse_arguments(description: str) -> argparse.Namespace:
         parser.error(f"unknown peers: {', '.join(unknown)}; choose from {', '.join(known)}")
 
     options.peers = [known[name] for name in names]
+    if options.baseline:
+        options.peers.insert(0, Peer("baseline", *options.baseline))
     if options.starling:
         options.peers.insert(0, Peer("starling", *options.starling))
     if not options.peers:
