@@ -45,9 +45,9 @@ compat *ARGS:
 compare *ARGS:
     tests/compat/compare {{ARGS}}
 
-# Fuzz each target for a minute; --keep adds new inputs to the corpus
+# Fuzz all targets, or the named ones, for a minute each; --seconds N changes the time
 fuzz *ARGS:
-    cargo run -p starling-fuzz -- run all {{ARGS}}
+    tests/fuzz/run {{ARGS}}
 
 # Lint the dashboard and test it in Chromium; ARGS go to `node --test`
 dashboard *ARGS:

@@ -17,7 +17,7 @@ use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
 use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
 use starling_proto::mesh::v1;
 
-use self::decoder::Decoder;
+pub(crate) use self::decoder::Decoder;
 pub use self::decoder::{Frame, MalformedStream};
 use crate::raw_connection::{RecvStream, SendStream};
 use crate::{Connection, DatagramRecv, DatagramSend, StreamError};

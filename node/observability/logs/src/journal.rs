@@ -98,15 +98,15 @@ impl JournalPosition {
 }
 
 #[derive(Default)]
-struct Entry {
+pub(crate) struct Entry {
     position: JournalPosition,
     priority: Option<u8>,
-    message: Vec<u8>,
+    pub(crate) message: Vec<u8>,
 }
 
 /// Parser of the journal export format: fields as `NAME=text\n` or as `NAME\n`, length, bytes, `\n`.
 #[derive(Default)]
-struct Export {
+pub(crate) struct Export {
     entry: Entry,
     field: Vec<u8>,
     state: FieldState,
@@ -123,7 +123,7 @@ enum FieldState {
 
 impl Export {
     /// Consumes `bytes` up to the end of the next entry.
-    fn next_entry(&mut self, bytes: &mut &[u8]) -> Option<Entry> {
+    pub(crate) fn next_entry(&mut self, bytes: &mut &[u8]) -> Option<Entry> {
         while !bytes.is_empty() {
             match &mut self.state {
                 FieldState::Length(length) => {

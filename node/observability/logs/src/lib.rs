@@ -9,6 +9,8 @@ mod follow;
 mod journal;
 mod line;
 mod problem;
+#[cfg(feature = "raw")]
+pub mod raw;
 mod records;
 
 pub use follow::{Logs, LogsStatus, ServiceLog, Source};

@@ -62,18 +62,18 @@ const START: State = State::Start { bytes: [0; HEADER_LEN], have: 0 };
 const MAX_RESERVE: usize = 16 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     chunk: Bytes,
     state: State,
 }
 
 impl Decoder {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { chunk: Bytes::new(), state: START }
     }
 
     /// Adds the next bytes, after all earlier ones were consumed.
-    pub(super) fn handle_chunk(&mut self, chunk: Bytes) {
+    pub(crate) fn handle_chunk(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty(), "bytes are given when they are asked for");
         self.chunk = chunk;
     }
@@ -84,7 +84,7 @@ impl Decoder {
     }
 
     /// The next header message without its length prefix; `None`: more bytes are needed.
-    pub(super) fn poll_head(&mut self, limit: usize) -> Result<Option<Bytes>, MalformedStream> {
+    pub(crate) fn poll_head(&mut self, limit: usize) -> Result<Option<Bytes>, MalformedStream> {
         if let State::Start { .. } = self.state {
             let Some(len) = self.take_four() else { return Ok(None) };
             let len = u32::from_be_bytes(len) as usize;
@@ -106,7 +106,7 @@ impl Decoder {
     }
 
     /// The next frame; `None`: more bytes are needed.
-    pub(super) fn poll_frame(&mut self) -> Result<Option<Frame>, MalformedStream> {
+    pub(crate) fn poll_frame(&mut self) -> Result<Option<Frame>, MalformedStream> {
         loop {
             match &mut self.state {
                 State::Start { .. } => match self.take_four() {
@@ -149,7 +149,7 @@ impl Decoder {
     }
 
     /// The stream ended. An error if that is within a message or frame.
-    pub(super) fn handle_end(&self) -> Result<(), MalformedStream> {
+    pub(crate) fn handle_end(&self) -> Result<(), MalformedStream> {
         match &self.state {
             State::Start { have: 0, .. } | State::Data { left: 0 } | State::Skip { left: 0 } | State::Done => Ok(()),
             State::Start { .. } => Err(MalformedStream::Truncated("a length")),

@@ -1,0 +1,5 @@
+//! Fuzzes chitchat messages and compressed deltas.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();

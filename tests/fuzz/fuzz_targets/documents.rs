@@ -1,0 +1,5 @@
+//! Fuzzes documents, forged or signed by an administrator.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();

@@ -1,0 +1,5 @@
+//! Fuzzes gossip datagrams, with and without the group key.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();

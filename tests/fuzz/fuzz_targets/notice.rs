@@ -1,0 +1,5 @@
+//! Fuzzes gossip notices.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();

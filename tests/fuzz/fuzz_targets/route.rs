@@ -1,0 +1,5 @@
+//! Fuzzes route, fault and policy documents, and baggage.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();

@@ -1,0 +1,5 @@
+//! Fuzzes SWIM packets.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();
