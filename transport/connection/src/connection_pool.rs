@@ -374,7 +374,7 @@ impl Driver {
             }
             Event::Dialed { spiffe, outcome: Err(error), .. } => {
                 if error == ConnectError::Busy {
-                    state.lock().handle_stopping(&spiffe, now);
+                    state.lock().handle_busy(&spiffe, now);
                 }
                 match dialer.tls().certificate_backoff().on_dial_failed(&spiffe, &error, jitter, now) {
                     Some(until) => state.lock().handle_certificate_backoff(&spiffe, error, until),

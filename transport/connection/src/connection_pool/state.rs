@@ -14,6 +14,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const MIN_STABLE_TIME: Duration = Duration::from_secs(2);
 /// Time for which a peer counts as restarting, after the last sign of its stop or start.
 const RESTART_PERIOD: Duration = Duration::from_secs(5);
+/// A node that stops refuses connections for at most this long. It closes its sockets after one second.
+const MAX_SHUTDOWN_REFUSAL: Duration = Duration::from_secs(2);
 /// Idle timeout of connections to peers that are not kept warm.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Delay before QUIC is tried again while TCP is the fallback; doubles with each failure,
@@ -139,10 +141,21 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         }
     }
 
-    /// The peer has closed or refused a connection in the way of a node that shuts down.
+    /// The peer has refused a connection. A node that stops and a node at its connection limit send the same refusal, but
+    /// only the second one keeps sending it.
+    pub(crate) fn handle_busy(&mut self, spiffe: &SpiffeId, now: Instant) {
+        let Some(peer) = self.peers.get_mut(spiffe) else { return };
+
+        let since = *peer.busy_since.get_or_insert(now);
+        let may_be_stopping = now < since + MAX_SHUTDOWN_REFUSAL;
+        peer.restarting_until = may_be_stopping.then(|| now + RESTART_PERIOD);
+    }
+
+    /// The peer has closed a connection because it shuts down.
     pub(crate) fn handle_stopping(&mut self, spiffe: &SpiffeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(spiffe) {
             peer.restarting_until = Some(now + RESTART_PERIOD);
+            peer.busy_since = None;
         }
     }
 
@@ -151,6 +164,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         let Some(peer) = self.peers.get_mut(spiffe) else { return };
         peer.restarting_until = Some(now + RESTART_PERIOD);
         peer.reset_backoff();
+        peer.busy_since = None;
         if let Dial::Dialing { began_before_restart, .. } = &mut peer.dial {
             *began_before_restart = true;
         }
@@ -310,6 +324,8 @@ struct Peer<L, E> {
     quic_failures: u32,
     failures: u32,
     restarting_until: Option<Instant>,
+    /// Time of the first refusal since the peer last started or announced its stop.
+    busy_since: Option<Instant>,
     /// Its connection uses an old certificate of this node.
     is_outdated: bool,
     /// Oldest first; usually one.
@@ -328,6 +344,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
             quic_failures: 0,
             failures: 0,
             restarting_until: None,
+            busy_since: None,
             is_outdated: false,
             connections: Vec::new(),
         }

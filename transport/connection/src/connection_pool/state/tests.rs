@@ -163,6 +163,21 @@ fn peer_is_restarting_for_a_while_after_its_stop_and_after_its_start() {
 }
 
 #[test]
+fn peer_that_keeps_refusing_connections_is_not_restarting() {
+    let mut bench = Bench::with_warm_peer();
+
+    for event in [PoolState::handle_busy, PoolState::handle_stopping, PoolState::handle_restarted] {
+        event(&mut bench.machine, &peer(0), bench.now);
+        bench.machine.handle_busy(&peer(0), bench.now);
+        assert!(bench.machine.is_restarting(&peer(0), bench.now));
+
+        bench.pass(MAX_SHUTDOWN_REFUSAL);
+        bench.machine.handle_busy(&peer(0), bench.now);
+        assert!(!bench.machine.is_restarting(&peer(0), bench.now));
+    }
+}
+
+#[test]
 fn peer_that_is_announced_again_is_dialed_at_once() {
     let mut bench = Bench::with_warm_peer();
     for wait in [100, 200, 400] {
