@@ -184,12 +184,7 @@ impl CaptureStatus {
     pub(crate) async fn check(&self, listeners: Vec<ListenerReport>) -> Vec<CheckReport> {
         let mut reports = Vec::new();
         if self.has_dns.load(Ordering::Relaxed) {
-            let redirected = capture::redirect_works(self.range).await;
-            let found = check_names(&self.suffix, self.names_resolve().await, redirected, was_installed());
-            reports.push(match found {
-                Ok(found) => CheckReport::ok("capture", found),
-                Err(found) => CheckReport::warning("capture", found, self.install_command()),
-            });
+            reports.push(self.check_redirect().await);
         }
         let port_conflicts = self.state.lock().port_conflicts.clone();
         reports.extend(port_conflicts.into_iter().map(|found| {
@@ -208,6 +203,20 @@ impl CaptureStatus {
             reports.push(CheckReport::warning("ports", found, hint));
         }
         reports
+    }
+
+    async fn check_redirect(&self) -> CheckReport {
+        let redirected = capture::redirect_works(self.range).await;
+        if !redirected && capture::is_loopback_untracked(self.range).await {
+            let found = "the redirect has no effect: connection tracking is off for the loopback interface";
+            let hint = "remove the firewall's notrack rules for lo: see `nft list ruleset` or `iptables -t raw -S`";
+            return CheckReport::warning("capture", found, hint);
+        }
+
+        match check_names(&self.suffix, self.names_resolve().await, redirected, was_installed()) {
+            Ok(found) => CheckReport::ok("capture", found),
+            Err(found) => CheckReport::warning("capture", found, self.install_command()),
+        }
     }
 
     /// Publishes the same results as metrics.

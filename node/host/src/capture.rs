@@ -5,6 +5,7 @@
 //! - [`original_destination`], [`redirect_works`], [`answer_probe`]: used by the agent, without privileges
 //! - [`VirtualIpListeners`]: one listener for each virtual IP and port where the redirect is missing
 
+mod conntrack;
 mod nftables;
 mod pod;
 mod redirect;
@@ -20,6 +21,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
+pub use conntrack::is_loopback_untracked;
 pub use nftables::NftError;
 pub use pod::{PodRules, PodSockets};
 pub use redirect::{

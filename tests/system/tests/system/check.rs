@@ -176,3 +176,20 @@ fn suspended_node_reports_that_it_did_not_run() {
     assert!(found.contains("the process was paused 1 times for over a second"), "{found}");
     assert!(!found.contains("was blocked"), "{found}");
 }
+
+#[test]
+fn untracked_loopback_is_named_only_while_it_breaks_the_redirect() {
+    let mesh = mesh("notrack", 1);
+    let names_tracking = || mesh.starling(0, &["check"]).stdout.contains("connection tracking is off");
+    assert!(!names_tracking(), "no rules are installed");
+
+    let config = mesh.node(0).config().display().to_string();
+    mesh.starling(0, &["capture", "install", "-c", &config]).expect_success("the rules are installed");
+    assert!(!names_tracking());
+
+    let rules = "add table inet untracked; \
+                 add chain inet untracked out { type filter hook output priority raw; }; \
+                 add rule inet untracked out oifname lo notrack";
+    mesh.host(0).run("nft", [rules]).expect_success("loopback is not tracked");
+    assert!(names_tracking());
+}
