@@ -83,6 +83,10 @@ impl Certificates {
     pub(crate) fn verify(&self, cx: &Context, node: NodeId, credential: &Bytes) -> Result<Proof, String> {
         if let Some(known) = cx.admission.get(node).filter(|peer| peer.credential == *credential) {
             if cx.has_expired(&known.verified) {
+                // `recheck` marks refused credentials as expired. The verifier knows the real reason.
+                if known.verified.not_after == 0 {
+                    self.verifier.verify(credential)?;
+                }
                 return Err("its certificate has ended".to_owned());
             }
             return Ok(Proof { credential: known.credential.clone(), verified: known.verified.clone() });
@@ -166,7 +170,7 @@ impl Certificates {
         });
         for (node, left) in expiring.collect::<Vec<_>>() {
             if left.is_zero() {
-                expire_member(cx, node);
+                mark_down(cx, node, |name| Event::CertificateExpired { node, name });
             } else {
                 self.request_renewed(cx, node, left);
             }
@@ -184,13 +188,14 @@ impl Certificates {
     pub(crate) fn recheck(&self, cx: &mut Context, members: &[NodeId]) {
         for &node in members {
             let Some(peer) = cx.admission.get_mut(node) else { continue };
-            if let Some(verified) = self.read(&peer.credential) {
-                peer.verified = verified;
-                continue;
-            }
-            peer.verified.not_after = 0;
-            if peer.state.is_up() {
-                expire_member(cx, node);
+            match self.verifier.verify(&peer.credential) {
+                Ok(verified) => peer.verified = verified,
+                Err(reason) => {
+                    peer.verified.not_after = 0;
+                    if peer.state.is_up() {
+                        mark_down(cx, node, |name| Event::CertificateRefused { node, name, reason });
+                    }
+                }
             }
         }
     }
@@ -245,10 +250,11 @@ fn is_other_credential(cx: &Context, node: NodeId, credential: &Bytes) -> bool {
     !credential.is_empty() && cx.admission.get(node).is_some_and(|peer| peer.credential != *credential)
 }
 
-fn expire_member(cx: &mut Context, node: NodeId) {
+/// `event` gets the member's name.
+fn mark_down(cx: &mut Context, node: NodeId, event: impl FnOnce(String) -> Event) {
     let Some(peer) = cx.admission.get(node) else { return };
     let (identity, incarnation, name) = (peer.identity, peer.incarnation, peer.name());
-    cx.emit(Event::CertificateExpired { node, name });
+    cx.emit(event(name));
     cx.apply(identity, incarnation, SwimState::Down);
 }
 

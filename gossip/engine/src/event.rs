@@ -20,6 +20,8 @@ pub enum Event {
     MemberDown { node: NodeId, name: String },
     /// A member's certificate expired: it is treated as down.
     CertificateExpired { node: NodeId, name: String },
+    /// A member's certificate is no longer accepted, for example because its key is revoked: it is treated as down.
+    CertificateRefused { node: NodeId, name: String, reason: String },
     /// A member repeatedly fails probes and refutes each suspicion. Its endpoints are used only where a service has no
     /// others.
     MemberFlapping { node: NodeId, name: String },

@@ -164,9 +164,9 @@ impl<S: Ord + Clone> Seeds<S> {
         }
     }
 
-    /// Drops all hints.
-    pub fn drop_hints(&mut self) {
-        self.targets.retain(|_, target| !target.hint);
+    /// Drops the hints that are no longer needed, and returns them.
+    pub fn retain_hints(&mut self, is_needed: impl Fn(&S) -> bool) -> Vec<S> {
+        self.targets.extract_if(.., |seed, target| target.hint && !is_needed(seed)).map(|(seed, _)| seed).collect()
     }
 
     /// Delays hints that are not in progress until then, one after another.
@@ -247,7 +247,7 @@ mod tests {
         assert_eq!(seeds.replace([2, 4], now), [1], "the removed seed is named, the hint stays");
         assert!(!seeds.contains(&1) && seeds.contains(&4));
         assert_eq!(seeds.poll_due(now), [4]);
-        seeds.drop_hints();
+        seeds.retain_hints(|_| false);
         assert_eq!(seeds.poll_due(now + Duration::from_mins(2)), [2]);
     }
 
@@ -273,7 +273,7 @@ mod tests {
         for target in [1, 2, 3] {
             seeds.on_result(&target, SeedOutcome::Unreachable, 0.0, now);
         }
-        seeds.drop_hints();
+        seeds.retain_hints(|_| false);
         assert_eq!(seeds.poll_due(now + Duration::from_secs(1)), [2]);
     }
 
@@ -406,7 +406,7 @@ mod tests {
                         seeds.recheck_soon(now);
                         seeds.on_result(&1, SeedOutcome::Unreachable, 0.0, now);
                     }
-                    Step::HintsForgotten => seeds.drop_hints(),
+                    Step::HintsForgotten => drop(seeds.retain_hints(|_| false)),
                 }
                 assert_eq!(after(&seeds, now), expected, "{state}, {step:?}");
             }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_connection::DialerError;
-use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome, StatementError};
+use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome, SnapshotMember, StatementError};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -113,6 +113,17 @@ pub(crate) enum Command {
     Observations {
         nodes: Vec<NodeId>,
         reply: oneshot::Sender<Observations>,
+    },
+    /// Returns the members of the last run that have not returned.
+    MissingMembers {
+        reply: oneshot::Sender<Vec<SnapshotMember>>,
+    },
+    /// Another member's states of the missing members.
+    MissingResolved(Vec<v1::MemberState>),
+    /// An operator says that a missing member will not return.
+    ForgetMissing {
+        node: NodeId,
+        done: oneshot::Sender<()>,
     },
     /// The encoded credential of the renewed certificate.
     SetCredential(Bytes),

@@ -77,7 +77,10 @@ pub struct MemberProbe {
 impl MemberProbe {
     /// True if neither gossip nor a response over QUIC or TCP arrived.
     fn is_unresponsive(&self) -> bool {
-        let is_unreachable = self.response.as_ref().is_err_and(|error| error.kind == ProbeErrorKind::Unreachable);
+        let is_unreachable = self
+            .response
+            .as_ref()
+            .is_err_and(|error| matches!(error.kind, ProbeErrorKind::Unreachable | ProbeErrorKind::Busy));
         self.state.is_up() && !self.gossip_received && is_unreachable
     }
 
@@ -107,9 +110,11 @@ impl From<&RequestError> for ProbeError {
                 Refusal::Expired | Refusal::NotYetValid => ProbeErrorKind::Expired,
                 _ => ProbeErrorKind::Untrusted,
             },
-            RequestError::Connect(
-                ConnectError::Refused(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked,
-            ) => ProbeErrorKind::Untrusted,
+            RequestError::Connect(ConnectError::Refused(_) | ConnectError::CertificateRefused(_)) => {
+                ProbeErrorKind::Untrusted
+            }
+            RequestError::Connect(ConnectError::Revoked) => ProbeErrorKind::Revoked,
+            RequestError::Connect(ConnectError::Busy) => ProbeErrorKind::Busy,
             RequestError::Connect(ConnectError::WrongPeer { .. }) => ProbeErrorKind::Replaced,
             error if error.is_not_admitted() => ProbeErrorKind::NotAdmitted,
             _ => ProbeErrorKind::Unreachable,
@@ -125,6 +130,10 @@ pub enum ProbeErrorKind {
     Expired,
     /// One of the two nodes rejects the other's certificate.
     Untrusted,
+    /// It refuses this node's key as revoked.
+    Revoked,
+    /// It accepts no new connections: it stops, or is at its limit.
+    Busy,
     /// Another node responds at its address.
     Replaced,
     /// It does not accept this node as a member.

@@ -6,6 +6,7 @@
 //! | `lock` | nothing; locked while the node runs | once |
 //! | `generation` | one line: format, generation, reserved `rejoin` | replaced and synced before the generation is used |
 //! | `members` | one line per change of a member; the last one counts | appended; compacted at start |
+//! | `missing` | members that have not returned since a start, and since when | replaced after each change |
 //! | `records` | catalog values with the signatures of their owners | appended; compacted when half of it is stale |
 //! | `documents` | signed documents, one a line | replaced and synced before a change is in effect |
 //! | `certificates` | certificates of members, and when they were seen first | replaced after each new one |
@@ -17,6 +18,7 @@
 mod file;
 mod keyring_file;
 mod members_file;
+mod missing_file;
 mod records_file;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -36,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::file::{if_writable, is_unwritable, read_limited};
 use self::keyring_file::KeyringFile;
 use self::members_file::MembersFile;
+pub(crate) use self::missing_file::MissingFile;
 use self::records_file::RecordsFile;
 use crate::counters::{Counters, increment};
 

@@ -1,6 +1,8 @@
 //! The task that owns the gossip engine: it passes datagrams, timers and commands to the engine, and executes its
 //! outputs.
 
+mod missing_members;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +15,7 @@ use prost::Message;
 use rand::RngExt;
 use starling_connection::Tls;
 use starling_gossip::catalog::Key;
-use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
+use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, Snapshot, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
@@ -25,7 +27,7 @@ use crate::command::{
 };
 use crate::config::MembershipConfig;
 use crate::counters::{Counters, Heartbeat, increment, increment_by};
-use crate::data_dir::{DataDir, DiskWriter, GenerationFile};
+use crate::data_dir::{DataDir, DiskWriter, GenerationFile, MissingFile};
 use crate::documents::{Documents, exchange_documents};
 use crate::events::EventLog;
 use crate::joins::{JoinAttempts, Joins};
@@ -66,6 +68,10 @@ pub(crate) struct Driver {
     saved_hash: u64,
     previous_members: PreviousMembers,
     forget_previous_members_at: Option<Instant>,
+    missing_file: MissingFile,
+    query_missing_at: Instant,
+    /// The last snapshot of the engine.
+    snapshot: Option<Snapshot>,
     /// The newest view was not checked for members of the last run.
     is_view_unchecked: bool,
     registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
@@ -112,6 +118,9 @@ impl Driver {
             saved_hash: 0,
             previous_members,
             forget_previous_members_at: Some(now + PREVIOUS_MEMBERS_TTL),
+            missing_file: MissingFile::open(&config.data_dir),
+            query_missing_at: now,
+            snapshot: None,
             is_view_unchecked: false,
             registered: BTreeMap::new(),
             draining: false,
@@ -184,7 +193,11 @@ impl Driver {
         }
         if self.forget_previous_members_at.take_if(|due| *due <= now).is_some() {
             self.previous_members.clear();
-            self.joins.drop_hints();
+            self.joins.retain_hints(std::iter::empty());
+            // A node that is alone keeps the addresses for its next start.
+            if !self.shared.member_index.load().alive.is_empty() {
+                self.write_snapshot();
+            }
         }
         if std::mem::take(&mut self.is_view_unchecked) {
             self.restore_values().await;
@@ -194,6 +207,7 @@ impl Driver {
         if self.sweep_at <= now {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.check_certificates().await;
+            self.sweep_missing_members(now);
             self.shared.peers.sweep();
             self.shared.peers.open_tunnels();
             self.shared.peers.retry_quic_connections();
@@ -307,6 +321,16 @@ impl Driver {
                 let stopping = nodes.into_iter().filter(|node| self.has_announced_stop(*node)).collect();
                 let (keys, own) = (self.engine.held_keys(), *self.engine.identity());
                 reply.send(Observations { last, wrong_sources, stopping, keys, own }).ok();
+            }
+            Command::MissingMembers { reply } => {
+                reply.send(self.previous_members.missing(&self.engine.view()).cloned().collect()).ok();
+            }
+            Command::MissingResolved(states) => {
+                self.forget_previous_members(&self.previous_members.reported_gone(&states));
+            }
+            Command::ForgetMissing { node, done } => {
+                self.forget_previous_members(&[node]);
+                done.send(()).ok();
             }
             Command::SetCredential(credential) => self.on_credential_renewed(credential).await,
             Command::SetSeeds(seeds) => self.joins.replace_seeds(seeds),
@@ -451,8 +475,8 @@ impl Driver {
                 Output::View(view) => self.publish(view),
                 Output::Event(event) => self.on_event(event),
                 Output::Persist(snapshot) => {
-                    let snapshot = self.previous_members.add_to(snapshot);
-                    self.disk_writer.write_snapshot(snapshot);
+                    self.snapshot = Some(snapshot);
+                    self.write_snapshot();
                 }
             }
         }

@@ -95,6 +95,9 @@ impl EventLog {
             Event::CertificateExpired { node, name } => {
                 tracing::warn!(node = %node.short(), name, "the certificate of a member has ended: it counts as down until it is renewed");
             }
+            Event::CertificateRefused { node, name, reason } => {
+                tracing::warn!(node = %node.short(), name, reason, "the certificate of a member is refused: it counts as down");
+            }
             Event::MemberLeft { node, name, reason } => {
                 tracing::info!(node = %node.short(), name, reason, "member left");
             }

@@ -11,7 +11,7 @@ use prost::Message as _;
 use starling_connection::{Connection, Dialer, Limits};
 use starling_gossip::{
     BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, Services, SigningKey,
-    VerifiedCredential as Verified, View, previous_services,
+    SnapshotMember, VerifiedCredential as Verified, View, previous_services,
 };
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
@@ -146,6 +146,16 @@ impl Membership {
     /// Were there other members before the start?
     pub fn has_previous_members(&self) -> bool {
         self.inner.has_previous_members
+    }
+
+    /// Members of the last run that have not returned since the start. The view does not list them.
+    pub async fn missing_members(&self) -> Result<Vec<SnapshotMember>, MembershipError> {
+        Ok(self.shared().commands.ask(|reply| Command::MissingMembers { reply }).await?)
+    }
+
+    /// Stops waiting for a missing member, on this node only.
+    pub async fn forget_missing_member(&self, node: NodeId) -> Result<(), MembershipError> {
+        Ok(self.shared().commands.ask(|done| Command::ForgetMissing { node, done }).await?)
     }
 
     /// The services that other members offered before the start.

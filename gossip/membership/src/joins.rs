@@ -117,8 +117,12 @@ impl Joins {
         self.seeds.recheck_soon(Instant::now());
     }
 
-    pub(crate) fn drop_hints(&mut self) {
-        self.seeds.drop_hints();
+    /// Stops dialing the addresses of previous members, except for these.
+    pub(crate) fn retain_hints(&mut self, addresses: impl Iterator<Item = SocketAddr>) {
+        let needed: BTreeSet<Seed> = addresses.map(Seed::Addr).collect();
+        for hint in self.seeds.retain_hints(|hint| needed.contains(hint)) {
+            self.joiner.attempts.on_seed_removed(&hint.to_string());
+        }
     }
 }
 
@@ -170,7 +174,8 @@ impl Joiner {
     /// A seed was resolved. Addresses of live members and of this node are not dialed.
     fn on_seed_resolved(&self, seed: &Seed, addresses: &[SocketAddr]) {
         if addresses.is_empty() {
-            let outcome = JoinOutcome::Unreachable("the name has no usable address".to_owned());
+            let family = if self.resolver.family.is_ipv4() { "IPv4" } else { "IPv6" };
+            let outcome = JoinOutcome::Unreachable(format!("the name has no {family} address"));
             self.attempts.on_result(seed.to_string(), None, outcome, Instant::now());
         }
         for at in addresses.iter().filter(|at| self.peers.is_live_member_at(**at)) {

@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use starling_gossip::{Snapshot, SnapshotMember, View};
-use starling_proto::NodeId;
-use starling_proto::mesh::v1::SignedValue;
+use starling_gossip::{Snapshot, SnapshotMember, State, View};
+use starling_proto::mesh::v1::{MemberState, MemberStatus, SignedValue};
+use starling_proto::{MemberIdentity, NodeId};
 
 /// Members of the last run that were not seen since the start. Their addresses are still dialed, and they and their
 /// catalog values are still kept on disk.
@@ -27,6 +27,30 @@ impl PreviousMembers {
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.members.values().map(|member| member.address.quic())
+    }
+
+    /// Members that have neither returned nor been replaced by another node with their name.
+    pub(super) fn missing<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a SnapshotMember> {
+        self.members.values().filter(|member| !view.members.contains_key(&member.id) && !is_gone(member, view))
+    }
+
+    /// Members that have left or been replaced according to the view.
+    pub(super) fn gone(&self, view: &View) -> Vec<NodeId> {
+        self.members.values().filter(|member| is_gone(member, view)).map(|member| member.id).collect()
+    }
+
+    /// Members that have left or been pruned according to another member.
+    pub(super) fn reported_gone(&self, states: &[MemberState]) -> Vec<NodeId> {
+        let gone = states.iter().filter(|state| matches!(state.status(), MemberStatus::Left | MemberStatus::Pruned));
+        gone.filter_map(|state| MemberIdentity::try_from(state.identity.as_ref()?).ok())
+            .filter(|gone| self.members.get(&gone.node_id).is_some_and(|known| known.generation <= gone.generation))
+            .map(|gone| gone.node_id)
+            .collect()
+    }
+
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.members.remove(&node);
+        self.records.remove(&node);
     }
 
     /// Adds these members to a snapshot. Removes those that the engine knows.
@@ -65,12 +89,19 @@ impl PreviousMembers {
     }
 }
 
+fn is_gone(member: &SnapshotMember, view: &View) -> bool {
+    match view.members.get(&member.id) {
+        Some(known) => known.state == State::Left,
+        None => view.members.values().any(|other| other.name == member.name && other.state.is_up()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
     use std::time::Instant;
 
-    use starling_gossip::{Member, State};
+    use starling_gossip::Member;
     use starling_proto::mesh::v1::LoadSummary;
     use starling_proto::{Generation, NodeAddress};
 

@@ -81,6 +81,31 @@ impl AdminApi {
         }
     }
 
+    /// `force-leave` for a member of the last run that has not returned.
+    async fn forget_missing_member(&self, name: &str) -> Result<MemberReport, ForceLeaveError> {
+        let membership = &self.state.membership;
+        let missing = membership.missing_members().await.map_err(|_| ForceLeaveError::Stopped)?;
+        let member = missing.into_iter().find(|member| member.name == name || member.id.to_string() == name);
+        let member = member.ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
+
+        membership.forget_missing_member(member.id).await.map_err(|_| ForceLeaveError::Stopped)?;
+
+        Ok(MemberReport {
+            name: member.name,
+            id: member.id,
+            address: member.address.quic(),
+            zone: String::new(),
+            state: reports::member_state(GossipState::Left),
+            generation: member.generation,
+            since: Timestamp::now(),
+            version: String::new(),
+            load: LoadReport::default(),
+            flaky: false,
+            this: false,
+            certificate: None,
+        })
+    }
+
     fn keyring_report(&self, keys: &KeyReport) -> KeyringReport {
         let view = self.state.membership.view().load();
         reports::keyring(keys, &view, self.state.proxy.identity.load().trust_domain().as_str())
@@ -428,7 +453,7 @@ impl Source for AdminApi {
             (None, _, Some(up)) => {
                 return Err(ForceLeaveError::Up { name: up.name.clone(), state: reports::member_state(up.state) });
             }
-            (None, _, None) => return Err(ForceLeaveError::Unknown(member.to_owned())),
+            (None, _, None) => return self.forget_missing_member(member).await,
         };
         let reason = format!("force-leave on {}", self.state.config.load().node.name);
         self.state.membership.force_leave(node, prune, &reason).await.map_err(|_| ForceLeaveError::Stopped)?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
-use starling_gossip::{State as GossipState, View};
+use starling_gossip::{SnapshotMember, State as GossipState, View};
 use starling_host::sock_diag::{Transport, open_ports};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
@@ -74,18 +74,15 @@ impl Checker {
         let up_by_tcp = node_metrics::tcp_only_nodes(&self.state.tls).into_iter().filter(is_up).collect();
         let classical = self.state.tls.peers_without_post_quantum();
         let classical = classical.iter().map(|peer| peer.node().to_owned()).filter(is_up).collect();
-        let join_attempts = self.join_attempts(&view);
+        let missing = self.state.membership.missing_members().await.unwrap_or_default();
+        let join_attempts = self.join_attempts(&view, &missing);
         let down = of_state(GossipState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
         let facts = Facts {
             live: self.state.is_live(),
             ready: self.state.is_ready(),
             faults: self.state.recent_faults(),
             certificates: certificates::in_use(&self.state, &self.identity),
-            members: MemberCounts {
-                listed: view.members.len(),
-                up: self.state.others_up(),
-                down: of_state(GossipState::Down).map(|member| member.name.clone()).collect(),
-            },
+            members: self.member_counts(&view, &missing),
             diagnostics: self.state.membership.diagnostics(),
             alone: self.state.is_alone(),
             untrusted: UntrustedNode::find(&join_attempts, &down),
@@ -206,11 +203,32 @@ impl Checker {
         published.extend(worst.into_keys().map(str::to_owned));
     }
 
+    fn member_counts(&self, view: &View, missing: &[SnapshotMember]) -> MemberCounts {
+        let revocations = self.state.membership.documents().load().revocations();
+        let down = |is_revoked: bool| {
+            view.members
+                .values()
+                .filter(|member| member.state == GossipState::Down && revocations.has_key(member.id) == is_revoked)
+                .map(|member| member.name.clone())
+                .collect()
+        };
+
+        MemberCounts {
+            listed: view.members.len(),
+            up: self.state.others_up(),
+            down: down(false),
+            revoked: down(true),
+            missing: missing.iter().map(|member| format!("{} ({})", member.name, member.address.quic())).collect(),
+        }
+    }
+
     /// The last join attempt at each seed, without those that the member list explains: a member that is down does not
     /// respond, and one that is up has admitted this node.
-    fn join_attempts(&self, view: &View) -> Vec<JoinAttempt> {
-        let states: BTreeMap<SocketAddr, bool> =
-            view.members.values().map(|member| (member.address.quic(), member.state.is_up())).collect();
+    fn join_attempts(&self, view: &View, missing: &[SnapshotMember]) -> Vec<JoinAttempt> {
+        let mut states: BTreeMap<SocketAddr, bool> =
+            missing.iter().map(|member| (member.address.quic(), false)).collect();
+        states.extend(view.members.values().map(|member| (member.address.quic(), member.state.is_up())));
+
         let mut join_attempts = self.state.membership.join_attempts();
         if !self.state.is_alone() {
             join_attempts.retain(|attempt| {

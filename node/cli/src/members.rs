@@ -162,7 +162,16 @@ pub(super) struct ForceLeaveArguments {
 }
 
 pub(super) async fn force_leave(global: &Global, arguments: &ForceLeaveArguments) -> Result<(), Failure> {
+    let listed = global.client().members().await?;
     let member = global.client().force_leave(&arguments.member, arguments.prune).await?;
+    if listed.iter().all(|other| other.id != member.id) {
+        eprintln!(
+            "warning: only this host forgets {}, which it has not seen since its start\n  hint: repeat the command on \
+             hosts where `starling check` names it",
+            member.name
+        );
+    }
+
     let value = json!({ "name": member.name, "id": member.id, "state": member.state, "pruned": arguments.prune });
     let done = if arguments.prune { "not listed any more" } else { "counts as left" };
     print_result(

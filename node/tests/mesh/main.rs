@@ -1,6 +1,7 @@
 //! Membership and gossip between nodes in one process, over real sockets on loopback. These tests do not check timing: the gossip
 //! simulator and `starling-testbed reach` do.
 
+mod agents;
 mod fleet;
 mod keys;
 mod operation;

@@ -171,7 +171,8 @@ impl Dialer {
                     }
                     // A refusal is more informative than a timeout.
                     (Err(ConnectError::Timeout(_)), Some(said @ (ConnectError::Untrusted(_) | ConnectError::WrongPeer { .. }
-                        | ConnectError::Refused(_) | ConnectError::CertificateRefused(_) | ConnectError::Busy))) => Err(said),
+                        | ConnectError::Refused(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked
+                        | ConnectError::Busy))) => Err(said),
                     (Err(error), _) => Err(error),
                 },
                 made = &mut over_tcp, if tcp_failed.is_none() => match made {

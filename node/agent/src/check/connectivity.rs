@@ -7,7 +7,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_gossip::HeldKey;
 use starling_membership::{ClockSkew, ConnectivityReport, MemberProbe, ProbeErrorKind, ProbeResponse, median_offset};
 
-use super::rules::list;
+use super::rules::{REVOKED_HINT, list};
 
 /// From this clock skew on, timestamps in logs and traces no longer line up.
 const WARNING_SKEW_MS: i64 = 1_000;
@@ -102,6 +102,8 @@ fn quic(connectivity: &ConnectivityReport, up: usize) -> Vec<CheckReport> {
     let kinds = [
         ProbeErrorKind::Expired,
         ProbeErrorKind::Untrusted,
+        ProbeErrorKind::Revoked,
+        ProbeErrorKind::Busy,
         ProbeErrorKind::Replaced,
         ProbeErrorKind::NotAdmitted,
         ProbeErrorKind::Unreachable,
@@ -127,7 +129,7 @@ fn quic(connectivity: &ConnectivityReport, up: usize) -> Vec<CheckReport> {
 /// Whether a restart explains the missing response.
 fn is_restarting(member: &MemberProbe) -> bool {
     member.restarts
-        && matches!(&member.response, Err(error) if matches!(error.kind, ProbeErrorKind::NotAdmitted | ProbeErrorKind::Unreachable))
+        && matches!(&member.response, Err(error) if matches!(error.kind, ProbeErrorKind::NotAdmitted | ProbeErrorKind::Busy | ProbeErrorKind::Unreachable))
 }
 
 const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
@@ -138,6 +140,8 @@ const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
         ProbeErrorKind::Untrusted => {
             "were both identities made by the same `starling ca init`? has a certificate expired?"
         }
+        ProbeErrorKind::Revoked => REVOKED_HINT,
+        ProbeErrorKind::Busy => "they are at their connection limit: see starling_quic_refused_total on those hosts",
         ProbeErrorKind::Replaced => "check again in a minute: a host was replaced, and the mesh has not noticed yet",
         ProbeErrorKind::NotAdmitted => "see the log of that agent for why it rejects this node",
         ProbeErrorKind::Unreachable => "allow UDP to their mesh.quic_port, on both hosts and between them",

@@ -18,6 +18,10 @@ use crate::state::Faults;
 const DUPLICATE_KEY_HINT: &str =
     "issue each node its own identity with `starling ca issue --name NAME`, and stop the node with the copied key";
 const UNREACHABLE_SEED_HINT: &str = "is that agent running, and is UDP to its mesh.quic_port (7947) open? The first node of a mesh is alone until the next one starts";
+const IPV6_SEED_HINT: &str = "this node uses IPv6, and all nodes need the same address family: is mesh.advertise of that host an IPv6 address? is its agent running, and is UDP to its mesh.quic_port (7947) open?";
+const OTHER_FAMILY_HINT: &str =
+    "all nodes need the same address family: write mesh.seeds and mesh.advertise both as IPv4 or both as IPv6";
+pub(super) const REVOKED_HINT: &str = "to bring this host back, run `starling join --force` with a new token, and restart the agent; `starling unrevoke` undoes a mistake";
 
 /// Input of the checks.
 pub(super) struct Facts {
@@ -55,11 +59,16 @@ pub(super) struct Facts {
     pub(super) connectivity: ConnectivityReport,
 }
 
+#[derive(Default)]
 pub(super) struct MemberCounts {
     pub(super) listed: usize,
     /// Other members that are up now; the probes may have started earlier.
     pub(super) up: usize,
     pub(super) down: Vec<String>,
+    /// Members that are down and revoked. `down` does not include them.
+    pub(super) revoked: Vec<String>,
+    /// Members of the last run that have not returned, with their addresses.
+    pub(super) missing: Vec<String>,
 }
 
 /// Returns one or more results for each check.
@@ -68,9 +77,13 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<CheckReport> {
     reports.extend(certificates(&facts.certificates, SystemTime::now()));
     reports.extend([disk(facts), queues(facts)]);
     reports.extend(diagnostics(facts));
-    reports.extend(seeds(&facts.join_attempts, facts.alone));
-    reports.extend(facts.untrusted.iter().map(|node| node.report(facts.alone)));
+    reports.extend(seeds(&facts.join_attempts, facts.alone, facts.gossip));
+    let is_revoked =
+        |node: &UntrustedNode| node.member.as_ref().is_some_and(|name| facts.members.revoked.contains(name));
+    reports.extend(facts.untrusted.iter().filter(|node| !is_revoked(node)).map(|node| node.report(facts.alone)));
     reports.extend(members(facts));
+    reports.extend(revoked_members(&facts.members.revoked));
+    reports.extend(missing_members(&facts.members.missing));
     reports.push(services(facts));
     reports.push(endpoints(&facts.unavailable, facts.known));
     reports.extend(protocol(facts));
@@ -196,8 +209,8 @@ fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
 
 /// Members that are down because of their certificates are reported separately.
 fn members(facts: &Facts) -> Option<CheckReport> {
-    let MemberCounts { listed, down, .. } = &facts.members;
-    if down.is_empty() {
+    let MemberCounts { listed, down, revoked, missing, .. } = &facts.members;
+    if down.is_empty() && revoked.is_empty() && missing.is_empty() {
         return Some(CheckReport::ok("members", format!("{listed} listed, none down")));
     }
     let is_untrusted = |name: &String| facts.untrusted.iter().any(|node| node.member.as_ref() == Some(name));
@@ -208,6 +221,18 @@ fn members(facts: &Facts) -> Option<CheckReport> {
     let found = format!("{} of {listed} down: {}", down.len(), list(&down));
     let hint = "start their agents; `starling force-leave NAME` for one that will not come back";
     Some(CheckReport::warning("members", found, hint))
+}
+
+fn revoked_members(revoked: &[String]) -> Option<CheckReport> {
+    let found = format!("revoked, and listed as down: {}", list(revoked));
+    let hint = "stop their agents, and remove them from the list: `starling force-leave --prune NAME`";
+    (!revoked.is_empty()).then(|| CheckReport::warning("members", found, hint))
+}
+
+fn missing_members(missing: &[String]) -> Option<CheckReport> {
+    let found = format!("members before this agent started, and not seen since: {}", list(missing));
+    let hint = "start their agents; `starling force-leave NAME` on this host for one that will not come back";
+    (!missing.is_empty()).then(|| CheckReport::warning("members", found, hint))
 }
 
 fn services(facts: &Facts) -> CheckReport {
@@ -275,10 +300,11 @@ fn key_exchange(facts: &Facts) -> CheckReport {
     )
 }
 
-/// Checks the last join attempt at each seed. `alone`: the node has seeds, and no other member is up.
-fn seeds(join_attempts: &[JoinAttempt], alone: bool) -> Vec<CheckReport> {
+/// Checks the last join attempt at each seed. `alone`: the node has seeds, and no other member is up. `own`: an
+/// address of this node.
+fn seeds(join_attempts: &[JoinAttempt], alone: bool, own: SocketAddr) -> Vec<CheckReport> {
     let mut reports: Vec<CheckReport> =
-        join_attempts.iter().filter_map(|attempt| seed_result(attempt, alone)).collect();
+        join_attempts.iter().filter_map(|attempt| seed_result(attempt, alone, own)).collect();
     let is_untrusted = |attempt: &JoinAttempt| matches!(attempt.outcome, JoinOutcome::Untrusted(_));
     if reports.is_empty() && alone && !join_attempts.iter().any(is_untrusted) {
         // No attempt has finished yet, or all seeds were reached and then lost.
@@ -294,7 +320,7 @@ fn seeds(join_attempts: &[JoinAttempt], alone: bool) -> Vec<CheckReport> {
     reports
 }
 
-fn seed_result(attempt: &JoinAttempt, alone: bool) -> Option<CheckReport> {
+fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<CheckReport> {
     let JoinAttempt { seed, address, outcome, .. } = attempt;
     let at = address.map(|address| address.to_string()).filter(|address| address != seed);
     let seed = at.map_or_else(|| seed.clone(), |at| format!("{seed} ({at})"));
@@ -311,6 +337,8 @@ fn seed_result(attempt: &JoinAttempt, alone: bool) -> Option<CheckReport> {
                 "restore gossip.key of this node, or issue a new identity: `starling ca issue --name NAME` into an empty directory"
             } else if is_name {
                 "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
+            } else if reason.contains("revoked") {
+                REVOKED_HINT
             } else if reason.contains("member_limit") {
                 "start no more nodes, or make a second mesh"
             } else {
@@ -324,7 +352,13 @@ fn seed_result(attempt: &JoinAttempt, alone: bool) -> Option<CheckReport> {
         JoinOutcome::Unreachable(reason) => {
             // If others are up, this node needs the seed only after a network partition.
             let state = if alone { CheckState::Failed } else { CheckState::Warning };
-            Some(CheckReport::new("seeds", state, format!("{seed} does not respond: {reason}"), UNREACHABLE_SEED_HINT))
+            let hint = match address {
+                Some(address) if address.is_ipv4() != own.is_ipv4() => OTHER_FAMILY_HINT,
+                // A host with both families listens on one only, which is usually IPv4.
+                _ if own.is_ipv6() => IPV6_SEED_HINT,
+                _ => UNREACHABLE_SEED_HINT,
+            };
+            Some(CheckReport::new("seeds", state, format!("{seed} does not respond: {reason}"), hint))
         }
     }
 }
@@ -361,6 +395,11 @@ impl UntrustedNode {
             Refusal::Expired => {
                 let hint = format!("{renew}; if it is valid, set the clock of this host");
                 (CheckState::Warning, format!("the certificate of {node} has expired"), hint)
+            }
+            Refusal::Revoked => {
+                let hint =
+                    "stop that agent, and remove it from mesh.seeds; it can join again with a new token".to_owned();
+                (CheckState::Warning, format!("{node} is revoked"), hint)
             }
             Refusal::NotYetValid => {
                 let hint = "set the clocks of both hosts: run a time service such as chrony on every host".to_owned();
@@ -477,7 +516,7 @@ mod tests {
             ready: Ok(()),
             faults: Faults::default(),
             certificates: vec![certificate(Duration::from_hours(90 * 24))],
-            members: MemberCounts { listed: 3, up: 0, down: Vec::new() },
+            members: MemberCounts { listed: 3, ..MemberCounts::default() },
             diagnostics: Vec::new(),
             alone: false,
             join_attempts: Vec::new(),
@@ -586,7 +625,10 @@ mod tests {
         let unreachable = attempt(2, JoinOutcome::Unreachable("no response within 1000 ms".to_owned()));
         let refused = attempt(3, JoinOutcome::Refused("two nodes with one name: b".to_owned()));
         let states = |join_attempts: &[JoinAttempt], alone| {
-            seeds(join_attempts, alone).iter().map(|line| (line.state, line.found.clone())).collect::<Vec<_>>()
+            seeds(join_attempts, alone, facts().gossip)
+                .iter()
+                .map(|line| (line.state, line.found.clone()))
+                .collect::<Vec<_>>()
         };
         assert_eq!(states(std::slice::from_ref(&admitted), false)[0].0, CheckState::Ok);
         assert_eq!(states(&[], true)[0].0, CheckState::Failed);
@@ -600,7 +642,7 @@ mod tests {
         let expired = attempt(3, JoinOutcome::Refused("invalid peer certificate: Expired".to_owned()));
         assert_eq!(states(std::slice::from_ref(&expired), true)[0].0, CheckState::Failed);
         assert_eq!(states(std::slice::from_ref(&expired), false)[0].0, CheckState::Warning);
-        assert!(seeds(&[expired], false)[0].hint.starts_with("renew the certificate of this node"));
+        assert!(seeds(&[expired], false, facts().gossip)[0].hint.starts_with("renew the certificate of this node"));
     }
 
     #[test]
@@ -648,5 +690,19 @@ mod tests {
         assert!(check(&[one(1, "web-1", 1), one(1, "web-2", 2), one(2, "web-1", 3)]).is_empty());
         let found = check(&[one(1, "web-1", 1), one(1, "web-1", 2)]);
         assert!(found.len() == 1 && found[0].found.contains("web-1 (ids 0101"), "{found:?}");
+    }
+
+    #[test]
+    fn unreachable_seed_names_the_address_family_where_it_may_be_the_cause() {
+        for (own, seed, hint) in [
+            ("[fd00::3]:7946", "[fd00::1]:7947", IPV6_SEED_HINT),
+            ("[fd00::3]:7946", "10.0.0.1:7947", OTHER_FAMILY_HINT),
+            ("10.0.0.3:7946", "[fd00::1]:7947", OTHER_FAMILY_HINT),
+            ("10.0.0.3:7946", "10.0.0.1:7947", UNREACHABLE_SEED_HINT),
+        ] {
+            let unreachable = attempt(7947, JoinOutcome::Unreachable("no response".to_owned()));
+            let attempts = [JoinAttempt { address: seed.parse().ok(), ..unreachable }];
+            assert_eq!(seeds(&attempts, true, own.parse().unwrap())[0].hint, hint);
+        }
     }
 }
