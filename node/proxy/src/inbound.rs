@@ -8,6 +8,7 @@ mod http1;
 mod http1_client;
 mod http2;
 mod http2_client;
+mod http2_sharing;
 mod local_services;
 mod quota;
 mod request;
@@ -97,6 +98,12 @@ async fn serve_stream(
         Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
         Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),
     };
+
+    // Policies and quotas must see the values that the application will see.
+    for field in &mut head.headers {
+        starling_http::headers::trim_value(&mut field.value);
+    }
+
     let admitted = match acquire_drain_hold(context, &peer).await {
         Ok(drain_hold) => admit(context, slot, &peer, &head).map(|admitted| (admitted, drain_hold)),
         Err(failure) => Err(failure),

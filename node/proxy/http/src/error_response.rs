@@ -127,7 +127,7 @@ impl ErrorFormat {
     }
 
     /// Format for a request with this `Content-Type`.
-    fn from_content_type(content_type: &[u8]) -> Self {
+    pub(crate) fn from_content_type(content_type: &[u8]) -> Self {
         // Not `application/grpc-web`: that is another protocol, whose clients also read the HTTP status.
         let rest = content_type.strip_prefix(b"application/grpc");
         let is_grpc = rest.is_some_and(|rest| rest.is_empty() || matches!(rest[0], b'+' | b';'));

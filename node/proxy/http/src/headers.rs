@@ -7,7 +7,7 @@
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::header;
 use http::header::{
     HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
@@ -55,6 +55,9 @@ const MAX_COOKIES: usize = 1_000;
 /// Maximum total size of a request target and its headers, in bytes. Common servers have the same limit. With the
 /// fields that the hop adds, the head still fits into [`starling_proto::frame::MAX_HEAD`].
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
+
+/// Maximum number of response headers: what the hop accepts, minus the fields that the mesh adds.
+pub(crate) const MAX_RESPONSE_HEADERS: usize = 1_000;
 
 /// Common values of `Connection`, which name headers that are never forwarded.
 const COMMON_CONNECTION_OPTIONS: [&str; 5] = ["keep-alive", "close", "upgrade", "te", "transfer-encoding"];
@@ -174,12 +177,25 @@ pub struct InvalidHeader {
     pub reason: &'static str,
 }
 
+/// Removes the whitespace around a value. It is no part of the value in HTTP/1.1, and HTTP/2 forbids it (RFC 9113,
+/// section 8.2.1).
+#[inline]
+pub fn trim_value(value: &mut Bytes) {
+    while let [b' ' | b'\t', ..] = value[..] {
+        value.advance(1);
+    }
+    while let [.., b' ' | b'\t'] = value[..] {
+        value.truncate(value.len() - 1);
+    }
+}
+
 /// Converts headers from the format of the hop. Values are not copied. Framing headers of the peer are dropped: the
 /// HTTP library writes its own `Content-Length`, `Transfer-Encoding` and `Connection`. Reserves capacity for
 /// `additional` headers.
 pub fn from_wire(fields: Vec<v1::Header>, additional: usize) -> Result<HeaderMap, InvalidHeader> {
     let mut headers = HeaderMap::with_capacity(fields.len() + additional);
-    for (index, field) in fields.into_iter().enumerate() {
+    for (index, mut field) in fields.into_iter().enumerate() {
+        trim_value(&mut field.value);
         let name = HeaderName::from_bytes(&field.name)
             .map_err(|_| InvalidHeader { index, reason: "its name is not a token" })?;
         let accepts_trailers = name == header::TE && field.value == TRAILERS.as_bytes();
@@ -189,6 +205,20 @@ pub fn from_wire(fields: Vec<v1::Header>, additional: usize) -> Result<HeaderMap
         let value = HeaderValue::from_maybe_shared(field.value)
             .map_err(|_| InvalidHeader { index, reason: "its value holds a control character" })?;
         headers.append(name, value);
+    }
+    Ok(headers)
+}
+
+/// Like [`from_wire`], for a response. Status 426 keeps its `Upgrade` (RFC 9110, section 15.5.22).
+pub fn response_from_wire(status: u32, fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidHeader> {
+    if status != 426 {
+        return from_wire(fields, 1);
+    }
+
+    let mut headers = from_wire(fields.clone(), 1)?;
+    let upgrades = fields.into_iter().filter(|field| field.name == "upgrade");
+    for protocols in upgrades.filter_map(|field| HeaderValue::from_maybe_shared(field.value).ok()) {
+        headers.append(header::UPGRADE, protocols);
     }
     Ok(headers)
 }

@@ -55,9 +55,15 @@ pub fn is_token(bytes: &[u8]) -> bool {
     !bytes.is_empty() && bytes.iter().all(|byte| TOKEN[usize::from(*byte)])
 }
 
+/// Whether this is a protocol name with an optional version, as in `Upgrade` (RFC 9110, section 7.8).
+pub fn is_protocol(bytes: &[u8]) -> bool {
+    bytes.splitn(2, |byte| *byte == b'/').all(is_token)
+}
+
 /// Whether this is a valid header value.
 pub fn is_value(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| matches!(byte, b'\t' | 0x20..=0x7e | 0x80..))
+    // Without an early exit, the compiler can check many bytes at once.
+    bytes.iter().fold(true, |is_valid, byte| is_valid & matches!(byte, b'\t' | 0x20..=0x7e | 0x80..))
 }
 
 /// Whether this is a valid request target in origin form, or `*`.

@@ -2,6 +2,7 @@
 //! generates.
 //!
 //! - [`http1`]: heads and body framing of HTTP/1.1 (RFC 9112)
+//! - [`http2`]: keeps an invalid HTTP/2 message from ending its connection
 //! - [`headers`]: which headers are forwarded, and the headers that the mesh adds
 //! - [`bulk_prediction`]: which requests and responses are large
 //! - [`hop_body`]: bodies on the hop between nodes
@@ -14,11 +15,12 @@ pub mod error_response;
 pub mod headers;
 pub mod hop_body;
 pub mod http1;
-pub mod http2_io;
+pub mod http2;
 pub mod http2_tunnel;
+mod rewind;
 pub mod socks5;
 pub mod stream;
 
 pub use error_response::Failure;
-pub use http2_io::Rewind;
+pub use rewind::Rewind;
 pub use stream::{Stream, WriteQueue};

@@ -13,6 +13,7 @@ use starling_proto::Protocol;
 use super::application::{Application, Resolver};
 use super::http1_client::{ConnectionUser, Http1Pool, RequestWriter, ResponseExpectation};
 use super::http2_client::Http2Pool;
+use super::http2_sharing::Sharing;
 use super::request_body::LocalBody;
 use super::udp;
 
@@ -122,7 +123,8 @@ async fn http1(application: &Application, resolver: &Resolver, path: &str) -> Re
 
 async fn http2(application: &Application, resolver: &Resolver, path: &str) -> Result<StatusCode, String> {
     let request = request(application, "GET", path);
-    let lease = Http2Pool::default().lease(application, resolver, 0).await.map_err(|error| error.to_string())?;
+    let lease =
+        Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
     let to_text = |error: h2::Error| error.to_string();
     let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
     let (response, _) = sender.send_request(request.map_err(|error| error.to_string())?, true).map_err(to_text)?;
@@ -137,7 +139,8 @@ fn request(application: &Application, method: &str, path: &str) -> http::Result<
 /// Returns what the application says of its health.
 async fn grpc(application: &Application, resolver: &Resolver, service: &str) -> Result<Result<(), String>, String> {
     let to_text = |error: h2::Error| error.to_string();
-    let lease = Http2Pool::default().lease(application, resolver, 0).await.map_err(|error| error.to_string())?;
+    let lease =
+        Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
     let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
     let request = request(application, "POST", "/grpc.health.v1.Health/Check").map_err(|error| error.to_string())?;
     let (mut parts, ()) = request.into_parts();

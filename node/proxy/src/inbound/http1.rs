@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
 use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
-use starling_http::http1::{Piece, RequestEncoder, ResponseHead};
+use starling_http::http1::{InvalidResponse, Piece, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
@@ -17,7 +17,8 @@ use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
 use crate::inbound::local_services::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, too_many_interim_responses,
+    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
+    too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
 
@@ -149,6 +150,9 @@ async fn await_response(
             }
             _ = send.stopped() => return Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
         };
+        if head.has_unsupported_coding {
+            return Err(exchange_failure(inbound, InvalidResponse::TransferCoding.into()));
+        }
         if !head.status.is_informational() || head.status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(head);
         }
@@ -234,7 +238,7 @@ async fn forward_response(
             Piece::Trailers(trailers) => exchange.while_sending(send.send_trailers(&trailers)).await,
             Piece::End => Ok(send.finish()),
         };
-        sent.map_err(exchange_failure)?.map_err(cancelled)?;
+        sent.map_err(exchange_failure)?.map_err(send_failure)?;
     }
     observer.on_done();
     Ok(())

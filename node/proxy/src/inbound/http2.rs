@@ -1,47 +1,45 @@
 //! Requests to local applications that speak HTTP/2, including gRPC.
 
+mod body_writer;
+
 use std::future::{Future, poll_fn};
-use std::iter;
 use std::pin::{Pin, pin};
-use std::sync::Weak;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::relay::send_data;
 use bytes::Bytes;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use h2::client::ResponseFuture;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, RecvStream};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
-use http_body::{Body, Frame};
 use starling_balancing::{ConcurrencyPermit, Outcome};
 use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::Failure;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::headers::{self, ForwardedHeaders, TimeLeft};
-use starling_http::hop_body::{COALESCE_THRESHOLD, HopBodyError, coalesce};
-use starling_http::http1::{is_target, is_token, is_value, path_and_query};
+use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
+use starling_http::http1::{is_protocol, is_target, is_token, is_value, path_and_query};
+use starling_http::http2::{InvalidFields, is_flood};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
 use starling_telemetry::RequestObserver;
 
+use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::application::LocalError;
+use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
 use crate::inbound::local_services::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, too_many_interim_responses,
+    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
+    too_many_interim_responses,
 };
-use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, LocalBody, receive_body};
+use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, receive_body};
 
 /// Time after which the client is told to send the body of a request with `Expect: 100-continue`, if the application
 /// has sent nothing. Few HTTP/2 applications support `Expect`, and no client may wait indefinitely (RFC 9110, section
 /// 10.1.1). curl uses the same time.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Time without flow-control capacity after which a body counts as stalled: the application may not read it at all.
-const STALL_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Sends the request to the application, and forwards its response.
 pub(super) async fn exchange(
@@ -55,7 +53,8 @@ pub(super) async fn exchange(
     let allows_switch = !head.upgrade.is_empty() && head.no_body;
     let request = request(inbound, allows_switch, observer).map_err(ExchangeFailure::BeforeResponse)?;
     let application = &inbound.instance.application;
-    let lease = inbound.context.http2_pool.lease(application, &inbound.context.resolver, header_bytes(head)).await;
+    let sharing = Sharing::of(&request);
+    let lease = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing).await;
     inbound.instance.on_connect_result(!matches!(lease, Err(LocalError::Connect { .. })));
     let mut lease = lease.map_err(|error| ExchangeFailure::BeforeResponse(error.into()))?;
     let failure_before_send = |error: h2::Error| ExchangeFailure::BeforeResponse(failure_before_send(inbound, &error));
@@ -70,7 +69,10 @@ pub(super) async fn exchange(
     let (mut send_body, tunnel) = if head.no_body {
         (BodyWriter::default(), Some((stream, recv)))
     } else {
-        (BodyWriter::begin(receive_body(head, recv, notice.clone(), observer).0, stream, lease.stalled.clone()), None)
+        let (body, _) = receive_body(head, recv, notice.clone(), observer);
+        let upload =
+            Upload { body, stream, stalled: lease.stalled.clone(), sharing, offers_upgrade: !head.upgrade.is_empty() };
+        (BodyWriter::begin(upload), None)
     };
     let response = match await_response(inbound, response, notice, send, &mut send_body).await {
         Ok(response) => response,
@@ -100,13 +102,6 @@ pub(super) async fn exchange(
     let timeout = inbound.context.state.limits.load().body_timeout;
     send_body.finish(timeout, || observer.request_bytes()).await;
     Ok(ExchangeResult::Complete)
-}
-
-/// Size of the header list (RFC 9113, section 10.5.1).
-fn header_bytes(head: &v1::StreamHeader) -> usize {
-    const OVERHEAD: usize = 32;
-    let fields = head.headers.iter().map(|field| field.name.len() + field.value.len() + OVERHEAD);
-    head.target.len() + fields.sum::<usize>()
 }
 
 /// Waits for the head of the response. It needs no timeout of its own: the client's node enforces the deadline.
@@ -155,10 +150,14 @@ async fn await_response(
                         no_body: true,
                         ..Default::default()
                     };
-                    send.send_head(&head).await?;
+                    send_body.while_sending(send.send_head(&head)).await?;
                 }
             }
-            HeadEvent::Response(response) => return response.map_err(|error| stream_failure(inbound, &error)),
+            HeadEvent::Response(response) => {
+                let response = response.map_err(|error| stream_failure(inbound, &error))?;
+                check_fields(inbound, response.headers())?;
+                return Ok(response);
+            }
         }
     }
 }
@@ -238,12 +237,13 @@ async fn forward_response(
             let trailers = trailers.map_err(to_failure)?;
             match trailers {
                 Some(mut trailers) => {
+                    check_fields(inbound, &trailers)?;
                     headers::remove_forbidden_trailers(&mut trailers);
                     if let Some(status) = grpc_status(&trailers) {
                         observer.on_grpc_status(status);
                     }
                     let trailers = v1::Trailers { headers: headers::to_wire(&trailers), load: None };
-                    send.send_trailers(&trailers).await.map_err(cancelled)?;
+                    send_body.while_sending(send.send_trailers(&trailers)).await.map_err(send_failure)?;
                 }
                 None => send.finish().map_err(cancelled)?,
             }
@@ -285,6 +285,16 @@ fn grpc_status(fields: &HeaderMap) -> Option<u16> {
     fields.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
+/// Refuses the headers or trailers of a response if they are malformed or too large.
+fn check_fields(inbound: &InboundRequest, fields: &HeaderMap) -> Result<(), Failure> {
+    InvalidFields::check(fields).map_err(|reason| {
+        Failure::new(
+            ErrorCode::UpstreamProtocol,
+            format!("{}: in its response, {reason}", inbound.instance.application),
+        )
+    })
+}
+
 /// Converts an error that occurred before the request was sent.
 fn failure_before_send(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     if error.is_io() || error.is_go_away() {
@@ -294,11 +304,17 @@ fn failure_before_send(inbound: &InboundRequest, error: &h2::Error) -> Failure {
 }
 
 fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {
+    if has_refused_trailers(error) {
+        let detail = format!("the trailers exceed {MAX_SHARED_FIELD_BYTES} bytes; announce them in a Trailer header");
+        return Failure::new(ErrorCode::HeaderTooLarge, detail);
+    }
+
     // For streams above the last one that a GOAWAY names, the library reports that GOAWAY. They were not processed,
     // whatever its code (RFC 9113, section 6.8).
     let was_not_processed = error.reason() == Some(Reason::REFUSED_STREAM) || (error.is_go_away() && error.is_remote());
     let code = match error.reason() {
         _ if was_not_processed => ErrorCode::UpstreamRefused,
+        _ if is_flood(error) => ErrorCode::UpstreamProtocol,
         Some(Reason::PROTOCOL_ERROR | Reason::FRAME_SIZE_ERROR | Reason::COMPRESSION_ERROR) if error.is_library() => {
             ErrorCode::UpstreamProtocol
         }
@@ -353,7 +369,8 @@ fn request(
     // The value is unique: it must not replace reusable entries in the compression table of HPACK.
     traceparent.set_sensitive(true);
     headers.insert("traceparent", traceparent);
-    if head.has_content_length {
+    // The bytes of a tunnel would exceed the declared length.
+    if head.has_content_length && !allows_switch {
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(head.content_length));
     }
     let external_authority = application
@@ -368,8 +385,8 @@ fn request(
     *request.method_mut() = Method::from_bytes(&head.method).map_err(|_| invalid("the method is not a token"))?;
     *request.version_mut() = Version::HTTP_2;
     if allows_switch {
-        let protocol =
-            std::str::from_utf8(&head.upgrade).map_err(|_| invalid("the protocol to switch to is not a token"))?;
+        let protocol = str::from_utf8(&head.upgrade).ok().filter(|protocol| is_protocol(protocol.as_bytes()));
+        let protocol = protocol.ok_or_else(|| invalid("the protocol to switch to is not a token"))?;
         *request.method_mut() = Method::CONNECT;
         request.extensions_mut().insert(h2::ext::Protocol::from(protocol));
         headers.remove(header::SEC_WEBSOCKET_KEY);
@@ -387,96 +404,4 @@ fn switched_head(inbound: &InboundRequest, headers: &mut HeaderMap) -> v1::Respo
     let load = Some(inbound.load());
     let status = StatusCode::SWITCHING_PROTOCOLS.as_u16().into();
     v1::ResponseHead { status, headers: headers::to_wire(headers), load, ..Default::default() }
-}
-
-/// Sends a body while the response is awaited and forwarded: the application may respond before it has read the whole
-/// body, and go on reading meanwhile. The future is polled only when it was woken. `None` when the whole body was sent.
-#[derive(Default)]
-struct BodyWriter(Option<FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>>);
-
-impl BodyWriter {
-    /// Sends the available part of the body, which is usually all of it. `stalled` is upgraded while the body waits for
-    /// flow-control capacity.
-    fn begin(body: LocalBody, stream: SendStream<Bytes>, stalled: Weak<()>) -> Self {
-        let mut sending: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(send_all(body, stream, stalled));
-        let is_done = (&mut sending).now_or_never().is_some();
-        Self((!is_done).then(|| iter::once(sending).collect()))
-    }
-
-    /// Awaits `future`, and sends the body meanwhile.
-    async fn while_sending<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let mut future = pin!(future);
-        poll_fn(|cx| {
-            if let Some(sending) = &mut self.0
-                && sending.poll_next_unpin(cx).is_ready()
-            {
-                self.0 = None;
-            }
-            future.as_mut().poll(cx)
-        })
-        .await
-    }
-
-    /// Sends the rest of the body after the response: the application may still read it. `sent_bytes` must increase at
-    /// least every `timeout`.
-    async fn finish(&mut self, timeout: Duration, sent_bytes: impl Fn() -> u64) {
-        while let Some(sending) = &mut self.0 {
-            let before = sent_bytes();
-            if tokio::time::timeout(timeout, sending.next()).await.is_ok() || sent_bytes() == before {
-                self.0 = None;
-            }
-        }
-    }
-}
-
-/// Sends a body as fast as the application reads it. If the body is incomplete, the stream is reset, so that the
-/// application does not take it for a complete one.
-async fn send_all(mut body: LocalBody, mut stream: SendStream<Bytes>, stalled: Weak<()>) {
-    let (mut next_frame, mut is_first) = (None, true);
-    loop {
-        let frame = if let Some(frame) = next_frame.take() {
-            frame
-        } else {
-            tokio::select! {
-                biased;
-                frame = next_request_frame(&mut body) => frame,
-                // The application does not need the rest.
-                _ = poll_fn(|cx| stream.poll_reset(cx)) => return,
-            }
-        };
-        let sent = match frame.transpose().map(|frame| frame.map(Frame::into_data)) {
-            Ok(Some(Ok(data))) => {
-                // The last piece carries the end of the stream.
-                next_frame = next_request_frame(&mut body).now_or_never();
-                let ends = matches!(next_frame, Some(None));
-                let sent = if std::mem::take(&mut is_first) {
-                    // The library buffers the first piece while it opens the stream. Reserving capacity would wait for
-                    // that.
-                    stream.send_data(data, ends)
-                } else {
-                    let mut sending = pin!(send_data(&mut stream, data, ends));
-                    if let Ok(sent) = tokio::time::timeout(STALL_TIMEOUT, sending.as_mut()).await {
-                        sent
-                    } else {
-                        let _stalled = stalled.upgrade();
-                        sending.await
-                    }
-                };
-                if ends {
-                    return;
-                }
-                sent
-            }
-            Ok(Some(Err(frame))) => return drop(stream.send_trailers(frame.into_trailers().unwrap_or_default())),
-            Ok(None) => return drop(stream.send_data(Bytes::new(), true)),
-            Err(_) => return stream.send_reset(Reason::CANCEL),
-        };
-        if sent.is_err() {
-            return;
-        }
-    }
-}
-
-async fn next_request_frame(body: &mut LocalBody) -> Option<Result<Frame<Bytes>, HopBodyError>> {
-    poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
 }

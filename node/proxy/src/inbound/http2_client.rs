@@ -14,16 +14,16 @@ use starling_http::{Rewind, Stream, headers};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::inbound::application::{Application, LocalError, Resolver};
+use crate::inbound::http2_sharing::Sharing;
 
-/// Size of a header list in bytes (RFC 9113, section 10.5.1) from which on a request has a connection of its own. Some
-/// applications end the connection, and with it all its requests, if a list exceeds their limit: Netty above 8 KiB.
-const MIN_LARGE_HEADERS: usize = 6 * 1024;
 /// Number of concurrent requests above which another connection is opened. Sharing a connection costs less CPU time,
 /// but requests wait for each other.
 const MAX_SHARED_STREAMS: usize = 32;
 /// Maximum number of connections to one application. When it is reached, connections carry as many requests as the
 /// application allows.
 const MAX_CONNECTIONS: usize = 16;
+/// The same for requests that should have a connection to themselves.
+const MAX_EXCLUSIVE_CONNECTIONS: usize = 256;
 /// Time within which the application must accept a connection and send its settings: for the first connection, and for
 /// each further one.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,8 +52,8 @@ const MAX_RESPONSE_GAP: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(crate) struct Http2Pool(Mutex<BTreeMap<PoolKey, Connections>>);
 
-/// Number of an application, and whether its requests have [large headers](MIN_LARGE_HEADERS).
-type PoolKey = (u64, bool);
+/// Number of an application, and the kind of its connections.
+type PoolKey = (u64, Sharing);
 
 /// Connections to one application.
 #[derive(Default)]
@@ -80,9 +80,9 @@ impl Http2Pool {
         &self,
         application: &Application,
         resolver: &Resolver,
-        header_bytes: usize,
+        sharing: Sharing,
     ) -> Result<Lease, LocalError> {
-        let key = (application.id(), header_bytes >= MIN_LARGE_HEADERS);
+        let key = (application.id(), sharing);
         match self.take(key) {
             Ok(lease) => Ok(lease),
             // Boxed: this is rare, and would enlarge the future of every request.
@@ -139,14 +139,15 @@ impl Http2Pool {
         let mut connections = self.0.lock();
         let all = connections.entry(key).or_default();
         let now = Instant::now();
+        let is_shared = key.1 == Sharing::Shared;
+        let max_streams = if is_shared { MAX_SHARED_STREAMS } else { 1 };
+        let max_connections = if is_shared { MAX_CONNECTIONS } else { MAX_EXCLUSIVE_CONNECTIONS };
+
         loop {
-            let index = all
-                .open
-                .iter()
-                .position(|connection| connection.has_capacity(if key.1 { 1 } else { MAX_SHARED_STREAMS }, now))
-                .or_else(|| {
+            let index =
+                all.open.iter().position(|connection| connection.has_capacity(max_streams, now)).or_else(|| {
                     let is_limited =
-                        all.open.len() >= MAX_CONNECTIONS || all.no_connect_before.is_some_and(|until| now < until);
+                        all.open.len() >= max_connections || all.no_connect_before.is_some_and(|until| now < until);
                     let least_busy = (0..all.open.len()).min_by_key(|index| all.open[*index].active_requests());
                     least_busy.filter(|_| is_limited)
                 });
@@ -280,8 +281,12 @@ where
         .max_send_buffer_size(MAX_SEND_BUFFER)
         .data_frame_budget(DATA_FRAME_BUDGET)
         .max_header_list_size(u32::try_from(headers::MAX_HEADER_BYTES).unwrap_or(u32::MAX))
+        // Each malformed response counts, for as long as the connection lives.
+        .max_local_error_reset_streams(None)
         .enable_push(false);
-    let (sender, mut connection) = builder.handshake(Rewind::new(Bytes::new(), stream)).await?;
+
+    let stream = FrameFilter::new(Rewind::new(Bytes::new(), stream), Peer::Server, headers::MAX_HEADER_BYTES);
+    let (sender, mut connection) = builder.handshake(stream).await?;
     let ping = connection.ping_pong();
     tokio::spawn(async move {
         if let Err(error) = connection.await {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method};
 use starling_balancing::{ConcurrencyPermit, Deadline, Outcome};
 use starling_connection::drain::DrainHold;
-use starling_connection::{RecvHalf, SendHalf};
+use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_identity::PeerIdentity;
@@ -19,6 +19,7 @@ use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Served
 use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
 use crate::inbound::http2_client::Lease;
+use crate::inbound::http2_sharing::Sharing;
 use crate::inbound::local_services::{InFlight, LocalInstance};
 
 /// Response size above which the request stays active until the client's node has received everything, in bytes. A slow
@@ -127,7 +128,11 @@ impl InboundRequest {
     pub(super) async fn detect_http2(&self) {
         let detects = self.instance.protocol == Protocol::Detect && self.upstream_protocol() == Protocol::Http2;
         if detects && !self.is_grpc() {
-            let result = self.context.http2_pool.lease(&self.instance.application, &self.context.resolver, 0).await;
+            let result = self
+                .context
+                .http2_pool
+                .lease(&self.instance.application, &self.context.resolver, Sharing::Shared)
+                .await;
             if result.is_err_and(|error| error.is_http2_unsupported()) {
                 self.instance.set_http1_only(true);
             }
@@ -196,6 +201,15 @@ pub(super) fn before_response(limit_permit: ConcurrencyPermit, failure: Failure)
         limit_permit.on_cancelled(Instant::now());
     }
     ExchangeFailure::BeforeResponse(failure)
+}
+
+/// Converts an error in sending a response to the client's node.
+pub(super) fn send_failure(error: StreamError) -> Failure {
+    match error {
+        // The trailers exceed the limit of the hop.
+        StreamError::MalformedStream(too_large) => Failure::new(ErrorCode::UpstreamProtocol, too_large.to_string()),
+        error => Failure::new(ErrorCode::Cancelled, error.to_string()),
+    }
 }
 
 /// The limit protects against an endless sequence.

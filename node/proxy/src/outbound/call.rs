@@ -358,7 +358,7 @@ fn into_proxy_response(
     let grpc_status = headers::grpc_status(&head.headers);
     // An application may copy this header from a response that it received. It says nothing about this response.
     head.headers.retain(|field| field.name != headers::STARLING_ERROR.as_str().as_bytes() || head.over_quota);
-    let headers = headers::from_wire(head.headers, 1);
+    let headers = headers::response_from_wire(head.status, head.headers);
     let (Some(status), Ok(mut headers)) = (status, headers) else {
         pick.on_outcome(Outcome::Failure, now);
         let failure = Failure::new(ErrorCode::HopProtocol, "the remote node sent an invalid HTTP response");

@@ -21,7 +21,7 @@ use starling_connection::drain::{DrainHold, DrainWatch};
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
 use starling_http::headers::{self, WEBSOCKET};
-use starling_http::http1::{Head, is_token};
+use starling_http::http1::{Head, is_protocol};
 use starling_http::{Failure, Stream};
 use starling_proto::{ErrorCode, Rejected};
 use tokio::io::AsyncWriteExt;
@@ -321,7 +321,12 @@ impl Connection {
     /// The protocol that a request upgrades to. Its body, if it has one, must be short: all of it precedes the other
     /// protocol.
     fn requested_protocol(&self, parts: &Parts, body: Option<&Http1Body>) -> Option<Bytes> {
-        let protocol = switch_to(parts)?;
+        let is_requested = parts.headers.contains_key(header::UPGRADE)
+            && headers::list_contains(&parts.headers, header::CONNECTION, "upgrade");
+        if !is_requested || parts.version != Version::HTTP_11 || parts.method == Method::CONNECT {
+            return None;
+        }
+
         // With these settings it is an upgrade to HTTP/2 (RFC 7540, section 3.2.1): more requests would follow, which no
         // route or policy sees. An ingress does not rely on its programs to ignore it without them.
         let is_http2 = parts.headers.contains_key("http2-settings") || matches!(self.route, ListenerRoute::Ingress(_));
@@ -330,7 +335,7 @@ impl Connection {
             length.is_some_and(|length| length <= MAX_REPLAY_BYTES as u64)
                 && !parts.headers.contains_key(header::EXPECT)
         });
-        (has_short_body && !(is_http2 && protocol.eq_ignore_ascii_case(b"h2c"))).then_some(protocol)
+        if has_short_body { choose_protocol(parts, !is_http2) } else { None }
     }
 
     /// Waits for the response, and forwards interim responses. Also returns whether 100 (Continue) was among them.
@@ -547,17 +552,16 @@ async fn wait_for_drain(
     tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
 }
 
-/// The protocol that a request upgrades to (RFC 9110, section 7.8).
-fn switch_to(parts: &Parts) -> Option<Bytes> {
-    let mut upgrades = parts.headers.get_all(header::UPGRADE).iter();
-    let (Some(upgrade), None) = (upgrades.next(), upgrades.next()) else { return None };
-    let is_requested = headers::list_contains(&parts.headers, header::CONNECTION, "upgrade");
-    // A name, optionally with a version.
-    let is_single_protocol = upgrade.as_bytes().splitn(2, |byte| *byte == b'/').all(is_token);
-    let is_valid =
-        is_requested && is_single_protocol && parts.version == Version::HTTP_11 && parts.method != Method::CONNECT;
+/// Chooses one of the protocols that `Upgrade` lists, since the hop carries only one: `WebSocket`, or else the client's
+/// first choice (RFC 9110, section 7.8).
+fn choose_protocol(parts: &Parts, allows_h2c: bool) -> Option<Bytes> {
+    let offers = || headers::list_members(&parts.headers, header::UPGRADE).map(str::as_bytes);
+
     // The remote node recognizes this name in lower case only, to convert the handshake for HTTP/2.
-    let is_websocket = upgrade.as_bytes().eq_ignore_ascii_case(WEBSOCKET);
-    is_valid
-        .then(|| if is_websocket { Bytes::from_static(WEBSOCKET) } else { Bytes::copy_from_slice(upgrade.as_bytes()) })
+    if offers().any(|offer| offer.eq_ignore_ascii_case(WEBSOCKET)) {
+        return Some(Bytes::from_static(WEBSOCKET));
+    }
+    offers()
+        .find(|offer| is_protocol(offer) && (allows_h2c || !offer.eq_ignore_ascii_case(b"h2c")))
+        .map(Bytes::copy_from_slice)
 }

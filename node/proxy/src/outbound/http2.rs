@@ -20,7 +20,7 @@ use starling_connection::Activity;
 use starling_connection::drain::DrainHold;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::hop_body::HopBodyError;
-use starling_http::http2_io::{HeaderCorrections, MalformedStreams};
+use starling_http::http2::{FrameFilter, InvalidFields, Peer, is_flood};
 use starling_http::http2_tunnel::Http2Tunnel;
 use starling_http::{Failure, Rewind, Stream, headers};
 use starling_proto::{ErrorCode, Rejected};
@@ -33,8 +33,7 @@ use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::{Caller, Context, ListenerRoute, dispatch, response};
 
-/// `h2` refuses headers of more than this many times `limits.header_bytes` without an error response, because it stops
-/// decoding them.
+/// The announced header list size is this many times `limits.header_bytes`, because HTTP/2 adds 32 bytes for each field.
 const HEADER_LIST_LIMIT_FACTOR: usize = 4;
 /// Maximum data of one request that a client may send before it is read, in bytes.
 const STREAM_WINDOW: u32 = 256 * 1024;
@@ -70,7 +69,6 @@ struct Shared {
     resets: ResetCounter,
     /// Bytes that the client has accepted.
     written: Arc<AtomicU64>,
-    malformed: MalformedStreams,
 }
 
 /// Serves one connection. `buffered`: bytes that were read from it before.
@@ -95,8 +93,7 @@ where
     let limits = context.state.limits.load_full();
     caller.activity.silent();
     let written = stream.written();
-    let malformed = MalformedStreams::default();
-    let stream = stream.with_corrections(HeaderCorrections::new(malformed.clone()));
+    let stream = FrameFilter::new(stream, Peer::Client, HEADER_LIST_LIMIT_FACTOR * limits.header_bytes);
     let handshake = builder(&limits).handshake::<_, Bytes>(stream);
     match tokio::time::timeout(limits.header_timeout, handshake).await {
         Ok(Ok(connection)) => {
@@ -107,7 +104,6 @@ where
                 streams: AtomicUsize::new(0),
                 resets: ResetCounter::default(),
                 written,
-                malformed,
             });
             accept(connection, &shared, &limits).await;
         }
@@ -163,15 +159,6 @@ where
                     }
                     shared.streams.fetch_add(1, Relaxed);
                     shared.caller.activity.busy();
-                    if shared.malformed.take(respond.stream_id().as_u32()) {
-                        shared.context.state.telemetry.on_rejected(Rejected::BadHead);
-                        let mut response = Response::new(());
-                        *response.status_mut() = StatusCode::BAD_REQUEST;
-                        // An error means that the client has reset the stream.
-                        let _ = respond.send_response(response, true);
-                        shared.streams.fetch_sub(1, Relaxed);
-                        continue;
-                    }
                     let (shared, drain_hold) = (Arc::clone(shared), shared.context.state.drain.hold());
                     // Boxed, because the runtime copies a spawned future about ten times.
                     tokio::spawn(Box::pin(async move {
@@ -227,6 +214,9 @@ where
 
 /// Counts protocol errors. A client that only disconnects made none.
 fn count(context: &Context, error: &h2::Error) {
+    if is_flood(error) {
+        return context.state.telemetry.on_rejected(Rejected::Http2Flood);
+    }
     if error.is_io() || error.is_remote() {
         return;
     }
@@ -268,12 +258,12 @@ async fn serve_request(
     let error_format = ErrorFormat::from_headers(request.headers());
     let (mut parts, recv) = request.into_parts();
     parts.version = Version::HTTP_2;
-    if headers::join_cookies(&mut parts.headers).is_err() || is_too_large(&parts, &context.state.limits.load()) {
-        let why = Rejected::HeadTooLarge;
-        context.state.telemetry.on_rejected(why);
-        let response = response::error_response(&Failure::new(why.code(), why.detail()), "", error_format);
-        return send(context, response, error_format, respond, drain_hold).await;
+    let is_head = parts.method == Method::HEAD;
+    if let Err(failure) = check_head(context, &mut parts) {
+        let response = response::error_response(&failure, "", error_format);
+        return send(context, adapt(response, is_head), error_format, respond, drain_hold).await;
     }
+
     let is_upgrade = parts.extensions.get::<h2::ext::Protocol>().is_some();
     let (body, recv) = if is_upgrade || parts.method == Method::CONNECT {
         (RequestBody::None, Some(recv))
@@ -287,7 +277,9 @@ async fn serve_request(
     let request = Request::from_parts(parts, body);
     let response = wait_for_response(context, caller, route, request, &interim_responses, &mut respond).await?;
     match (response, recv) {
-        (ProxyResponse::Complete(response), _) => send(context, response, error_format, respond, drain_hold).await,
+        (ProxyResponse::Complete(response), _) => {
+            send(context, adapt(response, is_head), error_format, respond, drain_hold).await
+        }
         (ProxyResponse::Tunnel(head, tunnel), Some(recv)) => {
             let head = match tunnel_head(head, &request_headers, is_upgrade) {
                 Ok(head) => head,
@@ -323,11 +315,45 @@ async fn serve_request(
     }
 }
 
+/// Joins the cookies of a request. Refuses and counts a request whose head is malformed or too large.
+fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
+    let limits = context.state.limits.load();
+    match InvalidFields::check(&parts.headers) {
+        Ok(()) if headers::join_cookies(&mut parts.headers).is_ok() && !is_too_large(parts, &limits) => Ok(()),
+        Ok(()) | Err(InvalidFields::TooLarge) => {
+            context.state.telemetry.on_rejected(Rejected::HeadTooLarge);
+            Err(Failure::new(ErrorCode::HeaderTooLarge, Rejected::HeadTooLarge.detail()))
+        }
+        Err(malformed) => {
+            context.state.telemetry.on_rejected(Rejected::BadHead);
+            Err(Failure::new(ErrorCode::BadRequest, malformed.to_string()))
+        }
+    }
+}
+
+/// Removes what would make a response malformed in HTTP/2. Strict clients end their connection after such a response.
+fn adapt(mut response: Response<ResponseBody>, is_head: bool) -> Response<ResponseBody> {
+    match response.status() {
+        StatusCode::NO_CONTENT => drop(response.headers_mut().remove(http::header::CONTENT_LENGTH)),
+        StatusCode::UPGRADE_REQUIRED => drop(response.headers_mut().remove(http::header::UPGRADE)),
+        _ => {}
+    }
+
+    if is_head && let ResponseBody::Generated(body) = response.body_mut() {
+        *body = None;
+    }
+    response
+}
+
 /// Applies the same limits as over HTTP/1.1.
 fn is_too_large(parts: &Parts, limits: &Limits) -> bool {
     let fields = parts.headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
     let target = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
-    parts.headers.len() > limits.header_fields || target + headers::encoded_len(fields) > limits.header_bytes
+    let authority = parts.uri.authority().map_or(0, |authority| authority.as_str().len());
+    let protocol = parts.extensions.get::<h2::ext::Protocol>().map_or(0, |protocol| protocol.as_str().len());
+    let pseudo_headers = parts.method.as_str().len() + authority + target + protocol;
+
+    parts.headers.len() > limits.header_fields || pseudo_headers + headers::encoded_len(fields) > limits.header_bytes
 }
 
 /// Converts an extended CONNECT (RFC 8441, section 4) to an HTTP/1.1 upgrade. Returns the request headers that the
@@ -395,9 +421,6 @@ async fn send(
     let (mut parts, body) = response.into_parts();
     parts.version = Version::HTTP_2;
     let mut body = std::pin::pin!(body);
-    if parts.status == StatusCode::NO_CONTENT {
-        parts.headers.remove(http::header::CONTENT_LENGTH);
-    }
     let (deadline, is_endless) = (body.deadline(), body.size_hint().exact().is_none());
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();

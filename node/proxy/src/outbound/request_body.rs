@@ -16,6 +16,7 @@ use starling_connection::{SendHalf, StreamError};
 use starling_http::headers;
 use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::InvalidFraming;
+use starling_http::http2::InvalidFields;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Rejected};
 use starling_telemetry::BytesRead;
@@ -113,6 +114,8 @@ pub(crate) enum RequestBodyError {
     /// The body is malformed, or arrives too slowly.
     #[error("{0}")]
     Rejected(Rejected),
+    #[error("its trailers: {0}")]
+    Trailers(#[from] InvalidFields),
     #[error("the connection ended before the body did")]
     Truncated,
     #[error("the connection failed: {0}")]
@@ -135,6 +138,8 @@ impl RequestBodyError {
     pub(crate) const fn code(&self) -> ErrorCode {
         match self {
             Self::Rejected(why) => why.code(),
+            Self::Trailers(InvalidFields::TooLarge) => ErrorCode::HeaderTooLarge,
+            Self::Trailers(_) => ErrorCode::BadRequest,
             Self::Truncated | Self::Connection(_) | Self::Stream(_) => ErrorCode::Cancelled,
         }
     }
@@ -199,6 +204,8 @@ impl Http2Body {
 
 /// Applies the limits of trailers over HTTP/1.1, and drops those that may not be forwarded.
 fn checked(mut trailers: HeaderMap) -> Result<HeaderMap, RequestBodyError> {
+    InvalidFields::check(&trailers)?;
+
     let fields = trailers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
     if trailers.len() > headers::MAX_TRAILERS || headers::encoded_len(fields) > headers::MAX_HEADER_BYTES {
         return Err(RequestBodyError::Rejected(Rejected::HeadTooLarge));
@@ -594,7 +601,12 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
             }
             Some(Ok(Piece::Trailers(headers))) => {
                 let trailers = v1::Trailers { headers: headers::to_wire(&headers), load: None };
-                send.send_trailers(&trailers).await?;
+                match send.send_trailers(&trailers).await {
+                    Err(StreamError::MalformedStream(too_large)) => {
+                        return Err(CallerError { code: ErrorCode::HeaderTooLarge, what: too_large.to_string() }.into());
+                    }
+                    sent => sent?,
+                }
             }
             Some(Err(error)) => {
                 send.reset(ErrorCode::Cancelled);

@@ -4,7 +4,7 @@ use starling_proto::mesh::v1;
 
 use crate::headers;
 use crate::headers::{InvalidHeader, TimeLeft};
-use crate::http1::{is_target, is_token, is_value, put_header};
+use crate::http1::{is_protocol, is_target, is_token, is_value, put_header};
 
 /// Encodes the head of a request for an application that speaks HTTP/1.1: the head that the client's node sent, and the
 /// headers that the mesh adds.
@@ -130,8 +130,7 @@ fn check(head: &v1::StreamHeader) -> Result<(), InvalidRequest> {
     if head.no_body && head.has_content_length && head.content_length != 0 {
         return Err(InvalidRequest::Length);
     }
-    // A protocol name with an optional version (RFC 9110, section 7.8).
-    if !head.upgrade.is_empty() && !head.upgrade.splitn(2, |byte| *byte == b'/').all(is_token) {
+    if !head.upgrade.is_empty() && !is_protocol(&head.upgrade) {
         return Err(InvalidRequest::Upgrade);
     }
     if is_value(&head.authority) { Ok(()) } else { Err(InvalidRequest::Authority) }

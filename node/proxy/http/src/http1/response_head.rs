@@ -4,7 +4,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 
-use crate::headers;
+use crate::headers::{self, MAX_RESPONSE_HEADERS};
 use crate::http1::{InvalidFraming, Payload, range_in};
 
 /// A response that is not valid HTTP/1.1 or exceeds a limit.
@@ -22,6 +22,9 @@ pub enum InvalidResponse {
     /// `Content-Length` has different values, or is not a number.
     #[error("the Content-Length of its response is ambiguous or not a number")]
     ContentLength,
+    /// See [`ResponseHead::has_unsupported_coding`].
+    #[error("its response has a Transfer-Encoding other than chunked; use Content-Encoding for compression")]
+    TransferCoding,
     /// The connection ended within the head.
     #[error("its response was cut off")]
     Truncated,
@@ -31,10 +34,8 @@ pub enum InvalidResponse {
 }
 
 /// Number of headers that is parsed without allocation. A response with more is parsed again, with space for
-/// [`MAX_HEADERS`].
+/// [`MAX_RESPONSE_HEADERS`].
 const INLINE_HEADERS: usize = 100;
-/// Maximum number of response headers: what the hop accepts, minus the fields that the mesh adds.
-const MAX_HEADERS: usize = 1_000;
 
 /// Head of a response, ready to be forwarded.
 #[derive(Debug)]
@@ -49,6 +50,8 @@ pub struct ResponseHead {
     pub payload: Payload,
     /// Whether the connection can be reused after this response.
     pub keeps_alive: bool,
+    /// The body has a transfer coding that [`Payload`] does not remove, such as `gzip`.
+    pub has_unsupported_coding: bool,
 }
 
 /// Position of a header in `block`.
@@ -59,7 +62,7 @@ struct Field {
 }
 
 impl ResponseHead {
-    /// End-to-end headers with lower-case names, without `Content-Length`.
+    /// End-to-end headers with lower-case names, without `Content-Length`. Status 426 keeps its `Upgrade`.
     pub fn lines(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.fields.iter().map(|field| (&self.block[field.name.clone()], &self.block[field.value.clone()]))
     }
@@ -93,6 +96,7 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
     };
     let Some(Parsed { len, status, mut framing, mut fields, is_folded }) = parsed else { return Ok(None) };
     let payload = framing.payload(status, to_head_request);
+    let has_unsupported_coding = framing.has_unsupported_coding && payload != Payload::Done;
     let Framing { length, keeps_alive, connection_specific, .. } = framing;
     let mut block = read.split_to(len);
     for field in &fields {
@@ -105,12 +109,20 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
         fields.retain(|field| !connection_specific.iter().any(|name| block[field.name.clone()] == name[..]));
     }
     let keeps_alive = keeps_alive && payload != Payload::UntilClose;
-    Ok(Some(ResponseHead { status, content_length: length, block: block.freeze(), fields, payload, keeps_alive }))
+    Ok(Some(ResponseHead {
+        status,
+        content_length: length,
+        block: block.freeze(),
+        fields,
+        payload,
+        keeps_alive,
+        has_unsupported_coding,
+    }))
 }
 
 /// Parses malformed heads that a proxy has to accept and to correct: a space before the colon (RFC 9112, section 5.1),
 /// a value of several lines (section 5.2) and several spaces in the status line (section 4). Also accepts up to
-/// [`MAX_HEADERS`] headers.
+/// [`MAX_RESPONSE_HEADERS`] headers.
 #[cold]
 fn parse_leniently(read: &[u8]) -> Result<Option<Parsed>, InvalidResponse> {
     let mut config = httparse::ParserConfig::default();
@@ -118,7 +130,7 @@ fn parse_leniently(read: &[u8]) -> Result<Option<Parsed>, InvalidResponse> {
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .allow_multiple_spaces_in_response_status_delimiters(true);
-    let mut buffer = vec![MaybeUninit::uninit(); MAX_HEADERS];
+    let mut buffer = vec![MaybeUninit::uninit(); MAX_RESPONSE_HEADERS];
     Ok(parse(read, &config, &mut buffer)?.map(|parsed| Parsed { is_folded: true, ..parsed }))
 }
 
@@ -143,7 +155,8 @@ fn parse<'r>(
     let mut fields = Vec::with_capacity(parsed.headers.len());
     let mut size = 0;
     for header in parsed.headers.iter() {
-        if framing.take(header)? {
+        let is_required_upgrade = status == StatusCode::UPGRADE_REQUIRED && header.name.eq_ignore_ascii_case("upgrade");
+        if framing.take(header)? || is_required_upgrade {
             size += header.name.len() + header.value.len() + 4;
             fields.push(Field { name: range_in(header.name.as_bytes(), read), value: range_in(header.value, read) });
         }
@@ -159,6 +172,7 @@ struct Framing {
     length: Option<u64>,
     /// Whether the last transfer coding is `chunked`; `None` if there is no transfer coding.
     chunked: Option<bool>,
+    has_unsupported_coding: bool,
     keeps_alive: bool,
     /// Further hop-by-hop headers that `Connection` names, in lower case.
     connection_specific: Vec<Vec<u8>>,
@@ -166,7 +180,13 @@ struct Framing {
 
 impl Framing {
     fn new(is_http11: bool) -> Self {
-        Self { length: None, chunked: None, keeps_alive: is_http11, connection_specific: Vec::new() }
+        Self {
+            length: None,
+            chunked: None,
+            has_unsupported_coding: false,
+            keeps_alive: is_http11,
+            connection_specific: Vec::new(),
+        }
     }
 
     /// Reads a header. Returns whether it is forwarded.
@@ -187,15 +207,24 @@ impl Framing {
                 Ok(false)
             }
             Some(b't') if is("transfer-encoding") => {
-                let last = header.value.rsplit(|byte| *byte == b',').next().unwrap_or_default().trim_ascii();
-                // Older servers send `identity` for no coding (RFC 2616, section 3.6).
-                if !last.eq_ignore_ascii_case(b"identity") {
-                    self.chunked = Some(last.eq_ignore_ascii_case(b"chunked"));
-                }
+                self.on_transfer_encoding(header.value);
                 Ok(false)
             }
             Some(b'k' | b'p' | b't' | b'u') => Ok(!headers::is_hop_by_hop(name)),
             _ => Ok(true),
+        }
+    }
+
+    fn on_transfer_encoding(&mut self, value: &[u8]) {
+        for coding in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+            // Older servers send `identity` for no coding (RFC 2616, section 3.6).
+            if self.chunked.is_none() && (coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
+                continue;
+            }
+
+            let is_chunked = coding.eq_ignore_ascii_case(b"chunked");
+            self.chunked = Some(is_chunked);
+            self.has_unsupported_coding |= !is_chunked;
         }
     }
 
@@ -345,8 +374,8 @@ mod tests {
         assert_eq!(of(&format!("a: {long}\r\n")).unwrap_err(), HEAD_TOO_LARGE);
         let mut unfinished = BytesMut::from(&format!("HTTP/1.1 200 OK\r\na: {long}")[..]);
         assert_eq!(ResponseHead::take(&mut unfinished, false).unwrap_err(), HEAD_TOO_LARGE);
-        assert_eq!(of(&"a: b\r\n".repeat(MAX_HEADERS)).unwrap().fields.len(), MAX_HEADERS);
-        let many = "a: b\r\n".repeat(MAX_HEADERS + 1);
+        assert_eq!(of(&"a: b\r\n".repeat(MAX_RESPONSE_HEADERS)).unwrap().fields.len(), MAX_RESPONSE_HEADERS);
+        let many = "a: b\r\n".repeat(MAX_RESPONSE_HEADERS + 1);
         assert_eq!(of(&many).unwrap_err(), InvalidResponse::Head(httparse::Error::TooManyHeaders));
     }
 

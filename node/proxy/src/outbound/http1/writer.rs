@@ -311,6 +311,9 @@ fn encode_head(
         (true, Version::HTTP_10) => head.put_slice(b"connection: keep-alive\r\n"),
         (true, _) => {}
     }
+    if parts.status == StatusCode::UPGRADE_REQUIRED && parts.headers.contains_key(header::UPGRADE) {
+        head.put_slice(b"connection: upgrade\r\n");
+    }
     head.put_slice(CRLF);
     head
 }
