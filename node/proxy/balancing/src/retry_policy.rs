@@ -56,9 +56,10 @@ impl FailureCause {
     /// May the endpoint still process the request?
     fn may_still_run(self) -> bool {
         match self {
-            // After a lost connection the endpoint's node cancels its requests.
-            Self::Error(error) => error.processed() == Processed::Maybe && error != ErrorCode::ConnectionLost,
-            Self::Response => false,
+            // After a lost connection the endpoint's node cancels its requests. After a reset the program has dropped the
+            // request, or had closed a pooled connection before it arrived.
+            Self::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset) | Self::Response => false,
+            Self::Error(error) => error.processed() == Processed::Maybe,
         }
     }
 

@@ -148,7 +148,8 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                     self.is_reusable = false;
                 } else if !head.status.is_informational() {
                     self.payload = head.payload;
-                    self.is_reusable &= head.keeps_alive;
+                    // After 413 the body may be unread, and many servers close unannounced (RFC 9110, section 15.5.14).
+                    self.is_reusable &= head.keeps_alive && head.status != StatusCode::PAYLOAD_TOO_LARGE;
                 }
                 return Poll::Ready(Ok(head));
             }
