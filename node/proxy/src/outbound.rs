@@ -7,6 +7,7 @@ mod caller;
 mod destination;
 mod detect;
 mod dispatch;
+mod failover;
 mod http1;
 mod http2;
 pub(crate) mod listener;

@@ -28,6 +28,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 use starling_telemetry::RequestObserver;
 
+use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks};
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::RequestHeadBuilder;
 use crate::outbound::response::InterimResponses;
@@ -42,16 +43,6 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_CAPACITY_WAIT: Duration = Duration::from_secs(1);
 
 type AttemptResult = Result<AttemptResponse, AttemptError>;
-
-/// Failures after which a request goes to another backend of its rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failover {
-    Never,
-    /// The program was not reached, or the connection to its node was lost.
-    IfUnreached,
-    /// Any failure: the request tests a backend that has failed before.
-    OnFailure,
-}
 
 /// The end of the attempts without a response.
 pub(super) enum NoResponse {
@@ -82,7 +73,7 @@ pub(super) struct Attempts<'r, 'c> {
     /// From this time on, the running attempts take so long that another one starts. `None`: never.
     slow_at: Option<Instant>,
     reconnect_wait: ReconnectWait,
-    failover: Failover,
+    failover: Option<Failover<'r>>,
 }
 
 impl<'r, 'c> Attempts<'r, 'c> {
@@ -91,7 +82,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         cluster: Arc<Cluster>,
         retry_state: RetryState,
         session: Option<Session>,
-        failover: Failover,
+        failover: Option<Failover<'r>>,
         started: Instant,
     ) -> Self {
         let (policy, method) = (retry_state.policy(), request.head.method());
@@ -119,16 +110,19 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let mut failed: Option<AttemptResponse> = None;
         loop {
             let attempt = self.begin()?;
-            running.start(|| request.attempt(attempt));
+            running.start(self.latest.clone(), || request.attempt(attempt));
             let mut next_check = self.first_check();
+            let mut hang_check = self.next_hang_check();
             let result = loop {
+                let is_hang_check_next = hang_check.is_some_and(|at| next_check.is_none_or(|next| at < next));
+                let wake_at = if is_hang_check_next { hang_check } else { next_check };
                 let event = tokio::select! {
                     biased;
                     event = running.next(&request.is_silent) => event,
-                    () = select::sleep_until(next_check) => Event::IsSlow,
+                    () = select::sleep_until(wake_at) => Event::IsSlow,
                 };
                 match event {
-                    Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.failover) => {
+                    Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.is_probe()) => {
                         return Ok(response);
                     }
                     Event::Ended(result) => {
@@ -143,10 +137,18 @@ impl<'r, 'c> Attempts<'r, 'c> {
                             next_check = Some((now + self.started.elapsed()).max(self.slow_at.unwrap_or(now)));
                         }
                     }
+                    Event::IsSlow if is_hang_check_next => {
+                        let leaves =
+                            |failover: Failover<'_>| failover.leaves(request.context, &self.cluster, running.entries());
+                        if self.may_resend() && self.failover.is_some_and(leaves) {
+                            return Err(NoResponse::FailOver);
+                        }
+                        hang_check = self.next_hang_check();
+                    }
                     Event::IsSlow | Event::IsSilent => {
                         next_check = self.next_check();
-                        if let Some(attempt) = self.begin_beside(matches!(event, Event::IsSilent)) {
-                            running.start(|| request.attempt(attempt));
+                        if let Some(attempt) = self.begin_beside(&running, matches!(event, Event::IsSilent)) {
+                            running.start(self.latest.clone(), || request.attempt(attempt));
                         } else if let Some(response) = failed.take() {
                             break Ok(response);
                         }
@@ -179,7 +181,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             self.latest = Some(pick.entry().clone());
         }
         let number = self.retry_state.attempt_number();
-        let has_alternative = (self.may_follow(number) || self.failover != Failover::Never) && self.session.is_none();
+        let has_alternative = (self.may_follow(number) || self.failover.is_some()) && self.session.is_none();
         Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative }
     }
 
@@ -213,9 +215,26 @@ impl<'r, 'c> Attempts<'r, 'c> {
         Some(self.slow_at.filter(|slow_at| *slow_at > now).map_or(next, |slow_at| next.min(slow_at)))
     }
 
+    /// When to check whether the request should leave a hanging backend, which may still process it.
+    fn next_hang_check(&self) -> Option<Instant> {
+        (self.may_run_twice && self.failover.is_some()).then(|| Instant::now() + HANG_CHECK_INTERVAL)
+    }
+
+    fn is_probe(&self) -> bool {
+        self.failover.is_some_and(|failover| failover.is_probe)
+    }
+
+    fn may_resend(&self) -> bool {
+        self.retry_state.policy().allows_retries() && self.request.body.as_ref().is_none_or(ReplayBody::is_replayable)
+    }
+
     /// Chooses another endpoint for an attempt beside the running ones. `None`: none is needed, or the budgets do not
     /// allow it. `is_silent`: the connection of the running attempt fell silent.
-    fn begin_beside(&mut self, is_silent: bool) -> Option<Attempt> {
+    fn begin_beside(
+        &mut self,
+        running: &Running<impl Future<Output = AttemptResult>>,
+        is_silent: bool,
+    ) -> Option<Attempt> {
         let (request, now) = (self.request, Instant::now());
         let latest = self.latest.as_ref()?;
         let deadline = request.time_limits.deadline();
@@ -223,7 +242,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             && request.body.as_ref().is_none_or(ReplayBody::is_copied)
             && !deadline.cannot_finish(self.cluster.latency_min(now), now);
         let is_slow = self.slow_at.is_some_and(|slow_at| now >= slow_at);
-        if !is_possible || (is_slow && !is_silent && self.is_long_running(latest, now)) {
+        if !is_possible || (is_slow && !is_silent && running.entries().any(|entry| self.is_long_running(entry, now))) {
             return None;
         }
         let mut excluded = self.retry_state.excluded().to_vec();
@@ -254,13 +273,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
         self.request.time_limits.deadline().at().is_none()
             && self.cluster.policy().try_timeout.is_none()
             && self.cluster.is_responsive(entry, now)
+            && !ignores_health_checks(self.request.context, entry.endpoint())
     }
 
     /// Waits before the next attempt, after the last one has failed. Breaks with the result for the client if there is
     /// no next one.
     async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<AttemptResponse, NoResponse>> {
         let may_fail_over = self.may_fail_over(&result);
-        if may_fail_over && (self.failover == Failover::OnFailure || !self.has_untried_endpoint(&result)) {
+        if may_fail_over && (self.is_probe() || !self.has_untried_endpoint(&result)) {
             if let Ok(response) = result {
                 response.discard();
             }
@@ -303,10 +323,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             Err(code) if code.processed() == Processed::No => (true, true),
             Err(code) => (false, code == ErrorCode::ConnectionLost),
         };
-        (self.failover == Failover::OnFailure || (self.failover == Failover::IfUnreached && is_unreached))
+        self.failover.is_some_and(|failover| failover.is_probe || is_unreached)
             && (is_unprocessed || self.is_repeatable)
-            && self.retry_state.policy().allows_retries()
-            && self.request.body.as_ref().is_none_or(ReplayBody::is_replayable)
+            && self.may_resend()
     }
 
     fn has_untried_endpoint(&self, last: &AttemptResult) -> bool {
@@ -334,8 +353,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// After the last attempt: waits for a restarting node, and then allows new attempts.
     async fn wait_for_reconnect(&mut self, endpoint: &EndpointKey, failure: Failure) -> Result<(), Failure> {
-        let replayable = self.request.body.as_ref().is_none_or(ReplayBody::is_replayable);
-        if !replayable || !self.retry_state.policy().allows_retries() {
+        if !self.may_resend() {
             return Err(failure);
         }
         let deadline = self.request.time_limits.deadline().at();
@@ -386,17 +404,27 @@ enum Event {
 }
 
 /// Attempts that run at the same time.
-struct Running<F>(Vec<Pin<Box<F>>>);
+struct Running<F>(Vec<RunningAttempt<F>>);
+
+struct RunningAttempt<F> {
+    /// Only kept for requests that may have parallel attempts.
+    entry: Option<Entry>,
+    result: Pin<Box<F>>,
+}
 
 impl<F: Future<Output = AttemptResult>> Running<F> {
-    fn start(&mut self, attempt: impl FnOnce() -> F) {
-        self.0.push(crate::pin_in_place(attempt));
+    fn start(&mut self, entry: Option<Entry>, attempt: impl FnOnce() -> F) {
+        self.0.push(RunningAttempt { entry, result: crate::pin_in_place(attempt) });
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.0.iter().filter_map(|attempt| attempt.entry.as_ref())
     }
 
     async fn next(&mut self, is_silent: &AtomicBool) -> Event {
         poll_fn(|cx| {
             for at in 0..self.0.len() {
-                if let Poll::Ready(result) = self.0[at].as_mut().poll(cx) {
+                if let Poll::Ready(result) = self.0[at].result.as_mut().poll(cx) {
                     drop(self.0.swap_remove(at));
                     return Poll::Ready(Event::Ended(result));
                 }
@@ -673,11 +701,11 @@ pub(super) struct AttemptResponse {
 
 impl AttemptResponse {
     /// Whether `policy` treats the response as a failure of the application.
-    fn is_failure(&self, policy: &RetryPolicy, failover: Failover) -> bool {
+    fn is_failure(&self, policy: &RetryPolicy, is_probe: bool) -> bool {
         let status = u16::try_from(self.head.status).unwrap_or_default();
         let grpc_status = headers::grpc_status(&self.head.headers);
         policy.is_failure(status, grpc_status)
-            || (failover == Failover::OnFailure && Outcome::from_response(status, grpc_status) == Outcome::Failure)
+            || (is_probe && Outcome::from_response(status, grpc_status) == Outcome::Failure)
     }
 
     /// Cancels the response, since another endpoint is to replace it.

@@ -22,7 +22,8 @@ use starling_proto::{ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
 use starling_telemetry::{Hop, InheritedContext, RequestObserver};
 
-use crate::outbound::attempts::{AttemptResponse, Attempts, Failover, NoResponse, OutboundRequest, TimeLimits};
+use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
+use crate::outbound::failover::Failover;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
@@ -51,7 +52,7 @@ pub(super) struct Target<'t> {
     pub(super) cluster: Arc<Cluster>,
     /// Timeouts and retries of the rule that has chosen them.
     pub(super) settings: Option<&'t RouteSettings>,
-    pub(super) failover: Failover,
+    pub(super) failover: Option<Failover<'t>>,
     /// A copy for a mirror adds nothing to the retry budget, and counts in no quota.
     pub(super) is_mirrored: bool,
 }
@@ -59,7 +60,7 @@ pub(super) struct Target<'t> {
 impl<'t> Target<'t> {
     /// All instances of a service.
     pub(super) const fn service(to: &'t Destination, cluster: Arc<Cluster>) -> Self {
-        Self { to, cluster, settings: None, failover: Failover::Never, is_mirrored: false }
+        Self { to, cluster, settings: None, failover: None, is_mirrored: false }
     }
 }
 
@@ -72,7 +73,7 @@ pub(super) enum Forwarded {
 }
 
 impl Forwarded {
-    /// The response of a target with [`Failover::Never`].
+    /// The response of a target without [`Failover`].
     pub(super) fn into_response(self) -> ProxyResponse {
         match self {
             Self::Response(response) => response,

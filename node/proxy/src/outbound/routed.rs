@@ -11,7 +11,7 @@ use std::time::Instant;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Uri};
-use starling_balancing::{Cluster, Clusters, is_idempotent};
+use starling_balancing::{Availability, Cluster, Clusters, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::RawTarget;
@@ -23,8 +23,8 @@ use starling_routes::{
 use starling_telemetry::RequestObserver;
 
 use self::own_response::OwnResponse;
-use crate::outbound::attempts::Failover;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
+use crate::outbound::failover::Failover;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Destination, request_head, select, session};
@@ -209,6 +209,15 @@ impl RoutedRequest<'_> {
         self.choose_among(&clusters, clusters.cluster(&self.call.to.service), parts, failed, Instant::now())
     }
 
+    /// Whether a failover from the backend with this index would lead to one that can serve.
+    fn has_other_backend(&self, parts: &Parts, index: usize) -> bool {
+        let now = Instant::now();
+        let is_unreachable = |endpoint: &Endpoint| self.call.context.pool.is_unreachable(&endpoint.spiffe, now);
+        self.choose(parts, Some(index)).is_ok_and(|other| {
+            other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
+        })
+    }
+
     fn choose_among(
         &self,
         clusters: &Clusters,
@@ -268,7 +277,7 @@ impl RoutedRequest<'_> {
         Err(Failure::new(code, format!("{name} leads to {backend}, which has no instance on that port")))
     }
 
-    /// Sends the request to the chosen backend, and to a second one if that cannot be reached.
+    /// Sends the request to the chosen backend, and to a second one if that cannot be reached or hangs.
     pub(super) async fn forward(
         &self,
         parts: &Parts,
@@ -315,11 +324,8 @@ impl RoutedRequest<'_> {
             if let Some(unread) = unread.take() {
                 body = replayable(unread, &mut observer);
             }
-            let failover = match (may_fail_over, is_probe) {
-                (false, _) => Failover::Never,
-                (true, false) => Failover::IfUnreached,
-                (true, true) => Failover::OnFailure,
-            };
+            let has_other_backend = || self.has_other_backend(parts, index);
+            let failover = may_fail_over.then_some(Failover { is_probe, has_other_backend: &has_other_backend });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
             let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {

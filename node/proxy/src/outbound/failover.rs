@@ -1,0 +1,66 @@
+//! When a request leaves its backend for another backend of its rule.
+
+use std::time::{Duration, Instant};
+
+use starling_balancing::{Availability, CircuitBreakerState, Cluster, Entry};
+use starling_proto::Endpoint;
+
+use crate::outbound::Context;
+
+/// Interval at which a waiting request checks whether its backend hangs.
+pub(super) const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Lets a request go to another backend if its program was not reached, hangs, or its node was lost.
+#[derive(Clone, Copy)]
+pub(super) struct Failover<'f> {
+    /// The request tests a backend that has failed before, so it leaves after any failure.
+    pub(super) is_probe: bool,
+    /// Whether another backend can serve now.
+    pub(super) has_other_backend: &'f (dyn Fn() -> bool + Sync),
+}
+
+impl Failover<'_> {
+    /// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`.
+    ///
+    /// Slowness is no reason: backends are not interchangeable, and a standby would answer each long poll. The backend
+    /// must be one that gets no new requests either.
+    pub(super) fn leaves<'e>(
+        self,
+        context: &Context,
+        backend: &Cluster,
+        mut waiting: impl Iterator<Item = &'e Entry>,
+    ) -> bool {
+        let now = Instant::now();
+        let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
+        let hangs = |entry: &Entry| {
+            // A slow probe must be able to succeed, or the circuit breaker would never close.
+            let is_ejected = !self.is_probe && backend.snapshot(entry, now).breaker != CircuitBreakerState::Closed;
+            ignores_health_checks(context, entry.endpoint())
+                || is_unreachable(entry.endpoint())
+                || (is_ejected && !backend.is_responsive(entry, now))
+        };
+        if !waiting.all(hangs) {
+            return false;
+        }
+
+        let clusters = context.state.clusters.load();
+        let current = clusters.cluster(backend.service()).and_then(|service| match backend.version() {
+            Some(version) => service.of_version(version, now),
+            None => Some(service),
+        });
+        let can_serve =
+            current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
+        !can_serve && (self.has_other_backend)()
+    }
+}
+
+/// Whether the program has stopped responding to health checks, by the current view of the mesh. A draining program may
+/// do so while it completes its requests.
+pub(super) fn ignores_health_checks(context: &Context, endpoint: &Endpoint) -> bool {
+    let clusters = context.state.clusters.load();
+    let entries = clusters.cluster(&endpoint.key.service).map_or(&[][..], |cluster| cluster.entries());
+    entries
+        .iter()
+        .map(Entry::endpoint)
+        .any(|current| current.key == endpoint.key && !current.draining && !current.responds())
+}
