@@ -142,7 +142,7 @@ impl Node {
         ));
         let quotas = Arc::clone(proxy.local_services.quotas());
         let serves_gateways = config.quota.listen.is_some();
-        tokio::spawn(quotas::exchange(Arc::clone(&quotas), membership.clone(), policies.clone(), serves_gateways));
+        tokio::spawn(quotas::exchange(Arc::clone(&proxy), membership.clone(), policies.clone(), serves_gateways));
         if let Some(service) = bound.rate_limit_service.take() {
             let started = service.start(Arc::clone(&quotas), identity.clone(), stop.clone());
             started.map_err(|error| StartError::System(format!("the rate limit service: {error}")))?;

@@ -15,6 +15,7 @@ use starling_history::QuotaQuery;
 use starling_membership::Membership;
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName, atomic_file, clock};
+use starling_proxy::ProxyState;
 use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
 use starling_routes::{Filter, Route, RouteTable, Rule};
 use tokio::sync::watch;
@@ -73,11 +74,12 @@ fn mirrors_to(route: &Route, service: &ServiceName) -> bool {
 /// Runs the steps of all quotas and their exchange of reports, until the membership ends. `documents` changes after
 /// [`apply`]. `serves_gateways`: requests can arrive for any service.
 pub(crate) async fn exchange(
-    quotas: Arc<Quotas>,
+    proxy: Arc<ProxyState>,
     membership: Membership,
     mut documents: watch::Receiver<Arc<Store>>,
     serves_gateways: bool,
 ) {
+    let quotas = Arc::clone(proxy.local_services.quotas());
     let (mut exchange, mut sending) = (Exchange::new(Arc::clone(&quotas)), JoinSet::new());
     let (mut views, mut inbox) = (membership.subscribe(), membership.quota_reports());
     let (mut next_tick, mut has_changed, mut has_quotas) = (Instant::now(), true, true);
@@ -88,7 +90,9 @@ pub(crate) async fn exchange(
                 if std::mem::take(&mut has_changed) {
                     let services: Vec<_> = quotas.all().into_iter().map(|(service, _)| service).collect();
                     has_quotas = !services.is_empty();
-                    exchange.set_members(members(&view, &services));
+                    let mut members = members(&view, &services);
+                    exchange.set_routed(add_backends(&mut members, &proxy, &view, &services));
+                    exchange.set_members(members);
                 }
                 for (node, message) in exchange.tick(now, wall()) {
                     let (membership, at) = (membership.clone(), view.members.get(&node).map(|one| one.address.quic()));
@@ -131,6 +135,49 @@ fn members(view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
         }
     }
     members
+}
+
+/// Lets the nodes of a route's backends share the quota of its parent. Returns the quotas that this node gains.
+fn add_backends(
+    members: &mut BTreeMap<NodeId, Member>,
+    proxy: &ProxyState,
+    view: &View,
+    limited: &[ServiceName],
+) -> BTreeSet<ServiceName> {
+    let table = proxy.routes.load();
+    let mut gained = BTreeSet::new();
+
+    for parent in limited {
+        let backends = table.service(parent).map(|routes| routes.other_backends(parent)).unwrap_or_default();
+        for node in backends.into_iter().flat_map(|backend| nodes_of(view, backend)) {
+            if let Some(member) = members.get_mut(&node.id)
+                && node.protects_routes()
+                && may_run(proxy, node, parent)
+                && member.offers.insert(parent.clone())
+                && node.id == view.this
+            {
+                gained.insert(parent.clone());
+            }
+        }
+    }
+    gained
+}
+
+/// The node of each endpoint of a service.
+pub(crate) fn nodes_of<'v>(
+    view: &'v View,
+    service: &ServiceName,
+) -> impl Iterator<Item = &'v starling_gossip::Member> + use<'v> {
+    let endpoints = view.services.get(service).into_iter().flat_map(|endpoints| endpoints.iter());
+    endpoints.filter_map(|endpoint| view.members.get(&endpoint.key.node))
+}
+
+/// Whether the certificate of a member names this service.
+pub(crate) fn may_run(proxy: &ProxyState, member: &starling_gossip::Member, service: &ServiceName) -> bool {
+    match &member.certificate {
+        Some(certificate) => certificate.services.matches(service),
+        None => proxy.identity.load().services().matches(service),
+    }
 }
 
 /// Saves the counts and logs refusals, until `stop` and once after it.

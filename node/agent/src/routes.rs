@@ -20,8 +20,8 @@ pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
     store.effective_of(FAULT_KIND).filter_map(|found| Fault::period(found.document)).collect()
 }
 
-/// Puts routes and faults into effect. `in_effect`: the documents of `store` with the trials that are `used` here.
-pub(crate) fn apply(proxy: &ProxyState, trials: &Trials, store: &Store, in_effect: &Store, used: &[TrialDocument]) {
+/// Reads the routes and faults of the documents in effect, and logs the changes.
+pub(crate) fn read(proxy: &ProxyState, trials: &Trials, in_effect: &Store) -> RouteTable {
     let before = proxy.routes.load();
     let table = before.updated(in_effect, |id| trials.is_running(id));
     for (name, problem) in table.unreadable().filter(|(name, _)| before.unreadable().all(|(known, _)| known != *name)) {
@@ -37,6 +37,11 @@ pub(crate) fn apply(proxy: &ProxyState, trials: &Trials, store: &Store, in_effec
             tracing::info!(document = %fault.name, hits = fault.hits(), "a fault has ended on this node");
         }
     }
+    table
+}
+
+/// Puts routes and faults into effect. `table`: those of `store` with the trials that are `used` here.
+pub(crate) fn apply(proxy: &ProxyState, table: RouteTable, trials: &Trials, store: &Store, used: &[TrialDocument]) {
     // A request meets a trial if either version of the route has its service as parent.
     let without_trials = (!used.is_empty()).then(|| table.updated(store, |_| false));
     let mut requests: BTreeMap<ServiceName, Vec<_>> = BTreeMap::new();

@@ -13,8 +13,7 @@ use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, NodeId, ServiceName};
-use starling_proxy::ProxyState;
-use starling_proxy::inbound::PolicyTrial;
+use starling_proxy::{PolicyTrial, ProxyState};
 use starling_quota::{QUOTA_KIND, Quota};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
@@ -256,8 +255,8 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     let is_used = |one: &TrialDocument| trials.is_running(one.id) && one.is_for(identity.spiffe().node());
     let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
     let in_effect = store.with_trials(is_used);
-    routes::apply(proxy, trials, store, &in_effect, &used);
-    quotas::apply(proxy.local_services.quotas(), &in_effect, &proxy.routes.load());
+    let table = routes::read(proxy, trials, &in_effect);
+    quotas::apply(proxy.local_services.quotas(), &in_effect, &table);
     let after = Policies::of_store(&in_effect);
     let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
     let policy_trial = |one: &TrialDocument| {
@@ -285,7 +284,11 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
         .filter(|one| [MESH_KIND, starling_policy::KIND, QUOTA_KIND].contains(&&*one.tried.kind))
         .map(policy_trial)
         .collect();
-    proxy.local_services.set_policies(after, policy_trials);
+
+    // In this order, so that no request takes a new route without the policies of its parent.
+    proxy.local_services.set_policies(after, policy_trials, &table);
+    routes::apply(proxy, table, trials, store, &used);
+
     used.into_iter().map(|one| one.tried).collect()
 }
 

@@ -13,29 +13,30 @@ mod local_services;
 mod quota;
 mod request;
 mod request_body;
+mod tcp;
 pub(crate) mod udp;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::relay::{Handover, Side, http2_ends, record_end, relay, relay_switched, stream_ends};
 use bytes::Bytes;
-use starling_balancing::ConcurrencyPermit;
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, RecvHalf, SendHalf};
-use starling_http::{Failure, Stream};
+use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol, frame};
-use starling_telemetry::{ByteCounts, RequestObserver};
 
+use self::authorization::ParentCall;
 use self::context::{IncomingStream, Slot};
 use self::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
+use crate::protection;
+use crate::relay::{http2_ends, relay_switched, stream_ends};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use local_services::{EndpointSettings, LocalInstance, LocalServices, PolicyTrial, Readiness};
+pub use local_services::{EndpointSettings, LocalInstance, LocalServices, Readiness, Tunnels};
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,9 +110,10 @@ async fn serve_stream(
         Err(failure) => Err(failure),
     };
     match admitted {
-        Ok((AdmittedRequest { instance, permit, audited }, drain_hold)) => {
-            // More requests would follow, which no policy sees.
-            if head.upgrade.eq_ignore_ascii_case(b"h2c") && instance.policy().is_some() {
+        Ok((AdmittedRequest { instance, permit, parent_call, audited }, drain_hold)) => {
+            // More requests would follow, which no policy or quota sees.
+            let is_protected = || instance.policy.exists() || instance.quota().is_some() || parent_call.is_some();
+            if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
                 head.upgrade.clear();
             }
             let versions = context.state.routes.versions_of(&head, &instance.service);
@@ -122,6 +124,7 @@ async fn serve_stream(
                 instance,
                 permit,
                 head,
+                parent_call,
                 served,
                 started,
                 drain_hold,
@@ -131,18 +134,25 @@ async fn serve_stream(
                 inbound.detect_http2().await;
             }
             match inbound.upstream_protocol() {
-                Protocol::Tcp => Box::pin(serve_tcp(&inbound, send, recv)).await,
+                Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
                 Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
                 protocol => serve_http(&inbound, protocol, send, recv).await,
             }
         }
         Err(failure) => {
-            context.state.telemetry.on_refused(failure.code);
+            if !is_speculative(&head) || failure.code != ErrorCode::Denied {
+                context.state.telemetry.on_refused(failure.code);
+            }
             tracing::debug!(peer = %peer.spiffe, destination = head.destination, %failure, "a stream is refused");
             recv.stop(failure.code);
             send_error(&mut send, failure, None).await;
         }
     }
+}
+
+/// Whether the stream was opened for protocol detection. It leaves no record until it is used.
+fn is_speculative(head: &v1::StreamHeader) -> bool {
+    head.speculative && head.protocol() == v1::Protocol::Tcp
 }
 
 fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf, code: ErrorCode) {
@@ -172,6 +182,7 @@ async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<Dr
 struct AdmittedRequest {
     instance: Arc<LocalInstance>,
     permit: Permit,
+    parent_call: Option<Arc<ParentCall>>,
     /// What audited policies would change.
     audited: Option<Arc<str>>,
 }
@@ -196,10 +207,29 @@ fn admit(
         .local_services
         .find(&destination, head.instance)
         .ok_or_else(|| Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")))?;
-    let stream = authorization::Stream::new(peer, &permit, &instance, head);
+
+    let parent = match head.parent.as_str() {
+        "" => None,
+        path => {
+            state.local_services.parents.find(&context.service_names.parse(path).map_err(|e| invalid("parent", e))?)
+        }
+    };
+    let parent_call = parent.map(|parent| {
+        let target = if head.parent_target.is_empty() { &head.target } else { &head.parent_target };
+        Arc::new(ParentCall { port: parent.port(&state.clusters.load()), target: target.clone(), parent })
+    });
+
+    let stream = authorization::Stream::new(peer, &permit, &instance, head).routed_from(parent_call.as_ref());
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
-    let audited = stream.authorize(&state.telemetry)?;
+    let audited = if !is_speculative(head) {
+        stream.authorize(&state.telemetry)?
+    } else if stream.decide().is_some_and(|decision| !decision.allowed) {
+        return Err(protection::denial(&destination));
+    } else {
+        None
+    };
+
     let takes_requests = match instance.readiness {
         Readiness::Ready => true,
         Readiness::NotReady => false,
@@ -211,7 +241,7 @@ fn admit(
     if !takes_requests {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
     }
-    Ok(AdmittedRequest { instance, permit, audited })
+    Ok(AdmittedRequest { instance, permit, parent_call, audited })
 }
 
 /// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
@@ -242,60 +272,5 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
             Box::pin(relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold)).await;
         }
         Err(failure) => report_failure(inbound, failure, observer, send).await,
-    }
-}
-
-/// Relays a TCP connection to an application.
-async fn serve_tcp(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
-    if inbound.head.takes_over {
-        return assign_to_relay(inbound, send, recv).await;
-    }
-    let mut observer = inbound.observe();
-    let _in_flight = inbound.instance.begin_request();
-    let (local, _limit_permit) = match connect_tcp(inbound, &mut observer).await {
-        Ok(connected) => connected,
-        Err(failure) => {
-            observer.fail(failure.code, &failure);
-            recv.stop(failure.code);
-            return send_error(&mut send, failure, Some(inbound.load())).await;
-        }
-    };
-    let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
-    if let Err(error) = send.send_head_and(&accepted, Bytes::new(), false).await {
-        let failure = Failure::from(error);
-        return observer.fail(failure.code, &failure);
-    }
-    let counts = Arc::new(ByteCounts::default());
-    observer.count_by(&counts);
-    let handover = (inbound.head.relay != 0).then(|| Handover::Server {
-        handovers: Arc::clone(&inbound.context.state.handovers),
-        caller: inbound.peer.spiffe.clone(),
-        relay: inbound.head.relay,
-    });
-    record_end(
-        &mut observer,
-        relay(Side::Server, stream_ends(local), Bytes::new(), (send, recv), handover, &counts, &inbound.drain_hold)
-            .await,
-    );
-}
-
-/// Connects to the application, within its quota and its connection limit.
-async fn connect_tcp(
-    inbound: &InboundRequest,
-    observer: &mut RequestObserver,
-) -> Result<(Stream, Option<ConcurrencyPermit>), Failure> {
-    let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
-    let connected = inbound.instance.application.connect(&inbound.context.resolver).await;
-    inbound.instance.on_connect_result(connected.is_ok());
-    Ok((connected?, limit_permit))
-}
-
-/// Assigns a stream to the relay that moves to it.
-async fn assign_to_relay(inbound: &InboundRequest, send: SendHalf, recv: RecvHalf) {
-    let unassigned = inbound.context.state.handovers.assign(&inbound.peer.spiffe, inbound.head.relay, (send, recv));
-    if let Some((mut send, mut recv)) = unassigned {
-        let failure = Failure::new(ErrorCode::NotServedHere, "the relay that this stream belongs to has ended");
-        recv.stop(failure.code);
-        send_error(&mut send, failure, None).await;
     }
 }

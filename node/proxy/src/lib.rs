@@ -8,6 +8,7 @@
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
+mod protection;
 mod relay;
 pub mod shard;
 mod state;
@@ -16,6 +17,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
+pub use protection::PolicyTrial;
 pub use relay::Handovers;
 pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};
 

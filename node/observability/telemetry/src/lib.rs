@@ -171,6 +171,17 @@ impl Telemetry {
         self.on_request(record);
     }
 
+    /// The calling node has denied a request by these policies of a route's parent. Its observer records the request itself.
+    pub fn on_denied_by_caller(&self, record: &RequestRecord, policies: &str) {
+        policies.clone_into(&mut self.edges.of_record(record).denied_by.lock());
+        self.on_parent_call(record);
+    }
+
+    /// Remembers a call to the parent of a route that no instance of the parent serves, for `starling plan`.
+    pub fn on_parent_call(&self, record: &RequestRecord) {
+        self.recent_calls.record_without_edge(record);
+    }
+
     fn on_unopened(&self, record: &RequestRecord, details: Details<'_>) {
         let edge = self.edges.of_record(record);
         if record.method.is_none() {
@@ -334,7 +345,7 @@ impl Telemetry {
     /// Responds to a query of the history. `is_own`: it comes from this node.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
         let mut report = self.history.lock().report(query, is_own);
-        for edge in self.edges.all().iter().filter(|edge| edge.id.inbound) {
+        for edge in &self.edges.all() {
             if let Ok(at) = report.routes.binary_search_by(|reported| reported.id.cmp(&edge.id)) {
                 report.routes[at].refused_by.clone_from(&edge.denied_by.lock());
             }

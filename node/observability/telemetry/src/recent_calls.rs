@@ -131,6 +131,12 @@ impl RecentCalls {
         self.once(whole.finish(), || self.record_path(record, hasher));
     }
 
+    /// Like [`Self::record`], for services that have no number.
+    #[allow(clippy::cast_possible_truncation, reason = "any bits do")]
+    pub(crate) fn record_without_edge(&self, record: &RequestRecord) {
+        self.record(record, self.hasher.hash_one((&record.src, &record.dst)) as usize);
+    }
+
     #[inline(never)]
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
         let (path, minute) = (record.path(), minute(record.at));

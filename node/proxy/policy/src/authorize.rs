@@ -100,6 +100,29 @@ pub struct Decision {
     pub audited: Option<Reason>,
 }
 
+impl Decision {
+    /// The decision on a request that no policy concerns.
+    pub const UNRESTRICTED: Self = Self { allowed: true, reason: Reason::Default, audited: None };
+
+    /// The decision on a request that must pass `other` too.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let allowed = self.allowed && other.allowed;
+        let audited = match (self.with_audited(), other.with_audited()) {
+            ((false, reason), _) | (_, (false, reason)) => allowed.then(|| reason.clone()),
+            _ => self.audited.or(other.audited),
+        };
+
+        let is_decisive = !self.allowed || (other.allowed && self.reason != Reason::Default);
+        Self { allowed, reason: if is_decisive { self.reason } else { other.reason }, audited }
+    }
+
+    /// Whether the request would be allowed if the audited policies were enforced, and why.
+    pub(crate) fn with_audited(&self) -> (bool, &Reason) {
+        self.audited.as_ref().map_or((self.allowed, &self.reason), |reason| (!self.allowed, reason))
+    }
+}
+
 /// What decided about a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
@@ -109,6 +132,18 @@ pub enum Reason {
     NoRule(Arc<str>),
     /// No document decides: the default of the mesh.
     Default,
+}
+
+impl Reason {
+    /// The documents that decided, without the rule.
+    #[must_use]
+    pub fn documents(&self) -> String {
+        match self {
+            Self::Rule(rule) => format!("AuthorizationPolicy {}", rule.document),
+            Self::NoRule(documents) => format!("AuthorizationPolicy {documents}"),
+            Self::Default => "the default policy of the mesh".to_owned(),
+        }
+    }
 }
 
 /// Names a rule.

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use starling_proto::path::ComparablePath;
+use starling_proto::path::{ComparablePath, comparable};
 use starling_proto::{ServiceName, ServicePattern, ServicePatterns};
 
 use crate::authorize::Action;
@@ -56,6 +56,20 @@ pub struct Request<'r> {
     pub http: Option<(&'r str, ComparablePath<'r>)>,
     /// Port of the service; 0 if unknown.
     pub port: u16,
+}
+
+impl<'r> Request<'r> {
+    /// A request with this method and target. An empty method stands for a TCP connection or a UDP flow.
+    #[must_use]
+    pub fn new(caller: Caller<'r>, method: &'r [u8], target: &'r [u8], port: u16) -> Self {
+        let http = match str::from_utf8(method).unwrap_or_default() {
+            "" => None,
+            // The target of CONNECT is no path.
+            "CONNECT" => Some(("CONNECT", None)),
+            method => Some((method, comparable(target))),
+        };
+        Self { caller, http, port }
+    }
 }
 
 /// A request as rules with one action compare it. A Deny rule also matches what programs may treat alike.
@@ -155,6 +169,13 @@ impl Conditions {
         Self { sources: None, operations: None, has_unknown: true }
     }
 
+    /// Whether every request that meets `other` meets these conditions too. False in doubt.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        !self.has_unknown
+            && covers(self.sources.as_ref(), other.sources.as_ref(), ServicePattern::covers)
+            && covers(self.operations.as_ref(), other.operations.as_ref(), Operation::covers)
+    }
+
     /// Does the caller meet the rule?
     pub(crate) fn match_caller(&self, caller: Caller<'_>) -> Match {
         let known = if self.has_unknown { Match::Unknown } else { Match::Yes };
@@ -197,7 +218,26 @@ impl RequestSelector {
     }
 }
 
+/// Whether each alternative of `narrow` is within one of `wide`. `None` matches anything.
+fn covers<T>(wide: Option<&AnyOf<T>>, narrow: Option<&AnyOf<T>>, contains: impl Fn(&T, &T) -> bool) -> bool {
+    let Some(wide) = wide else { return true };
+    let is_covered = |value| wide.known.iter().any(|known| contains(known, value));
+    narrow.is_some_and(|narrow| !narrow.has_unknown && narrow.known.iter().all(is_covered))
+}
+
 impl Operation {
+    fn covers(&self, other: &Self) -> bool {
+        let contains_path = |wide: &PathPattern, narrow: &PathPattern| match (wide, narrow) {
+            (_, PathPattern::Exact(path)) | (PathPattern::Prefix(_), PathPattern::Prefix(path)) => wide.matches(path),
+            _ => wide == narrow,
+        };
+
+        !self.has_unknown
+            && covers(self.methods.as_ref(), other.methods.as_ref(), PartialEq::eq)
+            && covers(self.ports.as_ref(), other.ports.as_ref(), PartialEq::eq)
+            && covers(self.paths.as_ref(), other.paths.as_ref(), contains_path)
+    }
+
     fn matches(&self, request: &Compared<'_>) -> Match {
         let known = if self.has_unknown { Match::Unknown } else { Match::Yes };
         let port = self.ports.as_ref().map_or(Match::Yes, |ports| match request.port {

@@ -15,10 +15,12 @@ pub mod authorize;
 mod conditions;
 pub mod convert;
 mod path;
+mod policy_tests;
 mod service_policy;
 
 pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, PolicyDefect, key_hint, read_selector};
 pub use authorize::{Action, Decision, Mode, Reason};
 pub use conditions::{Caller, Match, Request, RequestSelector};
 pub use path::{PathPattern, folded};
-pub use service_policy::{Policies, ServicePolicy, TestFailure, run_tests};
+pub use policy_tests::{Call, TestFailure, run_tests};
+pub use service_policy::{Policies, ServicePolicy};

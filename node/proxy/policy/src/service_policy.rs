@@ -1,16 +1,14 @@
 //! The policies of a mesh by called service, and their decisions on requests, with an index of the rules by caller and
-//! path. Also runs the tests inside policies.
+//! path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 use starling_documents::{DefaultAction, Store};
-use starling_proto::path::comparable;
 use starling_proto::{ServiceName, ServicePatterns};
 
-use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect, Test};
+use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect};
 use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
 use crate::conditions::{Caller, Compared, Conditions, Match, Operation, Request};
 use crate::path::PathPattern;
@@ -299,6 +297,36 @@ impl Policies {
         ServicePolicy::new(service, self.iter(), self.default)
     }
 
+    /// The policies of a service whose route leads to other services. The default of the mesh is left to those.
+    #[must_use]
+    pub fn for_parent(&self, parent: &ServiceName) -> Option<ServicePolicy> {
+        ServicePolicy::new(parent, self.iter(), DefaultAction::Allow)
+    }
+
+    /// Whether `backend` may admit a direct call that the policies of `parent` deny. True in doubt.
+    #[must_use]
+    pub fn is_more_open(&self, backend: &ServiceName, parent: &ServiceName) -> bool {
+        let enforced = |service: &ServiceName, action: Action| -> Vec<&AuthorizationPolicy> {
+            let with_action = self.iter().filter(|policy| policy.mode == Mode::Enforce && policy.action == action);
+            with_action.filter(|policy| policy.selects(service) != Match::No).collect()
+        };
+        let covers = |wide: &[&AuthorizationPolicy], narrow: &[&AuthorizationPolicy]| {
+            let is_covered = |rule| wide.iter().flat_map(|policy| &policy.rules).any(|known| known.covers(rule));
+            let unshared = narrow.iter().filter(|policy| !wide.iter().any(|known| std::ptr::eq(*known, **policy)));
+            unshared.flat_map(|policy| &policy.rules).all(is_covered)
+        };
+
+        let backend_allows = enforced(backend, Action::Allow);
+        let is_open = backend_allows.is_empty() && self.default != DefaultAction::Deny;
+        if !is_open && backend_allows.iter().all(|policy| policy.rules.is_empty()) {
+            return false;
+        }
+
+        let parent_allows = enforced(parent, Action::Allow);
+        let allows_more = !parent_allows.is_empty() && (is_open || !covers(&parent_allows, &backend_allows));
+        allows_more || !covers(&enforced(backend, Action::Deny), &enforced(parent, Action::Deny))
+    }
+
     /// All policies.
     pub fn iter(&self) -> impl Iterator<Item = &AuthorizationPolicy> {
         self.all.iter().map(|policy| &**policy)
@@ -310,59 +338,14 @@ impl Policies {
     }
 }
 
-/// A test with another result than expected.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TestFailure {
-    /// Namespace and name of the document.
-    pub document: String,
-    /// Number of the test, from 1.
-    pub test: usize,
-    /// What was found.
-    pub found: String,
-}
-
-impl fmt::Display for TestFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: test {}: {}", self.document, self.test, self.found)
-    }
-}
-
-/// Runs the tests of a policy as if it were in effect. If it is audited, so are all audited ones. Returns their number and the failures.
-#[must_use]
-pub fn run_tests(policies: &Policies, policy: &AuthorizationPolicy) -> (usize, Vec<TestFailure>) {
-    let failures = policy.tests.iter().filter_map(|test| {
-        let found = run(policies, policy.mode, test)?;
-        Some(TestFailure { document: policy.label(), test: test.number, found })
-    });
-    (policy.tests.len(), failures.collect())
-}
-
-/// What is wrong; `None` if the result is as expected.
-fn run(policies: &Policies, mode: Mode, test: &Test) -> Option<String> {
-    let http = test.http.as_ref().map(|(method, path)| (method.as_str(), comparable(path.as_bytes())));
-    let request = Request { caller: Caller::Service(&test.from), http, port: test.port };
-    let decided = policies.for_service(&test.to).map(|policy| policy.decide(&request));
-    let (allowed, reason) = match decided {
-        None => (true, Reason::Default),
-        Some(Decision { allowed, audited: Some(reason), .. }) if mode == Mode::Audit => (!allowed, reason),
-        Some(Decision { allowed, reason, .. }) => (allowed, reason),
-    };
-    if allowed == test.is_allowed {
-        return None;
-    }
-    let found = if allowed { "allowed" } else { "denied" };
-    let what =
-        test.http.as_ref().map_or_else(|| "a connection".to_owned(), |(method, path)| format!("{method} {path}"));
-    Some(format!("{what} from {} is {found}: {reason}", test.from))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use serde_json::{Value, json};
+    use starling_proto::path::comparable;
 
     use super::*;
-    use crate::{Effect, run_tests};
+    use crate::{Call, Effect, run_tests};
 
     const BY_DEFAULT: &str = "the default of the mesh";
 
@@ -532,7 +515,11 @@ mod tests {
         };
         for mode in ["Enforce", "Audit"] {
             let policy = policy("orders", &spec(mode));
-            assert_eq!(run_tests(&Policies::default().with(policy.clone()), &policy), (3, vec![]), "{mode}");
+            let policies = Policies::default().with(policy.clone());
+            let decide = |call: &Call<'_>| {
+                policies.for_service(call.to).iter().map(|policy| policy.decide(&call.request())).collect()
+            };
+            assert_eq!(run_tests(&policy, decide), (3, vec![]), "{mode}");
         }
     }
 

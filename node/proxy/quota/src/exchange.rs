@@ -46,7 +46,7 @@ pub struct Member {
     pub generation: Generation,
     /// The services that its certificate names.
     pub may_run: ServicePatterns,
-    /// The services with a quota that it offers.
+    /// The services with a quota that it offers, or whose routes lead to it.
     pub offers: BTreeSet<ServiceName>,
 }
 
@@ -67,6 +67,7 @@ labels! {
 pub struct Exchange {
     quotas: Arc<Quotas>,
     members: BTreeMap<NodeId, Member>,
+    routed: BTreeSet<ServiceName>,
     /// The services that this node enforces.
     groups: BTreeMap<ServiceName, Enforcers>,
     links: BTreeMap<NodeId, Link>,
@@ -123,7 +124,12 @@ impl Exchange {
     /// An exchange without members.
     pub fn new(quotas: Arc<Quotas>) -> Self {
         let (members, groups, links) = Default::default();
-        Self { quotas, members, groups, links, ticks: 0, last_regular_round: 0, last_round: 0 }
+        Self { quotas, routed: BTreeSet::new(), members, groups, links, ticks: 0, last_regular_round: 0, last_round: 0 }
+    }
+
+    /// Sets the services that this node serves only as a backend of their routes. Older versions do not expect its reports.
+    pub fn set_routed(&mut self, services: BTreeSet<ServiceName>) {
+        self.routed = services;
     }
 
     /// Replaces the members. This node is one of them.
@@ -162,8 +168,8 @@ impl Exchange {
             state.group.round_steps = round_steps;
             state.advance(now);
             if is_regular || (may_send && (state.is_urgent || peers.has_news())) {
-                let header =
-                    QuotaReport { service: service.path().to_owned(), is_unlisted: !offers, ..QuotaReport::default() };
+                let is_unlisted = !offers || self.routed.contains(&service);
+                let header = QuotaReport { service: service.path().to_owned(), is_unlisted, ..QuotaReport::default() };
                 self.report(&header, &mut peers, state, is_regular, now, &mut outbox);
                 if !offers && state.serves_gateway() {
                     self.announce(&service, &header, &mut peers, now, &mut outbox);

@@ -352,10 +352,7 @@ impl State {
 impl Request<'_> {
     fn is_selected(&self, limit: &Limit) -> bool {
         let matches_operation = |selector: &starling_policy::RequestSelector| {
-            let method = str::from_utf8(self.method).unwrap_or_default();
-            // The target of CONNECT is no path.
-            let http = (!method.is_empty()).then(|| (method, comparable(self.target).filter(|_| method != "CONNECT")));
-            selector.matches_operation(&starling_policy::Request { caller: self.caller, http, port: self.port })
+            selector.matches_operation(&starling_policy::Request::new(self.caller, self.method, self.target, self.port))
         };
         !limit.is_for_gateways()
             && limit.selector.as_ref().is_none_or(|selector| {

@@ -6,8 +6,9 @@
 //! 3. the proxy applies its [`Filter`]s, and the [`Fault`]s that hit the request
 //! 4. [`Rule::choose`] selects a [`Backend`] by weight, sticky key or version, and returns its endpoints
 //!
-//! [`baggage`] carries the version along a call chain.
+//! [`baggage`] carries the version along a call chain. [`Authorizer`] tells what policies decide on a routed call.
 
+mod authorizer;
 pub mod baggage;
 mod fault;
 mod filter;
@@ -20,6 +21,7 @@ mod table;
 mod testing;
 mod validation;
 
+pub use authorizer::{Authorizer, Gap};
 pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
 pub use matching::Request;

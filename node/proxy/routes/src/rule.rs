@@ -340,6 +340,21 @@ impl Rule {
         self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
     }
 
+    /// The backends and mirrors.
+    pub fn destinations(&self) -> impl Iterator<Item = &Backend> {
+        let mirrors = self.all_filters().filter_map(|filter| match filter {
+            Filter::Mirror(mirror) => Some(&mirror.backend),
+            _ => None,
+        });
+        self.backends.iter().chain(mirrors)
+    }
+
+    /// Whether a request or its copy may go to another service than `parent`. The calling node then applies the policies of
+    /// `parent`.
+    pub fn leaves(&self, parent: &ServiceName, is_offered: impl Fn(&ServiceName) -> bool) -> bool {
+        self.destinations().any(|backend| backend.weight > 0 && backend.serving_service(parent, &is_offered) != parent)
+    }
+
     fn total_weight(&self) -> u32 {
         self.backends.iter().filter(|one| !one.is_standby).fold(0, |sum, one| sum.saturating_add(one.weight))
     }
@@ -530,6 +545,16 @@ impl Backend {
     #[must_use]
     pub fn version_label(&self, parent: &ServiceName) -> Option<&str> {
         self.service.path().strip_prefix(parent.path())?.strip_prefix('-')
+    }
+
+    /// The service that its instances offer: `parent` if it stands for a version.
+    pub fn serving_service<'s>(
+        &'s self,
+        parent: &'s ServiceName,
+        is_offered: impl Fn(&ServiceName) -> bool,
+    ) -> &'s ServiceName {
+        let is_version = self.version_label(parent).is_some() && !is_offered(&self.service) && is_offered(parent);
+        if is_version { parent } else { &self.service }
     }
 
     /// Version of the backend in `baggage`.

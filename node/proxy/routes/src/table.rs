@@ -261,6 +261,28 @@ impl ServiceRoutes {
         if named.is_empty() { backends.filter_map(|backend| backend.port).collect() } else { named }
     }
 
+    /// The port that policies and quotas see if no node offers it; 0 if that is ambiguous.
+    #[must_use]
+    pub fn only_port(&self) -> u16 {
+        let mut ports = self.ports();
+        if ports.len() == 1 { ports.pop_first().unwrap_or(0) } else { 0 }
+    }
+
+    /// The other services that serve requests in the name of `parent`, and share its quota. A route of another namespace
+    /// cannot add a service of its own.
+    #[must_use]
+    pub fn other_backends(&self, parent: &ServiceName) -> BTreeSet<&ServiceName> {
+        let mut services = BTreeSet::new();
+        for (route, _, rule) in self.rules() {
+            let is_own = route.name.namespace == parent.namespace();
+            let backends = rule.backends.iter().filter(|backend| backend.is_service).map(|backend| &backend.service);
+            services.extend(backends.filter(|service| is_own || service.namespace() == parent.namespace()));
+        }
+
+        services.remove(parent);
+        services
+    }
+
     /// The service's routes from all namespaces, oldest first.
     #[must_use]
     pub fn routes(&self) -> &[Arc<Route>] {

@@ -1,4 +1,4 @@
-//! Authorization policies of the called service.
+//! Authorization policies of the serving service, and of the service whose route led to it.
 
 use std::sync::Arc;
 
@@ -7,13 +7,21 @@ use http::Method;
 use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
-use starling_policy::{Caller, Decision, Reason, Request};
+use starling_policy::{Caller, Decision, Request};
 use starling_proto::mesh::v1;
-use starling_proto::path::comparable;
 use starling_proto::{ErrorCode, Protocol};
-use starling_telemetry::{AuthorizationResult, DecidedBy, Direction, Peer, RequestRecord, Telemetry};
+use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
 use super::local_services::LocalInstance;
+use crate::protection::{self, Parent};
+
+/// A request as its client sent it, before a route led it to another service.
+#[derive(Debug)]
+pub(crate) struct ParentCall {
+    pub(super) parent: Arc<Parent>,
+    pub(super) target: Bytes,
+    pub(super) port: u16,
+}
 
 /// What a policy needs to know of an admitted stream, to check it again after a change.
 #[derive(Debug, Clone)]
@@ -24,6 +32,7 @@ pub(super) struct AdmittedStream {
     /// Empty for TCP and UDP.
     pub(super) method: Bytes,
     pub(super) target: Bytes,
+    parent_call: Option<Arc<ParentCall>>,
 }
 
 /// The same, borrowed.
@@ -34,15 +43,16 @@ pub(super) struct Stream<'s> {
     instance: &'s Arc<LocalInstance>,
     method: &'s Bytes,
     target: &'s Bytes,
+    parent_call: Option<&'s Arc<ParentCall>>,
 }
 
 static NOTHING: Bytes = Bytes::new();
 
 impl AdmittedStream {
-    /// Decides on it; `None` if no policy concerns the service.
+    /// Decides on it; `None` if no policy concerns it.
     pub(super) fn decide(&self) -> Option<Decision> {
-        let Self { peer, permit, instance, method, target } = self;
-        Stream { peer, permit, instance, method, target }.decide()
+        let Self { peer, permit, instance, method, target, parent_call } = self;
+        Stream { peer, permit, instance, method, target, parent_call: parent_call.as_ref() }.decide()
     }
 }
 
@@ -56,7 +66,11 @@ impl<'s> Stream<'s> {
         // A stream of bytes contains any request, whatever its head says.
         let is_opaque = matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
         let (method, target) = if is_opaque { (&NOTHING, &NOTHING) } else { (&head.method, &head.target) };
-        Self { peer, permit, instance, method, target }
+        Self { peer, permit, instance, method, target, parent_call: None }
+    }
+
+    pub(super) const fn routed_from(self, parent_call: Option<&'s Arc<ParentCall>>) -> Self {
+        Self { parent_call, ..self }
     }
 
     pub(super) fn to_admitted(self) -> AdmittedStream {
@@ -66,80 +80,82 @@ impl<'s> Stream<'s> {
             instance: Arc::clone(self.instance),
             method: self.method.clone(),
             target: self.target.clone(),
+            parent_call: self.parent_call.cloned(),
         }
     }
 
-    fn decide(&self) -> Option<Decision> {
-        let policy = self.instance.policy();
-        policy.as_ref().map(|policy| {
-            let caller = self.permit.source().map_or(Caller::AnyOf(&self.peer.services), Caller::Service);
-            let method = std::str::from_utf8(self.method).unwrap_or_default();
-            // The target of CONNECT is no path.
-            let path = if method == Method::CONNECT.as_str() { None } else { comparable(self.target) };
-            let http = (!method.is_empty()).then_some((method, path));
-            policy.decide(&Request { caller, http, port: self.instance.port })
-        })
+    /// Decides without a record; `None` if no policy concerns it.
+    pub(super) fn decide(&self) -> Option<Decision> {
+        self.parent_decision().into_iter().chain(self.own_decision()).reduce(Decision::and)
     }
 
-    /// Checks a new stream, and records the decision.
-    ///
-    /// # Errors
-    /// If a policy denies it. The caller learns no rule.
+    fn own_decision(&self) -> Option<Decision> {
+        self.instance.policy.decide(|| self.request(self.target, self.instance.port))
+    }
+
+    fn parent_decision(&self) -> Option<Decision> {
+        let call = self.parent_call?;
+        call.parent.policy.decide(|| self.request(&call.target, call.port))
+    }
+
+    fn request(&self, target: &'s [u8], port: u16) -> Request<'s> {
+        let caller = self.permit.source().map_or(Caller::AnyOf(&self.peer.services), Caller::Service);
+        Request::new(caller, self.method, target, port)
+    }
+
+    /// Checks a new stream, and records the decision. Returns what audited policies would change.
     pub(super) fn authorize(&self, telemetry: &Telemetry) -> Result<Option<Arc<str>>, Failure> {
-        let decision = self.decide();
-        self.instance.on_decision(decision.as_ref());
-        let Some(decision) = decision else { return Ok(None) };
-        telemetry.authorization().count(decided_by(&decision.reason), result(&decision));
-        if decision.audited.is_some() {
-            telemetry.on_audited(!decision.allowed, self.permit.source(), &self.instance.service);
+        let mut service = &self.instance.service;
+        let mut decision = self.own_decision();
+        self.instance.policy.count_for_trials(decision.as_ref());
+
+        if let Some(call) = self.parent_call {
+            let of_parent = self.parent_decision();
+            call.parent.policy.count_for_trials(of_parent.as_ref());
+            if call.parent.backends.contains(service) {
+                let dst = call.parent.service.clone();
+                telemetry.on_parent_call(&RequestRecord { dst, target: call.target.clone(), ..self.record() });
+            }
+
+            if of_parent.as_ref().is_some_and(|decision| !decision.allowed) {
+                service = &call.parent.service;
+            }
+            decision = of_parent.into_iter().chain(decision).reduce(Decision::and);
         }
+
+        let Some(decision) = decision else { return Ok(None) };
+        protection::count(telemetry, &decision, self.permit.source(), &self.instance.service);
         if decision.allowed {
             return Ok(decision.audited.map(|reason| format!("would be denied: {reason}").into()));
         }
+
         self.log(telemetry, &decision);
-        let service = &self.instance.service;
-        Err(Failure::new(ErrorCode::Denied, format!("the policy of {service} does not allow this request")))
+        Err(protection::denial(service))
     }
 
     /// A denied request has no other record at this node.
     fn log(&self, telemetry: &Telemetry, decision: &Decision) {
-        let protocol = if self.method.is_empty() { Protocol::Tcp } else { Protocol::Http };
         let record = RequestRecord {
-            method: (!self.method.is_empty()).then(|| Method::from_bytes(self.method).unwrap_or_default()),
-            target: self.target.clone(),
             peer: Peer::Node(self.peer.spiffe.clone()),
             status: if self.method.is_empty() { 0 } else { ErrorCode::Denied.status() },
             error: Some(ErrorCode::Denied),
             policy: Some(decision.reason.to_string().into()),
+            ..self.record()
+        };
+        telemetry.on_denied(&record, &decision.reason.documents());
+    }
+
+    fn record(&self) -> RequestRecord {
+        let protocol = if self.method.is_empty() { Protocol::Tcp } else { Protocol::Http };
+        RequestRecord {
+            method: (!self.method.is_empty()).then(|| Method::from_bytes(self.method).unwrap_or_default()),
+            target: self.target.clone(),
             ..RequestRecord::new(
                 Direction::Inbound,
                 protocol,
                 self.permit.source().cloned(),
                 self.instance.service.clone(),
             )
-        };
-        let policies = match &decision.reason {
-            Reason::Rule(rule) => format!("AuthorizationPolicy {}", rule.document),
-            Reason::NoRule(documents) => format!("AuthorizationPolicy {documents}"),
-            Reason::Default => "the default policy of the mesh".to_owned(),
-        };
-        telemetry.on_denied(&record, &policies);
-    }
-}
-
-fn decided_by(reason: &Reason) -> DecidedBy {
-    match reason {
-        Reason::Rule(rule) if rule.action == starling_policy::Action::Deny => DecidedBy::Deny,
-        Reason::Rule(_) | Reason::NoRule(_) => DecidedBy::Allow,
-        Reason::Default => DecidedBy::Default,
-    }
-}
-
-fn result(decision: &Decision) -> AuthorizationResult {
-    match (decision.allowed, &decision.audited) {
-        (true, None) => AuthorizationResult::Allowed,
-        (false, None) => AuthorizationResult::Denied,
-        (true, Some(_)) => AuthorizationResult::WouldDeny,
-        (false, Some(_)) => AuthorizationResult::WouldAllow,
+        }
     }
 }

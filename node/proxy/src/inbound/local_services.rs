@@ -1,22 +1,23 @@
 //! The service instances that this node offers, with their policies and their load. They can change while it runs.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::{ArcSwap, ArcSwapOption, Guard};
-use parking_lot::RwLock;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
-use starling_policy::{Decision, Policies, Reason, ServicePolicy};
+use starling_policy::Policies;
 use starling_proto::mesh::v1;
-use starling_proto::{Protocol, RouteSettings, ServiceName};
+use starling_proto::{Protocol, RouteSettings, ServiceName, SpiffeId};
 use starling_quota::{Quotas, ServiceQuota};
+use starling_routes::RouteTable;
 use tokio::sync::watch;
 
 use crate::inbound::application::Application;
+use crate::protection::{LivePolicy, Parents, PolicyTrial};
 
 /// The current table of local instances. Lookups take no lock. A change replaces the whole table: a request sees the
 /// old or the new one, and keeps the instance that it found.
@@ -25,6 +26,7 @@ pub struct LocalServices {
     current: ArcSwap<Instances>,
     /// The authorization policies in effect, and those of them that are on trial.
     policies: ArcSwap<(Policies, Vec<PolicyTrial>)>,
+    pub(crate) parents: Parents,
     quotas: Arc<Quotas>,
     policy_changes: watch::Sender<()>,
     changes: watch::Sender<()>,
@@ -41,6 +43,7 @@ impl LocalServices {
         Self {
             current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
+            parents: Parents::default(),
             quotas,
             policy_changes: watch::Sender::default(),
             changes: watch::Sender::default(),
@@ -98,9 +101,10 @@ impl LocalServices {
         });
     }
 
-    /// Applies authorization policies to all instances, also to removed ones that still serve. `trials`: those of their
-    /// changes that are on trial.
-    pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>) {
+    /// Applies authorization policies to all instances, also to removed ones that still serve, and to the parents of `routes`.
+    /// `trials`: those of their changes that are on trial.
+    pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>, routes: &RouteTable) {
+        self.parents.update(routes, &policies, &trials, &self.quotas);
         self.policies.store(Arc::new((policies, trials)));
         let all = self.policies.load();
         self.current.load().iter().for_each(|instance| instance.set_policy(&all.0, &all.1));
@@ -163,11 +167,9 @@ pub struct LocalInstance {
     pub health: Option<Health>,
     /// Limits concurrent requests.
     pub limiter: Arc<ConcurrencyLimiter>,
-    /// Who may call it; `None`: every service.
-    policy: ArcSwapOption<ServicePolicy>,
-    /// Changes of its policies that are on trial.
-    trials: RwLock<Vec<PolicyTrial>>,
-    is_on_trial: AtomicBool,
+    /// Who may call it.
+    pub(crate) policy: LivePolicy,
+    tunnels: Mutex<Option<Tunnels>>,
     /// Shared by all instances of the service. Set when the instance is offered.
     quota: Option<Arc<ServiceQuota>>,
     meter: LoadMeter,
@@ -191,21 +193,19 @@ pub enum Readiness {
 /// Service and number of an instance.
 type InstanceKey = (ServiceName, u32);
 
-/// Selects services.
-pub(super) type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
-
-/// A change of the policies that is on trial at this node.
-#[derive(Clone)]
-pub struct PolicyTrial {
-    /// Does the policy concern a service? `None`: the default of the mesh is on trial.
-    pub concerns: Option<Selector>,
-    /// Requests that met it.
-    pub requests: Arc<AtomicU64>,
+/// TCP connections to an HTTP service, whose requests no node has seen.
+#[derive(Debug, Clone)]
+pub struct Tunnels {
+    /// Their number since the last hour without any.
+    pub count: u64,
+    /// The node that opened the last one.
+    pub last_from: SpiffeId,
+    last_at: Instant,
 }
 
-impl fmt::Debug for PolicyTrial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PolicyTrial").field("requests", &self.requests).finish_non_exhaustive()
+impl Tunnels {
+    fn is_recent(&self) -> bool {
+        self.last_at.elapsed() < Duration::from_hours(1)
     }
 }
 
@@ -257,9 +257,8 @@ impl LocalInstance {
             settings,
             health,
             limiter,
-            policy: ArcSwapOption::empty(),
-            trials: RwLock::default(),
-            is_on_trial: AtomicBool::new(false),
+            policy: LivePolicy::default(),
+            tunnels: Mutex::default(),
             quota: None,
             meter,
             refused_connections,
@@ -306,28 +305,22 @@ impl LocalInstance {
         }
     }
 
-    /// Who may call it; `None`: every service. Do not hold the guard across an `.await`.
-    pub fn policy(&self) -> Guard<Option<Arc<ServicePolicy>>> {
-        self.policy.load()
-    }
-
     fn set_policy(&self, policies: &Policies, trials: &[PolicyTrial]) {
-        self.policy.store(policies.for_service(&self.service).map(Arc::new));
-        let trials =
-            trials.iter().filter(|trial| trial.concerns.as_ref().is_none_or(|concerns| concerns(&self.service)));
-        let trials: Vec<_> = trials.cloned().collect();
-        self.is_on_trial.store(!trials.is_empty(), Ordering::Relaxed);
-        *self.trials.write() = trials;
+        self.policy.set(&self.service, policies.for_service(&self.service), trials);
     }
 
-    /// Counts a request that met a change on trial. `decision`: `None` if no policy concerns the service.
-    pub(crate) fn on_decision(&self, decision: Option<&Decision>) {
-        if self.is_on_trial.load(Ordering::Relaxed) {
-            let is_by_default = decision.is_none_or(|decision| decision.reason == Reason::Default);
-            for trial in self.trials.read().iter().filter(|trial| trial.concerns.is_some() || is_by_default) {
-                trial.requests.fetch_add(1, Ordering::Relaxed);
-            }
+    /// Counts a TCP connection from this node, if the instance expects HTTP.
+    pub(crate) fn on_tunnel(&self, from: &SpiffeId) {
+        if self.protocol.is_http() {
+            let mut tunnels = self.tunnels.lock();
+            let count = tunnels.take().filter(Tunnels::is_recent).map_or(0, |tunnels| tunnels.count);
+            *tunnels = Some(Tunnels { count: count + 1, last_from: from.clone(), last_at: Instant::now() });
         }
+    }
+
+    /// Its recent TCP connections, if it expects HTTP.
+    pub fn tunnels(&self) -> Option<Tunnels> {
+        self.tunnels.lock().clone().filter(Tunnels::is_recent)
     }
 
     /// Counts a request as in flight.

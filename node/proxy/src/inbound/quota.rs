@@ -1,4 +1,4 @@
-//! The quota of the called service, and the response to a request that it refuses.
+//! The quotas of the serving service and of a route's parent, and the response to a request that they refuse.
 
 use std::sync::Arc;
 
@@ -8,11 +8,12 @@ use starling_connection::SendHalf;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_policy::Caller;
-use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_quota::{Refusal, Request, ServiceQuota, Status};
+use starling_proto::{ErrorCode, ServiceName};
+use starling_quota::{Admission, Refusal, Request, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
 
+use crate::inbound::authorization::ParentCall;
 use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -43,19 +44,65 @@ pub(super) fn admit<T>(
     observer: &mut RequestObserver,
     next: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
-    match inbound.instance.quota() {
-        None => next().map_err(NotAdmitted::Failed),
-        Some(quota) => admit_within(quota, inbound, observer, next),
+    if inbound.instance.quota().is_none() && inbound.parent_call.is_none() {
+        return next().map_err(NotAdmitted::Failed);
     }
+    admit_within_quotas(inbound, observer, next)
+}
+
+/// A quota, with the request as its service was called.
+struct Charge<'c> {
+    service: &'c ServiceName,
+    quota: &'c ServiceQuota,
+    target: &'c [u8],
+    port: u16,
 }
 
 #[inline(never)]
-fn admit_within<T>(
-    quota: &ServiceQuota,
+fn admit_within_quotas<T>(
     inbound: &InboundRequest,
     observer: &mut RequestObserver,
     next: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
+    let InboundRequest { instance, head, .. } = inbound;
+    let own = instance.quota().map(|quota| Charge {
+        service: &instance.service,
+        quota,
+        target: &head.target,
+        port: instance.port,
+    });
+
+    // An admission holds a lock, and two services may have routes to each other.
+    let mut charges = [own, parent_charge(inbound)];
+    charges.sort_unstable_by_key(|charge| charge.as_ref().map(|charge| charge.service));
+
+    let mut admissions = [None, None];
+    for (charge, admission) in charges.iter().flatten().zip(&mut admissions) {
+        *admission = Some(check(charge, inbound, observer)?);
+    }
+    let admitted = next().map_err(NotAdmitted::Failed)?;
+
+    for limit in admissions.into_iter().flatten().filter_map(Admission::commit) {
+        observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
+    }
+    Ok(admitted)
+}
+
+/// The quota of the route's parent. Other nodes accept this node's counts only if its certificate names that service.
+fn parent_charge(inbound: &InboundRequest) -> Option<Charge<'_>> {
+    let ParentCall { parent, target, port } = inbound.parent_call.as_deref()?;
+    let counts_here = parent.quota.has_limits()
+        && parent.backends.contains(&inbound.instance.service)
+        && inbound.context.state.identity.load().services().matches(&parent.service);
+
+    counts_here.then(|| Charge { service: &parent.service, quota: &parent.quota, target, port: *port })
+}
+
+fn check<'c>(
+    charge: &Charge<'c>,
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+) -> Result<Admission<'c>, NotAdmitted> {
     let head = &inbound.head;
     // A stream of bytes contains any request, whatever its head says.
     let is_http = !matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
@@ -63,12 +110,13 @@ fn admit_within<T>(
         caller: inbound.permit.source().map_or(Caller::AnyOf(&inbound.peer.services), Caller::Service),
         node: &inbound.peer.spiffe,
         method: if is_http { &head.method } else { &[] },
-        target: if is_http { &head.target } else { &[] },
+        target: if is_http { charge.target } else { &[] },
         headers: if is_http { &head.headers } else { &[] },
-        port: inbound.instance.port,
+        port: charge.port,
         is_mirrored: is_http && head.mirrored,
     };
-    let admission = quota.check(&request, inbound.started).map_err(|refusal| match refusal {
+
+    charge.quota.check(&request, inbound.started).map_err(|refusal| match refusal {
         Refusal::OverLimit(status) => {
             observer.on_policy(format!("Quota {}: {}", status.limit.quota, status.limit.name).into());
             NotAdmitted::OverQuota(Box::new(status))
@@ -76,12 +124,7 @@ fn admit_within<T>(
         Refusal::RepeatedHeader(name) => {
             NotAdmitted::Failed(Failure::new(ErrorCode::BadRequest, format!("the header {name} has several values")))
         }
-    })?;
-    let admitted = next().map_err(NotAdmitted::Failed)?;
-    if let Some(limit) = admission.commit() {
-        observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
-    }
-    Ok(admitted)
+    })
 }
 
 /// The text names no service and no document: clients outside the mesh get it, too.

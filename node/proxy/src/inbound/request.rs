@@ -16,6 +16,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest};
 
+use crate::inbound::authorization::ParentCall;
 use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
 use crate::inbound::http2_client::Lease;
@@ -37,6 +38,8 @@ pub(crate) struct InboundRequest {
     /// Proof that the caller may act for its service, and that this node may serve the destination.
     pub(crate) permit: Permit,
     pub(crate) head: v1::StreamHeader,
+    /// Set if the route of another service led here.
+    pub(crate) parent_call: Option<Arc<ParentCall>>,
     /// Makes the context of this request available to the requests that the application sends for it.
     pub(crate) served: Option<ServedRequest>,
     pub(crate) started: Instant,

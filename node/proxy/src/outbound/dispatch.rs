@@ -130,6 +130,7 @@ async fn send(
             drop(clusters);
             return match decision {
                 Decision::FastPath(request, choice) => request.forward(&parts, body, observer, choice).await,
+                Decision::Denied(denial) => routed::deny(&call, &denial, &parts, observer),
                 Decision::SlowPath(request) => Box::pin(request.run(&mut parts, body, observer)).await,
             };
         }

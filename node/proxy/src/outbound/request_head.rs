@@ -10,9 +10,9 @@ use http::{Method, StatusCode, Version};
 use starling_http::headers;
 use starling_http::headers::ForwardedHeaders;
 use starling_http::http1::RawTarget;
-use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
+use starling_proto::{Priority, ServiceName};
 use starling_telemetry::{Hop, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
@@ -23,6 +23,8 @@ use crate::outbound::{Caller, Context, Destination};
 pub(super) struct RequestHeadBuilder<'r> {
     source: &'r str,
     to: &'r Destination,
+    /// Path of the service that the client called, if its route leads to another one.
+    parent: &'r str,
     parts: &'r Parts,
     forwarded: ForwardedHeaders<'r>,
     target: Cow<'r, [u8]>,
@@ -47,6 +49,10 @@ pub(super) struct HeadOptions {
     pub(super) is_mirrored: bool,
 }
 
+/// The target that the client sent, if a route has rewritten it.
+#[derive(Debug, Clone)]
+pub(super) struct OriginalTarget(pub(super) Vec<u8>);
+
 /// Marks a request that upgrades its connection.
 #[derive(Debug, Clone)]
 pub(super) struct SwitchTo {
@@ -69,6 +75,7 @@ impl<'r> RequestHeadBuilder<'r> {
         Self {
             source: caller.source_path(),
             to,
+            parent: "",
             parts,
             forwarded: ForwardedHeaders::new(&parts.headers),
             target: target(parts),
@@ -77,6 +84,18 @@ impl<'r> RequestHeadBuilder<'r> {
             drops_tracestate: hop.drops_tracestate,
             options,
         }
+    }
+
+    /// Names the service that the client called, so that its policies and its quota follow the request.
+    pub(super) fn called_as(self, service: &'r ServiceName) -> Self {
+        if *service == self.to.service { self } else { Self { parent: service.path(), ..self } }
+    }
+
+    fn parent_target(&self) -> &[u8] {
+        if self.parent.is_empty() {
+            return &[];
+        }
+        self.parts.extensions.get::<OriginalTarget>().map_or(&[], |target| &target.0)
     }
 
     /// Path of the calling service; empty if unknown.
@@ -112,7 +131,7 @@ impl<'r> RequestHeadBuilder<'r> {
 
     /// Do the target and the forwarded headers exceed [`headers::MAX_HEADER_BYTES`], as encoded in HTTP/1.1?
     pub(super) fn is_too_large(&self) -> bool {
-        let exceeds = |lines: usize| self.target.len() + lines > headers::MAX_HEADER_BYTES;
+        let exceeds = |lines: usize| self.target.len() + self.parent_target().len() + lines > headers::MAX_HEADER_BYTES;
         // Counting all headers is faster than selecting the forwarded ones.
         let all = self.parts.headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
         exceeds(headers::encoded_len(all)) && exceeds(headers::encoded_len(self.header_lines()))
@@ -153,6 +172,8 @@ impl<'r> RequestHeadBuilder<'r> {
             tells_taken: !self.options.no_body && self.may_be_large(),
             client_connection: self.options.client_connection,
             mirrored: self.options.is_mirrored,
+            parent: self.parent,
+            parent_target: self.parent_target(),
         }
     }
 

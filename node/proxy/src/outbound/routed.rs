@@ -3,6 +3,7 @@
 mod fault;
 mod mirror;
 mod own_response;
+mod parent_policy;
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -23,9 +24,11 @@ use starling_routes::{
 use starling_telemetry::RequestObserver;
 
 use self::own_response::OwnResponse;
+pub(super) use self::parent_policy::deny;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::failover::Failover;
 use crate::outbound::request_body::RequestBody;
+use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Destination, request_head, select, session};
 use crate::state::RoutesInEffect;
@@ -35,6 +38,8 @@ pub(super) enum Decision<'r> {
     /// The rule has no filters and the service no faults, so the backend is already chosen.
     FastPath(RoutedRequest<'r>, Result<Choice, ChoiceError>),
     SlowPath(SlowPath<'r>),
+    /// The policies of the called service deny it.
+    Denied(starling_policy::Decision),
 }
 
 /// A request that has filters or faults, or no rule.
@@ -58,7 +63,15 @@ pub(super) fn decide<'r>(
     let has_port = |port| parent.is_none_or(|cluster| cluster.has_port(port));
     let select = |routes| with_request(call, parts, |request| ServiceRoutes::select(routes, request, has_port));
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    match routes.map_or(Selection::Service, select) {
+    let selection = routes.map_or(Selection::Service, select);
+
+    if let Selection::Rule(route, index) = selection
+        && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, parts)
+    {
+        return Decision::Denied(denial);
+    }
+
+    match selection {
         Selection::Rule(route, index) if route.rules[index].filters.is_empty() && faults.is_empty() => {
             let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
             let choice = request.choose_among(clusters, parent, parts, None, call.started);
@@ -356,6 +369,8 @@ impl RoutedRequest<'_> {
 
 fn rewrite(rewrite: &Rewrite, parts: &mut Parts) {
     if let Some(target) = rewrite.target(&request_head::target(parts)) {
+        let original = OriginalTarget(request_head::target(parts).into_owned());
+        parts.extensions.get_or_insert(original);
         parts.extensions.insert(RawTarget(target.into()));
     }
     if let Some(hostname) = &rewrite.hostname {

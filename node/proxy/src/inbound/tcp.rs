@@ -1,0 +1,179 @@
+//! TCP connections from other nodes to a local application.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use starling_balancing::ConcurrencyPermit;
+use starling_connection::{RecvHalf, SendHalf};
+use starling_http::stream::MAX_READ_SIZE;
+use starling_http::{Failure, Stream};
+use starling_proto::ErrorCode;
+use starling_proto::mesh::v1;
+use starling_telemetry::{ByteCounts, RequestObserver};
+
+use crate::inbound::request::{InboundRequest, send_error};
+use crate::inbound::{authorization, quota};
+use crate::relay::{Handover, Side, Sink, Source, is_http_greeting, record_end, relay, stream_ends};
+
+/// The bytes with which a connection began.
+#[derive(Default)]
+struct FirstBytes {
+    of_client: Bytes,
+    of_server: Bytes,
+}
+
+/// Relays a TCP connection to an application, within its quota and its connection limit.
+pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    if inbound.head.takes_over {
+        return assign_to_relay(inbound, send, recv).await;
+    }
+    if inbound.head.speculative {
+        return Box::pin(serve_speculative(inbound, send, recv)).await;
+    }
+
+    let mut observer = inbound.observe();
+    let _in_flight = inbound.instance.begin_request();
+    let opened = async {
+        let limit_permit = quota::admit(inbound, &mut observer, || inbound.admit_connection())?;
+        Ok::<_, Failure>((connect(inbound, &mut send).await?, limit_permit))
+    };
+
+    match opened.await {
+        Ok((local, _limit_permit)) => {
+            relay_all(inbound, stream_ends(local), FirstBytes::default(), (send, recv), observer).await;
+        }
+        Err(failure) => {
+            observer.fail(failure.code, &failure);
+            recv.stop(failure.code);
+            send_error(&mut send, failure, Some(inbound.load())).await;
+        }
+    }
+}
+
+/// Serves a connection that the caller closes unused if its client speaks HTTP. It becomes a call with its first bytes.
+async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    let mut local = match connect(inbound, &mut send).await {
+        Ok(local) => stream_ends(local),
+        Err(failure) => {
+            recv.stop(failure.code);
+            return send_error(&mut send, failure, Some(inbound.load())).await;
+        }
+    };
+
+    let idle = inbound.drain_hold.release();
+    let first_bytes = wait_for_use(&mut local, &mut send, &mut recv).await;
+    drop(idle);
+    let Some(first_bytes) = first_bytes else { return local.1.end().await };
+
+    match admit_late(inbound) {
+        Ok((observer, _limit_permit)) => {
+            let _in_flight = inbound.instance.begin_request();
+            relay_all(inbound, local, first_bytes, (send, recv), observer).await;
+        }
+        Err(failure) => {
+            send.reset(failure.code);
+            recv.stop(failure.code);
+        }
+    }
+}
+
+/// Waits for the first bytes of either side; `None` if the connection ends unused.
+async fn wait_for_use(
+    (source, sink): &mut (impl Source, impl Sink),
+    send: &mut SendHalf,
+    recv: &mut RecvHalf,
+) -> Option<FirstBytes> {
+    let mut has_client_ended = false;
+    // An HTTP server's greeting is held back: its client will speak without it.
+    let mut greeting = Vec::new();
+
+    loop {
+        tokio::select! {
+            bytes = recv.read_raw(MAX_READ_SIZE), if !has_client_ended => {
+                if let Some(of_client) = bytes.ok()? {
+                    return Some(FirstBytes { of_client, of_server: greeting.into() });
+                }
+                has_client_ended = true;
+                sink.end().await;
+            }
+            _ = send.stopped() => return None,
+            bytes = source.next() => {
+                let of_server = bytes.ok()?;
+                if of_server.is_empty() {
+                    let _ = send.finish();
+                    return None;
+                }
+
+                greeting.extend_from_slice(&of_server);
+                if !is_http_greeting(&greeting) || greeting.len() > MAX_READ_SIZE {
+                    return Some(FirstBytes { of_client: Bytes::new(), of_server: greeting.into() });
+                }
+            }
+        }
+    }
+}
+
+/// Records the decision of the policies on a speculative connection, and applies its quota and its connection limit.
+fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<ConcurrencyPermit>), Failure> {
+    let InboundRequest { context, peer, permit, instance, head, .. } = inbound;
+    let audited = authorization::Stream::new(peer, permit, instance, head).authorize(&context.state.telemetry)?;
+
+    let mut observer = inbound.observe();
+    if let Some(audited) = audited {
+        observer.on_policy(audited);
+    }
+
+    let admitted = quota::admit(inbound, &mut observer, || inbound.admit_connection()).map_err(Failure::from);
+    let limit_permit = admitted.inspect_err(|failure| observer.fail(failure.code, failure))?;
+    Ok((observer, limit_permit))
+}
+
+/// Connects to the application, and tells the caller.
+async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream, Failure> {
+    let connected = inbound.instance.application.connect(&inbound.context.resolver).await;
+    inbound.instance.on_connect_result(connected.is_ok());
+    let local = connected?;
+
+    let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
+    send.send_head_and(&accepted, Bytes::new(), false).await?;
+    Ok(local)
+}
+
+async fn relay_all(
+    inbound: &InboundRequest,
+    (source, mut sink): (impl Source, impl Sink),
+    first: FirstBytes,
+    hop: (SendHalf, RecvHalf),
+    mut observer: RequestObserver,
+) {
+    inbound.instance.on_tunnel(&inbound.peer.spiffe);
+
+    let counts = Arc::new(ByteCounts::default());
+    observer.count_by(&counts);
+    counts.received.fetch_add(first.of_client.len() as u64, Relaxed);
+    if !first.of_client.is_empty()
+        && let Err(error) = sink.send(first.of_client).await
+    {
+        return observer.fail(ErrorCode::UpstreamReset, &error);
+    }
+
+    let handover = (inbound.head.relay != 0).then(|| Handover::Server {
+        handovers: Arc::clone(&inbound.context.state.handovers),
+        caller: inbound.peer.spiffe.clone(),
+        relay: inbound.head.relay,
+    });
+    let result =
+        relay(Side::Server, (source, sink), first.of_server, hop, handover, &counts, &inbound.drain_hold).await;
+    record_end(&mut observer, result);
+}
+
+/// Assigns a stream to the relay that moves to it.
+async fn assign_to_relay(inbound: &InboundRequest, send: SendHalf, recv: RecvHalf) {
+    let unassigned = inbound.context.state.handovers.assign(&inbound.peer.spiffe, inbound.head.relay, (send, recv));
+    if let Some((mut send, mut recv)) = unassigned {
+        let failure = Failure::new(ErrorCode::NotServedHere, "the relay that this stream belongs to has ended");
+        recv.stop(failure.code);
+        send_error(&mut send, failure, None).await;
+    }
+}

@@ -1,0 +1,54 @@
+//! The policies of a called service whose route leads to other services.
+
+use bytes::Bytes;
+use http::request::Parts;
+use starling_balancing::Clusters;
+use starling_policy::{Caller, Decision, Request};
+use starling_proto::Protocol;
+use starling_routes::Rule;
+use starling_telemetry::{RequestObserver, RequestRecord};
+
+use crate::outbound::call::Call;
+use crate::outbound::request_head;
+use crate::outbound::response::ProxyResponse;
+use crate::protection;
+
+/// The decision, if the policies deny the request. The serving node records the requests that they allow.
+pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &Parts) -> Option<Decision> {
+    let state = &call.context.state;
+    let parent = state.local_services.parents.find(&call.to.service)?;
+    if !parent.policy.exists() || !rule.leaves(&parent.service, |service| clusters.cluster(service).is_some()) {
+        return None;
+    }
+
+    let identity = state.identity.load();
+    let caller = call.caller.source.as_ref().map_or(Caller::AnyOf(identity.services()), Caller::Service);
+    let target = request_head::target(parts);
+    let request = || Request::new(caller, parts.method.as_str().as_bytes(), &target, parent.port(clusters));
+    let decision = parent.policy.decide(request).filter(|decision| !decision.allowed)?;
+
+    parent.policy.count_for_trials(Some(&decision));
+    Some(decision)
+}
+
+/// Records a denial, and returns its response.
+pub(in crate::outbound) fn deny(
+    call: &Call<'_>,
+    decision: &Decision,
+    parts: &Parts,
+    mut observer: RequestObserver,
+) -> ProxyResponse {
+    let telemetry = &call.context.state.telemetry;
+    let service = &call.to.service;
+    let record = RequestRecord {
+        method: Some(parts.method.clone()),
+        target: Bytes::copy_from_slice(&request_head::target(parts)),
+        ..call.caller.record(service, Protocol::Http)
+    };
+
+    protection::count(telemetry, decision, call.caller.source.as_ref(), service);
+    telemetry.on_denied_by_caller(&record, &decision.reason.documents());
+    observer.on_policy(decision.reason.to_string().into());
+
+    call.fail(observer, &protection::denial(service))
+}

@@ -1,0 +1,160 @@
+//! The policies in effect for local instances, and the policies and quotas that follow a route to other services (decision 57).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::{Mutex, RwLock};
+use starling_balancing::Clusters;
+use starling_http::Failure;
+use starling_policy::{Action, Decision, Policies, Reason, Request, ServicePolicy};
+use starling_proto::{ErrorCode, IndexMap, ServiceName};
+use starling_quota::{Quotas, ServiceQuota};
+use starling_routes::RouteTable;
+use starling_telemetry::{AuthorizationResult, DecidedBy, Telemetry};
+
+/// Selects services.
+type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
+
+/// A change of the policies that is on trial at this node.
+#[derive(Clone)]
+pub struct PolicyTrial {
+    /// Does the policy concern a service? `None`: the default of the mesh is on trial.
+    pub concerns: Option<Selector>,
+    /// Requests that met it.
+    pub requests: Arc<AtomicU64>,
+}
+
+impl fmt::Debug for PolicyTrial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PolicyTrial").field("requests", &self.requests).finish_non_exhaustive()
+    }
+}
+
+/// The policies of one service. They change in place, so that open streams can be checked again.
+#[derive(Debug, Default)]
+pub(crate) struct LivePolicy {
+    /// `None`: every service may call it.
+    policy: ArcSwapOption<ServicePolicy>,
+    trials: RwLock<Vec<PolicyTrial>>,
+    is_on_trial: AtomicBool,
+}
+
+impl LivePolicy {
+    pub(crate) fn set<'t>(
+        &self,
+        service: &ServiceName,
+        policy: Option<ServicePolicy>,
+        trials: impl IntoIterator<Item = &'t PolicyTrial>,
+    ) {
+        self.policy.store(policy.map(Arc::new));
+
+        let trials =
+            trials.into_iter().filter(|trial| trial.concerns.as_ref().is_none_or(|concerns| concerns(service)));
+        let trials: Vec<_> = trials.cloned().collect();
+        self.is_on_trial.store(!trials.is_empty(), Ordering::Relaxed);
+        *self.trials.write() = trials;
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.policy.load().is_some()
+    }
+
+    /// `None` if no policy concerns the service.
+    pub(crate) fn decide<'r>(&self, request: impl FnOnce() -> Request<'r>) -> Option<Decision> {
+        self.policy.load().as_ref().map(|policy| policy.decide(&request()))
+    }
+
+    /// Counts a request that met a change on trial.
+    pub(crate) fn count_for_trials(&self, decision: Option<&Decision>) {
+        if self.is_on_trial.load(Ordering::Relaxed) {
+            let is_by_default = decision.is_none_or(|decision| decision.reason == Reason::Default);
+            for trial in self.trials.read().iter().filter(|trial| trial.concerns.is_some() || is_by_default) {
+                trial.requests.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// A service that has routes.
+#[derive(Debug)]
+pub(crate) struct Parent {
+    pub(crate) service: ServiceName,
+    pub(crate) policy: Arc<LivePolicy>,
+    pub(crate) quota: Arc<ServiceQuota>,
+    /// The services that share its quota.
+    pub(crate) backends: BTreeSet<ServiceName>,
+    route_port: u16,
+}
+
+impl Parent {
+    /// The port that its policies and its quota see.
+    pub(crate) fn port(&self, clusters: &Clusters) -> u16 {
+        let entry = clusters.cluster(&self.service).and_then(|cluster| cluster.entries().first());
+        entry.map_or(self.route_port, |entry| entry.endpoint().port)
+    }
+}
+
+/// All services that have routes.
+#[derive(Debug, Default)]
+pub(crate) struct Parents {
+    current: ArcSwap<IndexMap<ServiceName, Arc<Parent>>>,
+    /// Includes former parents whose streams are still open.
+    policies: Mutex<BTreeMap<ServiceName, Arc<LivePolicy>>>,
+}
+
+impl Parents {
+    pub(crate) fn find(&self, service: &ServiceName) -> Option<Arc<Parent>> {
+        self.current.load().get(service).cloned()
+    }
+
+    pub(crate) fn update(&self, routes: &RouteTable, policies: &Policies, trials: &[PolicyTrial], quotas: &Quotas) {
+        let mut live = self.policies.lock();
+
+        let mut parents = IndexMap::default();
+        for (service, routes) in routes.services().filter(|(_, routes)| !routes.routes().is_empty()) {
+            let parent = Parent {
+                service: service.clone(),
+                policy: Arc::clone(live.entry(service.clone()).or_default()),
+                quota: quotas.service(service),
+                backends: routes.other_backends(service).into_iter().cloned().collect(),
+                route_port: routes.only_port(),
+            };
+            parents.insert(service.clone(), Arc::new(parent));
+        }
+
+        live.retain(|_, policy| Arc::strong_count(policy) > 1);
+        for (service, policy) in &*live {
+            policy.set(service, policies.for_parent(service), trials.iter().filter(|trial| trial.concerns.is_some()));
+        }
+
+        self.current.store(Arc::new(parents));
+    }
+}
+
+/// The error for a denied request. The caller learns no rule.
+pub(crate) fn denial(service: &ServiceName) -> Failure {
+    Failure::new(ErrorCode::Denied, format!("the policy of {service} does not allow this request"))
+}
+
+/// Counts a decision in the metrics.
+pub(crate) fn count(telemetry: &Telemetry, decision: &Decision, source: Option<&ServiceName>, service: &ServiceName) {
+    let decided_by = match &decision.reason {
+        Reason::Rule(rule) if rule.action == Action::Deny => DecidedBy::Deny,
+        Reason::Rule(_) | Reason::NoRule(_) => DecidedBy::Allow,
+        Reason::Default => DecidedBy::Default,
+    };
+    let result = match (decision.allowed, &decision.audited) {
+        (true, None) => AuthorizationResult::Allowed,
+        (false, None) => AuthorizationResult::Denied,
+        (true, Some(_)) => AuthorizationResult::WouldDeny,
+        (false, Some(_)) => AuthorizationResult::WouldAllow,
+    };
+
+    telemetry.authorization().count(decided_by, result);
+    if decision.audited.is_some() {
+        telemetry.on_audited(!decision.allowed, source, service);
+    }
+}
