@@ -82,7 +82,7 @@ impl Engine {
             zone: config.zone.clone(),
             version: config.version.clone(),
             shards: config.shards,
-            protocol_version: 1,
+            protocol_version: crate::view::PROTOCOL_VERSION,
         };
         let cx = Context::new(config, rng_seed, now);
         let mut engine = Self {

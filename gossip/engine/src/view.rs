@@ -85,6 +85,8 @@ pub struct Member {
     pub zone: Arc<str>,
     /// Its software version; empty if unknown.
     pub version: String,
+    /// Revision of the rules that it enforces; 0 if unknown.
+    pub protocol_version: u32,
     /// Its last reported load.
     pub load: v1::LoadSummary,
     /// It repeatedly fails probes and refutes each suspicion. Its endpoints are marked unhealthy in [`View::services`]
@@ -100,6 +102,17 @@ impl Member {
     /// Whether it is up and has not confirmed the documents with this hash. False for versions without documents.
     pub fn may_lack_documents(&self, hash: u64) -> bool {
         self.state.is_up() && self.documents != Some(0) && self.documents != Some(hash)
+    }
+}
+
+/// The [`Member::protocol_version`] of this program.
+pub(crate) const PROTOCOL_VERSION: u32 = 2;
+
+impl Member {
+    /// False if its version lets a route take requests out of the policies and the quota of the called service.
+    #[must_use]
+    pub const fn protects_routes(&self) -> bool {
+        self.protocol_version != 1
     }
 }
 

@@ -598,6 +598,7 @@ mod tests {
                 zone: "".into(),
                 version: String::new(),
                 load: LoadSummary::default(),
+                protocol_version: 0,
                 flapping: false,
                 documents: 0,
                 certificate,

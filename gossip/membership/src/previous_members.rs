@@ -150,6 +150,7 @@ mod tests {
                 zone: "".into(),
                 version: String::new(),
                 load: LoadSummary::default(),
+                protocol_version: 0,
                 flapping: false,
                 documents: None,
                 certificate: None,

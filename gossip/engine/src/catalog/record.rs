@@ -173,6 +173,8 @@ pub struct NodeRecord {
     pub version: String,
     /// Worker threads of the data plane.
     pub shards: u32,
+    /// Revision of the rules that it enforces.
+    pub protocol_version: u32,
 }
 
 /// A service instance as its owner registered it.
@@ -255,7 +257,13 @@ fn node(bytes: Bytes) -> Result<NodeRecord, RecordError> {
     plain("NodeRecord.name", &record.name)?;
     plain("NodeRecord.zone", &record.zone)?;
     plain("NodeRecord.version", &record.version)?;
-    Ok(NodeRecord { name: record.name, zone: record.zone.into(), version: record.version, shards: record.shards })
+    Ok(NodeRecord {
+        name: record.name,
+        zone: record.zone.into(),
+        version: record.version,
+        shards: record.shards,
+        protocol_version: record.protocol_version,
+    })
 }
 
 fn read_service(service: ServiceName, instance: u32, bytes: Bytes) -> Result<Content, RecordError> {
