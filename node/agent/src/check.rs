@@ -1,6 +1,7 @@
 //! `starling check`: collects facts about the node and the mesh. [`rules`] turns them into results.
 
 mod connectivity;
+mod protection;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,6 +112,7 @@ impl Checker {
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies, &tokens));
         reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
+        reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
         reports.extend(self.unpublished_services());
