@@ -32,6 +32,7 @@ mod observe;
 mod output;
 mod plan;
 mod policy;
+mod protection;
 mod quota;
 mod register;
 mod revoke;

@@ -2,27 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, MemberReport};
-use starling_manifest::{Manifest, test_all};
-use starling_policy::{Caller, Policies, Request, ServicePolicy};
-use starling_proto::path::comparable;
-use starling_proto::{ServiceName, ServicePatterns};
-use starling_routes::Rule;
+use starling_documents::Store;
+use starling_policy::{Call, Decision};
+use starling_routes::{Authorizer, Rule};
 
 use crate::args::{Global, path};
-use crate::documents::file::{read, warn_of_unknown_names};
+use crate::documents::file::read;
 use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::output::{Format, Listing, ago, column};
 use crate::policy::DefaultName;
+use crate::protection::Proposal;
 use crate::quota;
-use crate::routes::{Rerouted, rerouted, review, table_of};
+use crate::routes::{Rerouted, rerouted, review};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
@@ -70,11 +68,15 @@ fn request(call: &CallReport) -> String {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
+    let store = store_with_trials(&global.client().signed_documents().await?)?;
+    let proposal = Proposal { store: Some(&store), manifests: &manifests, default: arguments.default.map(Into::into) };
+    proposal.warn_of_gaps(global).await;
+
     let has_quotas = manifests.iter().any(|manifest| manifest.quota().is_some());
     let has_others = arguments.default.is_some() || manifests.iter().any(|manifest| manifest.quota().is_none());
-    let mut missing = if has_others { plan_decisions(global, arguments, &manifests).await? } else { Vec::new() };
+    let mut missing = if has_others { plan_decisions(global, &store, proposal).await? } else { Vec::new() };
     if has_quotas {
-        quota::review(global, &manifests).await;
+        quota::review(global, proposal).await;
         missing.extend(quota::plan(global, &manifests, has_others).await?);
     }
     if missing.is_empty() {
@@ -87,36 +89,26 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.
-async fn plan_decisions(
-    global: &Global,
-    arguments: &Arguments,
-    manifests: &[Manifest],
-) -> Result<Vec<String>, Failure> {
+async fn plan_decisions(global: &Global, store: &Store, proposal: Proposal<'_>) -> Result<Vec<String>, Failure> {
     let client = global.client();
-    let store = store_with_trials(&client.signed_documents().await?)?;
-    let before = Policies::of_store(&store);
-    let mut after =
-        manifests.iter().filter_map(Manifest::policy).fold(before.clone(), |all, policy| all.with(policy.clone()));
-    if let Some(default) = arguments.default {
-        after = after.with_default(default.into());
-    }
+    let manifests = proposal.manifests;
+    let before = proposal.before(global).await;
+    let after = proposal.after(global).await;
+
     let services: BTreeMap<_, _> = client.services().await?.into_iter().map(|one| (one.name.clone(), one)).collect();
-    let ports = services.iter().map(|(name, service)| (name.clone(), service.port)).collect();
-    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(&store, None)?))).collect();
-    review(global, &store, manifests, &routes).await?;
+    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
+    review(global, store, manifests, &routes).await?;
     if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
         && !namespaces.is_empty()
     {
         eprintln!("with this key, other nodes report only calls to services in {}", namespaces.join(", "));
     }
     let (calls, missing) = calls(global).await?;
-    let mut changes = compare(&before, &after, &ports, &calls);
+    let mut changes = compare(&before, &after, &calls);
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len());
     if !routes.is_empty() {
-        let table = table_of(&store);
-        let moved =
-            rerouted([&table, &table.with(routes.iter().map(|(_, route)| Arc::clone(route)))], &services, &calls);
+        let moved = rerouted([before.routes(), after.routes()], &services, &calls);
         summary = format!("{summary}, {} would go elsewhere", moved.len());
         if routes.iter().flat_map(|(_, route)| &route.rules).any(Rule::needs_more_than_path) {
             summary.push_str("\nrules that match headers or the query were not tried: nodes record neither");
@@ -134,8 +126,8 @@ async fn plan_decisions(
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
-    warn_of_unknown_names(global, manifests).await;
-    test_all(&before, manifests)?;
+    proposal.warn_of_unknown_names(global).await;
+    Proposal { default: None, ..proposal }.test(global).await?;
     Ok(missing)
 }
 
@@ -185,16 +177,10 @@ fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     all.into_values().collect()
 }
 
-fn compare(
-    before: &Policies,
-    after: &Policies,
-    ports: &BTreeMap<ServiceName, u16>,
-    calls: &[CallReport],
-) -> Vec<Change> {
-    let mut services: BTreeMap<&ServiceName, [Option<ServicePolicy>; 2]> = BTreeMap::new();
-    let change = |call: &CallReport, [before, after]: &[Option<ServicePolicy>; 2]| {
-        let port = ports.get(&call.dst).copied().unwrap_or_default();
-        let ((before, _), (after, reason)) = (decide(before.as_ref(), call, port), decide(after.as_ref(), call, port));
+fn compare(before: &Authorizer, after: &Authorizer, calls: &[CallReport]) -> Vec<Change> {
+    let change = |call: &CallReport| {
+        let (before, _) = decide(before, call);
+        let (after, reason) = decide(after, call);
         (before != after).then(|| Change {
             before: before.to_owned(),
             after: after.to_owned(),
@@ -202,21 +188,22 @@ fn compare(
             reason,
         })
     };
-    let all = calls.iter().filter_map(|call| {
-        let policies =
-            services.entry(&call.dst).or_insert_with(|| [before, after].map(|all| all.for_service(&call.dst)));
-        change(call, policies)
-    });
-    all.collect()
+    calls.iter().filter_map(change).collect()
 }
 
-/// The result and its reason.
-fn decide(policy: Option<&ServicePolicy>, call: &CallReport, port: u16) -> (&'static str, String) {
-    let Some(policy) = policy else { return ("allowed", "no policy concerns the service".to_owned()) };
-    let anybody: ServicePatterns = "*/*".parse().into_iter().collect();
-    let caller = call.src.as_ref().map_or(Caller::AnyOf(&anybody), Caller::Service);
-    let http = call.method.as_deref().map(|method| (method, comparable(call.path.as_bytes())));
-    let decision = policy.decide(&Request { caller, http, port });
+/// The result and its reason. A denial at any backend counts.
+fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) {
+    let decisions = authorizer.decide(&Call {
+        from: call.src.as_ref(),
+        to: &call.dst,
+        method: call.method.as_deref().unwrap_or_default(),
+        target: call.path.as_bytes(),
+        port: authorizer.port(&call.dst),
+    });
+    let Some(decision) = decisions.into_iter().filter_map(|(_, decision)| decision).reduce(Decision::and) else {
+        return ("allowed", "no policy concerns the service".to_owned());
+    };
+
     match (decision.allowed, decision.audited) {
         (true, None) => ("allowed", decision.reason.to_string()),
         (false, None) => ("denied", decision.reason.to_string()),
@@ -228,6 +215,8 @@ fn decide(policy: Option<&ServicePolicy>, call: &CallReport, port: u16) -> (&'st
 #[cfg(test)]
 mod tests {
     use starling_documents::DefaultAction;
+    use starling_policy::Policies;
+    use starling_routes::RouteTable;
 
     use super::*;
 
@@ -255,8 +244,10 @@ mod tests {
             call(None, "orders", Some(("GET", "/"))),
             call(Some("web"), "db", None),
         ];
+        let authorizer =
+            |policies: &Policies| Authorizer::new(policies.clone(), RouteTable::default(), BTreeMap::new());
         let denied = |after: &Policies| {
-            let changes = compare(&before, after, &BTreeMap::new(), &calls);
+            let changes = compare(&authorizer(&before), &authorizer(after), &calls);
             assert!(changes.iter().all(|change| (&*change.before, &*change.after) == ("allowed", "denied")));
             changes.into_iter().map(|change| change.call).collect::<Vec<_>>()
         };

@@ -3,15 +3,14 @@
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use starling_documents::{Authorization, DefaultAction, MeshDocument};
-use starling_manifest::test_all;
-use starling_policy::Policies;
 
 use crate::admin::OwnerArguments;
 use crate::args::Global;
-use crate::documents::file::{FileArguments, read, warn_of_unknown_names};
+use crate::documents::file::{FileArguments, read};
 use crate::documents::sign::{Signing, agent_documents, store_of};
 use crate::failure::Failure;
 use crate::output::print_result;
+use crate::protection::Proposal;
 use crate::trial::{TrialArguments, sign_change};
 
 #[derive(Debug, Subcommand)]
@@ -64,12 +63,13 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
 /// `starling policy test`: with the documents of the mesh, if an agent runs here.
 async fn test(global: &Global, arguments: &FileArguments) -> Result<(), Failure> {
     let manifests = read(&arguments.file)?;
-    let current = match agent_documents(global).await? {
-        Some(report) => Policies::of_store(&store_of(&report)?),
-        None => Policies::default(),
-    };
-    warn_of_unknown_names(global, &manifests).await;
-    let count = test_all(&current, &manifests)?;
+    let store = agent_documents(global).await?.as_ref().map(store_of).transpose()?;
+    let proposal = Proposal::new(store.as_ref(), &manifests);
+
+    proposal.warn_of_unknown_names(global).await;
+    proposal.warn_of_gaps(global).await;
+
+    let count = proposal.test(global).await?;
     print_result(global.output, "ok", &json!({ "tests": count, "failed": 0 }), &[("tests", format!("{count} passed"))])
 }
 

@@ -17,6 +17,7 @@ use crate::documents::file::warn;
 use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, counted, joined, print_document, sanitize, wide_column, write_stdout};
+use crate::protection::Proposal;
 use crate::routes::Instances;
 
 /// The nodes admit at most this much more than a rate limit, on average over a minute.
@@ -154,18 +155,22 @@ async fn keys_of_value(client: &Client, service: &ServiceName, value: &str) -> R
 }
 
 /// Compares new quotas with the mesh, and warns. Returns the bound of each rate.
-pub(super) async fn review(global: &Global, manifests: &[Manifest]) -> Vec<String> {
-    let quotas: Vec<_> = manifests.iter().filter_map(|manifest| Some((manifest, manifest.quota()?))).collect();
+pub(super) async fn review(global: &Global, proposal: Proposal<'_>) -> Vec<String> {
+    let quotas: Vec<_> = proposal.manifests.iter().filter_map(|manifest| Some((manifest, manifest.quota()?))).collect();
     let Some(instances) = (if quotas.is_empty() { None } else { Instances::load(global, [].into_iter()).await }) else {
         return Vec::new();
     };
     let client = global.client();
     let calls = client.mesh_stats(HOUR).await.map(|stats| stats.calls).unwrap_or_default();
     let older = client.mesh_faults().await.map(|report| report.unsupported).unwrap_or_default();
+    let authorizer = proposal.after(global).await;
     let mut bounds = Vec::new();
     for (manifest, Quota { service, limits, .. }) in quotas {
-        let mut nodes: Vec<_> =
-            client.endpoints(service).await.unwrap_or_default().into_iter().map(|one| one.node).collect();
+        let backends = authorizer.backends().filter(|(parent, _)| *parent == service).map(|(_, backend)| backend);
+        let mut nodes = Vec::new();
+        for serving in backends.chain([service]) {
+            nodes.extend(client.endpoints(serving).await.unwrap_or_default().into_iter().map(|endpoint| endpoint.node));
+        }
         nodes.sort();
         nodes.dedup();
         if nodes.is_empty() {

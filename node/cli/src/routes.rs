@@ -35,7 +35,7 @@ pub(super) fn table_of(store: &Store) -> RouteTable {
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
     let limited = |store: &Store| -> Vec<DocumentName> {
         let is_limited =
-            |route: &&Arc<Route>| route.rules.iter().flat_map(destinations).any(|one| one.only_for.is_some());
+            |route: &&Arc<Route>| route.rules.iter().flat_map(Rule::destinations).any(|one| one.only_for.is_some());
         table_of(store).routes().filter(is_limited).map(|route| route.name.clone()).collect()
     };
     let trials = limited(&store.with_trials(|_| true));
@@ -48,14 +48,14 @@ pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) 
         route
             .rules
             .iter()
-            .flat_map(destinations)
+            .flat_map(Rule::destinations)
             .filter(|one| one.only_for.is_some())
             .map(move |one| (manifest, route, one))
     });
     let table = std::cell::LazyCell::new(|| table_of(present));
     for (manifest, route, backend) in limited {
         let mut before =
-            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(destinations);
+            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(Rule::destinations);
         if before.any(|one| one.service == backend.service && one.only_for.is_none()) {
             let cause = format!("callers of other namespaces would no longer reach {backend}");
             let hint =
@@ -118,7 +118,7 @@ impl Instances {
         let services = client.services().await.ok()?.into_iter().map(|service| (service.name.clone(), service));
         let mut this = Self { services: services.collect(), endpoints: BTreeMap::new() };
         for route in routes {
-            let backends = route.rules.iter().flat_map(destinations).map(|backend| &backend.service);
+            let backends = route.rules.iter().flat_map(Rule::destinations).map(|backend| &backend.service);
             for service in route.parents.iter().map(|parent| &parent.service).chain(backends) {
                 if this.services.contains_key(service) && !this.endpoints.contains_key(service) {
                     this.endpoints.insert(service.clone(), client.endpoints(service).await.unwrap_or_default());
@@ -149,9 +149,8 @@ impl Instances {
 
     /// As [`Backend::cluster`] decides on each node. The share is that of the document.
     pub(super) fn backend(&self, parent: &ServiceName, backend: &Backend, share: f64) -> BackendReport {
-        let is_version = !self.services.contains_key(&backend.service) && self.services.contains_key(parent);
-        let version = backend.version_label(parent).filter(|_| is_version);
-        let service = if version.is_some() { parent } else { &backend.service };
+        let service = backend.serving_service(parent, |service| self.services.contains_key(service));
+        let version = if service == parent { backend.version_label(parent) } else { None };
         let port = self
             .services
             .get(service)
@@ -207,7 +206,7 @@ impl Instances {
         }
         for rule in &route.rules {
             let versions = || rule.backends.iter().filter(|one| self.backend(service, one, 0.0).version.is_some());
-            for backend in destinations(rule) {
+            for backend in rule.destinations() {
                 let (report, name) = (self.backend(service, backend, rule.share(backend)), &backend.service);
                 let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
                 let label = backend.version_label(service);
@@ -247,14 +246,6 @@ impl Instances {
     }
 }
 
-/// The backends and mirrors of a rule.
-fn destinations(rule: &Rule) -> impl Iterator<Item = &Backend> {
-    let mirrors = rule
-        .all_filters()
-        .filter_map(|one| if let Filter::Mirror(mirror) = one { Some(&mirror.backend) } else { None });
-    rule.backends.iter().chain(mirrors)
-}
-
 /// Compares new routes and faults with the mesh: refuses those for TCP and UDP services, warns, and says what each backend
 /// means. `routes`: those of `manifests`, as they will be signed.
 pub(super) async fn review(
@@ -292,7 +283,7 @@ pub(super) async fn review(
             let Some(instances) = &instances else { continue };
             check_protocol(manifest, &parent.key, instances.service(&parent.service))?;
             let mut meanings = BTreeMap::new();
-            for backend in route.rules.iter().flat_map(destinations) {
+            for backend in route.rules.iter().flat_map(Rule::destinations) {
                 let report = instances.backend(&parent.service, backend, 0.0);
                 check_protocol(manifest, &backend.key, instances.service(&report.service))?;
                 meanings.insert(&backend.service, report.meaning());

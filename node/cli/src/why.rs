@@ -6,15 +6,15 @@ use serde_json::json;
 use starling_admin::{ClientError, SettingReport, WhyReport};
 use starling_config::default;
 use starling_documents::Store;
-use starling_policy::{Caller, Policies};
-use starling_proto::path::comparable;
-use starling_proto::{Protocol, ServiceName, ServicePatterns};
+use starling_policy::{Call, Decision};
+use starling_proto::{Protocol, ServiceName};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
 use crate::failure::Failure;
 use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
+use crate::protection::Proposal;
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{ENDPOINTS, look_up};
 use crate::trial::print_trials;
@@ -109,6 +109,8 @@ async fn explain_request(
     let (services, caller) = (global.client().services().await?, arguments.from.as_ref());
     let find = |name: &ServiceName| services.iter().find(|service| service.name == *name);
     let routes = table.service(to);
+    let authorizer = Proposal::new(store, &[]).after(global).await;
+    let mut rule = None;
     let mut route = None;
     if let Some(((method, path), routes)) = http.zip(routes) {
         let (headers, name): (HeaderMap, _) =
@@ -119,27 +121,21 @@ async fn explain_request(
         );
         let authority = (!headers.contains_key(header::HOST)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
+        rule = authorizer.rule(to, &request);
         route = RouteReport::new(global, to, routes, &request).await;
     }
-    let (policies, anybody) =
-        (store.map(Policies::of_store).unwrap_or_default(), "*/*".parse().into_iter().collect::<ServicePatterns>());
-    let decide = |service: &ServiceName| {
-        let path = route.as_ref().map(|route| &*route.target).filter(|path| !path.is_empty());
-        let request = starling_policy::Request {
-            caller: caller.map_or(Caller::AnyOf(&anybody), Caller::Service),
-            http: http.map(|(method, own)| (method, comparable(path.unwrap_or(own).as_bytes()))),
-            port: find(service).map_or(0, |service| service.port),
-        };
-        let Some(policy) = policies.for_service(service) else {
-            return (true, "no policy concerns the service".to_owned(), None);
-        };
-        let decision = policy.decide(&request);
-        (decision.allowed, decision.reason.to_string(), decision.audited.map(|reason| reason.to_string()))
-    };
+
+    let (method, path) = http.unwrap_or_default();
+    let call = Call { from: caller, to, method, target: path.as_bytes(), port: authorizer.port(to) };
     // A denial at any backend counts.
-    let backends = route.iter().flat_map(|route| &route.backends).filter(|backend| backend.share > 0.0);
-    let decided = backends.map(|backend| decide(&backend.service)).min_by_key(|(allowed, ..)| *allowed);
-    let (allowed, reason, audited) = decided.unwrap_or_else(|| decide(to));
+    let decision =
+        authorizer.decide_by_rule(&call, rule).into_iter().filter_map(|(_, decision)| decision).reduce(Decision::and);
+    let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
+    let reason = decision
+        .as_ref()
+        .map_or_else(|| "no policy concerns the service".to_owned(), |decision| decision.reason.to_string());
+    let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
+
     let faults = routes
         .filter(|_| http.is_some())
         .map_or(&[][..], ServiceRoutes::faults)

@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use starling_documents::{DocumentName, Refusal, RefusalKind, Store};
-use starling_policy::{AuthorizationPolicy, KIND, Policies, run_tests};
+use starling_policy::{AuthorizationPolicy, Decision, KIND, TestFailure};
+use starling_routes::Authorizer;
 
 use crate::manifest::Manifest;
 
 /// Runs the tests of all policies of a file, and those in effect that the file may break. Returns their number.
 ///
 /// A test covers services of its own namespace only. So tests of one namespace cannot block changes in another.
-pub fn test_all(current: &Policies, manifests: &[Manifest]) -> Result<usize, Refusal> {
+pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest]) -> Result<usize, Refusal> {
     let new: Vec<&AuthorizationPolicy> = manifests.iter().filter_map(Manifest::policy).collect();
-    let policies = new.iter().fold(current.clone(), |all, policy| all.with((*policy).clone()));
     let (mut count, mut failures, mut broken) = (0, Vec::new(), BTreeSet::new());
-    for policy in policies.iter() {
+    for policy in after.policies().iter() {
         let is_new = new.iter().any(|one| (&one.namespace, &one.name) == (&policy.namespace, &policy.name));
-        let (tests, failed) = run_tests(&policies, policy);
+        let (tests, failed) = run_tests(after, policy);
         count += tests;
         if is_new {
             failures.extend(failed.iter().map(ToString::to_string));
         } else if !failed.is_empty() {
-            let before: BTreeSet<usize> = run_tests(current, policy).1.iter().map(|failure| failure.test).collect();
+            let before: BTreeSet<usize> = run_tests(before, policy).1.iter().map(|failure| failure.test).collect();
             let failed = failed.iter().filter(|failure| !before.contains(&failure.test));
             let failed: Vec<String> = failed.map(ToString::to_string).collect();
             broken.extend((!failed.is_empty()).then(|| format!("{}/{}", policy.namespace, policy.name)));
@@ -41,6 +41,19 @@ pub fn test_all(current: &Policies, manifests: &[Manifest]) -> Result<usize, Ref
         None => String::new(),
     };
     Err(Refusal::new(RefusalKind::Failed, message, hint))
+}
+
+fn run_tests(authorizer: &Authorizer, policy: &AuthorizationPolicy) -> (usize, Vec<TestFailure>) {
+    starling_policy::run_tests(policy, |call| {
+        let mut decisions = authorizer.decide(call);
+
+        // The policies of another namespace must not decide on a test.
+        if decisions.iter().any(|(service, _)| service.namespace() != policy.namespace) {
+            decisions = authorizer.decide_by_rule(call, None);
+        }
+
+        decisions.into_iter().map(|(_, decision)| decision.unwrap_or(Decision::UNRESTRICTED)).collect()
+    })
 }
 
 /// Fails if an enforced policy would change to the mode `Audit`, which ends its enforcement.

@@ -5,16 +5,16 @@ use std::path::Path;
 use clap::Args;
 use serde_json::json;
 use starling_documents::{Document, check_age};
-use starling_manifest::{Manifest, check_mode, check_replaced, test_all};
-use starling_policy::Policies;
+use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::clock;
 
 use crate::args::Global;
-use crate::documents::file::{FileArguments, read, warn_of_unknown_names};
+use crate::documents::file::{FileArguments, read};
 use crate::documents::sign::{
     MAX_FILE, OutArguments, Published, SignerArguments, Signing, is_signed, publish, read_signed, read_text, store_of,
 };
 use crate::failure::{Exit, Failure};
+use crate::protection::Proposal;
 use crate::trial::{TrialArguments, check_time, shown_name, sign_change};
 use crate::{quota, routes};
 
@@ -46,8 +46,9 @@ pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &App
     }
     let manifests = read(&file.file)?;
     let signing = change.signer.open(global).await?;
-    warn_of_unknown_names(global, &manifests).await;
-    test_all(&Policies::of_store(&signing.present), &manifests)?;
+    let proposal = Proposal::new(Some(&signing.present), &manifests);
+    proposal.warn_of_unknown_names(global).await;
+    proposal.test(global).await?;
     sign_and_publish(global, &signing, &manifests, change).await?.report(global, &signing, change).await
 }
 
@@ -64,7 +65,9 @@ pub(crate) async fn sign_and_publish(
         routes::check_rights(present, &routes)?;
     }
     routes::review(global, present, manifests, &routes).await?;
-    let bounds = quota::review(global, manifests).await;
+    let proposal = Proposal::new(Some(present), manifests);
+    proposal.warn_of_gaps(global).await;
+    let bounds = quota::review(global, proposal).await;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;
 

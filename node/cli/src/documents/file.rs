@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::Value;
 use starling_documents::Problem;
-use starling_manifest::{KnownNames, Manifest};
+use starling_manifest::Manifest;
 
-use crate::args::{Global, path};
+use crate::args::path;
 use crate::failure::{Exit, Failure};
 use crate::output::sanitize;
 
@@ -43,24 +43,4 @@ pub(crate) fn refusal(manifest: &Manifest, exit: Exit, Problem { key, cause, hin
 /// Writes a warning about a key.
 pub(crate) fn warn(manifest: &Manifest, key: &str, cause: &str, hint: &str) {
     eprintln!("warning: {}", manifest.describe(key, cause, hint));
-}
-
-/// Warns of callers, services and ports that the mesh does not have: such a rule never matches. Needs an agent.
-pub(crate) async fn warn_of_unknown_names(global: &Global, manifests: &[Manifest]) {
-    let client = global.client();
-    let (Ok(services), Ok(members)) = (client.services().await, client.members().await) else { return };
-    let certificates = members.into_iter().filter_map(|member| member.certificate);
-    let known = KnownNames {
-        offered: services.into_iter().map(|service| (service.name, service.port)).collect(),
-        named: certificates.flat_map(|certificate| certificate.services).collect(),
-    };
-    // Older agents do not report the services of certificates.
-    if known.named.is_empty() {
-        return;
-    }
-    for manifest in manifests {
-        for Problem { key, cause, hint } in known.unknown(manifest) {
-            warn(manifest, &key, &cause, &hint);
-        }
-    }
 }
