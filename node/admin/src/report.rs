@@ -433,6 +433,8 @@ impl fmt::Display for ChangeReport {
 pub struct Registration {
     pub address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_address: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,

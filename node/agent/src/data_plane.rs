@@ -185,7 +185,7 @@ pub(crate) fn proxy_state(
 
 /// The instance behind a `[[service]]`.
 pub(crate) fn service_instance(service: &Service) -> LocalInstance {
-    let application = Application::local(service.address);
+    let application = Application::local(service.address).with_source(service.source_address);
     let mut instance = LocalInstance::new(service.name.clone(), application, service.protocol, service.port);
     instance.labels.clone_from(&service.labels);
     if let Some(split_by) = &service.split_by {

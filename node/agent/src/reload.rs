@@ -122,6 +122,9 @@ impl Reloader {
         changes.extend(self.apply_routes(&current, &config));
         changes.extend(self.apply_services(&current, &config, egresses).await?);
         registrations.remove_configured(&config);
+        if config.defaults.source_address != current.defaults.source_address {
+            registrations.offer_all(&config).await;
+        }
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
         self.state.set_listener_reports(reports);
@@ -323,13 +326,18 @@ impl Registrations {
         });
         let mut restored = Self { path, services, workloads: workloads.clone() };
         restored.remove_configured(config);
-        for (name, registration) in &restored.services {
-            match restored.validate(config, name, registration) {
-                Ok(service) => _ = workloads.offer(service_instance(&service)).await,
+        restored.offer_all(config).await;
+        restored
+    }
+
+    /// Offers all of them, with the defaults of this configuration.
+    async fn offer_all(&self, config: &Config) {
+        for (name, registration) in &self.services {
+            match self.validate(config, name, registration) {
+                Ok(service) => _ = self.workloads.offer(service_instance(&service)).await,
                 Err(error) => tracing::error!(service = %name, %error, "a registered service is not offered"),
             }
         }
-        restored
     }
 
     /// Forgets the services that the configuration has, so that they do not return when it no longer has them.

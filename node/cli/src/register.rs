@@ -17,6 +17,9 @@ pub(super) struct Arguments {
     /// Address of the program, such as 127.0.0.1:8080
     #[arg(long)]
     address: String,
+    /// Address from which the agent connects to the program, such as 127.0.0.6 [default: that of the configuration]
+    #[arg(long, value_name = "IP")]
+    source_address: Option<String>,
     /// Protocol of the program: http, http2, grpc, tcp, udp or detect [default: http]
     #[arg(long)]
     protocol: Option<String>,
@@ -37,13 +40,14 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
 }
 
 pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { name, address, protocol, port, labels, health } = arguments;
+    let Arguments { name, address, source_address, protocol, port, labels, health } = arguments;
     let health = health.map(|check| match &*check {
         "tcp" => json!({"tcp": true}),
         "grpc" => json!({"grpc": ""}),
         path => json!({"http": path}),
     });
-    let registration = Registration { address, protocol, port, labels: labels.into_iter().collect(), health };
+    let registration =
+        Registration { address, source_address, protocol, port, labels: labels.into_iter().collect(), health };
     change(global, ServiceChange::Register(name, registration)).await
 }
 

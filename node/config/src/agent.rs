@@ -276,6 +276,8 @@ keys! {
         /// Maximum time that requests and active connections may delay the shutdown of the agent. See [Shutdown](#shutdown).
         // The agent needs up to 3 s more. systemd kills it after 90 s, Kubernetes after 30 s.
         drain_timeout: Duration = schema::duration().default("25s");
+        /// Address from which the agent connects to the programs that it can reach, such as `127.0.0.6` for those on IPv4 loopback.
+        source_address: Option<IpAddr> = Type::new("IP address", read::source_address).optional("chosen by the kernel");
     }
 }
 

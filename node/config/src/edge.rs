@@ -30,7 +30,7 @@ keys! {
         });
         /// `[[ingress.route]]`: routes by host and path.
         routes: Vec<IngressRule> = schema::tables("none").key("route");
-        /// Service that gets all connections, instead of routes.
+        /// Service that gets all connections, instead of routes. HTTP is [detected](#protocols); other protocols are relayed.
         service: Option<ServiceName> = schema::service().optional("none").check(|section, service| {
             const HINT: &str = "write service = \"front\" for all connections, or [[ingress.route]] with host, path and service";
             match (service, routes.as_ref().is_none_or(Vec::is_empty)) {

@@ -19,6 +19,7 @@ mod read;
 mod route;
 mod schema;
 mod service;
+mod source_address;
 mod sources;
 pub mod suggest;
 
@@ -35,6 +36,7 @@ pub use problem::{ConfigError, ConfigProblem, Key, Location, SetValue, Source, w
 pub use route::status_codes;
 pub use schema::KeyChanges;
 pub use service::{Health, Listener, Probe, Service, User};
+pub use source_address::{SOURCE_ADDRESS_HINT, appears_local};
 pub use sources::Sources;
 pub use starling_proto::Seed;
 

@@ -17,7 +17,7 @@ use super::problem::{ConfigError, ConfigProblem, Key, Location, SetValue};
 use super::schema::{Diagnostics, Findings, Section};
 use super::service::{Service, User};
 use super::sources::Sources;
-use super::{checks, default, raw};
+use super::{checks, default, raw, source_address};
 
 /// Default of `starling join --dir`.
 const JOIN_DIR: &str = "/etc/starling/identity";
@@ -48,8 +48,9 @@ pub struct Loaded {
 pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
     let (read, fallback) = (sources.read()?, sources.main_location());
     let diagnostics = Diagnostics::new(host, &SCHEMA, fallback.clone());
-    let config: Option<Config> = Section::root(&diagnostics, read.table).read();
-    if let Some(config) = &config {
+    let mut config: Option<Config> = Section::root(&diagnostics, read.table).read();
+    if let Some(config) = &mut config {
+        source_address::resolve(config, &diagnostics);
         checks::check(config, &diagnostics);
     }
     let Findings { mut problems, warnings, keys, values } = diagnostics.into_findings();
@@ -77,11 +78,12 @@ pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Servic
     let host = Host::detect();
     let diagnostics = Diagnostics::new(&host, &[], Sources::default().main_location());
     let service: Option<Service> = Section::root(&diagnostics, table).read();
-    let config = Config { services: service.iter().cloned().collect(), ..running.clone() };
+    let mut config = Config { services: service.into_iter().collect(), ..running.clone() };
+    source_address::resolve(&mut config, &diagnostics);
     checks::check_services(&config, &diagnostics);
     checks::check_ports(&config, &diagnostics);
     let problems = diagnostics.into_findings().problems;
-    service.filter(|_| problems.is_empty()).ok_or_else(|| describe(problems))
+    config.services.pop().filter(|_| problems.is_empty()).ok_or_else(|| describe(problems))
 }
 
 impl Loaded {

@@ -1,7 +1,7 @@
 //! `[[service]]` and `[[listener]]`: services of this node, and local ports that forward to services.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -34,6 +34,8 @@ keys! {
         /// Address where the program listens, such as `127.0.0.1:8080`.
         address: SocketAddr = Type::new("address", read_local_address)
             .required("write the address of the program, such as address = \"127.0.0.1:8080\"");
+        /// Address from which the agent connects to the program. See [Programs that trust localhost](#programs-that-trust-localhost).
+        source_address: Option<IpAddr> = Type::new("IP address", read::source_address).optional("`defaults.source_address`");
         /// Protocol of the program. See [Protocols](#protocols).
         protocol: Protocol = protocol_type().default("http");
         /// Port that clients use.

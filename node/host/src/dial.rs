@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::IpBindAddressNoPort;
 use parking_lot::Mutex;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use starling_proto::SOCKET_MARK;
@@ -80,7 +82,20 @@ pub async fn connect_external(address: SocketAddr, within: Option<&Arc<Netns>>) 
 
 /// Connects to a local application, a resolver or a collector.
 pub async fn connect_local(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpSocket::from_std_stream(open(address)?.into()).connect(address).await?;
+    connect_from(None, address).await
+}
+
+/// Like [`connect_local`], from this address of the host.
+pub async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = open(address)?;
+    if let Some(source) = source {
+        // Leaves the choice of the port to `connect`, which can reuse it for other destinations and after TIME_WAIT.
+        let _ = setsockopt(&socket, IpBindAddressNoPort, &true);
+        let unusable = |error: io::Error| io::Error::new(error.kind(), format!("source_address {source}: {error}"));
+        socket.bind(&SocketAddr::new(source, 0).into()).map_err(unusable)?;
+    }
+
+    let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
     keep_alive(&stream, address.ip());
     Ok(stream)
 }

@@ -220,6 +220,7 @@ fn service_config(pod: &Pod, offer: &Offer) -> String {
     let mut text = format!(
         "\n[[service]]\nname = \"{name}.$(POD_NAMESPACE)\"\naddress = \"127.0.0.1:{target}\"\nport = {port}\nprotocol = \"{protocol}\"\n"
     );
+    text.push_str("source_address = \"127.0.0.6\"\n");
     let _ = match pod.probe_path(*target) {
         _ if *protocol == Protocol::Udp => Ok(()),
         Some(path) => writeln!(text, "health = {{ http = {} }}", quoted(path)),

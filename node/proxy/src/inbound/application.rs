@@ -1,7 +1,7 @@
 //! The application that serves requests for a service: a process on or near this host, or, for an egress, a host
 //! outside the mesh.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -35,6 +35,7 @@ const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
 pub struct Application {
     id: u64,
     location: Location,
+    source: Option<IpAddr>,
     tls: Option<EdgeClient>,
     /// Value of `Host` for an external host.
     authority: Option<Bytes>,
@@ -64,7 +65,18 @@ impl Application {
 
     fn new(location: Location, tls: Option<EdgeClient>, authority: Option<Bytes>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), location, tls, authority }
+        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), location, source: None, tls, authority }
+    }
+
+    /// Connects from this address; `None` leaves the choice to the kernel.
+    #[must_use]
+    pub fn with_source(self, source: Option<IpAddr>) -> Self {
+        Self { source, ..self }
+    }
+
+    /// The address to connect from, if one is configured.
+    pub const fn source(&self) -> Option<IpAddr> {
+        self.source
     }
 
     /// Unique number of the application in this process.
@@ -114,14 +126,16 @@ impl Application {
         if let (Location::Address(address), None) = (&self.location, &self.tls) {
             let timeouts =
                 if self.is_local() { LOCAL_CONNECT_TIMEOUTS.as_slice() } else { &[EXTERNAL_CONNECT_TIMEOUT] };
-            return Ok(dial(*address, timeouts).await.map_err(connect_error)?.into());
+            return Ok(dial(self.source, *address, timeouts).await.map_err(connect_error)?.into());
         }
         let connecting = async {
             let addresses = match &self.location {
                 Location::Address(address) => vec![*address],
                 Location::Host { name, port } => resolver.resolve(name, *port).await?,
             };
-            let stream = dial::connect_first(&addresses, |address| dial(address, &[EXTERNAL_CONNECT_TIMEOUT])).await?;
+            let stream =
+                dial::connect_first(&addresses, |address| dial(self.source, address, &[EXTERNAL_CONNECT_TIMEOUT]))
+                    .await?;
             match &self.tls {
                 Some(tls) => tls.connect(stream).await.map(Stream::from),
                 None => Ok(stream.into()),
@@ -133,9 +147,9 @@ impl Application {
 }
 
 /// Tries to connect once for each timeout, until the host accepts or refuses.
-async fn dial(address: SocketAddr, timeouts: &[Duration]) -> io::Result<TcpStream> {
+async fn dial(source: Option<IpAddr>, address: SocketAddr, timeouts: &[Duration]) -> io::Result<TcpStream> {
     for timeout in timeouts {
-        if let Ok(connected) = tokio::time::timeout(*timeout, dial::connect_local(address)).await {
+        if let Ok(connected) = tokio::time::timeout(*timeout, dial::connect_from(source, address)).await {
             // Small messages must not wait for an acknowledgement.
             return connected.inspect(|stream| drop(stream.set_nodelay(true)));
         }

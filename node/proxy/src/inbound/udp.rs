@@ -65,7 +65,7 @@ pub(crate) async fn connect(application: &Application) -> io::Result<UdpSocket> 
     let address = application.address().ok_or(io::ErrorKind::Unsupported)?;
     let unspecified =
         if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
+    let socket = UdpSocket::bind(SocketAddr::new(application.source().unwrap_or(unspecified), 0)).await?;
     socket.connect(address).await?;
     Ok(socket)
 }
