@@ -1,5 +1,7 @@
 //! Headers and trailers: which ones the mesh forwards, adds, corrects and removes.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -112,12 +114,13 @@ async fn unusual_response_head_is_passed_on() {
     }
 }
 
-/// Responds with 200 to the first request of each connection, and with 408 and a close to the second.
-async fn times_out_second_request() -> Backend {
-    Backend::raw(|mut stream| async move {
+/// Responds with 200 to the first request of each connection, and with 408 and a close to the second. Counts POSTs.
+async fn times_out_second_request(posts: &'static AtomicUsize) -> Backend {
+    Backend::raw(move |mut stream| async move {
         for response in ["200 OK\r\n", "408 Request Timeout\r\nconnection: close\r\n"] {
             if read_head(&mut stream).await.contains("content-length: 4") {
                 stream.read_exact(&mut [0; 4]).await.unwrap();
+                posts.fetch_add(1, Ordering::Relaxed);
             }
             let response = format!("HTTP/1.1 {response}content-length: 2\r\n\r\nok");
             stream.write_all(response.as_bytes()).await.unwrap();
@@ -128,7 +131,8 @@ async fn times_out_second_request() -> Backend {
 
 #[tokio::test]
 async fn get_is_retried_after_408_on_an_idle_connection() {
-    let backend = times_out_second_request().await;
+    static POSTS: AtomicUsize = AtomicUsize::new(0);
+    let backend = times_out_second_request(&POSTS).await;
     let (_mesh, _orders, web) = pair(backend.address).await;
     for n in 1..=4 {
         assert_eq!(web.call(get("/")).await.status, 200, "request {n}");
@@ -137,22 +141,23 @@ async fn get_is_retried_after_408_on_an_idle_connection() {
 
 #[tokio::test]
 async fn post_is_not_retried_after_408() {
-    let backend = times_out_second_request().await;
+    static POSTS: AtomicUsize = AtomicUsize::new(0);
+    let backend = times_out_second_request(&POSTS).await;
     let (_mesh, _orders, web) = pair(backend.address).await;
-    let status = async || web.call(post("/", "four")).await.status.as_u16();
-    for _ in 0..2 {
-        // A POST that comes late gets a new connection, and 200. So would a retry: the 408 would never arrive.
-        let other_status = async {
-            loop {
-                let status = status().await;
-                if status != 200 {
-                    return status;
-                }
+
+    // A POST that comes late gets a new connection, and 200.
+    let other_status = async {
+        let mut sent = 0;
+        loop {
+            let status = web.call(post("/", "four")).await.status;
+            sent += 1;
+            assert_eq!(POSTS.load(Ordering::Relaxed), sent, "the program gets each POST once");
+            if status != 200 {
+                return status;
             }
-        };
-        assert_eq!(status().await, 200);
-        assert_eq!(wait_for("a POST on a reused connection", other_status).await, 408);
-    }
+        }
+    };
+    assert_eq!(wait_for("a POST on a reused connection", other_status).await, 408);
 }
 
 const FORGED: [(&str, &str); 5] = [

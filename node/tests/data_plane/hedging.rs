@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -16,7 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
 use crate::backend::{Backend, read_head};
-use crate::client::{call, get, with_headers};
+use crate::client::{call, get, post, with_headers};
 use crate::nodes::{TestMesh, TestNode, eventually, trio, wait_for};
 use crate::peers::{header, peer};
 
@@ -224,4 +226,59 @@ async fn slow_delete_is_sent_once() {
     GO.notify_waiters();
     assert_eq!(wait_for("the response", deleting).await.unwrap().status, 200);
     assert_eq!(seen.lock()["/slow/record"], 1);
+}
+
+#[tokio::test]
+async fn get_reaches_the_third_instance_if_the_first_hangs_and_the_second_fails() {
+    static ATTEMPTS: AtomicUsize = AtomicUsize::new(0);
+    let backend = Backend::raw(|mut stream| async move {
+        if read_head(&mut stream).await.is_empty() {
+            return;
+        }
+        match ATTEMPTS.fetch_add(1, Relaxed) {
+            0 => std::future::pending().await,
+            1 => drop(stream),
+            _ => stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap(),
+        }
+    })
+    .await;
+
+    let mesh = TestMesh::new();
+    let _orders =
+        ["orders-1", "orders-2", "orders-3"].map(|name| mesh.node(name).offers("orders", backend.address).start());
+    let web = mesh.node("web-1").with_listener("orders").spawn();
+    web.wait_for_endpoints("orders", 3).await;
+
+    assert_eq!(call(web.listener("orders"), get("/")).await.status, 204);
+}
+
+#[tokio::test]
+async fn get_leaves_a_backend_of_a_split_only_when_its_health_check_hangs_too() {
+    static IS_FROZEN: AtomicBool = AtomicBool::new(false);
+    let seen = RequestCounts::default();
+    let blue = counting_backend(&seen, |path, _| async move {
+        if path == "/healthz" && !IS_FROZEN.load(Relaxed) { 200 } else { std::future::pending().await }
+    })
+    .await;
+    let green = Backend::fixed("green").await;
+
+    let mesh = TestMesh::new();
+    let check = "health = { http = \"/healthz\", interval = \"1s\", timeout = \"1s\" }\n";
+    let orders = mesh.node("orders-1").offers("orders-blue", blue.address).with(check);
+    let _orders = orders.offers("orders-green", green.address).start();
+    let web = mesh.node("web-1").with_listener("orders").start();
+    web.wait_for_endpoints("orders-blue", 1).await;
+    web.wait_for_endpoints("orders-green", 1).await;
+    mesh.signed(&web, "split orders blue=1000000 green=1").await.succeeds();
+
+    let reading = tokio::spawn(web.call(get("/get")));
+    let _writing = tokio::spawn(web.call(post("/post", "")));
+    eventually("blue has both requests", || ["/get", "/post"].iter().all(|path| seen.lock().contains_key(*path))).await;
+    web.wait_for_probes(4).await;
+    assert!(green.requests().is_empty(), "a long poll stays at its backend");
+
+    IS_FROZEN.store(true, Relaxed);
+    assert_eq!(reading.await.unwrap().body, "green");
+    web.wait_for_probes(3).await;
+    assert_eq!(green.requests().len(), 1, "the POST may have been processed");
 }

@@ -56,6 +56,18 @@ async fn endless_trailers_abort_the_response() {
 }
 
 #[tokio::test]
+async fn transfer_coding_other_than_chunked_is_a_protocol_error() {
+    for codings in ["gzip, chunked", "gzip\r\ntransfer-encoding: chunked", "gzip", "chunked, identity"] {
+        let response = format!("HTTP/1.1 200 OK\r\ntransfer-encoding: {codings}\r\n\r\n2\r\nok\r\n0\r\n\r\n");
+        let (_mesh, _orders, web) = pair(Backend::replies(response).await.address).await;
+
+        let response = web.call(get("/")).await;
+        assert_eq!(response.error(), (502, "upstream-protocol"), "{codings}");
+        assert!(response.explanation()["detail"].to_string().contains("Transfer-Encoding"));
+    }
+}
+
+#[tokio::test]
 async fn unsolicited_response_never_reaches_another_request() {
     let backend = Backend::raw(|mut stream| async move {
         while !read_head(&mut stream).await.is_empty() {

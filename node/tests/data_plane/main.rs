@@ -32,6 +32,7 @@ mod quotas;
 mod retries;
 mod routes;
 mod routing;
+mod shared_connections;
 mod shutdown;
 mod tcp;
 mod telemetry;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::backend::{Backend, closed_port, full, read_head, status_backend};
 use crate::bodies::channel_body;
@@ -121,6 +121,31 @@ async fn idle_connection_closed_by_the_server_loses_no_request() {
     for n in 0..30 {
         assert_eq!(web.call(get("/")).await.status, 200, "request {n}");
     }
+}
+
+/// Responds once on each connection, and closes it unannounced when the next request arrives.
+async fn closes_at_second_request(status: u16) -> Backend {
+    Backend::raw(move |mut stream| async move {
+        read_head(&mut stream).await;
+        let _ = stream.write_all(format!("HTTP/1.1 {status} Once\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
+        read_head(&mut stream).await;
+    })
+    .await
+}
+
+#[tokio::test]
+async fn get_is_retried_at_the_only_endpoint_if_a_pooled_connection_closes() {
+    let (_mesh, _orders, web) = pair(closes_at_second_request(200).await.address).await;
+    for _ in 0..3 {
+        assert_eq!(web.call(get("/")).await.error(), (200, ""));
+    }
+}
+
+#[tokio::test]
+async fn connection_is_not_reused_after_413() {
+    let (_mesh, _orders, web) = pair(closes_at_second_request(413).await.address).await;
+    assert_eq!(web.call(post("/", "too large")).await.error(), (413, ""));
+    assert_eq!(web.call(with_headers(get("/"), &[("starling-retries", "0")])).await.error(), (413, ""));
 }
 
 /// The number of failures among 20 requests.

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use crate::backend::{Backend, read_head};
 use crate::client::{exchange, expect_head, read_rest, send_bytes};
-use crate::http2::{connect, h2_backend};
+use crate::http2::{connect, fetch, h2_backend, request};
 use crate::nodes::{TestNode, pair, pair_with_protocol, wait_for};
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -133,4 +133,35 @@ async fn reset_websocket_over_http2_is_cancelled() {
     stream.send_data(Bytes::from_static(b"x"), false).unwrap();
     let broken = wait_for("EOF", crate::http2::read(response.into_body())).await.unwrap_err();
     assert_eq!(broken.reason(), Some(h2::Reason::CANCEL));
+}
+
+#[tokio::test]
+async fn one_protocol_of_an_upgrade_list_reaches_the_program() {
+    let backend = Backend::fixed("declined").await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    for (offers, expected) in [
+        ("websocket,websocket", Some("websocket")),
+        ("chat\r\nupgrade: WebSocket", Some("websocket")),
+        ("chat/2, chat/1", Some("chat/2")),
+        ("h2c, chat\r\nhttp2-settings: AA", Some("chat")),
+        ("h2c, H2C\r\nhttp2-settings: AA", None),
+    ] {
+        let request = format!("GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: {offers}\r\n\r\n");
+        expect_head(&mut send_bytes(web.listener("orders"), request).await, 200).await;
+        assert_eq!(backend.last().header("upgrade"), expected, "{offers}");
+    }
+}
+
+#[tokio::test]
+async fn status_426_names_its_protocols_to_http1_clients() {
+    let response =
+        "HTTP/1.1 426 No\r\nConnection: Upgrade, close\r\nUpgrade: websocket, chat\r\nContent-Length: 0\r\n\r\n";
+    let (_mesh, _orders, web) = pair(Backend::replies(response).await.address).await;
+
+    let head =
+        expect_head(&mut send_bytes(web.listener("orders"), "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await, 426).await;
+    assert!(head.contains("upgrade: websocket, chat\r\n") && head.contains("connection: upgrade\r\n"), "{head}");
+
+    let response = fetch(&mut connect(web.listener("orders")).await, request("GET", "/")).await;
+    assert_eq!(response.status(), 426);
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use h2::Ping;
 use h2::client::{Builder, SendRequest};
 use parking_lot::Mutex;
+use starling_http::http2::{FrameFilter, Peer};
 use starling_http::{Rewind, Stream, headers};
 use tokio::io::{AsyncRead, AsyncWrite};
 
