@@ -143,6 +143,15 @@ impl Session {
         self.counters = self.counters.of(kind);
         let stream = match TcpStream::connect(to).await {
             Ok(stream) => stream,
+            // The agent has accepted the connection, and reset it before this task ran again. That is how a TCP
+            // listener reports that it cannot reach the service.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::ConnectionReset
+                    && matches!(kind, Kind::Tcp | Kind::ServerFirst) =>
+            {
+                self.begin();
+                return self.counters.failed(None, true);
+            }
             Err(error) => {
                 self.counters.violation(format!("the agent at {to} accepts no connection: {error}"));
                 return tokio::time::sleep(Duration::from_secs(1)).await;
