@@ -23,6 +23,8 @@ use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget};
 const MAX_CONCURRENT_DIALS: usize = 32;
 /// Time within which silence is detected reliably.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
+/// Minimum interval at which all peers are probed. On an overloaded host, probes can cause further silence.
+const MIN_PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
 /// Idle timeout of a bulk connection, and delay before the next dial after a failed or lost one.
 const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,10 +45,11 @@ impl ConnectionPool {
             bulk: BulkConnections::default(),
             down_peers: Mutex::default(),
         });
-        let driver = tokio::spawn(
-            Driver { shared: Arc::clone(&shared), tasks: JoinSet::new(), closings: BTreeMap::new() }.run(),
-        )
-        .abort_handle();
+
+        let driver = Driver { shared: Arc::clone(&shared), tasks: JoinSet::new(), closings: BTreeMap::new() };
+        let prober = Arc::clone(&shared);
+        let driver =
+            tokio::spawn(async move { tokio::join!(driver.run(), prober.probe_all_after_silence()) }).abort_handle();
         Self(Arc::new(Handle { shared, driver }))
     }
 
@@ -240,6 +243,24 @@ impl Shared {
             tokio::spawn(async move {
                 let _ = tokio::time::timeout(PROBE_TIMEOUT, outstanding.connection().silent()).await;
             });
+        }
+    }
+
+    /// Probes all peers whenever one falls silent. Hosts often fail together, and membership finds them only one by one.
+    /// Meanwhile each idle connection would lose a request that cannot be sent again.
+    async fn probe_all_after_silence(&self) {
+        let mut changes = self.connected_peers.subscribe();
+        let mut connected = Arc::clone(&changes.borrow_and_update());
+        while changes.changed().await.is_ok() {
+            let before = std::mem::replace(&mut connected, Arc::clone(&changes.borrow_and_update()));
+            if !before.difference(&connected).any(|lost| self.state.lock().is_silent(lost)) {
+                continue;
+            }
+
+            for peer in connected.iter() {
+                self.probe(peer);
+            }
+            tokio::time::sleep(MIN_PROBE_ALL_INTERVAL).await;
         }
     }
 

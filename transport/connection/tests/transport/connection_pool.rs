@@ -131,6 +131,25 @@ async fn probe_detects_a_broken_idle_connection() {
 }
 
 #[tokio::test]
+async fn silence_of_one_peer_reveals_other_broken_idle_connections() {
+    let mesh = Mesh::new();
+    let (used_relay, used) = node(&mesh, "web-1").await;
+    let (idle_relay, idle) = node(&mesh, "web-2").await;
+    let (_working_relay, working) = node(&mesh, "web-3").await;
+    let pool = pool(&mesh);
+    let mut links = pool.connected_peers();
+    pool.set_warm_peers(&[used.clone(), idle.clone(), working]);
+    linked(&mut links, &["web-1", "web-2", "web-3"]).await;
+
+    used_relay.cut();
+    idle_relay.cut();
+    let _request = pool.connection(&used).await.unwrap().begin_request();
+
+    linked(&mut links, &["web-3"]).await;
+    assert!(pool.is_silent(&idle.spiffe), "the connection was probed before its idle timeout");
+}
+
+#[tokio::test]
 async fn wrong_peer_is_an_error_for_the_caller() {
     let mesh = Mesh::new();
     let (_relay, mut target) = node(&mesh, "web-1").await;
