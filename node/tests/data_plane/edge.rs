@@ -21,7 +21,7 @@ use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
 const INGRESS: u16 = 8443;
 
 /// Writes a self-signed certificate for these names, and its key.
-fn certificate(dir: &TempDir, file: &str, names: &[&str]) -> (PathBuf, PathBuf) {
+pub(crate) fn certificate(dir: &TempDir, file: &str, names: &[&str]) -> (PathBuf, PathBuf) {
     let key = rcgen::KeyPair::generate().unwrap();
     let names = names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let certificate = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();

@@ -4,6 +4,8 @@
 mod backend;
 mod client;
 mod frames;
+#[path = "../support/matrix.rs"]
+mod matrix;
 mod nodes;
 mod scratch;
 #[path = "../support/wait.rs"]
@@ -12,6 +14,7 @@ mod wait;
 mod authorization;
 mod bodies;
 mod concurrency_limit;
+mod detection;
 mod early_responses;
 mod edge;
 mod enrollment;
@@ -27,13 +30,16 @@ mod hostile_clients;
 mod http2;
 mod invalid_requests;
 mod peers;
+mod pipeline;
 mod propagation;
 mod quotas;
 mod retries;
+mod routed_protection;
 mod routes;
 mod routing;
 mod shared_connections;
 mod shutdown;
+mod source_address;
 mod tcp;
 mod telemetry;
 mod udp;

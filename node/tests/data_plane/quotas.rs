@@ -19,18 +19,18 @@ use crate::nodes::{TestMesh, TestNode, eventually, pair, pair_with, pair_with_pr
 use crate::routes::route;
 
 /// A document for `orders`. `rest`: further keys of its spec.
-fn quota(limits: &str, rest: &str) -> String {
+pub(crate) fn quota(limits: &str, rest: &str) -> String {
     format!(
         "apiVersion: starling/v1\nkind: Quota\nmetadata: {{ name: orders }}\nspec: {{ service: orders, limits: [{limits}]{rest} }}\n"
     )
 }
 
-fn monthly(requests: u64) -> String {
+pub(crate) fn monthly(requests: u64) -> String {
     quota(&format!("{{ requests: {requests}, per: month }}"), "")
 }
 
 /// Applies a document, and waits until these nodes have put it into effect.
-async fn apply(mesh: &TestMesh, nodes: &[&TestNode], text: &str) {
+pub(crate) async fn apply(mesh: &TestMesh, nodes: &[&TestNode], text: &str) {
     mesh.apply_text(nodes[0], text).await.succeeds();
     let is_in_effect = |limits: &Value| {
         let has = |limit: &Value| {
@@ -51,12 +51,12 @@ async fn usage(node: &TestNode, options: &str) -> Value {
 }
 
 /// Waits until the node itself knows this share of the amount as used.
-async fn wait_for_use(node: &TestNode, ratio: &str) {
+pub(crate) async fn wait_for_use(node: &TestNode, ratio: &str) {
     let is_it = |line: &str| line.starts_with("starling_quota_used_ratio{") && line.ends_with(&format!("}} {ratio}"));
     eventually("the counts of the other nodes", || node.source.metrics(false).lines().any(is_it)).await;
 }
 
-fn results(node: &TestNode, result: &str) -> u64 {
+pub(crate) fn results(node: &TestNode, result: &str) -> u64 {
     node.metric("starling_quota_requests_total", &[&format!("result=\"{result}\"")])
 }
 

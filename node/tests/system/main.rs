@@ -1,5 +1,12 @@
 //! System tier: agents export to a real Prometheus and an OTLP receiver. `.ci/install` installs both.
+//! Also the pipeline with traffic capture.
+
+#[path = "../support/matrix.rs"]
+mod matrix;
+#[path = "../support/wait.rs"]
+mod wait;
 
 mod otlp;
 mod pair;
+mod pipeline;
 mod prometheus;

@@ -1,0 +1,122 @@
+//! The rows of the [pipeline matrix](crate::matrix) that need no root.
+
+use std::net::{IpAddr, SocketAddr, TcpListener};
+
+use http::Request;
+use starling_connection::edge::{EdgeClient, EdgeProtocol};
+use starling_http::http2_tunnel::Http2Tunnel;
+use starling_launcher::Mesh;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+use crate::backend::read_head;
+use crate::client::send_bytes;
+use crate::edge::certificate;
+use crate::matrix::{self, Connection, Service, Way};
+
+const PROXY: u16 = 4140;
+const SOCKS5: u16 = 4141;
+const ROUTING_INGRESS: u16 = 8000;
+/// Added to the port of a service.
+const LISTENER: u16 = 100;
+const TCP_LISTENER: u16 = 200;
+const INGRESS: u16 = 300;
+const TLS_INGRESS: u16 = 400;
+
+#[tokio::test]
+async fn every_way_in_takes_the_whole_pipeline() {
+    let mesh = Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "matrix").unwrap();
+    let mut server = mesh.loopback_node("server").unwrap();
+    matrix::offer(&mut server, || TcpListener::bind("127.0.0.1:0").unwrap());
+
+    let files = tempfile::tempdir().unwrap();
+    let (chain, key) = certificate(&files, "shop", &["shop.example"]);
+    let tls = &EdgeClient::load("shop.example", Some(&chain), EdgeProtocol::Opaque).unwrap();
+
+    let mut caller = mesh.loopback_node("caller").unwrap();
+    let ip = IpAddr::from(caller.ip());
+    let at = move |port| SocketAddr::new(ip, port);
+    caller.service("web", "127.0.0.1:9");
+    caller.set("proxy.http", at(PROXY).to_string()).set("proxy.socks5", at(SOCKS5).to_string());
+
+    let mut routes = Vec::new();
+    for Service { name, port, .. } in Service::all() {
+        for (table, offset, rest) in [
+            ("listener", LISTENER, String::new()),
+            ("listener", TCP_LISTENER, "protocol = 'tcp'".to_owned()),
+            ("ingress", INGRESS, String::new()),
+            ("ingress", TLS_INGRESS, format!("tls = [{{ cert = {chain:?}, key = {key:?} }}]")),
+        ] {
+            caller
+                .merge(&format!("[[{table}]]\naddress = '{}'\nservice = '{name}'\n{rest}", at(port + offset)))
+                .unwrap();
+        }
+        routes.push(format!("{{ host = '{name}.mesh', service = '{name}' }}"));
+    }
+    caller
+        .merge(&format!("[[ingress]]\naddress = '{}'\nroute = [{}]", at(ROUTING_INGRESS), routes.join(", ")))
+        .unwrap();
+
+    let server = mesh.add(&server).unwrap();
+    let caller = mesh.add(&caller).unwrap();
+    let _agents = [&server, &caller].map(|node| node.start(&[]).unwrap());
+
+    let ways = [
+        Way::new("virtual IP", |to| direct(SocketAddr::new(to.vip(&caller), to.port))),
+        Way::new("listener", |to| direct(at(to.port + LISTENER))),
+        Way::new("TCP listener", |to| direct(at(to.port + TCP_LISTENER))),
+        Way { reads_destination: true, ..Way::new("HTTP proxy", |_| direct(at(PROXY))) },
+        Way::new("CONNECT over HTTP/1.1", |to| connect_http1(at(PROXY), to)),
+        Way::new("CONNECT over HTTP/2", |to| connect_http2(at(PROXY), to)),
+        Way::new("SOCKS5", |to| socks5(at(SOCKS5), to)),
+        Way { is_ingress: true, ..Way::new("ingress with one service", |to| direct(at(to.port + INGRESS))) },
+        Way {
+            is_ingress: true,
+            ..Way::new("TLS ingress with one service", |to| secure(at(to.port + TLS_INGRESS), tls))
+        },
+        Way {
+            is_ingress: true,
+            reads_destination: true,
+            ..Way::new("ingress with routes", |_| direct(at(ROUTING_INGRESS)))
+        },
+    ];
+    matrix::run(&mesh.ca(), &caller, &server, &ways).await;
+}
+
+async fn direct(address: SocketAddr) -> Connection {
+    loop {
+        match TcpStream::connect(address).await {
+            // A virtual IP gets its listener shortly after its service is known.
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => tokio::task::yield_now().await,
+            connected => return Some(Box::new(connected.ok()?)),
+        }
+    }
+}
+
+async fn secure(address: SocketAddr, tls: &EdgeClient) -> Connection {
+    Some(Box::new(tls.connect(TcpStream::connect(address).await.unwrap()).await.ok()?))
+}
+
+async fn connect_http1(proxy: SocketAddr, Service { name, .. }: Service) -> Connection {
+    let mut stream =
+        send_bytes(proxy, format!("CONNECT {name}.mesh:80 HTTP/1.1\r\nhost: {name}.mesh:80\r\n\r\n")).await;
+    if read_head(&mut stream).await.starts_with("HTTP/1.1 200 ") { Some(Box::new(stream)) } else { None }
+}
+
+async fn connect_http2(proxy: SocketAddr, Service { name, .. }: Service) -> Connection {
+    let request = Request::connect(format!("{name}.mesh:80")).body(()).unwrap();
+    let (response, send) = crate::http2::connect(proxy).await.send_request(request, false).unwrap();
+
+    let response = response.await.unwrap();
+    if response.status() == 200 { Some(Box::new(Http2Tunnel::new(response.into_body(), send))) } else { None }
+}
+
+async fn socks5(proxy: SocketAddr, Service { name, .. }: Service) -> Connection {
+    let host = format!("{name}.mesh");
+    let request = [&[5, 1, 0, 5, 1, 0, 3, u8::try_from(host.len()).unwrap()], host.as_bytes(), &[0, 80]].concat();
+    let mut stream = send_bytes(proxy, request).await;
+
+    let mut replies = [0; 12];
+    stream.read_exact(&mut replies).await.unwrap();
+    if replies[3] == 0 { Some(Box::new(stream)) } else { None }
+}

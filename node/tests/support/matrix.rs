@@ -1,0 +1,163 @@
+//! The pipeline matrix: every way in, times every protocol, times every feature.
+//!
+//! A new feature is a row of [`FEATURES`]. A new way in is a [`Way`] in `data_plane/pipeline.rs`, or in `system/pipeline.rs` if it
+//! needs root. `deploy/kubernetes/test/pipeline.py` has the rows for pods and the gateway.
+
+#[path = "matrix/client.rs"]
+mod client;
+#[path = "matrix/features.rs"]
+mod features;
+#[path = "matrix/server.rs"]
+mod server;
+
+use std::net::{IpAddr, TcpListener};
+use std::path::Path;
+
+use futures_util::future::LocalBoxFuture;
+use serde_json::Value;
+use starling_launcher::{Node, NodeConfig};
+
+pub(crate) use self::client::Connection;
+use self::features::{Cell, FEATURES, Feature};
+use crate::wait::eventually;
+
+const FIRST_PORT: u16 = 18_000;
+/// The client's protocol, and the one that the service declares.
+const PROTOCOLS: [(Protocol, &str); 5] = [
+    (Protocol::Http1, "http"),
+    (Protocol::Http2, "http2"),
+    (Protocol::Grpc, "grpc"),
+    (Protocol::Tcp, "tcp"),
+    (Protocol::Http1, "detect"),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Http1,
+    Http2,
+    Grpc,
+    Tcp,
+}
+
+type Connect<'w> = Box<dyn Fn(Service) -> LocalBoxFuture<'w, Connection> + 'w>;
+
+/// A way into the proxy.
+pub(crate) struct Way<'w> {
+    pub(crate) name: &'static str,
+    pub(crate) connect: Connect<'w>,
+    /// Its clients are outside the mesh.
+    pub(crate) is_ingress: bool,
+    /// Each request names its destination, so it cannot carry TCP.
+    pub(crate) reads_destination: bool,
+}
+
+impl<'w> Way<'w> {
+    pub(crate) fn new<F: Future<Output = Connection> + 'w>(
+        name: &'static str,
+        connect: impl Fn(Service) -> F + 'w,
+    ) -> Self {
+        Self {
+            name,
+            connect: Box::new(move |service| Box::pin(connect(service))),
+            is_ingress: false,
+            reads_destination: false,
+        }
+    }
+}
+
+/// The service for one protocol and one feature.
+#[derive(Clone)]
+pub(crate) struct Service {
+    pub(crate) name: String,
+    /// Unique, and below `FIRST_PORT + 100`.
+    pub(crate) port: u16,
+    protocol: Protocol,
+    declared: &'static str,
+    feature: &'static Feature,
+}
+
+impl Service {
+    pub(crate) fn all() -> Vec<Self> {
+        let pairs = PROTOCOLS.into_iter().flat_map(|protocol| FEATURES.iter().map(move |feature| (protocol, feature)));
+        (FIRST_PORT..)
+            .zip(pairs)
+            .map(|(port, ((protocol, declared), feature))| Self {
+                name: format!("{declared}-{}", feature.name),
+                port,
+                protocol,
+                declared,
+                feature,
+            })
+            .collect()
+    }
+
+    /// Its virtual IP on a node.
+    pub(crate) fn vip(&self, node: &Node) -> IpAddr {
+        let services = services(node);
+        let service = services.iter().find(|service| service["name"] == self.name).unwrap();
+        service["vip"].as_str().unwrap().parse().unwrap()
+    }
+
+    /// Why its feature does not apply to its protocol.
+    fn exemption(&self) -> Option<&'static str> {
+        if self.protocol == Protocol::Tcp { self.feature.not_for_tcp } else { None }
+    }
+}
+
+fn services(node: &Node) -> Vec<Value> {
+    serde_json::from_str(&node.get("/v1/services").unwrap_or_default()).unwrap_or_default()
+}
+
+/// Starts the programs on sockets from `bind`, and adds their services to a node.
+pub(crate) fn offer(config: &mut NodeConfig, bind: impl Fn() -> TcpListener) {
+    for (protocol, declared) in PROTOCOLS {
+        let canary = server::start(bind(), protocol, "canary");
+        config.service(&format!("canary-{declared}"), &canary).protocol(declared).port(FIRST_PORT - 1);
+
+        let stable = server::start(bind(), protocol, "stable");
+        for service in Service::all().iter().filter(|service| service.declared == declared) {
+            config.service(&service.name, &stable).protocol(declared).port(service.port);
+        }
+    }
+}
+
+/// Checks all cells of these ways into `caller`, whose clients must call as `web`.
+pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, ways: &[Way<'_>]) {
+    let all = Service::all();
+    eventually("all services", || {
+        let known = services(caller);
+        let canaries = PROTOCOLS.map(|(_, declared)| format!("canary-{declared}"));
+        all.iter()
+            .map(|service| &service.name)
+            .chain(&canaries)
+            .all(|name| known.iter().any(|known| known["name"] == *name))
+    })
+    .await;
+
+    let applicable = all.iter().filter(|service| service.exemption().is_none());
+    let documents = applicable.flat_map(|service| service.feature.documents.iter().map(|document| document(service)));
+    let file = caller.dir.join("matrix.yaml");
+    std::fs::write(&file, documents.map(|document| document.to_string()).collect::<Vec<_>>().join("\n---\n")).unwrap();
+
+    let applied = caller.command(&["apply", "-f"]).arg(file).arg("--dir").arg(ca).output().unwrap();
+    assert!(applied.status.success(), "{applied:?}");
+
+    for service in &all {
+        let why = ["/open", "/secret"].map(|path| {
+            let request = if service.protocol == Protocol::Tcp { &[][..] } else { &["POST", path] };
+            caller.json(&[&["why", &service.name, "--from", "web"], request].concat())
+        });
+
+        for way in ways {
+            let needs_requests = way.reads_destination && service.protocol == Protocol::Tcp;
+            if let Some(reason) = service.exemption().or(needs_requests.then_some("this way in reads requests")) {
+                println!("{}, {}: does not apply, because {reason}", way.name, service.name);
+                continue;
+            }
+
+            println!("{}, {}", way.name, service.name);
+            (service.feature.check)(&Cell { way, service, caller, server, why_open: &why[0], why_secret: &why[1] })
+                .await;
+        }
+    }
+}
