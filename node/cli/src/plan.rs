@@ -193,14 +193,14 @@ fn compare(before: &Authorizer, after: &Authorizer, calls: &[CallReport]) -> Vec
 
 /// The result and its reason. A denial at any backend counts.
 fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) {
-    let decisions = authorizer.decide(&Call {
+    let arrivals = authorizer.decide(&Call {
         from: call.src.as_ref(),
         to: &call.dst,
         method: call.method.as_deref().unwrap_or_default(),
         target: call.path.as_bytes(),
         port: authorizer.port(&call.dst),
     });
-    let Some(decision) = decisions.into_iter().filter_map(|(_, decision)| decision).reduce(Decision::and) else {
+    let Some(decision) = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and) else {
         return ("allowed", "no policy concerns the service".to_owned());
     };
 

@@ -1,5 +1,7 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde_json::json;
@@ -8,7 +10,8 @@ use starling_config::default;
 use starling_documents::Store;
 use starling_policy::{Call, Decision};
 use starling_proto::{Protocol, ServiceName};
-use starling_routes::{Request, RouteTable, ServiceRoutes};
+use starling_quota::{QUOTA_KIND, Quota};
+use starling_routes::{Arrival, Authorizer, Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
@@ -127,9 +130,11 @@ async fn explain_request(
 
     let (method, path) = http.unwrap_or_default();
     let call = Call { from: caller, to, method, target: path.as_bytes(), port: authorizer.port(to) };
+    let arrivals = authorizer.decide_by_rule(&call, rule);
+    let quotas = store.map(|store| limits(store, &authorizer, &call, &arrivals)).unwrap_or_default();
+
     // A denial at any backend counts.
-    let decision =
-        authorizer.decide_by_rule(&call, rule).into_iter().filter_map(|(_, decision)| decision).reduce(Decision::and);
+    let decision = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and);
     let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
     let reason = decision
         .as_ref()
@@ -144,6 +149,9 @@ async fn explain_request(
     let faults: Vec<String> = faults.map(|fault| format!("{}: {fault}", fault.name)).collect();
     let verdict = if allowed { "allowed" } else { "denied" };
     let mut value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
+    if !quotas.is_empty() {
+        value["quotas"] = json!(quotas);
+    }
     if routes.is_some() {
         (value["route"], value["faults"]) = (json!(route), json!(faults));
     }
@@ -152,10 +160,42 @@ async fn explain_request(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
     rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
+    rows.extend(quotas.into_iter().map(|limit| ("quota", limit)));
     print_result(global.output, verdict, &value, &rows)?;
     let RouteReport { backends, settings, .. } = route.unwrap_or_default();
     print_section(global.output, &BACKENDS, &backends)?;
     print_section(global.output, &SETTINGS, &settings)
+}
+
+/// The limits that select a call: those of the called service, and those of its backends.
+fn limits(store: &Store, authorizer: &Authorizer, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
+    let mut calls: Vec<_> = arrivals
+        .iter()
+        .map(|arrival| Call {
+            to: &arrival.service,
+            target: &arrival.target,
+            port: authorizer.port(&arrival.service),
+            ..*call
+        })
+        .collect();
+    if calls.iter().any(|served| served.to != call.to) {
+        calls.push(*call);
+    }
+
+    let mut names = BTreeSet::new();
+    for quota in store.effective_of(QUOTA_KIND).filter_map(|found| Quota::of_document(found.document)?.ok()) {
+        for request in calls.iter().filter(|call| *call.to == quota.service).map(Call::request) {
+            for limit in quota.limits.iter().filter(|limit| limit.selects(request.caller, || request.clone())) {
+                names.insert(format!(
+                    "{}: {}{}",
+                    limit.quota,
+                    limit.name,
+                    if limit.is_audited { " (audit)" } else { "" }
+                ));
+            }
+        }
+    }
+    names
 }
 
 fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {

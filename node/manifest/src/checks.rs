@@ -45,14 +45,14 @@ pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest])
 
 fn run_tests(authorizer: &Authorizer, policy: &AuthorizationPolicy) -> (usize, Vec<TestFailure>) {
     starling_policy::run_tests(policy, |call| {
-        let mut decisions = authorizer.decide(call);
+        let mut arrivals = authorizer.decide(call);
 
         // The policies of another namespace must not decide on a test.
-        if decisions.iter().any(|(service, _)| service.namespace() != policy.namespace) {
-            decisions = authorizer.decide_by_rule(call, None);
+        if arrivals.iter().any(|arrival| arrival.service.namespace() != policy.namespace) {
+            arrivals = authorizer.decide_by_rule(call, None);
         }
 
-        decisions.into_iter().map(|(_, decision)| decision.unwrap_or(Decision::UNRESTRICTED)).collect()
+        arrivals.into_iter().map(|arrival| arrival.decision.unwrap_or(Decision::UNRESTRICTED)).collect()
     })
 }
 

@@ -349,15 +349,20 @@ impl State {
     }
 }
 
+impl Limit {
+    /// Whether it counts a request of the mesh. `request` is called only if a condition needs it.
+    pub fn selects<'r>(&self, caller: Caller<'_>, request: impl FnOnce() -> starling_policy::Request<'r>) -> bool {
+        !self.is_for_gateways()
+            && self.selector.as_ref().is_none_or(|selector| {
+                selector.matches_caller(caller)
+                    && (!selector.has_operations() || selector.matches_operation(&request()))
+            })
+    }
+}
+
 impl Request<'_> {
     fn is_selected(&self, limit: &Limit) -> bool {
-        let matches_operation = |selector: &starling_policy::RequestSelector| {
-            selector.matches_operation(&starling_policy::Request::new(self.caller, self.method, self.target, self.port))
-        };
-        !limit.is_for_gateways()
-            && limit.selector.as_ref().is_none_or(|selector| {
-                selector.matches_caller(self.caller) && (!selector.has_operations() || matches_operation(selector))
-            })
+        limit.selects(self.caller, || starling_policy::Request::new(self.caller, self.method, self.target, self.port))
     }
 
     /// The counter of the request in a limit. The error is the name of a repeated header.

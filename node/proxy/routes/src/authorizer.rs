@@ -28,6 +28,17 @@ enum Role {
     Serving,
 }
 
+/// A call at a service that it may reach.
+#[derive(Debug)]
+pub struct Arrival {
+    /// The serving service.
+    pub service: ServiceName,
+    /// Path and query, after the filters.
+    pub target: Vec<u8>,
+    /// The decision of all policies on its way; `None` if none concerns it.
+    pub decision: Option<Decision>,
+}
+
 /// Traffic that escapes the policies or the quota of a route's parent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
@@ -91,7 +102,7 @@ impl Authorizer {
     }
 
     /// Decides on a call without headers, whose path is the one that the policies of its service see: a recorded call, or a test.
-    pub fn decide(&self, call: &Call<'_>) -> Vec<(ServiceName, Option<Decision>)> {
+    pub fn decide(&self, call: &Call<'_>) -> Vec<Arrival> {
         let is_grpc = |service: &ServiceName| matches!(self.services.get(service), Some((_, Protocol::Grpc)));
         let has_grpc_backend = |routes: &ServiceRoutes| routes.other_backends(call.to).into_iter().any(is_grpc);
         let request = Request {
@@ -107,9 +118,9 @@ impl Authorizer {
         self.decide_by_rule(call, rule.filter(|rule| self.leaves(rule, call.to)))
     }
 
-    /// The services that a call may reach by this rule, each with its decision; `None` if no policy concerns it.
-    pub fn decide_by_rule(&self, call: &Call<'_>, rule: Option<&Rule>) -> Vec<(ServiceName, Option<Decision>)> {
-        let mut decisions = Vec::new();
+    /// The services that a call may reach by this rule.
+    pub fn decide_by_rule(&self, call: &Call<'_>, rule: Option<&Rule>) -> Vec<Arrival> {
+        let mut arrivals = Vec::new();
 
         if let Some(rule) = rule {
             let of_parent = if self.leaves(rule, call.to) { self.apply(Role::Parent, call) } else { None };
@@ -126,14 +137,16 @@ impl Authorizer {
                 let target = rewritten.as_deref().unwrap_or(call.target);
 
                 let of_backend = self.apply(Role::Serving, &Call { to, target, port, ..*call });
-                decisions.push((to.clone(), of_parent.clone().into_iter().chain(of_backend).reduce(Decision::and)));
+                let decision = of_parent.clone().into_iter().chain(of_backend).reduce(Decision::and);
+                arrivals.push(Arrival { service: to.clone(), target: target.to_vec(), decision });
             }
         }
 
-        if decisions.is_empty() {
-            decisions.push((call.to.clone(), self.apply(Role::Serving, call)));
+        if arrivals.is_empty() {
+            let decision = self.apply(Role::Serving, call);
+            arrivals.push(Arrival { service: call.to.clone(), target: call.target.to_vec(), decision });
         }
-        decisions
+        arrivals
     }
 
     /// Each parent of a route with each other offered service that the route leads to.
@@ -206,7 +219,7 @@ mod tests {
 
     fn decide(default: DefaultAction, specs: &[&Value]) -> Decision {
         let call = Call { from: None, to: &service("orders"), method: "GET", target: b"/a", port: 80 };
-        authorizer(default, specs).decide(&call).remove(0).1.unwrap()
+        authorizer(default, specs).decide(&call).remove(0).decision.unwrap()
     }
 
     #[test]

@@ -21,7 +21,7 @@ mod table;
 mod testing;
 mod validation;
 
-pub use authorizer::{Authorizer, Gap};
+pub use authorizer::{Arrival, Authorizer, Gap};
 pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
 pub use matching::Request;
