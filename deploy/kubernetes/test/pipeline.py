@@ -3,7 +3,7 @@
 import json
 import re
 
-from mesh import app, pod, service, wait
+from mesh import Mesh, app, pod, service, wait
 
 SERVER = """
 import http.server, sys
@@ -60,12 +60,12 @@ HTTP_CELLS = [
 ]
 
 
-def curl(way, name, path="/open", options=""):
+def curl(way: str, name: str, path: str = "/open", options: str = "") -> str:
     namespace, url, _ = WAYS[way]
     return f"kubectl -n {namespace} exec client -- /usr/bin/curl -si -m 10 {options} {url.format(name)}{path}"
 
 
-def set_up(mesh):
+def set_up(mesh: Mesh) -> None:
     (mesh.files / "server.py").write_text(SERVER)
     for port, program in ((8101, "stable"), (8102, "canary")):
         mesh.run(f"setsid python3 {mesh.files}/server.py {port} {program} >/dev/null 2>&1 &")
@@ -84,13 +84,13 @@ def set_up(mesh):
     mesh.run(f"starling apply --dir {mesh.files}/ca -f -", stdin=DOCUMENTS)
 
 
-def check_way(mesh, way):
+def check_way(mesh: Mesh, way: str) -> None:
     caller = WAYS[way][2]
 
-    def counted(command, metric, name):
+    def counted(command: str, metric: str, name: str) -> str:
         """Output of a call that raises a metric of the serving node by one."""
 
-        def count():
+        def count() -> int:
             lines = mesh.run("curl -sf http://127.0.0.1:4191/metrics").splitlines()
             return sum(int(line.split()[-1]) for line in lines if line.startswith(metric) and f'src="{caller}"' in line and f'dst="{name}"' in line)
 
@@ -118,7 +118,7 @@ def check_way(mesh, way):
         assert counted(curl(way, name), "starling_errors_total", name) == "", (way, name)
 
 
-def check_pipeline(mesh):
+def check_pipeline(mesh: Mesh) -> None:
     set_up(mesh)
     for way in WAYS:
         check_way(mesh, way)
