@@ -13,7 +13,7 @@ use starling_identity::SigningKey;
 use starling_proto::mesh::v1::{DocumentExchange, DocumentSignature, SignedDocument};
 use starling_proto::{TrustDomain, decode};
 
-use crate::{Run, Target};
+use crate::target::{Run, Target};
 
 /// Signers by number. The first byte of an input names one; 0: the rest is a message as a peer sent it.
 pub(crate) const OWNER: u8 = 1;

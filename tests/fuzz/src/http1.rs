@@ -136,6 +136,7 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Reader<I> {
     pub(crate) fn response(mut self, method: &Method) -> Option<ParsedResponse> {
         let head = loop {
             match ResponseHead::take(&mut self.buffer, method == Method::HEAD).ok()? {
+                Some(head) if head.has_unsupported_coding => return None,
                 Some(head) if head.status.is_informational() && head.status != StatusCode::SWITCHING_PROTOCOLS => {}
                 Some(head) => break head,
                 None => self.fill()?,

@@ -9,7 +9,7 @@
 use std::iter::once;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use starling_http::headers::{self, ForwardedHeaders};
@@ -17,7 +17,8 @@ use starling_http::http1::{Payload, RawTarget, RequestEncoder, encode_target, pu
 use starling_proto::mesh::v1;
 
 use crate::http1::{Content, ParsedRequest, ParsedResponse, Reader, seeds};
-use crate::{Target, hyper_reader};
+use crate::hyper_reader;
+use crate::target::Target;
 
 pub(crate) const TARGET: Target =
     Target { name: "http1_differential", seeds, max_memory: 8 << 20, max_messages: 1, start: || Box::new(check) };
@@ -130,11 +131,11 @@ fn compare_original_response(input: &[u8], method: &Method, ours: &ParsedRespons
     headers::remove_forbidden_trailers(&mut theirs.body_mut().trailers);
 
     assert_eq!(ours.status, theirs.status());
-    assert_eq!(without_spaces(&ours.headers), without_spaces(&end_to_end(theirs.headers())));
+    assert_eq!(without_spaces(&comparable_headers(ours)), without_spaces(&end_to_end(theirs.headers())));
     assert!(!(ours.keeps_alive && lists(theirs.headers(), &CONNECTION, "close")), "close is ignored: {ours:?}");
 
-    // Starling takes `identity` for no coding (RFC 2616, section 3.6). hyper reads until the connection closes.
-    if !lists(theirs.headers(), &TRANSFER_ENCODING, "identity") {
+    // Starling takes `identity` (RFC 2616, section 3.6) and an empty list for no coding. hyper reads until the connection closes.
+    if !theirs.headers().contains_key(TRANSFER_ENCODING) || lists(theirs.headers(), &TRANSFER_ENCODING, "chunked") {
         assert_eq!(&ours.content, theirs.body());
     }
 }
@@ -154,8 +155,17 @@ fn compare_forwarded_response(method: &Method, ours: &ParsedResponse) {
 
     let theirs = hyper_reader::response(&wire, method, false).unwrap_or_else(|error| panic!("{error:?} for {wire:?}"));
     assert_eq!(ours.status, theirs.status());
-    assert_eq!(ours.headers, end_to_end(theirs.headers()));
+    assert_eq!(comparable_headers(ours), end_to_end(theirs.headers()));
     assert_eq!(&ours.content, theirs.body());
+}
+
+/// Status 426 keeps its `Upgrade` on purpose.
+fn comparable_headers(response: &ParsedResponse) -> HeaderMap {
+    let mut kept = response.headers.clone();
+    if response.status == StatusCode::UPGRADE_REQUIRED {
+        kept.remove(UPGRADE);
+    }
+    kept
 }
 
 fn put_content(wire: &mut BytesMut, content: &Content, is_chunked: bool) {
@@ -190,7 +200,9 @@ fn lists(fields: &HeaderMap, name: &HeaderName, member: &str) -> bool {
 fn end_to_end(all: &HeaderMap) -> HeaderMap {
     let mut kept = all.clone();
     headers::remove(&mut kept, |name| {
-        name == CONTENT_LENGTH || headers::is_hop_by_hop(name.as_ref()) || lists(all, &CONNECTION, name.as_str())
+        name == CONTENT_LENGTH
+            || headers::is_hop_by_hop(name.as_ref())
+            || (name != "close" && lists(all, &CONNECTION, name.as_str()))
     });
     kept
 }

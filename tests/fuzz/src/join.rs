@@ -21,7 +21,8 @@ use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment
 use starling_proto::{MemberIdentity, decode};
 
 use crate::documents::{OWNER, domain, signer, store};
-use crate::{Run, Target, gossip};
+use crate::gossip;
+use crate::target::{Run, Target};
 
 /// Seed of the token's key.
 const TOKEN_KEY: u8 = 20;

@@ -16,7 +16,6 @@ mod requests;
 mod socks5;
 mod target;
 
-use target::Run;
 pub use target::Target;
 
 /// Each target also needs a file in `fuzz_targets/` and a `[[bin]]` in `Cargo.toml`.

@@ -19,7 +19,7 @@ use starling_routes::{
     Selection, baggage,
 };
 
-use crate::{Run, Target};
+use crate::target::{Run, Target};
 
 pub(crate) const PATH: Target =
     Target { name: "path", max_memory: 1 << 20, max_messages: 1, seeds: path_seeds, start: path_runner };

@@ -3,7 +3,7 @@
 use futures_util::FutureExt;
 use starling_http::socks5::{Host, read_request};
 
-use crate::Target;
+use crate::target::Target;
 
 pub(crate) const TARGET: Target =
     Target { name: "socks5", seeds, max_memory: 16 << 10, max_messages: 1, start: || Box::new(check) };
