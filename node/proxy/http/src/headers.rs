@@ -147,8 +147,8 @@ pub fn join_cookies(headers: &mut HeaderMap) -> Result<(), TooManyCookies> {
 
 /// Members of the comma-separated lists in all fields of this name (RFC 9110, section 5.6.1).
 pub fn list_members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).map(str::trim)
+    let members = headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    members.filter_map(|member| std::str::from_utf8(member.trim_ascii()).ok())
 }
 
 /// Whether a comma-separated list contains `word`, ignoring case.
@@ -441,6 +441,13 @@ mod tests {
             headers.append(name.parse::<HeaderName>().unwrap(), HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         headers
+    }
+
+    #[test]
+    fn list_member_outside_ascii_does_not_hide_the_others() {
+        let headers = map(&[("connection", "x-private, \u{e9}, close"), ("x-private", "1")]);
+        assert!(list_contains(&headers, header::CONNECTION, "close"));
+        assert!(forwarded(&headers).is_empty());
     }
 
     #[test]

@@ -60,7 +60,8 @@ impl RequestEncoder<'_> {
         let host = self.authority.unwrap_or(&head.authority);
         // External hosts receive neither names of the mesh nor its control headers.
         let is_external = self.authority.is_some();
-        if !host.is_empty() {
+        let mut has_host = !host.is_empty();
+        if has_host {
             put_header(&mut buffer, b"host", host);
         }
         let (mut has_forwarded_host, mut has_forwarded_proto, mut accepts_trailers) = (false, false, false);
@@ -70,9 +71,10 @@ impl RequestEncoder<'_> {
                 return Err(InvalidHeader { index, reason: "framing headers are not allowed on the hop" }.into());
             }
             let is_control_header = is_external && headers::is_control_header(&field.name);
-            if kind == HeaderKind::Dropped || (kind == HeaderKind::Host && has_authority) || is_control_header {
+            if kind == HeaderKind::Dropped || (kind == HeaderKind::Host && has_host) || is_control_header {
                 continue;
             }
+            has_host |= kind == HeaderKind::Host;
             has_forwarded_host |= kind == HeaderKind::ForwardedHost;
             has_forwarded_proto |= kind == HeaderKind::ForwardedProto;
             accepts_trailers |= kind == HeaderKind::Te;
@@ -199,6 +201,16 @@ mod tests {
         let source = source.map(|name| name.parse().unwrap());
         let head = RequestEncoder { head, source: source.as_ref(), authority: None, traceparent: b"00-t" };
         head.encode().map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
+    }
+
+    #[test]
+    fn peer_cannot_add_a_second_host() {
+        let head = v1::StreamHeader { authority: Bytes::new(), ..head(&[("host", "a"), ("host", "b")]) };
+        assert_eq!(encoded(&head, None).unwrap().matches("\r\nhost:").count(), 1);
+
+        let external = Bytes::from_static(b"api.example");
+        let encoder = RequestEncoder { head: &head, source: None, authority: Some(&external), traceparent: b"00-t" };
+        assert_eq!(encoder.encode().unwrap(), "GET /a?b=c HTTP/1.1\r\nhost: api.example\r\ntraceparent: 00-t\r\n\r\n");
     }
 
     #[test]

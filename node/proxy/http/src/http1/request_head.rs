@@ -167,7 +167,7 @@ fn parse_raw_target(method: &Method, bytes: &Bytes) -> Result<(Uri, RawTarget), 
     let uri = parse_target(method, [&bytes[..path], &encode_target(&bytes[path..])].concat().into())?;
     let end = bytes.iter().position(|byte| *byte == b'#').unwrap_or(bytes.len());
     let raw = &bytes[path..end];
-    let raw = if raw.starts_with(b"?") { [b"/", raw].concat().into() } else { bytes.slice(path..end) };
+    let raw = if raw.starts_with(b"/") { bytes.slice(path..end) } else { [b"/", raw].concat().into() };
     Ok((uri, RawTarget(raw)))
 }
 
@@ -230,7 +230,7 @@ fn framing(headers: &HeaderMap, is_http11: bool) -> Result<Payload, Rejected> {
 
 fn keeps_alive(headers: &HeaderMap, is_http11: bool) -> bool {
     let contains = |word: &str| headers::list_contains(headers, header::CONNECTION, word);
-    if is_http11 { !contains("close") } else { contains("keep-alive") }
+    !contains("close") && (is_http11 || contains("keep-alive"))
 }
 
 #[cfg(test)]
@@ -245,6 +245,18 @@ mod tests {
 
     fn of(fields: &str) -> Result<Head, Rejected> {
         take(format!("POST / HTTP/1.1\r\nHost: a\r\n{fields}\r\n").as_bytes()).map(|head| head.expect("it is complete"))
+    }
+
+    #[test]
+    fn close_overrides_keep_alive() {
+        let head = take(b"GET / HTTP/1.0\r\nConnection: keep-alive, close\r\n\r\n").unwrap().unwrap();
+        assert!(!head.keeps_alive);
+    }
+
+    #[test]
+    fn fragment_after_the_authority_leaves_the_root_path() {
+        let head = take(b"GET http://a#\xe9 HTTP/1.0\r\n\r\n").unwrap().unwrap();
+        assert_eq!(head.parts.extensions.get(), Some(&RawTarget("/".into())));
     }
 
     #[test]

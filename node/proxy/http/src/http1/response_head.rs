@@ -97,7 +97,7 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
     let Some(Parsed { len, status, mut framing, mut fields, is_folded }) = parsed else { return Ok(None) };
     let payload = framing.payload(status, to_head_request);
     let has_unsupported_coding = framing.has_unsupported_coding && payload != Payload::Done;
-    let Framing { length, keeps_alive, connection_specific, .. } = framing;
+    let Framing { length, keeps_alive, must_close, connection_specific, .. } = framing;
     let mut block = read.split_to(len);
     for field in &fields {
         block[field.name.clone()].make_ascii_lowercase();
@@ -108,7 +108,7 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
     if !connection_specific.is_empty() {
         fields.retain(|field| !connection_specific.iter().any(|name| block[field.name.clone()] == name[..]));
     }
-    let keeps_alive = keeps_alive && payload != Payload::UntilClose;
+    let keeps_alive = keeps_alive && !must_close && payload != Payload::UntilClose;
     Ok(Some(ResponseHead {
         status,
         content_length: length,
@@ -174,6 +174,8 @@ struct Framing {
     chunked: Option<bool>,
     has_unsupported_coding: bool,
     keeps_alive: bool,
+    /// Overrides `keeps_alive`, in whichever order the headers come.
+    must_close: bool,
     /// Further hop-by-hop headers that `Connection` names, in lower case.
     connection_specific: Vec<Vec<u8>>,
 }
@@ -185,6 +187,7 @@ impl Framing {
             chunked: None,
             has_unsupported_coding: false,
             keeps_alive: is_http11,
+            must_close: false,
             connection_specific: Vec::new(),
         }
     }
@@ -231,7 +234,7 @@ impl Framing {
     fn on_connection(&mut self, value: &[u8]) {
         for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
             if option.eq_ignore_ascii_case(b"close") {
-                self.keeps_alive = false;
+                self.must_close = true;
             } else if option.eq_ignore_ascii_case(b"keep-alive") {
                 self.keeps_alive = true;
             } else if !option.is_empty() && !headers::is_hop_by_hop(option) {
@@ -251,7 +254,7 @@ impl Framing {
                 // A `Content-Length` beside a transfer coding is ignored. It may be an attempt at response smuggling:
                 // the connection is not reused.
                 if self.length.take().is_some() {
-                    self.keeps_alive = false;
+                    self.must_close = true;
                 }
                 if is_chunked { Payload::chunked() } else { Payload::UntilClose }
             }
@@ -290,6 +293,14 @@ mod tests {
     fn lines(head: &ResponseHead) -> Vec<String> {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
         head.lines().map(|(name, value)| format!("{}={}", text(name), text(value))).collect()
+    }
+
+    #[test]
+    fn close_overrides_keep_alive() {
+        for options in ["close, keep-alive", "keep-alive, close", "close\r\nConnection: keep-alive"] {
+            let head = of(&format!("Content-Length: 0\r\nConnection: {options}\r\n")).unwrap();
+            assert!(!head.keeps_alive, "{options}");
+        }
     }
 
     #[test]
