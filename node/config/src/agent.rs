@@ -193,7 +193,7 @@ keys! {
             "is not a valid value",
             "write \"pass\" or \"refuse\"",
         ).default("pass");
-        /// TCP ports of programs that reject connections of other hosts, so that these must use the mesh. See [Shut ports](cli.md#shut-ports).
+        /// Ports of programs that reject TCP and UDP traffic from other hosts, so that these must use the mesh. See [Shut ports](cli.md#shut-ports).
         shut: BTreeSet<u16> = Type::new("list of ports", read_ports).or_empty();
     }
 }
