@@ -8,6 +8,7 @@ mod gossip;
 mod hop;
 mod http1;
 mod http1_differential;
+mod http2;
 mod hyper_reader;
 mod join;
 mod log_line;
@@ -22,6 +23,7 @@ pub use target::Target;
 pub const TARGETS: &[Target] = &[
     http1::TARGET,
     http1_differential::TARGET,
+    http2::TARGET,
     hop::TARGET,
     mux::TARGET,
     socks5::TARGET,
