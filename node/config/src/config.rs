@@ -297,6 +297,7 @@ resolv_conf = "resolv.conf"
         assert_eq!(
             config.services,
             [Service {
+                source_address: None,
                 name: "orders.shop".parse().unwrap(),
                 address: "127.0.0.1:8080".parse().unwrap(),
                 protocol: Protocol::Tcp,

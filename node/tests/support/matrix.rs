@@ -39,12 +39,20 @@ enum Protocol {
     Tcp,
 }
 
-type Connect<'w> = Box<dyn Fn(Service) -> LocalBoxFuture<'w, Connection> + 'w>;
+pub(crate) trait Connect {
+    fn to(&self, service: Service) -> LocalBoxFuture<'_, Connection>;
+}
+
+impl<F: AsyncFn(Service) -> Connection> Connect for F {
+    fn to(&self, service: Service) -> LocalBoxFuture<'_, Connection> {
+        Box::pin(async move { self(service).await })
+    }
+}
 
 /// A way into the proxy.
 pub(crate) struct Way<'w> {
     pub(crate) name: &'static str,
-    pub(crate) connect: Connect<'w>,
+    pub(crate) connect: Box<dyn Connect + 'w>,
     /// Its clients are outside the mesh.
     pub(crate) is_ingress: bool,
     /// Each request names its destination, so it cannot carry TCP.
@@ -58,7 +66,7 @@ impl<'w> Way<'w> {
     ) -> Self {
         Self {
             name,
-            connect: Box::new(move |service| Box::pin(connect(service))),
+            connect: Box::new(async move |service: Service| connect(service).await),
             is_ingress: false,
             reads_destination: false,
         }

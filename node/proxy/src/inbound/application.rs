@@ -277,7 +277,7 @@ mod tests {
         // The paused clock advances only while nothing else happens: a connection that was not accepted by then never
         // is.
         let mut queue = Vec::new();
-        while let Ok(stream) = dial(address, &[Duration::from_millis(1)]).await {
+        while let Ok(stream) = dial(None, address, &[Duration::from_millis(1)]).await {
             queue.push(stream);
         }
 

@@ -47,7 +47,7 @@ enum Sender {
 
 impl<'c> Client<'c> {
     pub(super) async fn connect(way: &'c Way<'c>, service: &'c Service) -> Self {
-        let stream = wait_for("a connection", (way.connect)(service.clone())).await;
+        let stream = wait_for("a connection", way.connect.to(service.clone())).await;
 
         let sender = match service.protocol {
             Protocol::Http1 => {
