@@ -600,7 +600,7 @@ mod tests {
                 load: LoadSummary::default(),
                 protocol_version: 0,
                 flapping: false,
-                documents: 0,
+                documents: None,
                 certificate,
             };
             (id, member)
