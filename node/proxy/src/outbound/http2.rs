@@ -142,7 +142,7 @@ where
         tokio::select! {
             biased;
             accepted = connection.accept() => match accepted {
-                Some(Ok((request, mut respond))) => {
+                Some(Ok((request, respond))) => {
                     idle = Duration::ZERO;
                     opened += 1;
                     match shared.resets.action(opened) {
