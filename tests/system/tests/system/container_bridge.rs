@@ -23,7 +23,7 @@ fn bridge_address_serves_containers_and_refuses_neighbours() {
     let mut mesh = MeshPlan::new("bridge", 2).seeds(1).prepare(|_, config| {
         config.service("orders", "127.0.0.1:8080").port(80);
         config.set("proxy.http", "10.89.0.1:4140");
-        config.listener("10.89.0.1:8125", "stats").protocol("udp");
+        config.merge("listener = [{ address = '10.89.0.1:8125', service = 'stats', protocol = 'udp' }]").unwrap();
     });
     let mounts = "mount -t sysfs sysfs /sys; mkdir -p /run/netns; mount -t tmpfs tmpfs /run/netns";
     mesh.host(0).run("sh", ["-ec", &format!("{mounts}{CREATE_NETWORK}")]).expect_success("the bridge");
