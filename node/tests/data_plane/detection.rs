@@ -93,7 +93,8 @@ async fn ingress_never_relays_slow_or_malformed_http() {
             assert!(response.starts_with("HTTP/1.1 ") && !response.contains("forged"), "{line:?}: {response}");
         }
 
-        expect_head(&mut send_bytes(ingress(&web), "GE").await, 408).await;
+        expect_head(&mut send_bytes(ingress(&web), "GE").await, 400).await;
+        assert_eq!(web.metric("starling_bad_requests_total", &["slow-head"]), 1);
     }
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct Service {
 
 impl Service {
     pub(crate) fn all() -> Vec<Self> {
-        let pairs = PROTOCOLS.into_iter().flat_map(|protocol| FEATURES.iter().map(move |feature| (protocol, feature)));
+        let pairs = FEATURES.iter().flat_map(|feature| PROTOCOLS.map(|protocol| (protocol, feature)));
         (FIRST_PORT..)
             .zip(pairs)
             .map(|(port, ((protocol, declared), feature))| Self {
