@@ -224,7 +224,7 @@ fn admit(
     slot.on_admitted(stream.to_admitted());
     let audited = if !is_speculative(head) {
         stream.authorize(&state.telemetry)?
-    } else if stream.decide().is_some_and(|decision| !decision.allowed) {
+    } else if stream.is_denied() && !instance.policy.reads_requests() {
         return Err(protection::denial(&destination));
     } else {
         None
@@ -252,7 +252,11 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
         Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
     };
     let in_flight = inbound.instance.begin_request();
-    let result = if matches!(protocol, Protocol::Http2 | Protocol::Grpc) {
+    inbound.instance.on_http_request();
+
+    let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
+    let is_fallback = is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound)).await;
+    let result = if is_http2 && !is_fallback {
         Box::pin(http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)).await
     } else {
         http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
@@ -270,6 +274,9 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
             let (incoming, outgoing, recv, _lease) = *tunnel;
             let ends = http2_ends(incoming, outgoing, h2::Reason::CANCEL);
             Box::pin(relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold)).await;
+        }
+        Err(failure) if is_fallback => {
+            Box::pin(report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await
         }
         Err(failure) => report_failure(inbound, failure, observer, send).await,
     }

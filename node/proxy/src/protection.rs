@@ -62,6 +62,10 @@ impl LivePolicy {
         self.policy.load().is_some()
     }
 
+    pub(crate) fn reads_requests(&self) -> bool {
+        self.policy.load().as_ref().is_some_and(|policy| policy.reads_requests())
+    }
+
     /// `None` if no policy concerns the service.
     pub(crate) fn decide<'r>(&self, request: impl FnOnce() -> Request<'r>) -> Option<Decision> {
         self.policy.load().as_ref().map(|policy| policy.decide(&request()))

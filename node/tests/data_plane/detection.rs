@@ -6,11 +6,12 @@ use starling_connection::edge::{EdgeClient, EdgeProtocol, EdgeServer};
 use starling_proto::mesh::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use crate::backend::{Backend, read_head};
 use crate::client::{expect, expect_head, get, read_rest, send_bytes, try_exchange};
 use crate::edge::certificate;
-use crate::nodes::{SHORT_TIMEOUTS, TestNode, eventually, pair_with, wait_for};
+use crate::nodes::{SHORT_TIMEOUTS, TestNode, pair_with, wait_for};
 use crate::peers::{header, peer, send_stream};
 use crate::quotas::{apply, monthly, results};
 
@@ -40,6 +41,18 @@ async fn lenient_server() -> Backend {
         }
     })
     .await
+}
+
+/// Relays to a server, and reports each connection as soon as it is accepted.
+async fn watched(server: SocketAddr) -> (SocketAddr, UnboundedReceiver<()>) {
+    let (sender, accepted) = mpsc::unbounded_channel();
+    let relay = Backend::raw(move |mut stream| {
+        let _ = sender.send(());
+        async move {
+            let _ = tokio::io::copy_bidirectional(&mut stream, &mut send_bytes(server, "").await).await;
+        }
+    });
+    (relay.await.address, accepted)
 }
 
 #[tokio::test]
@@ -126,20 +139,22 @@ async fn settings_of_an_http2_server_do_not_make_a_connection_opaque() {
 
 #[tokio::test]
 async fn connection_for_detection_counts_in_the_quota_only_if_it_is_used() {
-    let (mesh, orders, web) = pair_with(lenient_server().await.address, DETECT, "").await;
+    let (address, mut accepted) = watched(lenient_server().await.address).await;
+    let (mesh, orders, web) = pair_with(address, DETECT, "").await;
     apply(&mesh, &[&orders], &monthly(2)).await;
 
-    for (opened, (request, is_served)) in
-        (1..).zip([("GET / HTTP/1.1\r\nhost: a\r\n\r\n", true), ("*\r\n\r\n", true), ("*\r\n\r\n", false)])
+    for (request, is_served) in [("GET / HTTP/1.1\r\nhost: a\r\n\r\n", true), ("*\r\n\r\n", true), ("*\r\n\r\n", false)]
     {
+        while accepted.try_recv().is_ok() {}
         let mut client = send_bytes(web.listener("orders"), "").await;
-        eventually("the connection for detection", || web.metric("starling_tcp_connections_total", &[]) >= opened)
-            .await;
+        wait_for("the connection for detection", accepted.recv()).await;
 
         client.write_all(request.as_bytes()).await.unwrap();
         assert_eq!(wait_for("the response", read_head(&mut client)).await.starts_with("HTTP/1.1 200 "), is_served);
     }
     assert_eq!((results(&orders, "allowed"), results(&orders, "refused")), (2, 1));
+    assert_eq!(web.metric("starling_tcp_connections_total", &[]), 2);
+    assert!(orders.starling("check").await.stdout.contains("TCP tunnels bypass the rules for requests to orders (1,"));
 }
 
 #[tokio::test]
@@ -175,9 +190,10 @@ async fn client_that_only_half_closes_gets_the_reply_over_both_carriers() {
     .await;
 
     for carrier in ["quic", "tcp"] {
-        let (_mesh, _orders, web) = pair_with(backend.address, DETECT, &format!("[mesh]\ncarrier = '{carrier}'")).await;
+        let (address, mut accepted) = watched(backend.address).await;
+        let (_mesh, _orders, web) = pair_with(address, DETECT, &format!("[mesh]\ncarrier = '{carrier}'")).await;
         let mut client = send_bytes(web.listener("orders"), "").await;
-        eventually("the connection for detection", || web.metric("starling_tcp_connections_total", &[]) == 1).await;
+        wait_for("the connection for detection", accepted.recv()).await;
 
         client.shutdown().await.unwrap();
         assert_eq!(read_rest(&mut client).await, "bye");
@@ -206,4 +222,19 @@ async fn raw_stream_to_an_http_service_is_served_and_reported() {
     assert_eq!(send_stream(&connection, &tunnel).await.error, "");
     let check = orders.starling("check").await.stdout;
     assert!(check.contains("TCP tunnels bypass the rules for requests to orders (1, the last from "), "{check}");
+}
+
+#[tokio::test]
+async fn silent_client_may_still_send_a_request_that_a_path_rule_allows() {
+    let (mesh, orders, web) = pair_with(lenient_server().await.address, DETECT, INGRESS).await;
+    mesh.apply(&orders, "orders", Some(r#"{"services": ["orders"], "rules": [{"to": [{"paths": ["/"]}]}]}"#)).await;
+    let [mut http, mut opaque] = tunnels(&web).await;
+    web.wait_for_probes(4).await;
+
+    http.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+    expect_head(&mut http, 200).await;
+
+    opaque.write_all(b"*\r\n\r\n").await.unwrap();
+    assert!(wait_for("the reset", opaque.read_u8()).await.is_err());
+    assert_eq!(orders.metric("starling_authorization_total", &["\"denied\""]), 1);
 }

@@ -432,3 +432,12 @@ async fn aborted_upload_never_looks_complete() {
     drop(stream);
     wait_for("the reset at the service", BROKEN.notified()).await;
 }
+
+#[tokio::test]
+async fn request_that_the_program_resets_as_malformed_gets_400_and_no_retry() {
+    let backend = h2_backend(|_, mut respond| async move { respond.send_reset(Reason::PROTOCOL_ERROR) }).await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "http2").await;
+
+    assert_eq!(web.call(get("/100%")).await.error(), (400, "bad-request"));
+    assert_eq!(web.metric("starling_retries_total", &[]), 0);
+}

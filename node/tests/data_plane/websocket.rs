@@ -165,3 +165,36 @@ async fn status_426_names_its_protocols_to_http1_clients() {
     let response = fetch(&mut connect(web.listener("orders")).await, request("GET", "/")).await;
     assert_eq!(response.status(), 426);
 }
+
+/// An HTTP/2 server without extended CONNECT. It passes HTTP/1.1 clients to `http1`, or else disconnects them.
+async fn plain_http2_service(http1: Option<std::net::SocketAddr>) -> Backend {
+    Backend::raw(move |mut stream| async move {
+        let mut first = [0];
+        let _ = stream.peek(&mut first).await;
+
+        if let (b"G", Some(http1)) = (&first, http1) {
+            let _ = tokio::io::copy_bidirectional(&mut stream, &mut send_bytes(http1, "").await).await;
+        } else if let Ok(mut connection) = h2::server::handshake(stream).await {
+            while connection.accept().await.is_some() {}
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn websocket_falls_back_to_http1_without_extended_connect() {
+    let backend = plain_http2_service(Some(http1_service().await.address)).await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "http2").await;
+
+    over_http1(&web).await;
+    over_http2(&web).await;
+}
+
+#[tokio::test]
+async fn upgrade_that_no_http_version_supports_is_an_error_of_the_client() {
+    let (_mesh, _orders, web) = pair_with_protocol(plain_http2_service(None).await.address, "http2").await;
+
+    let request = "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    expect_head(&mut send_bytes(web.listener("orders"), request).await, 400).await;
+    assert_eq!(web.metric("starling_retries_total", &[]), 0);
+}

@@ -67,7 +67,8 @@ fn tunnels(proxy: &ProxyState) -> Option<CheckReport> {
     }
 
     let found = format!("TCP tunnels bypass the rules for requests to {}", list(&services));
-    let hint = "upgrade the calling node; if the program speaks TLS or another protocol, write protocol = \"tcp\"";
+    let hint =
+        "upgrade the calling node, and declare the protocol of the service: \"http\", or \"tcp\" for TLS and others";
     (!services.is_empty()).then(|| CheckReport::warning("tunnels", found, hint))
 }
 

@@ -47,7 +47,17 @@ impl RequestObserver {
     #[must_use]
     pub fn new(telemetry: &Arc<Telemetry>, record: RequestRecord, started: Instant) -> Self {
         let is_open = record.error.is_none() && (record.direction == Direction::Inbound || !record.protocol.is_http());
-        let mut running = Box::new(Running {
+        let mut observer = Self::tentative(telemetry, record, started);
+        if is_open {
+            observer.0.open();
+        }
+        observer
+    }
+
+    /// Like [`Self::new`], for a connection that may be [discarded](Self::discard). It counts from [`Self::on_switched`] on.
+    #[must_use]
+    pub fn tentative(telemetry: &Arc<Telemetry>, record: RequestRecord, started: Instant) -> Self {
+        Self(Box::new(Running {
             telemetry: Arc::clone(telemetry),
             started,
             ended: None,
@@ -61,11 +71,7 @@ impl RequestObserver {
             is_retry: false,
             failed_attempts: Vec::new(),
             record,
-        });
-        if is_open {
-            running.open();
-        }
-        Self(running)
+        }))
     }
 
     /// Finds the request's place in its trace from its headers, or begins a trace.
@@ -104,7 +110,7 @@ impl RequestObserver {
         let record = &mut self.0.record;
         record.attempts += 1;
         record.endpoint = Some(endpoint.spiffe.clone());
-        if self.0.edge.is_none() {
+        if self.0.edge.is_none() && self.0.record.protocol.is_http() {
             self.0.open();
         }
     }
@@ -196,6 +202,9 @@ impl RequestObserver {
 
     /// The connection was upgraded to another protocol, whose bytes are counted in `counts`.
     pub fn on_switched(&mut self, counts: &Arc<ByteCounts>) {
+        if self.0.edge.is_none() {
+            self.0.open();
+        }
         self.0.switched = true;
         self.count_by(counts);
     }

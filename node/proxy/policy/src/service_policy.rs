@@ -94,6 +94,13 @@ impl ServicePolicy {
             || self.rules.iter().any(|rule| rule.counts[0])
     }
 
+    /// Whether a rule has methods or paths, so that a request may be allowed although a connection is not.
+    #[must_use]
+    pub fn reads_requests(&self) -> bool {
+        let mut operations = self.rules.iter().flat_map(|rule| &rule.conditions.operations).flat_map(|all| &all.known);
+        operations.any(|operation| operation.methods.is_some() || operation.paths.is_some())
+    }
+
     /// Decides on a request.
     #[must_use]
     pub fn decide(&self, request: &Request<'_>) -> Decision {

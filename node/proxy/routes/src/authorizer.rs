@@ -168,7 +168,7 @@ impl Authorizer {
             cause: format!(
                 "{backend} is a backend of {parent}, and admits direct calls that the policies of {parent} deny"
             ),
-            hint: format!("add {backend} to spec.services of those policies, or give it the same rules"),
+            hint: format!("add {backend} to spec.services of those policies, or give it the same rules; calls from older nodes count as direct"),
         })
         .collect()
     }

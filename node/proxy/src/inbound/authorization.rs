@@ -84,8 +84,12 @@ impl<'s> Stream<'s> {
         }
     }
 
-    /// Decides without a record; `None` if no policy concerns it.
-    pub(super) fn decide(&self) -> Option<Decision> {
+    /// Decides without a record.
+    pub(super) fn is_denied(&self) -> bool {
+        self.decide().is_some_and(|decision| !decision.allowed)
+    }
+
+    fn decide(&self) -> Option<Decision> {
         self.parent_decision().into_iter().chain(self.own_decision()).reduce(Decision::and)
     }
 

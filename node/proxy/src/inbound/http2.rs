@@ -104,6 +104,28 @@ pub(super) async fn exchange(
     Ok(ExchangeResult::Complete)
 }
 
+/// Whether an upgrade must use HTTP/1.1, because the application lacks extended CONNECT (RFC 8441). Most HTTP/2 servers speak both.
+pub(super) async fn cannot_upgrade(inbound: &InboundRequest) -> bool {
+    let InboundRequest { context, instance, head, .. } = inbound;
+    let lease = context.http2_pool.lease(&instance.application, &context.resolver, Sharing::Shared);
+    head.no_body && lease.await.is_ok_and(|lease| !lease.sender.is_extended_connect_protocol_enabled())
+}
+
+/// An application that speaks only HTTP/2 is not failing, so such an upgrade must not count against its circuit breaker.
+pub(super) fn refused_upgrade(failure: ExchangeFailure) -> ExchangeFailure {
+    match failure {
+        ExchangeFailure::BeforeResponse(Failure {
+            code: ErrorCode::UpstreamProtocol | ErrorCode::UpstreamReset,
+            detail,
+            ..
+        }) => {
+            let detail = format!("the application accepts no upgrade over HTTP/2 (RFC 8441) or HTTP/1.1: {detail}");
+            ExchangeFailure::BeforeResponse(Failure::new(ErrorCode::BadRequest, detail))
+        }
+        failure => failure,
+    }
+}
+
 /// Waits for the head of the response. It needs no timeout of its own: the client's node enforces the deadline.
 /// Forwards interim responses if the client accepts them.
 async fn await_response(
@@ -154,7 +176,7 @@ async fn await_response(
                 }
             }
             HeadEvent::Response(response) => {
-                let response = response.map_err(|error| stream_failure(inbound, &error))?;
+                let response = response.map_err(|error| failure_before_response(inbound, &error))?;
                 check_fields(inbound, response.headers())?;
                 return Ok(response);
             }
@@ -301,6 +323,13 @@ fn failure_before_send(inbound: &InboundRequest, error: &h2::Error) -> Failure {
         return Failure::new(ErrorCode::UpstreamRefused, format!("{}: {error}", inbound.instance.application));
     }
     stream_failure(inbound, error)
+}
+
+/// A server resets a request that it finds malformed (RFC 9113, section 8.1.1). That is an error of the client.
+fn failure_before_response(inbound: &InboundRequest, error: &h2::Error) -> Failure {
+    let failure = stream_failure(inbound, error);
+    let is_malformed = error.is_reset() && error.is_remote() && error.reason() == Some(Reason::PROTOCOL_ERROR);
+    if is_malformed { Failure { code: ErrorCode::BadRequest, ..failure } } else { failure }
 }
 
 fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {

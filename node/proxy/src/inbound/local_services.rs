@@ -170,6 +170,7 @@ pub struct LocalInstance {
     /// Who may call it.
     pub(crate) policy: LivePolicy,
     tunnels: Mutex<Option<Tunnels>>,
+    has_served_http: AtomicBool,
     /// Shared by all instances of the service. Set when the instance is offered.
     quota: Option<Arc<ServiceQuota>>,
     meter: LoadMeter,
@@ -259,6 +260,7 @@ impl LocalInstance {
             limiter,
             policy: LivePolicy::default(),
             tunnels: Mutex::default(),
+            has_served_http: AtomicBool::new(false),
             quota: None,
             meter,
             refused_connections,
@@ -309,9 +311,16 @@ impl LocalInstance {
         self.policy.set(&self.service, policies.for_service(&self.service), trials);
     }
 
+    /// Remembers that an instance of protocol `detect` gets HTTP.
+    pub(crate) fn on_http_request(&self) {
+        if self.protocol == Protocol::Detect && !self.has_served_http.load(Ordering::Relaxed) {
+            self.has_served_http.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Counts a TCP connection from this node, if the instance expects HTTP.
     pub(crate) fn on_tunnel(&self, from: &SpiffeId) {
-        if self.protocol.is_http() {
+        if self.protocol.is_http() || self.has_served_http.load(Ordering::Relaxed) {
             let mut tunnels = self.tunnels.lock();
             let count = tunnels.take().filter(Tunnels::is_recent).map_or(0, |tunnels| tunnels.count);
             *tunnels = Some(Tunnels { count: count + 1, last_from: from.clone(), last_at: Instant::now() });

@@ -53,6 +53,10 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv
 
 /// Serves a connection that the caller closes unused if its client speaks HTTP. It becomes a call with its first bytes.
 async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    if policy_view(inbound).is_denied() {
+        return deny_on_use(inbound, send, recv).await;
+    }
+
     let mut local = match connect(inbound, &mut send).await {
         Ok(local) => stream_ends(local),
         Err(failure) => {
@@ -76,6 +80,22 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
             recv.stop(failure.code);
         }
     }
+}
+
+/// Keeps a denied connection from the application, but lets its client stay silent: it may yet send a request that is allowed.
+async fn deny_on_use(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    let _idle = inbound.drain_hold.release();
+    if accept(inbound, &mut send).await.is_ok() && matches!(recv.read_raw(1).await, Ok(Some(_))) {
+        // Records the denial.
+        let _ = policy_view(inbound).authorize(&inbound.context.state.telemetry);
+    }
+
+    send.reset(ErrorCode::Denied);
+    recv.stop(ErrorCode::Denied);
+}
+
+fn policy_view(inbound: &InboundRequest) -> authorization::Stream<'_> {
+    authorization::Stream::new(&inbound.peer, &inbound.permit, &inbound.instance, &inbound.head)
 }
 
 /// Waits for the first bytes of either side; `None` if the connection ends unused.
@@ -116,8 +136,7 @@ async fn wait_for_use(
 
 /// Records the decision of the policies on a speculative connection, and applies its quota and its connection limit.
 fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<ConcurrencyPermit>), Failure> {
-    let InboundRequest { context, peer, permit, instance, head, .. } = inbound;
-    let audited = authorization::Stream::new(peer, permit, instance, head).authorize(&context.state.telemetry)?;
+    let audited = policy_view(inbound).authorize(&inbound.context.state.telemetry)?;
 
     let mut observer = inbound.observe();
     if let Some(audited) = audited {
@@ -135,9 +154,13 @@ async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream
     inbound.instance.on_connect_result(connected.is_ok());
     let local = connected?;
 
-    let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
-    send.send_head_and(&accepted, Bytes::new(), false).await?;
+    accept(inbound, send).await?;
     Ok(local)
+}
+
+async fn accept(inbound: &InboundRequest, send: &mut SendHalf) -> Result<(), Failure> {
+    let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
+    Ok(send.send_head_and(&accepted, Bytes::new(), false).await?)
 }
 
 async fn relay_all(

@@ -49,7 +49,8 @@ pub(super) async fn open_with(
         let record = RequestRecord { error: Some(failure.code), ..record };
         return Err((RequestObserver::new(telemetry, record, started), failure));
     };
-    let mut observer = RequestObserver::new(telemetry, record, started);
+    let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
+    let mut observer = observe(telemetry, record, started);
     let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol) };
     match opener.open(cluster, &mut observer).await {
         Ok(OpenStream { send, recv, pick, handover }) => {
