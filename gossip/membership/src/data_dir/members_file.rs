@@ -37,7 +37,9 @@ impl MembersFile {
         let (written, lines) = parse_all(&text);
         let is_incomplete = text.last().is_some_and(|last| *last != b'\n');
         let is_long = is_incomplete || lines > MIN_STALE_BYTES * (written.len() + 8) || text.is_empty();
-        let file = if is_long { rewrite(path, &written) } else { OpenOptions::new().append(true).open(path) };
+        let has_removed = text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"-"));
+        let file =
+            if is_long || has_removed { rewrite(path, &written) } else { OpenOptions::new().append(true).open(path) };
         let members = written.values().cloned().collect();
         Ok((Self { path: path.to_owned(), file: if_writable(file)?, written }, members))
     }
@@ -149,6 +151,7 @@ mod tests {
         let moved = SnapshotMember { generation: Generation(9), ..member(2) };
         file.update(&[moved.clone(), member(3)]).unwrap();
         assert_eq!(MembersFile::open(&path).unwrap().1, [moved, member(3)]);
+        assert!(!fs::read_to_string(&path).unwrap().contains("web-1"), "a start drops the lines of removed members");
     }
 
     #[test]

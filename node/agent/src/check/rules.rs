@@ -308,7 +308,7 @@ fn seeds(join_attempts: &[JoinAttempt], alone: bool, own: SocketAddr) -> Vec<Che
     let is_untrusted = |attempt: &JoinAttempt| matches!(attempt.outcome, JoinOutcome::Untrusted(_));
     if reports.is_empty() && alone && !join_attempts.iter().any(is_untrusted) {
         // No attempt has finished yet, or all seeds were reached and then lost.
-        let found = "no seed responds and no other member is up: this node is alone";
+        let found = "no seed responds and no other member is up";
         reports.push(CheckReport::failed("seeds", found, UNREACHABLE_SEED_HINT));
     }
     if let Some(first) = reports.first_mut().filter(|_| alone) {
