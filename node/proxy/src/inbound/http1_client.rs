@@ -87,6 +87,8 @@ pub(crate) struct Exchange<B = LocalBody> {
     /// Writing the request failed. The connection may have been reset, which the operating system reports only once.
     write_failed: bool,
     is_pooled: bool,
+    /// After status 413 the body may be unread, and many servers close unannounced (RFC 9110, section 15.5.14).
+    is_body_refused: bool,
 }
 
 impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
@@ -109,6 +111,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                 has_read: false,
                 write_failed: false,
                 is_pooled: false,
+                is_body_refused: false,
             }),
             Err(error) => Err((request, error)),
         }
@@ -148,8 +151,8 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                     self.is_reusable = false;
                 } else if !head.status.is_informational() {
                     self.payload = head.payload;
-                    // After 413 the body may be unread, and many servers close unannounced (RFC 9110, section 15.5.14).
-                    self.is_reusable &= head.keeps_alive && head.status != StatusCode::PAYLOAD_TOO_LARGE;
+                    self.is_reusable &= head.keeps_alive;
+                    self.is_body_refused = head.status == StatusCode::PAYLOAD_TOO_LARGE;
                 }
                 return Poll::Ready(Ok(head));
             }
@@ -263,7 +266,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                 }
             }
         }
-        (self.is_reusable && self.connection.is_ready()).then_some(self.connection)
+        (self.is_reusable && !self.is_body_refused && self.connection.is_ready()).then_some(self.connection)
     }
 
     #[cfg(test)]
