@@ -474,8 +474,8 @@ mod tests {
                 prop_assert!(attempt.number + 2 <= MAX_ATTEMPTS);
                 prop_assert!(attempt.body_replayable && retries > 0);
                 let may_be_same = match attempt.cause {
-                    FailureCause::Error(error) => error.processed() == Processed::No || error == ErrorCode::ConnectionLost,
-                    FailureCause::Response => true,
+                    FailureCause::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset) | FailureCause::Response => true,
+                    FailureCause::Error(error) => error.processed() == Processed::No,
                 };
                 prop_assert!(elsewhere || may_be_same);
                 prop_assert_eq!(budget.remaining(now), 9);
