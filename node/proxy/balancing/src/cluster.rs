@@ -416,9 +416,25 @@ impl Cluster {
         if let Some(said) = self.policy.try_timeout {
             return deadline.attempt_deadline(said, now);
         }
-        let usual = Duration::from_nanos(self.baseline.median_latency());
-        let until = deadline.attempt_deadline(most, now)?.max(now + usual * MIN_ATTEMPT_LATENCIES);
+
+        let mut until = deadline.attempt_deadline(most, now)?;
+        let median = Duration::from_nanos(self.baseline.median_latency());
+        if now + median * MIN_ATTEMPT_LATENCIES > until {
+            // If most endpoints hang, the median is the time that earlier attempts waited there, and grows with each.
+            let usual = self.working_latency(now).map_or(median, |working| working.min(median));
+            until = until.max(now + usual * MIN_ATTEMPT_LATENCIES);
+        }
         deadline.at().is_none_or(|at| until < at).then_some(until)
+    }
+
+    /// Median latency of the endpoints that have not just failed or stalled.
+    fn working_latency(&self, now: Instant) -> Option<Duration> {
+        let now = self.timeline.nanos(now);
+        let latency = |entry: &Entry| {
+            let estimate = entry.stats().latency();
+            if estimate.is_penalty(now) { None } else { estimate.at(now) }
+        };
+        quantile(&self.entries[..self.ready], 0.5, now, latency).map(|nanos| Duration::from_secs_f64(nanos / 1e9))
     }
 
     /// Does the endpoint send responses within the usual time? True if no request is waiting there.

@@ -354,3 +354,25 @@ fn stale_report_leaves_only_own_requests_to_count() {
     assert!(!cluster.has_spare_capacity(&second, Priority::Normal, later));
     assert!(cluster.has_spare_capacity(&first, Priority::Normal, later), "the other one has some");
 }
+
+#[test]
+fn slow_endpoints_delay_the_next_attempt_but_hanging_ones_do_not() {
+    let start = epoch();
+    let now = start + Duration::from_secs(4);
+    let try_timeout = Duration::from_secs(2);
+    for (outcome, expected_seconds) in [(Outcome::Success, 12), (Outcome::LostHedge, 2)] {
+        let cluster = cluster(3, start);
+        cluster.baseline.set_stall_timeout(SECOND / 100);
+
+        let pick = |index: usize| {
+            Pick::new(cluster.entries[index].clone(), cluster.timeline, cluster.timeline.nanos(start), 0, false)
+        };
+        pick(0).finish(Outcome::Success, start + Duration::from_millis(5));
+        pick(1).finish(outcome, now);
+        pick(2).finish(outcome, now);
+        cluster.refresh_summary(now);
+
+        let next_attempt = cluster.attempt_deadline(Deadline::default_from(now), try_timeout, now);
+        assert_eq!(next_attempt, Some(now + Duration::from_secs(expected_seconds)), "{outcome:?}");
+    }
+}
