@@ -276,7 +276,7 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
             Box::pin(relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold)).await;
         }
         Err(failure) if is_fallback => {
-            Box::pin(report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await
+            Box::pin(report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await;
         }
         Err(failure) => report_failure(inbound, failure, observer, send).await,
     }
