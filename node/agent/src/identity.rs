@@ -51,12 +51,18 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct IdentityManager {
     state: Arc<State>,
     files: parking_lot::Mutex<IdentityDirState>,
+    changing: tokio::sync::Mutex<()>,
 }
 
 impl IdentityManager {
     pub(crate) fn new(state: &Arc<State>) -> Self {
         let files = IdentityDirState::new(&state.config.load().identity.dir, &state.proxy.identity.load());
-        Self { state: Arc::clone(state), files: files.into() }
+        Self { state: Arc::clone(state), files: files.into(), changing: tokio::sync::Mutex::default() }
+    }
+
+    /// Waits for other changes of the identity. Files that are read during a renewal may still hold the old certificate.
+    pub(crate) async fn begin_change(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.changing.lock().await
     }
 
     /// Why the files cannot be used or written, and why the last renewal failed.
@@ -77,8 +83,12 @@ impl IdentityManager {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
             }
+
+            let change = self.begin_change().await;
             self.load_changed_files().await;
             self.retry_write().await;
+            drop(change);
+
             let (wall, now) = (SystemTime::now(), Instant::now());
             let is_steady = clock.is_steady(wall, now);
             let identity = self.state.proxy.identity.load_full();
@@ -157,9 +167,13 @@ impl IdentityManager {
             Err(error) => return Err(error),
         };
         let unusable = |error: &dyn Display| EnrollError::Identity(format!("the renewed certificate: {error}"));
+
+        let change = self.begin_change().await;
         let renewed = Identity::load_with(&dir, &files).map_err(|error| unusable(&error))?;
         self.replace_identity(renewed).await.map_err(|error| unusable(&error))?;
         self.write_files(files).await;
+        drop(change);
+
         // Sync with the enroller, so that neighbors can withhold documents only until the next renewal.
         if let Some(enroller) = enroller
             && let Err(error) = self.state.membership.exchange_documents(enroller).await

@@ -89,6 +89,7 @@ impl Reloader {
             return Err(ReloadError::Stopped);
         }
         let source = self.source.get().map(Arc::clone).ok_or(ReloadError::NoFile)?;
+        let identity_change = self.identity.begin_change().await;
         let reading = {
             let (source, unwritten) = (Arc::clone(&source), self.identity.unwritten_files());
             tokio::task::spawn_blocking(move || ReloadInput::read(&source, &unwritten)).await
@@ -111,6 +112,7 @@ impl Reloader {
         // From here on, an error means that the node is stopping.
         let config = Arc::new(loaded.config);
         let mut changes = self.identity.replace_identity(identity).await?;
+        drop(identity_change);
         self.apply_settings(&current, &config, &*source.set_log_level);
         if config.log.access != current.log.access {
             self.state.proxy.telemetry.replace_access_log(log);
