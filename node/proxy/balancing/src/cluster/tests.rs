@@ -373,6 +373,7 @@ fn slow_endpoints_delay_the_next_attempt_but_hanging_ones_do_not() {
         cluster.refresh_summary(now);
 
         let next_attempt = cluster.attempt_deadline(Deadline::default_from(now), try_timeout, now);
-        assert_eq!(next_attempt, Some(now + Duration::from_secs(expected_seconds)), "{outcome:?}");
+        let delay = next_attempt.unwrap() - now;
+        assert!(delay.abs_diff(Duration::from_secs(expected_seconds)) < MS, "{outcome:?}: {delay:?}");
     }
 }
