@@ -164,6 +164,7 @@ listen = "127.0.0.1:8081"
 [[service]]
 name = "orders.shop"
 address = "127.0.0.1:8080"
+source_address = "127.0.0.7"
 protocol = "tcp"
 port = 80
 labels = { version = "v1" }
@@ -235,6 +236,7 @@ retries = 0
 [egress.route.breaker]
 failures = 3
 [defaults]
+source_address = "127.0.0.6"
 timeout = "30s"
 try_timeout = "250ms"
 connect_timeout = "2s"
@@ -297,7 +299,7 @@ resolv_conf = "resolv.conf"
         assert_eq!(
             config.services,
             [Service {
-                source_address: None,
+                source_address: "127.0.0.7".parse().ok(),
                 name: "orders.shop".parse().unwrap(),
                 address: "127.0.0.1:8080".parse().unwrap(),
                 protocol: Protocol::Tcp,
@@ -326,6 +328,7 @@ resolv_conf = "resolv.conf"
         assert!((config.telemetry.sampling - 1.0).abs() < f64::EPSILON);
         assert_eq!(config.defaults.try_timeout, Duration::from_millis(250));
         assert_eq!(config.defaults.drain_timeout, Duration::from_mins(1));
+        assert_eq!(config.defaults.source_address, "127.0.0.6".parse().ok());
         assert_eq!((config.limits.header_bytes, config.limits.streams), (8192, 100));
         assert_eq!(config.limits.idle_timeout, Duration::from_mins(1));
         let ingress = &config.ingresses[0];

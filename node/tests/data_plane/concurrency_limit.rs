@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::{Backend, holding_backend};
-use crate::client::{call, get, with_headers};
+use crate::client::{call, get, send_bytes, with_headers};
 use crate::nodes::{eventually, pair_with, trio, wait_for};
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn fixed_limit_applies_to_tcp_connections() {
 async fn idle_connections_do_not_count_against_the_request_limit() {
     let up = Backend::fixed("up").await;
     let (_mesh, _orders, web) = pair_with(up.address, "protocol = \"detect\"\nlimit = 1\n", "").await;
-    let _silent = TcpStream::connect(web.listener("orders")).await.unwrap();
+    let _idle = send_bytes(web.listener("orders"), "GE").await;
     eventually("the program has its connection", || {
         web.metric("starling_tcp_open_connections", &["dst=\"orders\""]) == 1
     })

@@ -339,10 +339,11 @@ async fn reset_in_place_of_a_greeting_reaches_the_client_and_is_not_replayed() {
     for protocol in ["tcp", "detect"] {
         let (backend, mut accepted) = Backend::reporting(std::future::ready).await;
         let service = format!("protocol = \"{protocol}\"\nroute.repeatable = true\n");
-        let (_mesh, orders, web) = pair_with(backend.address, &service, "").await;
+        let (_mesh, _orders, web) = pair_with(backend.address, &service, "").await;
+        let checks = accepted.len();
         let mut client = TcpStream::connect(web.listener("orders")).await.unwrap();
         // Lets the caller's node learn that the program has accepted: an earlier failure is always retried.
-        eventually("the connection is open", || orders.metric("starling_tcp_open_connections", &[]) == 1).await;
+        eventually("the connection is open", || accepted.len() > checks).await;
         web.wait_for_probes(2).await;
         std::iter::from_fn(|| accepted.try_recv().ok()).for_each(reset);
         let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
