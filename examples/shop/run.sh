@@ -110,6 +110,7 @@ start_database() {
   if [ "$(id -u)" = 0 ]; then chown postgres "$work/db" "$work/password"; fi
   (cd / && as_database initdb --pgdata="$work/db" --username=shop --pwfile="$work/password" --auth=scram-sha-256 --no-sync \
     --locale=C --encoding=UTF8) >"$work/initdb.log" 2>&1 || fail "initdb failed"
+  echo "host all all 127.0.0.6/32 scram-sha-256" >>"$work/db/pg_hba.conf" # the source_address of the agent
   start db as_database postgres -D "$work/db" -c listen_addresses="$c" -c unix_socket_directories='' -c fsync=off
   until_so "PostgreSQL answers" pg_isready --username=shop --dbname=postgres --host="$c"
   psql --quiet --host="$c" --username=shop --dbname=postgres --command='CREATE DATABASE shop'
@@ -138,10 +139,13 @@ done
 # Each program is told where others are by variables. It could as well be told http://catalog.shop.mesh, where a host has
 # the capture installed; what the variables name here are the [[listener]]s of its host.
 export PGPASSWORD=$(head -c 16 /dev/urandom | od -An -tx1 | tr -d ' \n')
-start redis redis-server --bind "$c" --port 6379 --save '' --dir "$work"
+# Without a password, Redis would serve only 127.0.0.1.
+redis_password=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')
+(umask 077 && echo "requirepass $redis_password" >"$work/redis.conf")
+start redis redis-server "$work/redis.conf" --bind "$c" --port 6379 --save '' --dir "$work"
 start_database
 LISTEN=$a:50051 start pricing node services/pricing.js
-LISTEN=$b:8082 REDIS_URL=redis://$b:9006 PRICING_ADDRESS=$b:9004 start cart "$python" services/cart.py
+LISTEN=$b:8082 REDIS_URL=redis://:$redis_password@$b:9006 PRICING_ADDRESS=$b:9004 start cart "$python" services/cart.py
 LISTEN=$c:8083 CART_URL=http://$c:9002 start orders "$orders"
 LISTEN=$a:8080 CATALOG_URL=http://$a:9001 CART_URL=http://$a:9002 ORDERS_URL=http://$a:9003 start front node services/front.js
 start_catalog b "$b"
