@@ -152,7 +152,7 @@ async fn serve_stream(
 
 /// Whether the stream was opened for protocol detection. It leaves no record until it is used.
 fn is_speculative(head: &v1::StreamHeader) -> bool {
-    head.speculative && head.protocol() == v1::Protocol::Tcp
+    head.speculative && !head.takes_over && head.protocol() == v1::Protocol::Tcp
 }
 
 fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf, code: ErrorCode) {

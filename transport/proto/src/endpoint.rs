@@ -57,6 +57,12 @@ impl Protocol {
     pub const fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Http2 | Self::Grpc)
     }
+
+    /// Whether its connections can carry HTTP.
+    #[must_use]
+    pub const fn may_be_http(self) -> bool {
+        !matches!(self, Self::Tcp | Self::Udp)
+    }
 }
 
 impl From<Protocol> for v1::Protocol {

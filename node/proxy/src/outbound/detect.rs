@@ -23,11 +23,6 @@ use crate::relay::stream_ends;
 /// Time for the rest of a first line that may belong to another protocol, whose client would wait for a response.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Whether connections to a service of this protocol need detection.
-pub(super) const fn may_be_http(protocol: Protocol) -> bool {
-    !matches!(protocol, Protocol::Tcp | Protocol::Udp)
-}
-
 /// A connection whose caller and destination are known, but not its protocol.
 pub(super) struct Undetected {
     pub(super) context: Arc<Context>,
@@ -85,7 +80,7 @@ impl Undetected {
         buffered: &mut BytesMut,
         speculation: &mut Speculation<'_>,
     ) -> Option<Detected> {
-        if !may_be_http(self.protocol) {
+        if !self.protocol.may_be_http() {
             return Some(Detected::Opaque);
         }
 

@@ -73,7 +73,7 @@ fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, deta
 /// Serves a CONNECT request: a TCP service must accept the connection first.
 async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
     if let Some(protocol) = context.state.protocol(&to.service).await
-        && !matches!(protocol, Protocol::Tcp | Protocol::Udp)
+        && protocol.may_be_http()
     {
         return ProxyResponse::Connected(to.clone(), protocol);
     }

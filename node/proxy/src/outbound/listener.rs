@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::ingress::{IngressConnection, IngressTarget};
 use crate::outbound::destination::Target;
-use crate::outbound::detect::{self, Undetected};
+use crate::outbound::detect::Undetected;
 use crate::outbound::{
     Caller, Context, Destination, ListenerConfig, ListenerKind, ListenerRoute, LiveListener, http1, http2, passthrough,
     socks5,
@@ -192,7 +192,7 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
         // An unknown service counts as HTTP, which can carry an error response.
         (None, declared) => declared.filter(|declared| !declared.is_http()),
         // A listener cannot take the requests for a service out of the pipeline.
-        (Some(_), Some(declared)) if detect::may_be_http(declared) => Some(declared),
+        (Some(_), Some(declared)) if declared.may_be_http() => Some(declared),
         (Some(_), _) => configured,
     }
 }
@@ -209,7 +209,7 @@ async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: Ing
     let stream = match &ingress.tls {
         None => Stream::from(stream),
         Some(tls) => {
-            let may_be_http = service.is_some_and(|(_, protocol)| detect::may_be_http(protocol));
+            let may_be_http = service.is_some_and(|(_, protocol)| protocol.may_be_http());
             let Some(stream) = Box::pin(accept_tls(&context, tls, stream, may_be_http, &caller)).await else { return };
             if stream.is_http2() {
                 return Box::pin(http2::serve_stream(context, stream.into(), Bytes::new(), route, caller)).await;

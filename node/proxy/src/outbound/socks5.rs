@@ -9,7 +9,7 @@ use starling_proto::{Protocol, Rejected};
 use tokio::net::TcpStream;
 
 use crate::outbound::destination::ProxyTarget;
-use crate::outbound::detect::{self, Undetected};
+use crate::outbound::detect::Undetected;
 use crate::outbound::passthrough::PassthroughError;
 use crate::outbound::{Caller, Context, Destination, ListenerConfig, destination, passthrough, tcp};
 
@@ -59,7 +59,7 @@ async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destinatio
         return reject(&mut stream, Reply::HostUnreachable).await;
     }
     let protocol = context.state.protocol(&to.service).await.unwrap_or(Protocol::Detect);
-    if detect::may_be_http(protocol) {
+    if protocol.may_be_http() {
         // Later failures get an HTTP error response.
         if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {
             Undetected::local(context, caller, to, protocol).serve(stream.into(), bytes::Bytes::new()).await;
