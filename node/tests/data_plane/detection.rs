@@ -112,6 +112,18 @@ async fn ingress_never_relays_slow_or_malformed_http() {
 }
 
 #[tokio::test]
+async fn unusual_request_line_reaches_a_detect_service_unless_it_forges_its_caller() {
+    let (_mesh, _orders, web) = pair_with(lenient_server().await.address, DETECT, "").await;
+
+    for line in ["get / HTTP/1.1", "GET / HTTP/1.2", "GET http://a/ HTTP/1.1", "OPTIONS rtsp://a/ RTSP/1.0"] {
+        let request = format!("{line}\r\nhost: a\r\n\r\n");
+        assert!(try_exchange(web.listener("orders"), request.clone()).await.ends_with(&request), "{line}");
+
+        assert_eq!(try_exchange(web.listener("orders"), format!("{line}\r\n{FORGED}")).await, "", "{line}");
+    }
+}
+
+#[tokio::test]
 async fn connection_is_reset_if_its_first_line_turns_into_http() {
     let (_mesh, _orders, web) = pair_with(Backend::echo("").await.address, "", INGRESS).await;
     let mut stream = send_bytes(ingress(&web), "\0").await;

@@ -2,6 +2,7 @@
 //! `detect`. HTTP takes the request pipeline, and other bytes are relayed as TCP (decision 56).
 
 mod first_line;
+mod guard;
 mod speculation;
 
 use std::future::{pending, poll_fn};
@@ -15,7 +16,8 @@ use starling_http::Stream;
 use starling_proto::Protocol;
 use tokio::time::{Instant, timeout_at};
 
-use self::first_line::{Detected, MAX_REQUEST_LINE, NotHttp};
+use self::first_line::{Detected, MAX_REQUEST_LINE};
+use self::guard::{Guard, OnRequestLine};
 use self::speculation::{Greeting, Speculation};
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, http1};
 use crate::relay::stream_ends;
@@ -60,10 +62,12 @@ impl Undetected {
 
         match speculation.into_tunnel().await {
             Ok(tunnel) => {
-                let is_in_doubt = self.is_strict() && detected == Detected::Incomplete;
+                let is_in_doubt = self.protocol.may_be_http() && !buffered.is_empty();
+                let action = if self.is_strict() { OnRequestLine::Reset } else { OnRequestLine::Watch };
+
                 let (source, sink) = stream_ends(stream);
-                let source = NotHttp::new(source, is_in_doubt.then_some(&buffered));
-                Box::pin(tunnel.relay_between((source, sink), buffered.freeze())).await;
+                let source = Guard::new(source, buffered.freeze(), is_in_doubt.then_some(action));
+                Box::pin(tunnel.relay_between((source, sink), Bytes::new())).await;
             }
             // TCP has no other way to report an error.
             Err((mut observer, failure)) => {

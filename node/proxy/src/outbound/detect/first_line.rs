@@ -1,13 +1,9 @@
 //! Tells HTTP from other protocols by the first line that a client sends.
 
-use std::io;
-
-use bytes::Bytes;
 use http::Uri;
 use starling_http::http1::{HTTP2_PREFACE, is_token};
 
 use crate::outbound::Destination;
-use crate::relay::Source;
 
 /// Maximum length of an HTTP request line, in bytes.
 pub(super) const MAX_REQUEST_LINE: usize = 8 * 1024;
@@ -103,7 +99,7 @@ pub(super) fn begins_request(buffered: &[u8]) -> bool {
     method.is_empty() || is_method(method)
 }
 
-fn skip_blanks(bytes: &[u8]) -> &[u8] {
+pub(super) fn skip_blanks(bytes: &[u8]) -> &[u8] {
     let start = bytes.iter().position(|byte| !char::from(*byte).is_control() && !is_separator(*byte));
     &bytes[start.unwrap_or(bytes.len())..]
 }
@@ -111,41 +107,6 @@ fn skip_blanks(bytes: &[u8]) -> &[u8] {
 /// White space in Latin-1, as Python's servers split a request line.
 const fn is_separator(byte: u8) -> bool {
     matches!(byte, b'\t'..=b'\r' | 0x1c..=b' ' | 0x85 | 0xa0)
-}
-
-/// A client that is relayed as TCP before its first line is complete. Reading fails if that line turns out to be HTTP.
-pub(super) struct NotHttp<S> {
-    source: S,
-    /// `None` once the line is known to be another protocol.
-    line: Option<Vec<u8>>,
-}
-
-impl<S> NotHttp<S> {
-    /// `buffered`: the bytes that were read from `source` before; `None` turns the check off.
-    pub(super) fn new(source: S, buffered: Option<&[u8]>) -> Self {
-        Self { source, line: buffered.map(<[u8]>::to_vec) }
-    }
-}
-
-impl<S: Source> Source for NotHttp<S> {
-    async fn next(&mut self) -> io::Result<Bytes> {
-        let bytes = self.source.next().await?;
-        let Some(mut line) = self.line.take() else { return Ok(bytes) };
-
-        line.extend_from_slice(&bytes);
-        match strict(&line) {
-            Detected::Http => return Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent malformed HTTP")),
-            Detected::Incomplete => {
-                // Keeps the first byte, and drops further blanks, of which there may be any number.
-                if skip_blanks(&line).is_empty() {
-                    line.truncate(1);
-                }
-                self.line = Some(line);
-            }
-            Detected::Opaque => {}
-        }
-        Ok(bytes)
-    }
 }
 
 #[cfg(test)]

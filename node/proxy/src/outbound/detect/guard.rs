@@ -1,0 +1,113 @@
+//! Keeps a client that is relayed as TCP from passing forged requests to a lenient HTTP server.
+
+use std::io;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use regex::bytes::Regex;
+
+use super::first_line::{Detected, skip_blanks, strict};
+use crate::relay::Source;
+
+/// Any spelling of the caller's identity header, and the preface of HTTP/2, whose compression would hide that header.
+static FORGERY: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"(?i-u)\sstarling[^a-z0-9]source[\s:]|PRI \* HTTP/2\.0").expect("a valid pattern"));
+/// Length of the longest match of [`FORGERY`].
+const MAX_MATCH: usize = "\nstarling-source:".len();
+
+/// What happens if the first line resembles a request line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnRequestLine {
+    Reset,
+    /// Forward proxies and RTSP need such lines. The connection is reset only if it names its caller.
+    Watch,
+}
+
+/// A source that fails in place of returning the bytes that complete a forgery.
+pub(super) struct Guard<S> {
+    source: S,
+    buffered: Bytes,
+    state: State,
+}
+
+enum State {
+    /// The first line so far.
+    Undecided(Vec<u8>, OnRequestLine),
+    /// The last bytes, in which a match may have begun.
+    Watching(Vec<u8>),
+    Opaque,
+}
+
+impl<S> Guard<S> {
+    /// `buffered`: the bytes that were read from `source` before. Without `action`, all bytes pass.
+    pub(super) fn new(source: S, buffered: Bytes, action: Option<OnRequestLine>) -> Self {
+        let state = action.map_or(State::Opaque, |action| State::Undecided(Vec::new(), action));
+        Self { source, buffered, state }
+    }
+}
+
+impl<S: Source> Source for Guard<S> {
+    async fn next(&mut self) -> io::Result<Bytes> {
+        let bytes =
+            if self.buffered.is_empty() { self.source.next().await? } else { std::mem::take(&mut self.buffered) };
+
+        self.state.inspect(&bytes).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))?;
+        Ok(bytes)
+    }
+}
+
+impl State {
+    fn inspect(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
+        match self {
+            Self::Undecided(line, action) => {
+                line.extend_from_slice(bytes);
+                match strict(line) {
+                    Detected::Http if *action == OnRequestLine::Reset => return Err("the client sent malformed HTTP"),
+                    Detected::Http => {
+                        *self = Self::Watching(std::mem::take(line));
+                        return self.inspect(&[]);
+                    }
+                    // Keeps the first byte, and drops further blanks, of which there may be any number.
+                    Detected::Incomplete if skip_blanks(line).is_empty() => line.truncate(1),
+                    Detected::Incomplete => {}
+                    Detected::Opaque => *self = Self::Opaque,
+                }
+            }
+            Self::Watching(tail) => {
+                let window = [tail.as_slice(), bytes].concat();
+                if FORGERY.is_match(&window) {
+                    return Err("the client sent starling-source or HTTP/2 after an unusual request line");
+                }
+                *tail = window[window.len().saturating_sub(MAX_MATCH)..].to_vec();
+            }
+            Self::Opaque => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passes(text: &str, chunk_size: usize) -> bool {
+        let mut state = State::Undecided(Vec::new(), OnRequestLine::Watch);
+        text.as_bytes().chunks(chunk_size).all(|chunk| state.inspect(chunk).is_ok())
+    }
+
+    #[test]
+    fn forgery_is_found_however_it_is_split() {
+        let table = [
+            ("get / HTTP/1.1\r\nStarling_Source: a\r\n", false),
+            ("GET http://a/ HTTP/1.1\r\n\r\nGET / HTTP/1.1\nstarling-source : a\n", false),
+            ("get / HTTP/1.1\r\nupgrade: h2c\r\n\r\nPRI * HTTP/2.0\r\n", false),
+            ("PRI * HTTP/2.0\r\n", false),
+            ("GET http://a/starling-source HTTP/1.1\r\nx-starling-source: a\r\n", true),
+            ("*2\r\n$3\r\nGET\r\n$15\r\nstarling-source\r\n", true),
+        ];
+
+        for (text, expected) in table {
+            assert!((1..=text.len()).all(|size| passes(text, size) == expected), "{text:?}");
+        }
+    }
+}
