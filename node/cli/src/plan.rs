@@ -69,14 +69,22 @@ fn request(call: &CallReport) -> String {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
     let store = store_with_trials(&global.client().signed_documents().await?)?;
-    let proposal = Proposal { store: Some(&store), manifests: &manifests, default: arguments.default.map(Into::into) };
+
+    let mut proposal = Proposal::load(global, Some(&store), &manifests).await;
+    // The tests of a policy are written for the present default.
+    let tests = proposal.test();
+    if let Some(default) = arguments.default {
+        proposal = proposal.with_default(default.into());
+    }
     proposal.warn_of_gaps(global).await;
 
     let has_quotas = manifests.iter().any(|manifest| manifest.quota().is_some());
     let has_others = arguments.default.is_some() || manifests.iter().any(|manifest| manifest.quota().is_none());
-    let mut missing = if has_others { plan_decisions(global, &store, proposal).await? } else { Vec::new() };
+    let mut missing = if has_others { plan_decisions(global, &store, &proposal).await? } else { Vec::new() };
+    tests?;
+
     if has_quotas {
-        quota::review(global, proposal).await;
+        quota::review(global, &proposal).await;
         missing.extend(quota::plan(global, &manifests, has_others).await?);
     }
     if missing.is_empty() {
@@ -89,11 +97,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.
-async fn plan_decisions(global: &Global, store: &Store, proposal: Proposal<'_>) -> Result<Vec<String>, Failure> {
+async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>) -> Result<Vec<String>, Failure> {
     let client = global.client();
-    let manifests = proposal.manifests;
-    let before = proposal.before(global).await;
-    let after = proposal.after(global).await;
+    let Proposal { manifests, before, after, .. } = proposal;
 
     let services: BTreeMap<_, _> = client.services().await?.into_iter().map(|one| (one.name.clone(), one)).collect();
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
@@ -104,7 +110,7 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: Proposal<'_>) 
         eprintln!("with this key, other nodes report only calls to services in {}", namespaces.join(", "));
     }
     let (calls, missing) = calls(global).await?;
-    let mut changes = compare(&before, &after, &calls);
+    let mut changes = compare(before, after, &calls);
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len());
     if !routes.is_empty() {
@@ -126,8 +132,7 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: Proposal<'_>) 
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
-    proposal.warn_of_unknown_names(global).await;
-    Proposal { default: None, ..proposal }.test(global).await?;
+    proposal.warn_of_unknown_names();
     Ok(missing)
 }
 

@@ -64,12 +64,12 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
 async fn test(global: &Global, arguments: &FileArguments) -> Result<(), Failure> {
     let manifests = read(&arguments.file)?;
     let store = agent_documents(global).await?.as_ref().map(store_of).transpose()?;
-    let proposal = Proposal::new(store.as_ref(), &manifests);
+    let proposal = Proposal::load(global, store.as_ref(), &manifests).await;
 
-    proposal.warn_of_unknown_names(global).await;
+    proposal.warn_of_unknown_names();
     proposal.warn_of_gaps(global).await;
 
-    let count = proposal.test(global).await?;
+    let count = proposal.test()?;
     print_result(global.output, "ok", &json!({ "tests": count, "failed": 0 }), &[("tests", format!("{count} passed"))])
 }
 

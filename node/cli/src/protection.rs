@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_admin::MemberReport;
+use starling_admin::{ClientError, MemberReport, ServiceReport};
 use starling_documents::{DefaultAction, Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::Policies;
@@ -16,56 +16,66 @@ use crate::failure::Failure;
 use crate::output::{joined, sanitize};
 use crate::routes::table_of;
 
-/// The documents of the mesh, and a change of them.
-#[derive(Clone, Copy)]
+/// The mesh before and after a change of its documents.
 pub(crate) struct Proposal<'p> {
     /// `None` without an agent.
-    pub(crate) store: Option<&'p Store>,
+    store: Option<&'p Store>,
     pub(crate) manifests: &'p [Manifest],
-    pub(crate) default: Option<DefaultAction>,
+    changes_default: bool,
+    services: Vec<ServiceReport>,
+    members: Vec<MemberReport>,
+    pub(crate) before: Authorizer,
+    pub(crate) after: Authorizer,
+}
+
+/// The decisions of the mesh with these documents added.
+pub(crate) fn authorizer(store: Option<&Store>, manifests: &[Manifest], services: &[ServiceReport]) -> Authorizer {
+    let mut policies = store.map(Policies::of_store).unwrap_or_default();
+    for policy in manifests.iter().filter_map(Manifest::policy) {
+        policies = policies.with(policy.clone());
+    }
+
+    let routes = store.map_or_else(RouteTable::default, |store| {
+        table_of(store).with(manifests.iter().filter_map(|manifest| manifest.route(store, None)))
+    });
+
+    let services = services.iter().map(|service| (service.name.clone(), (service.port, service.protocol)));
+    Authorizer::new(policies, routes, services.collect())
 }
 
 impl<'p> Proposal<'p> {
-    pub(crate) const fn new(store: Option<&'p Store>, manifests: &'p [Manifest]) -> Self {
-        Self { store, manifests, default: None }
-    }
-
-    /// The decisions of the mesh without the change.
-    pub(crate) async fn before(self, global: &Global) -> Authorizer {
-        Self::new(self.store, &[]).after(global).await
-    }
-
-    /// The decisions of the mesh with the change.
-    pub(crate) async fn after(self, global: &Global) -> Authorizer {
-        let mut policies = self.store.map(Policies::of_store).unwrap_or_default();
-        for policy in self.manifests.iter().filter_map(Manifest::policy) {
-            policies = policies.with(policy.clone());
-        }
-        if let Some(default) = self.default {
-            policies = policies.with_default(default);
-        }
-
-        let routes = self.store.map_or_else(RouteTable::default, |store| {
-            table_of(store).with(self.manifests.iter().filter_map(|manifest| manifest.route(store, None)))
+    /// Asks the agent for services and members, if one runs here.
+    pub(crate) async fn load(global: &Global, store: Option<&'p Store>, manifests: &'p [Manifest]) -> Self {
+        let client = global.client();
+        let catalog = async { Ok::<_, ClientError>((client.services().await?, client.members().await?)) };
+        let (services, members) = catalog.await.unwrap_or_else(|error| {
+            if !matches!(error, ClientError::Unreachable { .. }) {
+                eprintln!("warning: names and backends are not checked: {}", sanitize(&error.to_string()));
+            }
+            Default::default()
         });
 
-        let services = global.client().services().await.unwrap_or_default();
-        let services = services.into_iter().map(|service| (service.name, (service.port, service.protocol)));
-        Authorizer::new(policies, routes, services.collect())
+        let before = authorizer(store, &[], &services);
+        let after = authorizer(store, manifests, &services);
+        Self { store, manifests, changes_default: false, services, members, before, after }
+    }
+
+    /// Also changes the default of the mesh.
+    pub(crate) fn with_default(self, default: DefaultAction) -> Self {
+        let policies = self.after.policies().clone().with_default(default);
+        Self { changes_default: true, after: self.after.with_policies(policies), ..self }
     }
 
     /// Runs the tests of the policies. Returns their number.
-    pub(crate) async fn test(self, global: &Global) -> Result<usize, Failure> {
-        Ok(test_all(&self.before(global).await, &self.after(global).await, self.manifests)?)
+    pub(crate) fn test(&self) -> Result<usize, Failure> {
+        Ok(test_all(&self.before, &self.after, self.manifests)?)
     }
 
     /// Warns of callers, services and ports that the mesh does not have: such a rule never matches. Needs an agent.
-    pub(crate) async fn warn_of_unknown_names(self, global: &Global) {
-        let client = global.client();
-        let (Ok(services), Ok(members)) = (client.services().await, client.members().await) else { return };
-        let certificates = members.into_iter().filter_map(|member| member.certificate);
+    pub(crate) fn warn_of_unknown_names(&self) {
+        let certificates = self.members.iter().filter_map(|member| member.certificate.clone());
         let mut known = KnownNames {
-            offered: services.into_iter().map(|service| (service.name, service.port)).collect(),
+            offered: self.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
             named: certificates.flat_map(|certificate| certificate.services).collect(),
         };
         // Older agents do not report the services of certificates.
@@ -74,7 +84,7 @@ impl<'p> Proposal<'p> {
         }
 
         // A service that only a route defines can have policies too.
-        let routed = self.after(global).await;
+        let routed = &self.after;
         known.offered.extend(routed.routes().names().map(|service| (service.clone(), routed.port(service))));
 
         for manifest in self.manifests {
@@ -85,21 +95,20 @@ impl<'p> Proposal<'p> {
     }
 
     /// Warns of backends that escape the policies or the quota of their parent, in the namespaces of the change.
-    pub(crate) async fn warn_of_gaps(self, global: &Global) {
+    pub(crate) async fn warn_of_gaps(&self, global: &Global) {
         let changed = self.manifests.iter().filter(|manifest| manifest.fault().is_none());
         let namespaces: BTreeSet<_> = changed.map(|manifest| manifest.document_name().namespace).collect();
-        let is_changed = |service: &ServiceName| self.default.is_some() || namespaces.contains(service.namespace());
+        let is_changed = |service: &ServiceName| self.changes_default || namespaces.contains(service.namespace());
 
-        let authorizer = self.after(global).await;
-        let mut gaps = authorizer.open_backends();
-        gaps.extend(self.uncounted_backends(global, &authorizer).await);
+        let mut gaps = self.after.open_backends();
+        gaps.extend(self.uncounted_backends(global).await);
 
         for gap in gaps.iter().filter(|gap| is_changed(&gap.parent) || is_changed(&gap.backend)) {
             eprintln!("warning: {}\n  hint: {}", sanitize(&gap.cause), gap.hint);
         }
     }
 
-    async fn uncounted_backends(self, global: &Global, authorizer: &Authorizer) -> Vec<Gap> {
+    async fn uncounted_backends(&self, global: &Global) -> Vec<Gap> {
         let stored = self.store.into_iter().flat_map(|store| store.effective_of(QUOTA_KIND));
         let mut limited: BTreeSet<_> =
             stored.filter_map(|found| Some(Quota::of_document(found.document)?.ok()?.service)).collect();
@@ -107,9 +116,9 @@ impl<'p> Proposal<'p> {
 
         let client = global.client();
         let mut gaps = Vec::new();
-        for (parent, backend) in authorizer.backends().filter(|(parent, _)| limited.contains(*parent)) {
+        for (parent, backend) in self.after.backends().filter(|(parent, _)| limited.contains(*parent)) {
             let endpoints = client.endpoints(backend).await.unwrap_or_default();
-            let mut members = client.members().await.unwrap_or_default();
+            let mut members: Vec<_> = self.members.iter().collect();
             members.retain(|member| {
                 endpoints.iter().any(|endpoint| endpoint.node == member.name) && !may_run(member, parent)
             });

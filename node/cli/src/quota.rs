@@ -155,7 +155,7 @@ async fn keys_of_value(client: &Client, service: &ServiceName, value: &str) -> R
 }
 
 /// Compares new quotas with the mesh, and warns. Returns the bound of each rate.
-pub(super) async fn review(global: &Global, proposal: Proposal<'_>) -> Vec<String> {
+pub(super) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<String> {
     let quotas: Vec<_> = proposal.manifests.iter().filter_map(|manifest| Some((manifest, manifest.quota()?))).collect();
     let Some(instances) = (if quotas.is_empty() { None } else { Instances::load(global, [].into_iter()).await }) else {
         return Vec::new();
@@ -163,7 +163,7 @@ pub(super) async fn review(global: &Global, proposal: Proposal<'_>) -> Vec<Strin
     let client = global.client();
     let calls = client.mesh_stats(HOUR).await.map(|stats| stats.calls).unwrap_or_default();
     let older = client.mesh_faults().await.map(|report| report.unsupported).unwrap_or_default();
-    let authorizer = proposal.after(global).await;
+    let authorizer = &proposal.after;
     let mut bounds = Vec::new();
     for (manifest, Quota { service, limits, .. }) in quotas {
         let backends = authorizer.backends().filter(|(parent, _)| *parent == service).map(|(_, backend)| backend);

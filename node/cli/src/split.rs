@@ -14,6 +14,7 @@ use crate::documents::apply::{ChangeArguments, sign_and_publish};
 use crate::documents::file::manifest_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, joined, print_document, sanitize};
+use crate::protection::Proposal;
 use crate::routes::{Instances, destination, table_of};
 
 /// Port of the backends if no instance tells it.
@@ -75,7 +76,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     if !change.force {
         check_instances(global, service, &route, index).await?;
     }
-    let changed = sign_and_publish(global, &signing, &manifests, change).await?;
+    let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
+    let changed = sign_and_publish(global, &signing, &proposal, change).await?;
     eprintln!("{}: rule {}: {}", route.name, index + 1, sanitize(&destination(&route.rules[index])));
     if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
         return print_document(global.output, &document);

@@ -17,7 +17,7 @@ use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
 use crate::failure::Failure;
 use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
-use crate::protection::Proposal;
+use crate::protection::authorizer;
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{ENDPOINTS, look_up};
 use crate::trial::print_trials;
@@ -112,7 +112,7 @@ async fn explain_request(
     let (services, caller) = (global.client().services().await?, arguments.from.as_ref());
     let find = |name: &ServiceName| services.iter().find(|service| service.name == *name);
     let routes = table.service(to);
-    let authorizer = Proposal::new(store, &[]).after(global).await;
+    let authorizer = authorizer(store, &[], &services);
     let mut rule = None;
     let mut route = None;
     if let Some(((method, path), routes)) = http.zip(routes) {

@@ -46,26 +46,28 @@ pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &App
     }
     let manifests = read(&file.file)?;
     let signing = change.signer.open(global).await?;
-    let proposal = Proposal::new(Some(&signing.present), &manifests);
-    proposal.warn_of_unknown_names(global).await;
-    proposal.test(global).await?;
-    sign_and_publish(global, &signing, &manifests, change).await?.report(global, &signing, change).await
+    let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
+    proposal.warn_of_unknown_names();
+    proposal.test()?;
+    sign_and_publish(global, &signing, &proposal, change).await?.report(global, &signing, change).await
 }
 
 /// Checks documents against the mesh, signs those that have changed, and publishes them.
 pub(crate) async fn sign_and_publish(
     global: &Global,
     signing: &Signing,
-    manifests: &[Manifest],
+    proposal: &Proposal<'_>,
     ChangeArguments { signer, out, trial, force }: &ChangeArguments,
 ) -> Result<Changed, Failure> {
-    let (present, key) = (&signing.present, signing.signer.public_key());
+    let manifests = proposal.manifests;
+    let present = &signing.present;
+    let key = signing.signer.public_key();
+
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
     if !force {
         routes::check_rights(present, &routes)?;
     }
     routes::review(global, present, manifests, &routes).await?;
-    let proposal = Proposal::new(Some(present), manifests);
     proposal.warn_of_gaps(global).await;
     let bounds = quota::review(global, proposal).await;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();

@@ -74,6 +74,12 @@ impl Authorizer {
         Self { policies, routes, services, indexed: RefCell::default() }
     }
 
+    /// The same routes and services under other policies.
+    #[must_use]
+    pub fn with_policies(self, policies: Policies) -> Self {
+        Self::new(policies, self.routes, self.services)
+    }
+
     /// The policies.
     pub const fn policies(&self) -> &Policies {
         &self.policies
