@@ -7,7 +7,7 @@ use starling_config::{Config, ConfigError, Loaded};
 use starling_gossip::catalog::{Key, MAX_NODE, MAX_RECORDS, MAX_VALUE, signed_size};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1::ServiceRecord;
-use starling_proxy::inbound::LocalInstance;
+use starling_proxy::inbound::LocalEndpoint;
 
 use crate::data_plane::{egress_instance, service_instance};
 
@@ -36,14 +36,14 @@ impl CatalogLimit {
     }
 }
 
-pub(crate) fn check(instances: &[impl Borrow<LocalInstance>], zone: &str) -> Result<(), CatalogLimit> {
+pub(crate) fn check(instances: &[impl Borrow<LocalEndpoint>], zone: &str) -> Result<(), CatalogLimit> {
     if instances.len() > MAX_SERVICES {
         return Err(CatalogLimit::Count(instances.len()));
     }
 
     let mut total = 0;
     for instance in instances {
-        let instance: &LocalInstance = instance.borrow();
+        let instance: &LocalEndpoint = instance.borrow();
         // A record is largest while its instance is healthy and drains.
         let record = ServiceRecord { healthy: true, ..instance.record(zone, true) };
         let size = signed_size(&Key::service(&instance.service, record.instance), record.encode_to_vec().into());
@@ -60,7 +60,7 @@ pub(crate) fn check(instances: &[impl Borrow<LocalInstance>], zone: &str) -> Res
 }
 
 /// The instances of all `[[service]]` and `[[egress]]` tables.
-pub(crate) fn configured_instances(config: &Config) -> Vec<LocalInstance> {
+pub(crate) fn configured_instances(config: &Config) -> Vec<LocalEndpoint> {
     let egresses = config.egresses.iter().map(|egress| egress_instance(egress, None));
     config.services.iter().map(service_instance).chain(egresses).collect()
 }

@@ -15,7 +15,7 @@ use starling_host::fd_limit;
 use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
 use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName, clock};
-use starling_proxy::inbound::{Application, EndpointSettings, LocalInstance, LocalServices};
+use starling_proxy::inbound::{Application, EndpointSettings, LocalEndpoint, LocalServices};
 use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
@@ -184,9 +184,9 @@ pub(crate) fn proxy_state(
 }
 
 /// The instance behind a `[[service]]`.
-pub(crate) fn service_instance(service: &Service) -> LocalInstance {
+pub(crate) fn service_instance(service: &Service) -> LocalEndpoint {
     let application = Application::local(service.address).with_source(service.source_address);
-    let mut instance = LocalInstance::new(service.name.clone(), application, service.protocol, service.port);
+    let mut instance = LocalEndpoint::new(service.name.clone(), application, service.protocol, service.port);
     instance.labels.clone_from(&service.labels);
     if let Some(split_by) = &service.split_by {
         instance.labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
@@ -198,9 +198,9 @@ pub(crate) fn service_instance(service: &Service) -> LocalInstance {
 }
 
 /// The host behind an `[[egress]]`.
-pub(crate) fn egress_instance(egress: &Egress, tls: Option<EdgeClient>) -> LocalInstance {
+pub(crate) fn egress_instance(egress: &Egress, tls: Option<EdgeClient>) -> LocalEndpoint {
     let application = Application::external(&egress.address.host, egress.address.port, tls, &egress.authority());
-    let mut instance = LocalInstance::new(egress.name.clone(), application, egress.protocol, egress.port);
+    let mut instance = LocalEndpoint::new(egress.name.clone(), application, egress.protocol, egress.port);
     instance = instance.with_limit(egress.limit);
     instance.settings = EndpointSettings { weight: egress.weight, tier: egress.tier, route: egress.route.clone() };
     instance

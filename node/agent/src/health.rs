@@ -12,7 +12,7 @@ use starling_membership::{Membership, MembershipError};
 use starling_proto::{CHECK_FAILS_LABEL, Protocol};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::health_check::{self, HealthCheckError};
-use starling_proxy::inbound::{LocalInstance, Readiness, Resolver};
+use starling_proxy::inbound::{LocalEndpoint, Readiness, Resolver};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -21,8 +21,8 @@ use crate::recorder::Recorder;
 /// Interval of reading the count of refused connections. Peers should learn of a failure within a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-struct WatchedInstance {
-    instance: Arc<LocalInstance>,
+struct WatchedEndpoint {
+    endpoint: Arc<LocalEndpoint>,
     health: HealthChecker,
     /// Why the last check failed; empty if it passed.
     reason: String,
@@ -31,13 +31,13 @@ struct WatchedInstance {
 }
 
 struct CheckResult {
-    /// The result is ignored if a reload has replaced the instance.
-    instance: Arc<LocalInstance>,
+    /// The result is ignored if a reload has replaced the endpoint.
+    endpoint: Arc<LocalEndpoint>,
     number: u32,
     result: Result<(), HealthCheckError>,
 }
 
-/// Watches all local instances, including those that a reload adds. Runs until `stop`, or until the membership ends.
+/// Watches all local endpoints, including those that a reload adds. Runs until `stop`, or until the membership ends.
 pub(crate) async fn watch(
     proxy: Arc<ProxyState>,
     membership: Membership,
@@ -46,22 +46,22 @@ pub(crate) async fn watch(
 ) {
     let mut next_poll = Instant::now();
     let mut changes = proxy.local_services.subscribe();
-    let mut watched = WatchedInstance::update_all(&proxy, Vec::new(), next_poll);
+    let mut watched = WatchedEndpoint::update_all(&proxy, Vec::new(), next_poll);
     let resolver = Arc::<Resolver>::default();
-    // At most one check of each instance at a time.
+    // At most one check of each endpoint at a time.
     let mut checks: JoinSet<CheckResult> = JoinSet::new();
     loop {
         let mut steps = Vec::new();
         let due = watched.iter().filter_map(|one| one.health.poll_timeout()).fold(next_poll, Instant::min);
         tokio::select! {
             () = stop.cancelled() => return,
-            Ok(()) = changes.changed() => watched = WatchedInstance::update_all(&proxy, watched, Instant::now()),
-            Some(Ok(CheckResult { instance, number, result })) = checks.join_next() => {
-                if let Some(index) = watched.iter().position(|one| Arc::ptr_eq(&one.instance, &instance)) {
+            Ok(()) = changes.changed() => watched = WatchedEndpoint::update_all(&proxy, watched, Instant::now()),
+            Some(Ok(CheckResult { endpoint, number, result })) = checks.join_next() => {
+                if let Some(index) = watched.iter().position(|one| Arc::ptr_eq(&one.endpoint, &endpoint)) {
                     steps.push((index, watched[index].on_checked(number, result)));
                 }
             }
-            // Without instances, no timer is needed.
+            // Without endpoints, no timer is needed.
             () = tokio::time::sleep_until(due.into()), if !watched.is_empty() => {
                 let now = Instant::now();
                 next_poll = now + POLL_INTERVAL;
@@ -74,11 +74,11 @@ pub(crate) async fn watch(
             match step {
                 HealthAction::Idle => {}
                 HealthAction::Check(number) => {
-                    checks.spawn(check(Arc::clone(&watched[index].instance), number, Arc::clone(&resolver)));
+                    checks.spawn(check(Arc::clone(&watched[index].endpoint), number, Arc::clone(&resolver)));
                 }
                 HealthAction::Publish(is_healthy) => {
                     let failure = (!is_healthy).then(|| watched[index].check_failure());
-                    recorder.on_health(&watched[index].instance.service, failure);
+                    recorder.on_health(&watched[index].endpoint.service, failure);
                     if watched[index].publish(&membership, is_healthy, proxy.drain.is_started()).await.is_err() {
                         return;
                     }
@@ -88,24 +88,24 @@ pub(crate) async fn watch(
     }
 }
 
-impl WatchedInstance {
-    /// Returns the current instances. Unchanged ones keep their state from `before`.
+impl WatchedEndpoint {
+    /// Returns the current endpoints. Unchanged ones keep their state from `before`.
     fn update_all(proxy: &ProxyState, mut before: Vec<Self>, now: Instant) -> Vec<Self> {
-        let mut known = |instance: &Arc<LocalInstance>| {
-            let index = before.iter().position(|one| Arc::ptr_eq(&one.instance, instance))?;
+        let mut known = |endpoint: &Arc<LocalEndpoint>| {
+            let index = before.iter().position(|one| Arc::ptr_eq(&one.endpoint, endpoint))?;
             Some(before.swap_remove(index))
         };
         proxy
             .local_services
             .all()
             .iter()
-            .filter(|instance| instance.readiness != Readiness::NotReady)
-            .map(|instance| known(instance).unwrap_or_else(|| Self::new(instance, now)))
+            .filter(|endpoint| endpoint.readiness != Readiness::NotReady)
+            .map(|endpoint| known(endpoint).unwrap_or_else(|| Self::new(endpoint, now)))
             .collect()
     }
 
-    fn new(instance: &Arc<LocalInstance>, now: Instant) -> Self {
-        let policy = instance.health.as_ref().map_or(HealthCheckPolicy::PASSIVE, |health| HealthCheckPolicy {
+    fn new(endpoint: &Arc<LocalEndpoint>, now: Instant) -> Self {
+        let policy = endpoint.health.as_ref().map_or(HealthCheckPolicy::PASSIVE, |health| HealthCheckPolicy {
             active: true,
             interval: health.interval,
             timeout: health.timeout,
@@ -113,7 +113,7 @@ impl WatchedInstance {
             unhealthy_after: health.unhealthy,
         });
         Self {
-            instance: Arc::clone(instance),
+            endpoint: Arc::clone(endpoint),
             health: HealthChecker::new(policy, now),
             reason: String::new(),
             responds: false,
@@ -121,7 +121,7 @@ impl WatchedInstance {
     }
 
     fn poll(&mut self, now: Instant) -> [HealthAction; 2] {
-        let refused = self.health.handle_refused(self.instance.refused_connections(), now);
+        let refused = self.health.handle_refused(self.endpoint.refused_connections(), now);
         [refused, self.health.handle_tick(&mut rand::rng(), now)]
     }
 
@@ -147,14 +147,14 @@ impl WatchedInstance {
         is_healthy: bool,
         is_draining: bool,
     ) -> Result<(), MembershipError> {
-        let (service, address) = (&self.instance.service, &self.instance.application);
+        let (service, address) = (&self.endpoint.service, &self.endpoint.application);
         if is_healthy {
             tracing::info!(%service, %address, "the program behind a service serves again");
         } else {
             let reason = if self.reason.is_empty() { "it accepts no connections" } else { &self.reason };
             tracing::warn!(%service, %address, reason, "the program behind a service does not serve");
         }
-        membership.set_health(service, self.instance.number, is_healthy).await?;
+        membership.set_health(service, self.endpoint.number, is_healthy).await?;
         self.publish_response(membership, is_healthy, is_draining).await
     }
 
@@ -165,12 +165,12 @@ impl WatchedInstance {
         is_healthy: bool,
         is_draining: bool,
     ) -> Result<(), MembershipError> {
-        if self.instance.health.is_none() || is_draining {
+        if self.endpoint.health.is_none() || is_draining {
             return Ok(());
         }
         let view = membership.view().load_full();
         let zone = view.members.get(&view.this).map_or_else(Arc::default, |member| Arc::clone(&member.zone));
-        let mut record = self.instance.record(&zone, false);
+        let mut record = self.endpoint.record(&zone, false);
         record.healthy = is_healthy;
         if !is_healthy && self.responds {
             record.labels.insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned());
@@ -179,14 +179,14 @@ impl WatchedInstance {
     }
 }
 
-async fn check(instance: Arc<LocalInstance>, number: u32, resolver: Arc<Resolver>) -> CheckResult {
+async fn check(endpoint: Arc<LocalEndpoint>, number: u32, resolver: Arc<Resolver>) -> CheckResult {
     let passive = HealthCheckPolicy::PASSIVE.timeout;
     let (probe, timeout) =
-        instance.health.as_ref().map_or((Probe::Tcp, passive), |health| (health.probe(), health.timeout));
-    let result = if instance.health.is_none() && instance.protocol == Protocol::Udp {
-        health_check::check_udp(&instance.application).await
+        endpoint.health.as_ref().map_or((Probe::Tcp, passive), |health| (health.probe(), health.timeout));
+    let result = if endpoint.health.is_none() && endpoint.protocol == Protocol::Udp {
+        health_check::check_udp(&endpoint.application).await
     } else {
-        health_check::check(&probe, &instance.application, instance.protocol, &resolver, timeout).await
+        health_check::check(&probe, &endpoint.application, endpoint.protocol, &resolver, timeout).await
     };
-    CheckResult { instance, number, result }
+    CheckResult { endpoint, number, result }
 }

@@ -62,7 +62,7 @@ use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
 use starling_proxy::ProxyState;
-pub use starling_proxy::inbound::{Application, LocalInstance, Readiness};
+pub use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 use starling_proxy::shard::ShardError;
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use state::{ClockOffset, OwnAddress, State};

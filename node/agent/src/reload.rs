@@ -14,7 +14,7 @@ use starling_connection::edge::EdgeClient;
 use starling_identity::{Identity, IdentityFiles};
 use starling_membership::MembershipError;
 use starling_proto::{Endpoint, ServiceName, atomic_file};
-use starling_proxy::inbound::LocalInstance;
+use starling_proxy::inbound::LocalEndpoint;
 use starling_proxy::outbound::Attestor;
 use starling_telemetry::AccessLog;
 use tracing::level_filters::LevelFilter;
@@ -189,7 +189,7 @@ impl Reloader {
         let (before, after) = (offered(current), offered(config));
         let mut changes = Vec::new();
         for (name, kind) in before.iter().filter(|(name, _)| !after.iter().any(|(other, _)| other == name)) {
-            self.workloads.withdraw(name, LocalInstance::FIRST).await.map_err(stopped)?;
+            self.workloads.withdraw(name, LocalEndpoint::FIRST).await.map_err(stopped)?;
             changes.push(ChangeReport::new("removed", format!("{kind} {name}")));
         }
         let action =
@@ -202,7 +202,7 @@ impl Reloader {
             if !current.egresses.contains(&egress) {
                 self.workloads.offer(data_plane::egress_instance(&egress, tls)).await.map_err(stopped)?;
                 changes.push(ChangeReport::new(action(&egress.name), format!("egress {}", egress.name)));
-            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name, LocalInstance::FIRST)
+            } else if let Some(instance) = self.state.proxy.local_services.find(&egress.name, LocalEndpoint::FIRST)
                 && let (Some(current), Some(read)) = (instance.application.tls(), tls)
                 && current.adopt(&read)
             {
@@ -239,7 +239,7 @@ impl Reloader {
         // A status request returns after the membership has processed all earlier commands.
         self.state.membership.status().await.map_err(stopped)?;
         let own = self.state.proxy.identity.load().spiffe().clone();
-        let is_own = |endpoint: &Endpoint| endpoint.spiffe == own && endpoint.key.instance == LocalInstance::FIRST;
+        let is_own = |endpoint: &Endpoint| endpoint.spiffe == own && endpoint.key.instance == LocalEndpoint::FIRST;
         let mut services = self.state.proxy.services.subscribe();
         let known = services.wait_for(|services| {
             let is_known = |name| services.get(name).is_some_and(|endpoints| endpoints.iter().any(is_own));
@@ -386,7 +386,7 @@ impl Registrations {
         let mut services = self.services.clone();
         services.remove(name).ok_or_else(|| ReloadError::NotRegistered(name.clone()))?;
         self.store(services)?;
-        self.workloads.withdraw(name, LocalInstance::FIRST).await.map_err(|_| ReloadError::Stopped)?;
+        self.workloads.withdraw(name, LocalEndpoint::FIRST).await.map_err(|_| ReloadError::Stopped)?;
         Ok(vec![ChangeReport::new("removed", format!("service {name}"))])
     }
 

@@ -10,7 +10,7 @@ use starling_host::dns::{DnsCounts, DnsServer, Zone};
 use starling_host::netns::Netns;
 use starling_membership::MembershipError;
 use starling_proto::ServiceName;
-use starling_proxy::inbound::LocalInstance;
+use starling_proxy::inbound::LocalEndpoint;
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
@@ -31,7 +31,7 @@ pub struct Workloads {
 
 impl Workloads {
     /// Offers an instance, in place of the one with the same service and number. Open requests continue.
-    pub async fn offer(&self, instance: LocalInstance) -> Result<(), MembershipError> {
+    pub async fn offer(&self, instance: LocalEndpoint) -> Result<(), MembershipError> {
         let record = instance.record(&self.state.config.load().node.zone, false);
         self.forget_later(self.state.proxy.local_services.add(instance));
         self.state.membership.register(record).await
@@ -54,7 +54,7 @@ impl Workloads {
         Ok(())
     }
 
-    fn forget_later(&self, removed: Option<Arc<LocalInstance>>) {
+    fn forget_later(&self, removed: Option<Arc<LocalEndpoint>>) {
         let Some(removed) = removed else { return };
         let proxy = Arc::clone(&self.state.proxy);
         tokio::spawn(async move {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use starling_agent::{Application, LocalInstance, MAX_INSTANCES, Readiness, Workloads};
+use starling_agent::{Application, LocalEndpoint, MAX_INSTANCES, Readiness, Workloads};
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
@@ -154,7 +154,7 @@ impl Pods {
         }
         for (key, new) in wanted.iter().filter(|(key, new)| self.instances.get(key) != Some(new)) {
             let mut instance =
-                LocalInstance::new(key.0.clone(), Application::local(new.address), new.protocol, new.port);
+                LocalEndpoint::new(key.0.clone(), Application::local(new.address), new.protocol, new.port);
             (instance.number, instance.readiness, instance.labels) = (key.1, new.readiness, new.labels.clone());
             let _ = self.workloads.offer(instance.with_default_limit()).await;
         }

@@ -36,7 +36,7 @@ use crate::protection;
 use crate::relay::{http2_ends, relay_switched, stream_ends};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use local_services::{EndpointSettings, LocalInstance, LocalServices, Readiness, Tunnels};
+pub use local_services::{EndpointSettings, LocalEndpoint, LocalServices, Readiness, Tunnels};
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,18 +110,18 @@ async fn serve_stream(
         Err(failure) => Err(failure),
     };
     match admitted {
-        Ok((AdmittedRequest { instance, permit, parent_call, audited }, drain_hold)) => {
+        Ok((AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold)) => {
             // More requests would follow, which no policy or quota sees.
-            let is_protected = || instance.policy.exists() || instance.quota().is_some() || parent_call.is_some();
+            let is_protected = || endpoint.policy.exists() || endpoint.quota().is_some() || parent_call.is_some();
             if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
                 head.upgrade.clear();
             }
-            let versions = context.state.routes.versions_of(&head, &instance.service);
-            let served = context.state.context_propagation.serve(&instance.service, &head, versions, started);
+            let versions = context.state.routes.versions_of(&head, &endpoint.service);
+            let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
             let inbound = InboundRequest {
                 context: Arc::clone(context),
                 peer,
-                instance,
+                endpoint,
                 permit,
                 head,
                 parent_call,
@@ -180,14 +180,14 @@ async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<Dr
 
 /// A request that may be served.
 struct AdmittedRequest {
-    instance: Arc<LocalInstance>,
+    endpoint: Arc<LocalEndpoint>,
     permit: Permit,
     parent_call: Option<Arc<ParentCall>>,
     /// What audited policies would change.
     audited: Option<Arc<str>>,
 }
 
-/// Checks the identity of the caller, finds the requested instance, and applies its policies.
+/// Checks the identity of the caller, finds the requested endpoint, and applies its policies.
 fn admit(
     context: &Context,
     slot: &Slot,
@@ -203,7 +203,7 @@ fn admit(
     let state = &context.state;
     let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
-    let instance = state
+    let endpoint = state
         .local_services
         .find(&destination, head.instance)
         .ok_or_else(|| Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")))?;
@@ -219,18 +219,18 @@ fn admit(
         Arc::new(ParentCall { port: parent.port(&state.clusters.load()), target: target.clone(), parent })
     });
 
-    let stream = authorization::Stream::new(peer, &permit, &instance, head).routed_from(parent_call.as_ref());
+    let stream = authorization::Stream::new(peer, &permit, &endpoint, head).routed_from(parent_call.as_ref());
     // Registered first, so that no change of the policies is missed.
     slot.on_admitted(stream.to_admitted());
     let audited = if !is_speculative(head) {
         stream.authorize(&state.telemetry)?
-    } else if stream.is_denied() && !instance.policy.reads_requests() {
+    } else if stream.is_denied() && !endpoint.policy.reads_requests() {
         return Err(protection::denial(&destination));
     } else {
         None
     };
 
-    let takes_requests = match instance.readiness {
+    let takes_requests = match endpoint.readiness {
         Readiness::Ready => true,
         Readiness::NotReady => false,
         // Its program may get SIGTERM before callers know.
@@ -241,7 +241,7 @@ fn admit(
     if !takes_requests {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
     }
-    Ok(AdmittedRequest { instance, permit, parent_call, audited })
+    Ok(AdmittedRequest { endpoint, permit, parent_call, audited })
 }
 
 /// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
@@ -251,8 +251,8 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
         Ok(limit_permit) => limit_permit,
         Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
     };
-    let in_flight = inbound.instance.begin_request();
-    inbound.instance.on_http_request();
+    let in_flight = inbound.endpoint.begin_request();
+    inbound.endpoint.on_http_request();
 
     let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
     let is_fallback = is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound)).await;

@@ -12,7 +12,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
-use super::local_services::LocalInstance;
+use super::local_services::LocalEndpoint;
 use crate::protection::{self, Parent};
 
 /// A request as its client sent it, before a route led it to another service.
@@ -28,7 +28,7 @@ pub(crate) struct ParentCall {
 pub(super) struct AdmittedStream {
     pub(super) peer: Arc<PeerIdentity>,
     pub(super) permit: Permit,
-    pub(super) instance: Arc<LocalInstance>,
+    pub(super) endpoint: Arc<LocalEndpoint>,
     /// Empty for TCP and UDP.
     pub(super) method: Bytes,
     pub(super) target: Bytes,
@@ -40,7 +40,7 @@ pub(super) struct AdmittedStream {
 pub(super) struct Stream<'s> {
     peer: &'s Arc<PeerIdentity>,
     permit: &'s Permit,
-    instance: &'s Arc<LocalInstance>,
+    endpoint: &'s Arc<LocalEndpoint>,
     method: &'s Bytes,
     target: &'s Bytes,
     parent_call: Option<&'s Arc<ParentCall>>,
@@ -51,8 +51,8 @@ static NOTHING: Bytes = Bytes::new();
 impl AdmittedStream {
     /// Decides on it; `None` if no policy concerns it.
     pub(super) fn decide(&self) -> Option<Decision> {
-        let Self { peer, permit, instance, method, target, parent_call } = self;
-        Stream { peer, permit, instance, method, target, parent_call: parent_call.as_ref() }.decide()
+        let Self { peer, permit, endpoint, method, target, parent_call } = self;
+        Stream { peer, permit, endpoint, method, target, parent_call: parent_call.as_ref() }.decide()
     }
 }
 
@@ -60,13 +60,13 @@ impl<'s> Stream<'s> {
     pub(super) fn new(
         peer: &'s Arc<PeerIdentity>,
         permit: &'s Permit,
-        instance: &'s Arc<LocalInstance>,
+        endpoint: &'s Arc<LocalEndpoint>,
         head: &'s v1::StreamHeader,
     ) -> Self {
         // A stream of bytes contains any request, whatever its head says.
         let is_opaque = matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
         let (method, target) = if is_opaque { (&NOTHING, &NOTHING) } else { (&head.method, &head.target) };
-        Self { peer, permit, instance, method, target, parent_call: None }
+        Self { peer, permit, endpoint, method, target, parent_call: None }
     }
 
     pub(super) const fn routed_from(self, parent_call: Option<&'s Arc<ParentCall>>) -> Self {
@@ -77,7 +77,7 @@ impl<'s> Stream<'s> {
         AdmittedStream {
             peer: Arc::clone(self.peer),
             permit: self.permit.clone(),
-            instance: Arc::clone(self.instance),
+            endpoint: Arc::clone(self.endpoint),
             method: self.method.clone(),
             target: self.target.clone(),
             parent_call: self.parent_call.cloned(),
@@ -94,7 +94,7 @@ impl<'s> Stream<'s> {
     }
 
     fn own_decision(&self) -> Option<Decision> {
-        self.instance.policy.decide(|| self.request(self.target, self.instance.port))
+        self.endpoint.policy.decide(|| self.request(self.target, self.endpoint.port))
     }
 
     fn parent_decision(&self) -> Option<Decision> {
@@ -109,9 +109,9 @@ impl<'s> Stream<'s> {
 
     /// Checks a new stream, and records the decision. Returns what audited policies would change.
     pub(super) fn authorize(&self, telemetry: &Telemetry) -> Result<Option<Arc<str>>, Failure> {
-        let mut service = &self.instance.service;
+        let mut service = &self.endpoint.service;
         let mut decision = self.own_decision();
-        self.instance.policy.count_for_trials(decision.as_ref());
+        self.endpoint.policy.count_for_trials(decision.as_ref());
 
         if let Some(call) = self.parent_call {
             let of_parent = self.parent_decision();
@@ -128,7 +128,7 @@ impl<'s> Stream<'s> {
         }
 
         let Some(decision) = decision else { return Ok(None) };
-        protection::count(telemetry, &decision, self.permit.source(), &self.instance.service);
+        protection::count(telemetry, &decision, self.permit.source(), &self.endpoint.service);
         if decision.allowed {
             return Ok(decision.audited.map(|reason| format!("would be denied: {reason}").into()));
         }
@@ -158,7 +158,7 @@ impl<'s> Stream<'s> {
                 Direction::Inbound,
                 protocol,
                 self.permit.source().cloned(),
-                self.instance.service.clone(),
+                self.endpoint.service.clone(),
             )
         }
     }

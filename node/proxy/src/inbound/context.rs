@@ -241,7 +241,7 @@ mod tests {
     use super::*;
     use crate::inbound::application::Application;
     use crate::inbound::authorization::Stream;
-    use crate::inbound::local_services::LocalInstance;
+    use crate::inbound::local_services::LocalEndpoint;
 
     #[test]
     fn valid_name_is_cached_and_invalid_name_is_not() {
@@ -274,9 +274,9 @@ mod tests {
                     let permit = check_identity(&services, &services, None, &destination).unwrap();
                     let peer = PeerIdentity { services, ..PeerIdentity::anonymous(&"demo.example".parse().unwrap()) };
                     let application = Application::local("127.0.0.1:1".parse().unwrap());
-                    let instance = LocalInstance::new(destination.clone(), application, Protocol::Http, 80);
-                    let (peer, instance) = (Arc::new(peer), Arc::new(instance));
-                    slot.on_admitted(Stream::new(&peer, &permit, &instance, &StreamHeader::default()).to_admitted());
+                    let endpoint = LocalEndpoint::new(destination.clone(), application, Protocol::Http, 80);
+                    let (peer, endpoint) = (Arc::new(peer), Arc::new(endpoint));
+                    slot.on_admitted(Stream::new(&peer, &permit, &endpoint, &StreamHeader::default()).to_admitted());
                     admitted.send(()).unwrap();
                     pending::<()>().await;
                 };

@@ -51,14 +51,14 @@ pub(super) async fn exchange(
         number => ConnectionUser::Client(number),
     };
     let result = send_request(inbound, user, writer, expected).await;
-    inbound.instance.on_connect_result(!matches!(result, Err(LocalError::Connect { .. })));
+    inbound.endpoint.on_connect_result(!matches!(result, Err(LocalError::Connect { .. })));
     let mut exchange = result.map_err(|error| ExchangeFailure::BeforeResponse(error.into()))?;
     let head = match await_response(inbound, &mut exchange, notice, send).await {
         Ok(head) => head,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
     if is_repeatable(inbound) && exchange.may_precede_request(&head, inbound.started) {
-        let detail = format!("{} closed an idle connection when the request arrived", inbound.instance.application);
+        let detail = format!("{} closed an idle connection when the request arrived", inbound.endpoint.application);
         return Err(before_response(limit_permit, Failure::new(ErrorCode::UpstreamRefused, detail)));
     }
     inbound.on_response(limit_permit, in_flight, Outcome::from_http_status(head.status.as_u16()));
@@ -80,7 +80,7 @@ pub(super) async fn exchange(
     };
     if user != ConnectionUser::Anybody || !authenticates_connection() {
         let timeout = inbound.context.state.limits.load().body_timeout;
-        inbound.context.http1_pool.put_back(&inbound.instance.application, user, exchange, timeout).await;
+        inbound.context.http1_pool.put_back(&inbound.endpoint.application, user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
 }
@@ -104,9 +104,9 @@ async fn send_request(
     writer: RequestWriter,
     expected: ResponseExpectation,
 ) -> Result<Exchange, LocalError> {
-    let InboundRequest { context, instance, .. } = inbound;
+    let InboundRequest { context, endpoint, .. } = inbound;
     let is_repeatable = is_repeatable(inbound);
-    context.http1_pool.send(&instance.application, &context.resolver, user, is_repeatable, writer, expected).await
+    context.http1_pool.send(&endpoint.application, &context.resolver, user, is_repeatable, writer, expected).await
 }
 
 fn is_repeatable(inbound: &InboundRequest) -> bool {
@@ -120,8 +120,8 @@ fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Resu
         .map(|headers| Box::new(starling_proto::mesh::v1::StreamHeader { headers, ..Clone::clone(head) }));
     let encoded = RequestEncoder {
         head: with_b3.as_deref().unwrap_or(head),
-        source: inbound.permit.source().filter(|_| inbound.instance.application.is_local()),
-        authority: inbound.instance.application.authority(),
+        source: inbound.permit.source().filter(|_| inbound.endpoint.application.is_local()),
+        authority: inbound.endpoint.application.authority(),
         traceparent: &context.text(),
     }
     .encode();
@@ -168,7 +168,7 @@ async fn await_response(
 }
 
 fn exchange_failure(inbound: &InboundRequest, source: ExchangeError) -> Failure {
-    LocalError::Exchange { application: inbound.instance.application.to_string(), source }.into()
+    LocalError::Exchange { application: inbound.endpoint.application.to_string(), source }.into()
 }
 
 fn hop_head<'h>(

@@ -52,10 +52,10 @@ pub(super) async fn exchange(
     let head = &inbound.head;
     let allows_switch = !head.upgrade.is_empty() && head.no_body;
     let request = request(inbound, allows_switch, observer).map_err(ExchangeFailure::BeforeResponse)?;
-    let application = &inbound.instance.application;
+    let application = &inbound.endpoint.application;
     let sharing = Sharing::of(&request);
     let lease = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing).await;
-    inbound.instance.on_connect_result(!matches!(lease, Err(LocalError::Connect { .. })));
+    inbound.endpoint.on_connect_result(!matches!(lease, Err(LocalError::Connect { .. })));
     let mut lease = lease.map_err(|error| ExchangeFailure::BeforeResponse(error.into()))?;
     let failure_before_send = |error: h2::Error| ExchangeFailure::BeforeResponse(failure_before_send(inbound, &error));
     let mut sender = lease.sender.clone().ready().await.map_err(failure_before_send)?;
@@ -106,8 +106,8 @@ pub(super) async fn exchange(
 
 /// Whether an upgrade must use HTTP/1.1, because the application lacks extended CONNECT (RFC 8441). Most HTTP/2 servers speak both.
 pub(super) async fn cannot_upgrade(inbound: &InboundRequest) -> bool {
-    let InboundRequest { context, instance, head, .. } = inbound;
-    let lease = context.http2_pool.lease(&instance.application, &context.resolver, Sharing::Shared);
+    let InboundRequest { context, endpoint, head, .. } = inbound;
+    let lease = context.http2_pool.lease(&endpoint.application, &context.resolver, Sharing::Shared);
     head.no_body && lease.await.is_ok_and(|lease| !lease.sender.is_extended_connect_protocol_enabled())
 }
 
@@ -312,7 +312,7 @@ fn check_fields(inbound: &InboundRequest, fields: &HeaderMap) -> Result<(), Fail
     InvalidFields::check(fields).map_err(|reason| {
         Failure::new(
             ErrorCode::UpstreamProtocol,
-            format!("{}: in its response, {reason}", inbound.instance.application),
+            format!("{}: in its response, {reason}", inbound.endpoint.application),
         )
     })
 }
@@ -320,7 +320,7 @@ fn check_fields(inbound: &InboundRequest, fields: &HeaderMap) -> Result<(), Fail
 /// Converts an error that occurred before the request was sent.
 fn failure_before_send(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     if error.is_io() || error.is_go_away() {
-        return Failure::new(ErrorCode::UpstreamRefused, format!("{}: {error}", inbound.instance.application));
+        return Failure::new(ErrorCode::UpstreamRefused, format!("{}: {error}", inbound.endpoint.application));
     }
     stream_failure(inbound, error)
 }
@@ -351,7 +351,7 @@ fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     };
     let is_reset_call = error.is_reset() && ErrorFormat::from_head(&inbound.head) == ErrorFormat::Grpc;
     let grpc_status = error.reason().filter(|_| is_reset_call).map(error_response::grpc_status_of_reset);
-    Failure { grpc_status, ..Failure::new(code, format!("{}: {error}", inbound.instance.application)) }
+    Failure { grpc_status, ..Failure::new(code, format!("{}: {error}", inbound.endpoint.application)) }
 }
 
 /// Converts the head of a request from the hop to HTTP/2.
@@ -378,7 +378,7 @@ fn request(
     }
     let authority =
         if head.authority.is_empty() { host } else { HeaderValue::from_maybe_shared(head.authority.clone()).ok() };
-    let application = &inbound.instance.application;
+    let application = &inbound.endpoint.application;
     if application.is_local() {
         if let Some(authority) = &authority {
             headers.entry(headers::FORWARDED_HOST).or_insert_with(|| authority.clone());

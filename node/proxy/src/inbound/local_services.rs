@@ -1,4 +1,4 @@
-//! The service instances that this node offers, with their policies and their load. They can change while it runs.
+//! The service endpoints that this node offers, with their policies and their load. They can change while it runs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use crate::inbound::application::Application;
 use crate::protection::{LivePolicy, Parents, PolicyTrial};
 
-/// The current table of local instances. Lookups take no lock. A change replaces the whole table: a request sees the
-/// old or the new one, and keeps the instance that it found.
+/// The current table of local endpoints. Lookups take no lock. A change replaces the whole table: a request sees the
+/// old or the new one, and keeps the endpoint that it found.
 #[derive(Debug)]
 pub struct LocalServices {
-    current: ArcSwap<Instances>,
+    current: ArcSwap<Endpoints>,
     /// The authorization policies in effect, and those of them that are on trial.
     policies: ArcSwap<(Policies, Vec<PolicyTrial>)>,
     pub(crate) parents: Parents,
@@ -35,13 +35,13 @@ pub struct LocalServices {
 impl LocalServices {
     /// Creates the initial table.
     #[must_use]
-    pub fn new(instances: impl IntoIterator<Item = LocalInstance>, quotas: Arc<Quotas>) -> Self {
-        let offered = instances
+    pub fn new(endpoints: impl IntoIterator<Item = LocalEndpoint>, quotas: Arc<Quotas>) -> Self {
+        let offered = endpoints
             .into_iter()
-            .map(|instance| ((instance.service.clone(), instance.number), Arc::new(instance.with_quota(&quotas))))
+            .map(|endpoint| ((endpoint.service.clone(), endpoint.number), Arc::new(endpoint.with_quota(&quotas))))
             .collect();
         Self {
-            current: ArcSwap::from_pointee(Instances { offered, former: Vec::new() }),
+            current: ArcSwap::from_pointee(Endpoints { offered, former: Vec::new() }),
             policies: ArcSwap::default(),
             parents: Parents::default(),
             quotas,
@@ -50,64 +50,64 @@ impl LocalServices {
         }
     }
 
-    /// Finds an instance of a service, including a former one.
+    /// Finds an endpoint of a service, including a former one.
     #[must_use]
-    pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
-        let instances = self.current.load();
+    pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalEndpoint>> {
+        let endpoints = self.current.load();
         let former =
-            || instances.former.iter().rfind(|instance| instance.service == *service && instance.number == number);
-        instances.offered.get(&(service.clone(), number)).or_else(former).map(Arc::clone)
+            || endpoints.former.iter().rfind(|endpoint| endpoint.service == *service && endpoint.number == number);
+        endpoints.offered.get(&(service.clone(), number)).or_else(former).map(Arc::clone)
     }
 
-    /// The instances that are currently offered.
+    /// The endpoints that are currently offered.
     #[must_use]
-    pub fn all(&self) -> Vec<Arc<LocalInstance>> {
+    pub fn all(&self) -> Vec<Arc<LocalEndpoint>> {
         self.current.load().offered.values().map(Arc::clone).collect()
     }
 
-    /// Number of requests in flight, including those of former instances.
+    /// Number of requests in flight, including those of former endpoints.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
-        self.current.load().iter().map(|instance| instance.meter.in_flight()).sum()
+        self.current.load().iter().map(|endpoint| endpoint.meter.in_flight()).sum()
     }
 
-    /// Adds an instance. Returns the one that it replaces, of the same service and number. Requests of that one
+    /// Adds an endpoint. Returns the one that it replaces, of the same service and number. Requests of that one
     /// continue; call [`forget`](Self::forget) for it later.
-    pub fn add(&self, instance: LocalInstance) -> Option<Arc<LocalInstance>> {
-        let instance = Arc::new(instance.with_quota(&self.quotas));
-        let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| instance.set_policy(policies, trials);
+    pub fn add(&self, endpoint: LocalEndpoint) -> Option<Arc<LocalEndpoint>> {
+        let endpoint = Arc::new(endpoint.with_quota(&self.quotas));
+        let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| endpoint.set_policy(policies, trials);
         set_policy(&self.policies.load());
-        let replaced = self.replace(&(instance.service.clone(), instance.number), Some(&instance));
+        let replaced = self.replace(&(endpoint.service.clone(), endpoint.number), Some(&endpoint));
         // The policies may have changed meanwhile.
         set_policy(&self.policies.load());
         self.changes.send_replace(());
         replaced
     }
 
-    /// Stops offering an instance. It still serves clients that do not know of the change, until
+    /// Stops offering an endpoint. It still serves clients that do not know of the change, until
     /// [`forget`](Self::forget).
-    pub fn remove(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalInstance>> {
+    pub fn remove(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalEndpoint>> {
         let removed = self.replace(&(service.clone(), number), None)?;
         self.changes.send_replace(());
         Some(removed)
     }
 
-    /// Refuses new requests for a removed instance.
-    pub fn forget(&self, removed: &Arc<LocalInstance>) {
-        self.current.rcu(|instances| {
-            let mut instances = Instances::clone(instances);
-            instances.former.retain(|instance| !Arc::ptr_eq(instance, removed));
-            instances
+    /// Refuses new requests for a removed endpoint.
+    pub fn forget(&self, removed: &Arc<LocalEndpoint>) {
+        self.current.rcu(|endpoints| {
+            let mut endpoints = Endpoints::clone(endpoints);
+            endpoints.former.retain(|endpoint| !Arc::ptr_eq(endpoint, removed));
+            endpoints
         });
     }
 
-    /// Applies authorization policies to all instances, also to removed ones that still serve, and to the parents of `routes`.
+    /// Applies authorization policies to all endpoints, also to removed ones that still serve, and to the parents of `routes`.
     /// `trials`: those of their changes that are on trial.
     pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>, routes: &RouteTable) {
         self.parents.update(routes, &policies, &trials, &self.quotas);
         self.policies.store(Arc::new((policies, trials)));
         let all = self.policies.load();
-        self.current.load().iter().for_each(|instance| instance.set_policy(&all.0, &all.1));
+        self.current.load().iter().for_each(|endpoint| endpoint.set_policy(&all.0, &all.1));
         self.policy_changes.send_replace(());
     }
 
@@ -132,24 +132,24 @@ impl LocalServices {
         self.changes.subscribe()
     }
 
-    /// Offers `next` under a key. The instance that was offered becomes a former one, and is returned.
-    fn replace(&self, key: &InstanceKey, next: Option<&Arc<LocalInstance>>) -> Option<Arc<LocalInstance>> {
-        let before = self.current.rcu(|instances| {
-            let mut instances = Instances::clone(instances);
-            instances.former.extend(instances.offered.remove(key));
-            instances.offered.extend(next.map(|next| (key.clone(), Arc::clone(next))));
-            instances
+    /// Offers `next` under a key. The endpoint that was offered becomes a former one, and is returned.
+    fn replace(&self, key: &LocalKey, next: Option<&Arc<LocalEndpoint>>) -> Option<Arc<LocalEndpoint>> {
+        let before = self.current.rcu(|endpoints| {
+            let mut endpoints = Endpoints::clone(endpoints);
+            endpoints.former.extend(endpoints.offered.remove(key));
+            endpoints.offered.extend(next.map(|next| (key.clone(), Arc::clone(next))));
+            endpoints
         });
         before.offered.get(key).map(Arc::clone)
     }
 }
 
-/// A local instance of a service.
+/// A local endpoint of a service.
 #[derive(Debug)]
-pub struct LocalInstance {
+pub struct LocalEndpoint {
     /// Name of the service.
     pub service: ServiceName,
-    /// Distinguishes the instances of one service on this node.
+    /// Distinguishes the endpoints of one service on this node.
     pub number: u32,
     /// Whether it takes requests, apart from its health checks.
     pub readiness: Readiness,
@@ -171,7 +171,7 @@ pub struct LocalInstance {
     pub(crate) policy: LivePolicy,
     tunnels: Mutex<Option<Tunnels>>,
     has_served_http: AtomicBool,
-    /// Shared by all instances of the service. Set when the instance is offered.
+    /// Shared by all endpoints of the service. Set when the endpoint is offered.
     quota: Option<Arc<ServiceQuota>>,
     meter: LoadMeter,
     /// Number of consecutive connections that the application refused.
@@ -180,7 +180,7 @@ pub struct LocalInstance {
     is_http1: AtomicBool,
 }
 
-/// State of an instance according to its orchestrator.
+/// State of an endpoint according to its orchestrator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     /// Serves requests.
@@ -191,8 +191,8 @@ pub enum Readiness {
     Terminating,
 }
 
-/// Service and number of an instance.
-type InstanceKey = (ServiceName, u32);
+/// Service and number of an endpoint.
+type LocalKey = (ServiceName, u32);
 
 /// TCP connections to an HTTP service, whose requests no node has seen.
 #[derive(Debug, Clone)]
@@ -210,10 +210,10 @@ impl Tunnels {
     }
 }
 
-/// Load balancing settings that an instance announces to clients.
+/// Load balancing settings that an endpoint announces to clients.
 #[derive(Debug, Clone, Default)]
 pub struct EndpointSettings {
-    /// Capacity relative to other instances; 0: the default.
+    /// Capacity relative to other endpoints; 0: the default.
     pub weight: u32,
     /// Failover tier: clients use the lowest tier that is available.
     pub tier: u8,
@@ -224,7 +224,7 @@ pub struct EndpointSettings {
 /// Counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub struct InFlight {
-    instance: Arc<LocalInstance>,
+    endpoint: Arc<LocalEndpoint>,
     /// Number of requests in flight when this one began, including itself.
     concurrent: u32,
 }
@@ -237,11 +237,11 @@ fn timeline() -> Timeline {
     Timeline::starting(Instant::now())
 }
 
-impl LocalInstance {
-    /// Number of an instance that is configured or registered. Those of pods are higher.
+impl LocalEndpoint {
+    /// Number of an endpoint that is configured or registered. Those of pods are higher.
     pub const FIRST: u32 = 0;
 
-    /// Creates an instance without load.
+    /// Creates an endpoint without load.
     #[must_use]
     pub fn new(service: ServiceName, application: Application, protocol: Protocol, port: u16) -> Self {
         let (labels, settings, meter) = (BTreeMap::new(), EndpointSettings::default(), LoadMeter::new(timeline()));
@@ -289,7 +289,7 @@ impl LocalInstance {
         self.quota.as_deref().filter(|quota| quota.has_limits())
     }
 
-    /// Builds the record that announces the instance to the mesh.
+    /// Builds the record that announces the endpoint to the mesh.
     #[must_use]
     pub fn record(&self, zone: &str, draining: bool) -> v1::ServiceRecord {
         v1::ServiceRecord {
@@ -311,14 +311,14 @@ impl LocalInstance {
         self.policy.set(&self.service, policies.for_service(&self.service), trials);
     }
 
-    /// Remembers that an instance of protocol `detect` gets HTTP.
+    /// Remembers that an endpoint of protocol `detect` gets HTTP.
     pub(crate) fn on_http_request(&self) {
         if self.protocol == Protocol::Detect && !self.has_served_http.load(Ordering::Relaxed) {
             self.has_served_http.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Counts a TCP connection from this node, if the instance expects HTTP.
+    /// Counts a TCP connection from this node, if the endpoint expects HTTP.
     pub(crate) fn on_tunnel(&self, from: &SpiffeId) {
         if self.protocol.is_http() || self.has_served_http.load(Ordering::Relaxed) {
             let mut tunnels = self.tunnels.lock();
@@ -335,7 +335,7 @@ impl LocalInstance {
     /// Counts a request as in flight.
     #[must_use]
     pub fn begin_request(self: &Arc<Self>) -> InFlight {
-        InFlight { concurrent: self.meter.begin(), instance: Arc::clone(self) }
+        InFlight { concurrent: self.meter.begin(), endpoint: Arc::clone(self) }
     }
 
     /// Reports whether the application accepted a connection or a request.
@@ -381,28 +381,28 @@ impl LocalInstance {
 impl InFlight {
     /// Records the latency of a response. Do not call it for failures: failing fast is not low latency.
     pub fn on_response(&self, latency: Duration, now: Instant) {
-        self.instance.meter.on_response(self.concurrent, latency, now);
+        self.endpoint.meter.on_response(self.concurrent, latency, now);
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.instance.meter.end();
+        self.endpoint.meter.end();
     }
 }
 
-/// An immutable table of the local instances.
+/// An immutable table of the local endpoints.
 #[derive(Debug, Clone, Default)]
-struct Instances {
-    offered: BTreeMap<InstanceKey, Arc<LocalInstance>>,
-    /// Instances that were replaced or removed within the last seconds. They still have requests, or clients that do
+struct Endpoints {
+    offered: BTreeMap<LocalKey, Arc<LocalEndpoint>>,
+    /// Endpoints that were replaced or removed within the last seconds. They still have requests, or clients that do
     /// not know of the change.
-    former: Vec<Arc<LocalInstance>>,
+    former: Vec<Arc<LocalEndpoint>>,
 }
 
-impl Instances {
-    /// The offered instances, and former ones that still serve.
-    fn iter(&self) -> impl Iterator<Item = &Arc<LocalInstance>> {
+impl Endpoints {
+    /// The offered endpoints, and former ones that still serve.
+    fn iter(&self) -> impl Iterator<Item = &Arc<LocalEndpoint>> {
         self.offered.values().chain(&self.former)
     }
 }
@@ -414,22 +414,22 @@ mod tests {
     use super::*;
     use crate::inbound::application::Application;
 
-    fn instance(name: &str, port: u16) -> LocalInstance {
+    fn endpoint(name: &str, port: u16) -> LocalEndpoint {
         let application = Application::local(std::net::SocketAddr::from(([127, 0, 0, 1], port)));
-        LocalInstance::new(name.parse().unwrap(), application, Protocol::Http, 80)
+        LocalEndpoint::new(name.parse().unwrap(), application, Protocol::Http, 80)
     }
 
-    fn table(instances: impl IntoIterator<Item = LocalInstance>) -> LocalServices {
+    fn table(endpoints: impl IntoIterator<Item = LocalEndpoint>) -> LocalServices {
         let (this, saved) = (starling_proto::NodeId::from_bytes([0; 16]), v1::SavedQuotas::default());
-        LocalServices::new(instances, Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)))
+        LocalServices::new(endpoints, Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)))
     }
 
     #[test]
-    fn replaced_instance_is_found_and_earlier_requests_continue() {
-        let (services, orders) = (table([instance("orders", 1), instance("web", 1)]), "orders".parse().unwrap());
+    fn replaced_endpoint_is_found_and_earlier_requests_continue() {
+        let (services, orders) = (table([endpoint("orders", 1), endpoint("web", 1)]), "orders".parse().unwrap());
         let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
         let in_flight = before.begin_request();
-        assert!(Arc::ptr_eq(&services.add(instance("orders", 2)).unwrap(), &before));
+        assert!(Arc::ptr_eq(&services.add(endpoint("orders", 2)).unwrap(), &before));
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
         assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap(), 0).unwrap(), &web), "others are not touched");
         assert_eq!(services.in_flight(), 1, "the request of the one before is still served");
@@ -438,12 +438,12 @@ mod tests {
     }
 
     #[test]
-    fn removed_instance_serves_until_it_is_forgotten() {
-        let (services, orders) = (table([instance("orders", 1)]), "orders".parse().unwrap());
+    fn removed_endpoint_serves_until_it_is_forgotten() {
+        let (services, orders) = (table([endpoint("orders", 1)]), "orders".parse().unwrap());
         let removed = services.remove(&orders, 0).unwrap();
         assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
         assert!(services.remove(&orders, 0).is_none(), "it was removed already");
-        assert!(services.add(instance("orders", 2)).is_none());
+        assert!(services.add(endpoint("orders", 2)).is_none());
         services.forget(&removed);
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &removed), "what was offered again stays");
         services.forget(&services.remove(&orders, 0).unwrap());
@@ -451,8 +451,8 @@ mod tests {
     }
 
     #[test]
-    fn instance_is_found_by_service() {
-        let services = table([instance("orders", 1), instance("stock", 2)]);
+    fn endpoint_is_found_by_service() {
+        let services = table([endpoint("orders", 1), endpoint("stock", 2)]);
         let orders = "orders".parse().unwrap();
         assert_eq!(services.find(&orders, 0).unwrap().service, orders);
         assert!(services.find(&"web".parse().unwrap(), 0).is_none());
@@ -461,10 +461,10 @@ mod tests {
 
     #[test]
     fn request_is_in_flight_until_dropped() {
-        let instances = table([instance("orders", 1)]);
-        let orders = instances.find(&"orders".parse().unwrap(), 0).unwrap();
+        let endpoints = table([endpoint("orders", 1)]);
+        let orders = endpoints.find(&"orders".parse().unwrap(), 0).unwrap();
         let in_flight = orders.begin_request();
-        assert_eq!((instances.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));
+        assert_eq!((endpoints.in_flight(), orders.load(7, DownstreamRetryRate::default()).in_flight), (1, 1));
         in_flight.on_response(Duration::from_micros(800), Instant::now());
         drop(in_flight);
         let load = orders.load(7, DownstreamRetryRate::default());

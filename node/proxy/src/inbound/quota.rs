@@ -44,7 +44,7 @@ pub(super) fn admit<T>(
     observer: &mut RequestObserver,
     next: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
-    if inbound.instance.quota().is_none() && inbound.parent_call.is_none() {
+    if inbound.endpoint.quota().is_none() && inbound.parent_call.is_none() {
         return next().map_err(NotAdmitted::Failed);
     }
     admit_within_quotas(inbound, observer, next)
@@ -64,12 +64,12 @@ fn admit_within_quotas<T>(
     observer: &mut RequestObserver,
     next: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
-    let InboundRequest { instance, head, .. } = inbound;
-    let own = instance.quota().map(|quota| Charge {
-        service: &instance.service,
+    let InboundRequest { endpoint, head, .. } = inbound;
+    let own = endpoint.quota().map(|quota| Charge {
+        service: &endpoint.service,
         quota,
         target: &head.target,
-        port: instance.port,
+        port: endpoint.port,
     });
 
     // An admission holds a lock, and two services may have routes to each other.
@@ -92,7 +92,7 @@ fn admit_within_quotas<T>(
 fn parent_charge(inbound: &InboundRequest) -> Option<Charge<'_>> {
     let ParentCall { parent, target, port } = inbound.parent_call.as_deref()?;
     let counts_here = parent.quota.has_limits()
-        && parent.backends.contains(&inbound.instance.service)
+        && parent.backends.contains(&inbound.endpoint.service)
         && inbound.context.state.identity.load().services().matches(&parent.service);
 
     counts_here.then(|| Charge { service: &parent.service, quota: &parent.quota, target, port: *port })

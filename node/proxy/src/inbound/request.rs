@@ -21,7 +21,7 @@ use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
 use crate::inbound::http2_client::Lease;
 use crate::inbound::http2_sharing::Sharing;
-use crate::inbound::local_services::{InFlight, LocalInstance};
+use crate::inbound::local_services::{InFlight, LocalEndpoint};
 
 /// Response size above which the request stays active until the client's node has received everything, in bytes. A slow
 /// client can leave so much in the buffers of the stream for a long time, and a node that ends must not cut it off.
@@ -34,7 +34,7 @@ pub(super) const MAX_INTERIM_RESPONSES: usize = 100;
 pub(crate) struct InboundRequest {
     pub(crate) context: Arc<Context>,
     pub(crate) peer: Arc<PeerIdentity>,
-    pub(crate) instance: Arc<LocalInstance>,
+    pub(crate) endpoint: Arc<LocalEndpoint>,
     /// Proof that the caller may act for its service, and that this node may serve the destination.
     pub(crate) permit: Permit,
     pub(crate) head: v1::StreamHeader,
@@ -53,7 +53,7 @@ impl InboundRequest {
     /// Starts recording metrics, access log and trace.
     pub(super) fn observe(&self) -> RequestObserver {
         let protocol = self.upstream_protocol();
-        let (source, destination) = (self.permit.source().cloned(), self.instance.service.clone());
+        let (source, destination) = (self.permit.source().cloned(), self.endpoint.service.clone());
         let record = RequestRecord {
             method: protocol.is_http().then(|| Method::from_bytes(&self.head.method).unwrap_or_default()),
             target: self.head.target.clone(),
@@ -70,30 +70,30 @@ impl InboundRequest {
         observer
     }
 
-    /// Applies the concurrency limit of the instance.
+    /// Applies the concurrency limit of the endpoint.
     pub(crate) fn admit(&self) -> Result<ConcurrencyPermit, Failure> {
         let (priority, now) = (Priority::from_number(self.head.priority), Instant::now());
         let timeout = Deadline::from_hop(self.head.deadline_ms, self.started).remaining(now);
-        let admitted = self.instance.limiter.try_begin(priority, timeout, now);
+        let admitted = self.endpoint.limiter.try_begin(priority, timeout, now);
         admitted.map_err(|shed| Failure::overloaded(shed.to_string(), shed.retry_after))
     }
 
     /// Applies the limit to a connection or a UDP flow, until it ends. Only for services that have nothing else:
     /// connections of HTTP services can be idle.
     pub(crate) fn admit_connection(&self) -> Result<Option<ConcurrencyPermit>, Failure> {
-        if !matches!(self.instance.protocol, Protocol::Tcp | Protocol::Udp) {
+        if !matches!(self.endpoint.protocol, Protocol::Tcp | Protocol::Udp) {
             return Ok(None);
         }
-        let admitted = self.instance.limiter.try_open(Instant::now());
+        let admitted = self.endpoint.limiter.try_open(Instant::now());
         admitted.map_err(|shed| Failure::overloaded(shed.to_string(), shed.retry_after))
     }
 
-    /// Load report for the client: load of the instance, and retries further down the call chain.
+    /// Load report for the client: load of the endpoint, and retries further down the call chain.
     pub(crate) fn load(&self) -> v1::Load {
         let state = &self.context.state;
         let downstream_retries =
-            state.downstream_retries.report(&state.clusters, &self.instance.service, &self.head.source, Instant::now());
-        self.instance.load(state.epoch, downstream_retries)
+            state.downstream_retries.report(&state.clusters, &self.endpoint.service, &self.head.source, Instant::now());
+        self.endpoint.load(state.epoch, downstream_retries)
     }
 
     /// Call it when the response has begun.
@@ -110,11 +110,11 @@ impl InboundRequest {
 
     /// Protocol used with the application: the declared one or, for `detect`, the client's.
     pub(crate) fn upstream_protocol(&self) -> Protocol {
-        match (self.head.protocol(), self.instance.protocol) {
+        match (self.head.protocol(), self.endpoint.protocol) {
             (v1::Protocol::Tcp, _) => Protocol::Tcp,
             (v1::Protocol::Udp, _) => Protocol::Udp,
             (_, declared @ (Protocol::Http2 | Protocol::Grpc)) => declared,
-            (v1::Protocol::Http2, Protocol::Detect) if !self.instance.is_http1_only() || self.is_grpc() => {
+            (v1::Protocol::Http2, Protocol::Detect) if !self.endpoint.is_http1_only() || self.is_grpc() => {
                 Protocol::Http2
             }
             _ => Protocol::Http,
@@ -129,15 +129,15 @@ impl InboundRequest {
     /// Detects whether an application with protocol `detect` supports HTTP/2. The client's version does not show that:
     /// a client that negotiated HTTP/2 in a TLS handshake speaks both versions.
     pub(super) async fn detect_http2(&self) {
-        let detects = self.instance.protocol == Protocol::Detect && self.upstream_protocol() == Protocol::Http2;
+        let detects = self.endpoint.protocol == Protocol::Detect && self.upstream_protocol() == Protocol::Http2;
         if detects && !self.is_grpc() {
             let result = self
                 .context
                 .http2_pool
-                .lease(&self.instance.application, &self.context.resolver, Sharing::Shared)
+                .lease(&self.endpoint.application, &self.context.resolver, Sharing::Shared)
                 .await;
             if result.is_err_and(|error| error.is_http2_unsupported()) {
-                self.instance.set_http1_only(true);
+                self.endpoint.set_http1_only(true);
             }
         }
     }
@@ -190,8 +190,8 @@ pub(super) async fn report_failure(
             observer.fail(failure.code, &failure);
         }
         ExchangeFailure::BeforeResponse(failure) => {
-            if inbound.instance.is_http1_only() {
-                inbound.instance.set_http1_only(false);
+            if inbound.endpoint.is_http1_only() {
+                inbound.endpoint.set_http1_only(false);
             }
             observer.fail(failure.code, &failure);
             send_error(&mut send, failure, Some(inbound.load())).await;
@@ -218,11 +218,11 @@ pub(super) fn send_failure(error: StreamError) -> Failure {
 /// The limit protects against an endless sequence.
 pub(super) fn too_many_interim_responses(inbound: &InboundRequest) -> Failure {
     let detail =
-        format!("{} sent over {MAX_INTERIM_RESPONSES} interim responses to one request", inbound.instance.application);
+        format!("{} sent over {MAX_INTERIM_RESPONSES} interim responses to one request", inbound.endpoint.application);
     Failure::new(ErrorCode::UpstreamProtocol, detail)
 }
 
-/// Sends an error response. `load` is the load report of the instance, if there is one.
+/// Sends an error response. `load` is the load report of the endpoint, if there is one.
 pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Option<v1::Load>) {
     let sending = {
         let (is_denied, over_quota) = (failure.code == ErrorCode::Denied, failure.code == ErrorCode::Quota);

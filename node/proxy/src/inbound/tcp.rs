@@ -33,7 +33,7 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv
     }
 
     let mut observer = inbound.observe();
-    let _in_flight = inbound.instance.begin_request();
+    let _in_flight = inbound.endpoint.begin_request();
     let opened = async {
         let limit_permit = quota::admit(inbound, &mut observer, || inbound.admit_connection())?;
         Ok::<_, Failure>((connect(inbound, &mut send).await?, limit_permit))
@@ -72,7 +72,7 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
 
     match admit_late(inbound) {
         Ok((observer, _limit_permit)) => {
-            let _in_flight = inbound.instance.begin_request();
+            let _in_flight = inbound.endpoint.begin_request();
             relay_all(inbound, local, first_bytes, (send, recv), observer).await;
         }
         Err(failure) => {
@@ -95,7 +95,7 @@ async fn deny_on_use(inbound: &InboundRequest, mut send: SendHalf, mut recv: Rec
 }
 
 fn policy_view(inbound: &InboundRequest) -> authorization::Stream<'_> {
-    authorization::Stream::new(&inbound.peer, &inbound.permit, &inbound.instance, &inbound.head)
+    authorization::Stream::new(&inbound.peer, &inbound.permit, &inbound.endpoint, &inbound.head)
 }
 
 /// Waits for the first bytes of either side; `None` if the connection ends unused.
@@ -150,8 +150,8 @@ fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<Concu
 
 /// Connects to the application, and tells the caller.
 async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream, Failure> {
-    let connected = inbound.instance.application.connect(&inbound.context.resolver).await;
-    inbound.instance.on_connect_result(connected.is_ok());
+    let connected = inbound.endpoint.application.connect(&inbound.context.resolver).await;
+    inbound.endpoint.on_connect_result(connected.is_ok());
     let local = connected?;
 
     accept(inbound, send).await?;
@@ -170,7 +170,7 @@ async fn relay_all(
     hop: (SendHalf, RecvHalf),
     mut observer: RequestObserver,
 ) {
-    inbound.instance.on_tunnel(&inbound.peer.spiffe);
+    inbound.endpoint.on_tunnel(&inbound.peer.spiffe);
 
     let counts = Arc::new(ByteCounts::default());
     observer.count_by(&counts);

@@ -56,8 +56,8 @@ async fn open_within_limit(
     observer: &mut RequestObserver,
 ) -> Result<(UdpSocket, Option<ConcurrencyPermit>), Failure> {
     let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
-    let failed = |error| Failure::new(ErrorCode::UpstreamConnect, format!("{}: {error}", inbound.instance.application));
-    Ok((connect(&inbound.instance.application).await.map_err(failed)?, limit_permit))
+    let failed = |error| Failure::new(ErrorCode::UpstreamConnect, format!("{}: {error}", inbound.endpoint.application));
+    Ok((connect(&inbound.endpoint.application).await.map_err(failed)?, limit_permit))
 }
 
 /// Opens a socket that is connected to this application.
@@ -82,7 +82,7 @@ impl datagrams::Source for ApplicationSocket<'_> {
         loop {
             match datagrams::receive(self.socket, |buffer| Ok((self.socket.try_recv(buffer)?, ()))).await {
                 Ok((datagram, ())) => {
-                    self.inbound.instance.on_connect_result(true);
+                    self.inbound.endpoint.on_connect_result(true);
                     return Some(datagram);
                 }
                 Err(error) if is_closed(self.inbound, &error) => return None,
@@ -103,11 +103,11 @@ impl datagrams::Sink for ApplicationSocket<'_> {
 }
 
 /// The kernel reports a closed port (ICMP) as `ConnectionRefused`. The flow ends then, so that the client's next datagram
-/// may go to another instance.
+/// may go to another endpoint.
 fn is_closed(inbound: &InboundRequest, error: &io::Error) -> bool {
     let is_closed = error.kind() == io::ErrorKind::ConnectionRefused;
     if is_closed {
-        inbound.instance.on_connect_result(false);
+        inbound.endpoint.on_connect_result(false);
     }
     is_closed
 }
