@@ -13,6 +13,7 @@
 //!   exhausts it starts a new generation, which needs no old withdrawals.
 
 mod record;
+mod service_entry;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +27,9 @@ use prost::Message;
 pub(crate) use record::signed_bytes;
 pub use record::{
     Content, Key, KeyError, MAX_KEY, MAX_KEYS, MAX_NODE, MAX_NODE_WITHDRAWN, MAX_RECORDS, MAX_VALUE, MAX_VERSION,
-    MAX_WITHDRAWN, NODE_KEY, NodeRecord, RecordError, ServiceEntry, open, signed_size, text,
+    MAX_WITHDRAWN, NODE_KEY, NodeRecord, RecordError, open, signed_size, text,
 };
+pub use service_entry::{PortEntry, ServiceEntry};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, NodeId};
 

@@ -126,10 +126,7 @@ impl Publisher {
         cx.catalog.services_of(owner).filter_map(move |entry| {
             let (spiffe, address) = from?;
             let may_run = peer.is_none_or(|peer| peer.verified.may_run(&entry.service));
-            may_run.then(|| Endpoint {
-                healthy: health.of(owner, entry),
-                ..entry.endpoint(owner, spiffe.clone(), address.quic())
-            })
+            may_run.then(|| health.apply(entry.endpoint(owner, spiffe, address.quic())))
         })
     }
 
@@ -199,7 +196,10 @@ fn member(cx: &Context, peer: &Peer, flapping: bool) -> Member {
 /// Marks the endpoints of flapping members as unhealthy if another endpoint of the service is usable.
 fn avoid_flapping(endpoints: &mut [Endpoint], is_flapping: impl Fn(&Endpoint) -> bool) {
     if endpoints.iter().any(|endpoint| endpoint.healthy && !endpoint.draining && !is_flapping(endpoint)) {
-        endpoints.iter_mut().filter(|endpoint| is_flapping(endpoint)).for_each(|endpoint| endpoint.healthy = false);
+        endpoints
+            .iter_mut()
+            .filter(|endpoint| !endpoint.strict && is_flapping(endpoint))
+            .for_each(|endpoint| endpoint.healthy = false);
     }
 }
 

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message;
 use starling_proto::mesh::v1;
-use starling_proto::{EndpointKey, Generation, NodeId, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, Generation, NodeId, Port, ServiceName};
 
-use crate::catalog::{Catalog, Key, ServiceEntry};
+use crate::catalog::{Catalog, Key};
 use crate::context::Context;
 use crate::notice::HealthChange;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit};
@@ -51,13 +51,15 @@ impl ServiceHealth {
         }
     }
 
-    /// Health by the last notice, or by the record.
-    pub(crate) fn of(&self, node: NodeId, entry: &ServiceEntry) -> bool {
-        if self.changes.is_empty() {
-            return entry.healthy;
+    /// Replaces the health in the record of an instance with that of later notices.
+    pub(crate) fn apply(&self, mut endpoint: Endpoint) -> Endpoint {
+        if let Some(reported) = self.changes.get(&endpoint.key) {
+            endpoint.healthy = reported.healthy;
         }
-        let endpoint = EndpointKey { node, service: entry.service.clone(), instance: entry.instance };
-        self.changes.get(&endpoint).map_or(entry.healthy, |reported| reported.healthy)
+        if endpoint.further_ports.iter().any(|port| self.changes.contains_key(&port.key)) {
+            endpoint.further_ports = endpoint.further_ports.iter().map(|port| self.apply(port.clone())).collect();
+        }
+        endpoint
     }
 
     /// Drops changes that newer records contain.
@@ -74,10 +76,15 @@ impl ServiceHealth {
         instance: u32,
         healthy: bool,
     ) -> Option<(String, Bytes)> {
-        let key = Key::service(service, instance).to_string();
+        let (number, port) = Port::split(instance);
+        let key = Key::service(service, number).to_string();
         let known = cx.catalog.record(cx.this(), &key).filter(|value| !value.withdrawn)?;
-        let known = v1::ServiceRecord::decode(known.body.clone()).ok().filter(|known| known.healthy != healthy)?;
-        let body = v1::ServiceRecord { healthy, ..known }.encode_to_vec().into();
+        let mut record = v1::ServiceRecord::decode(known.body.clone()).ok()?;
+        if std::mem::replace(health_in(&mut record, port)?, healthy) == healthy {
+            return None;
+        }
+
+        let body = record.encode_to_vec().into();
         match self.last_notices.entry((service.clone(), instance)) {
             Entry::Occupied(last) if *last.get() + NOTICE_INTERVAL > cx.now => return Some((key, body)),
             last => last.insert_entry(cx.now),
@@ -141,16 +148,31 @@ struct ReportedHealth {
 
 impl ReportedHealth {
     fn is_newer_than_record(&self, catalog: &Catalog, endpoint: &EndpointKey) -> bool {
-        let record = catalog.record(endpoint.node, &Key::service(&endpoint.service, endpoint.instance).to_string());
+        let (number, port) = Port::split(endpoint.instance);
+        let mut entries = catalog.services_of(endpoint.node).filter(|entry| entry.service == endpoint.service);
+        if port.is_some() && !entries.any(|entry| entry.has_endpoint(endpoint.instance)) {
+            return false;
+        }
+
+        let record = catalog.record(endpoint.node, &Key::service(&endpoint.service, number).to_string());
         record.is_some_and(|value| {
             !value.withdrawn && value.generation == self.generation.0 && value.sequence < self.sequence
         })
     }
 }
 
+/// The health of a further port in a record, or of the default port.
+fn health_in(record: &mut v1::ServiceRecord, port: Option<Port>) -> Option<&mut bool> {
+    let Some(Port { number, is_udp }) = port else { return Some(&mut record.healthy) };
+
+    let is_wanted =
+        |port: &&mut v1::PortRecord| port.port == u32::from(number) && (port.protocol() == v1::Protocol::Udp) == is_udp;
+    Some(&mut record.ports.iter_mut().find(is_wanted)?.healthy)
+}
+
 /// The load summary in each packet contains the number of unhealthy instances.
 fn count_unhealthy(cx: &mut Context) {
-    let failing = cx.catalog.services_of(cx.this()).filter(|entry| !entry.healthy).count();
+    let failing = cx.catalog.services_of(cx.this()).filter(|entry| !entry.default_port.healthy).count();
     cx.local.load.unhealthy = u32::try_from(failing).unwrap_or(u32::MAX);
 }
 

@@ -106,13 +106,19 @@ impl Member {
 }
 
 /// The [`Member::protocol_version`] of this program.
-pub(crate) const PROTOCOL_VERSION: u32 = 2;
+pub(crate) const PROTOCOL_VERSION: u32 = 3;
 
 impl Member {
     /// False if its version lets a route take requests out of the policies and the quota of the called service.
     #[must_use]
     pub const fn protects_routes(&self) -> bool {
         self.protocol_version != 1
+    }
+
+    /// False if its version knows no instance names, further ports or strict health checks.
+    #[must_use]
+    pub const fn knows_instances(&self) -> bool {
+        !matches!(self.protocol_version, 1 | 2)
     }
 }
 
@@ -212,7 +218,7 @@ pub fn previous_services(
         let owner = NodeId::try_from(&value.owner[..]).ok();
         let Some(member) = owner.and_then(|owner| members.get(&owner)) else { continue };
         if let Ok(spiffe) = SpiffeId::try_new(trust_domain.clone(), &member.name) {
-            let endpoint = entry.endpoint(member.id, spiffe, member.address.quic());
+            let endpoint = entry.endpoint(member.id, &spiffe, member.address.quic());
             services.entry(entry.service.clone()).or_default().push(endpoint);
         }
     }

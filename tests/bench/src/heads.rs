@@ -126,6 +126,7 @@ impl Heads {
             client_connection: 0,
             mirrored: false,
             parent: "",
+            pinned: "",
             parent_target: &[],
         };
         head.encode_to(&mut self.buffer, &mut self.here);

@@ -1,20 +1,19 @@
 //! The mesh as the data plane sees it: endpoints, their protocols, and the directory of all services and nodes.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{Generation, NodeId, RouteSettings, ServiceName, SpiffeId};
+use crate::{Generation, InstanceName, NodeId, Port, RouteSettings, ServiceName, SpiffeId};
 
-/// Label of a service instance whose program responds, but reports in its health check that it is unhealthy. A label,
-/// since released nodes refuse catalog records with unknown fields.
+/// Label of a service instance whose program responds, but reports in its health check that it is unhealthy.
 pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
 
-/// Endpoints of each service, sorted by key.
+/// The default endpoint of each instance of each service, sorted by key.
 pub type Services = BTreeMap<ServiceName, Arc<[Endpoint]>>;
 
 crate::labels! {
@@ -94,6 +93,26 @@ impl TryFrom<v1::Protocol> for Protocol {
     }
 }
 
+impl From<SocketAddr> for v1::Target {
+    fn from(address: SocketAddr) -> Self {
+        let ip = match address.ip() {
+            IpAddr::V4(ip) => ip.octets().to_vec(),
+            IpAddr::V6(ip) => ip.octets().to_vec(),
+        };
+        Self { ip: ip.into(), port: address.port().into() }
+    }
+}
+
+impl v1::Target {
+    /// `None` if it is malformed.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        let v4 = <[u8; 4]>::try_from(&self.ip[..]).map(IpAddr::from);
+        let ip = v4.or_else(|_| <[u8; 16]>::try_from(&self.ip[..]).map(IpAddr::from)).ok()?;
+        Some(SocketAddr::new(ip, self.port.try_into().ok()?))
+    }
+}
+
 /// Unique key of an endpoint in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointKey {
@@ -101,11 +120,11 @@ pub struct EndpointKey {
     pub node: NodeId,
     /// The service.
     pub service: ServiceName,
-    /// Instance number, if the node offers several.
+    /// Number of the instance on its node; for a further port, its [`Port::endpoint_number`].
     pub instance: u32,
 }
 
-/// One instance of a service, as the data plane sees it; taken from gossip's `View`.
+/// One port of one instance of a service, as the data plane sees it; taken from gossip's `View`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// Unique key.
@@ -114,8 +133,14 @@ pub struct Endpoint {
     pub spiffe: SpiffeId,
     /// QUIC address of its node.
     pub address: SocketAddr,
+    /// Name of its instance.
+    pub instance: InstanceName,
     /// Port that clients use.
     pub port: u16,
+    /// Name of the port. That of a default port may be empty.
+    pub port_name: Arc<str>,
+    /// Where its program listens, as its node sees it; `None` for an egress, and on released nodes.
+    pub target: Option<SocketAddr>,
     /// Application protocol.
     pub protocol: Protocol,
     /// Zone of its node; empty if unset.
@@ -124,6 +149,8 @@ pub struct Endpoint {
     pub labels: Arc<BTreeMap<String, String>>,
     /// Its health check succeeds.
     pub healthy: bool,
+    /// Its node refuses calls while it is unhealthy, unless they are pinned.
+    pub strict: bool,
     /// It is draining: new requests should use other endpoints.
     pub draining: bool,
     /// Relative capacity; default 100.
@@ -132,9 +159,37 @@ pub struct Endpoint {
     pub tier: u8,
     /// Route settings published by its owner.
     pub route: Arc<RouteSettings>,
+    /// The other endpoints of the instance, if this is its default port.
+    pub further_ports: Arc<[Self]>,
 }
 
 impl Endpoint {
+    /// This endpoint and its further ports.
+    pub fn all_ports(&self) -> impl Iterator<Item = &Self> + Clone {
+        std::iter::once(self).chain(self.further_ports.iter())
+    }
+
+    /// The port that clients use.
+    #[must_use]
+    pub const fn client_port(&self) -> Port {
+        Port::new(self.port, self.protocol)
+    }
+
+    /// Whether it is the default port of its instance.
+    #[must_use]
+    pub const fn is_default_port(&self) -> bool {
+        Port::split(self.key.instance).1.is_none()
+    }
+
+    /// Whether both are known to lead to the same socket of a program.
+    #[must_use]
+    pub fn shares_target_with(&self, other: &Self) -> bool {
+        self.key.node == other.key.node
+            && self.target.is_some()
+            && self.target == other.target
+            && self.client_port().is_udp == other.client_port().is_udp
+    }
+
     /// Does its program respond? It may be unhealthy by its own report.
     #[must_use]
     pub fn responds(&self) -> bool {

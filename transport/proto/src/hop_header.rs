@@ -60,6 +60,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub mirrored: bool,
     pub parent: &'a str,
     pub parent_target: &'a [u8],
+    pub pinned: &'a str,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -90,6 +91,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         number(buffer, 27, self.mirrored.into());
         bytes(buffer, 28, self.parent.as_bytes());
         bytes(buffer, 29, self.parent_target);
+        bytes(buffer, 31, self.pinned.as_bytes());
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -235,6 +237,7 @@ impl DecodeHeader for v1::StreamHeader {
                 28 => head.parent = parts.text(part)?,
                 29 => head.parent_target = parts.bytes(part)?,
                 30 => head.speculative = parts.long(part)? != 0,
+                31 => head.pinned = parts.text(part)?,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -488,6 +491,7 @@ mod tests {
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
             (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
             (upgrade, parent, parent_target) in (some_bytes(), "[a-z/]{0,20}", some_bytes()),
+            pinned in "[a-z]{0,9}",
         ) -> v1::StreamHeader {
             v1::StreamHeader {
                 protocol: v1::Protocol::Http2.into(),
@@ -518,6 +522,7 @@ mod tests {
                 parent,
                 parent_target: parent_target.into(),
                 speculative: false,
+                pinned,
             }
         }
     }
@@ -548,6 +553,7 @@ mod tests {
             mirrored: message.mirrored,
             parent: &message.parent,
             parent_target: &message.parent_target,
+            pinned: &message.pinned,
         };
         encoded(head, compression)
     }

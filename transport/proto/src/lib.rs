@@ -3,7 +3,7 @@
 //! - [`mesh`]: protobuf messages, compiled from `mesh/v1/*.proto`
 //! - [`NodeId`], [`Generation`], [`NodeAddress`], [`MemberIdentity`]: nodes and their addresses
 //! - [`ServiceName`], [`ServicePattern`], [`ServicePatterns`], [`SpiffeId`], [`TrustDomain`]: names
-//! - [`Endpoint`]: one instance of a service, as the data plane sees it; [`RouteSettings`]: settings for requests to it
+//! - [`Endpoint`]: one port of an instance, as the data plane sees it; [`RouteSettings`]: settings for requests to it
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
 //! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`serde_error`], [`text_file`]: helpers that all layers share
@@ -17,6 +17,7 @@ pub mod error_code;
 pub mod frame;
 pub mod header_name;
 pub mod hop_header;
+mod instance;
 mod macros;
 pub mod mesh;
 mod node;
@@ -33,6 +34,7 @@ pub use endpoint::{
     UnknownProtocol,
 };
 pub use error_code::ErrorCode;
+pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use node::{
     Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,

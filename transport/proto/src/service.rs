@@ -46,7 +46,7 @@ fn is_label(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-fn label(text: &str) -> Result<&str, ServiceNameError> {
+pub(crate) fn label(text: &str) -> Result<&str, ServiceNameError> {
     if is_label(text) { Ok(text) } else { Err(ServiceNameError::Label(text.to_owned())) }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Endpoint, EndpointKey, NodeId, Protocol};
+use crate::{Endpoint, EndpointKey, NodeId, Port, Protocol};
 
 /// A healthy HTTP endpoint of a service, on node `n`.
 #[must_use]
@@ -11,14 +11,29 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         key: EndpointKey { node: NodeId::from_bytes([n; 16]), service: service.parse().unwrap(), instance: 0 },
         spiffe: format!("spiffe://test.example/node/n{n}").parse().unwrap(),
         address: ([127, 0, 0, n], 7947).into(),
+        instance: format!("n{n}").parse().unwrap(),
         port: 80,
+        port_name: "".into(),
+        target: None,
         protocol: Protocol::Http,
         zone: "".into(),
         labels: Arc::default(),
         healthy: true,
+        strict: false,
         draining: false,
         weight: 100,
         tier: 0,
         route: Arc::default(),
+        further_ports: Arc::default(),
     }
+}
+
+/// An instance with one more port.
+#[must_use]
+pub fn with_port(default: Endpoint, name: &str, port: u16, protocol: Protocol) -> Endpoint {
+    let mut further =
+        Endpoint { port, port_name: name.into(), protocol, further_ports: Arc::default(), ..default.clone() };
+    further.key.instance = Port::new(port, protocol).endpoint_number(default.key.instance);
+
+    Endpoint { further_ports: default.further_ports.iter().cloned().chain([further]).collect(), ..default }
 }

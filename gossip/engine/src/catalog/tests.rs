@@ -194,6 +194,11 @@ fn body_that_contradicts_its_key_is_refused() {
     for record in [
         v1::ServiceRecord { service: "ns/shop/svc/other".into(), ..orders() },
         v1::ServiceRecord { instance: 3, ..orders() },
+        v1::ServiceRecord { name: "a.b".into(), ..orders() },
+        v1::ServiceRecord {
+            ports: vec![v1::PortRecord { port: 80, protocol: v1::Protocol::Tcp.into(), ..Default::default() }],
+            ..orders()
+        },
         v1::ServiceRecord { port: 0, ..orders() },
         v1::ServiceRecord { port: 65_536, ..orders() },
         v1::ServiceRecord { weight: 10_001, ..orders() },

@@ -1,0 +1,194 @@
+//! The record of a service instance: its validation, and the endpoints that it describes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use starling_proto::mesh::v1;
+use starling_proto::{
+    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId, Port,
+    Protocol, RouteSettings, ServiceName, SpiffeId,
+};
+
+use super::record::{RecordError, body, plain};
+
+const MAX_WEIGHT: u32 = 10_000;
+const DEFAULT_WEIGHT: u32 = 100;
+
+/// A service instance as its owner registered it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceEntry {
+    /// The service.
+    pub service: ServiceName,
+    /// Instance number on this node.
+    pub instance: u32,
+    /// `None`: the name of its pod or node.
+    pub name: Option<InstanceName>,
+    /// Zone; empty if unset.
+    pub zone: Arc<str>,
+    /// The owner wants no new requests.
+    pub draining: bool,
+    /// Relative capacity, 1 to 10,000; 100 is the default.
+    pub weight: u32,
+    /// Failover priority: lower tiers are used first.
+    pub tier: u8,
+    /// The port for calls that name no other.
+    pub default_port: PortEntry,
+    further_ports: Vec<PortEntry>,
+}
+
+/// A port of an instance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortEntry {
+    /// The number that clients use.
+    pub number: u16,
+    /// The application protocol.
+    pub protocol: Protocol,
+    /// The health check passes.
+    pub healthy: bool,
+    name: Arc<str>,
+    target: Option<SocketAddr>,
+    strict: bool,
+    labels: Arc<BTreeMap<String, String>>,
+    route: Arc<RouteSettings>,
+}
+
+impl ServiceEntry {
+    /// `None` if it has a protocol of a later version: it is not used here, but forwarded to nodes that know it.
+    pub(super) fn read(
+        service: ServiceName,
+        instance: u32,
+        record: v1::ServiceRecord,
+    ) -> Result<Option<Self>, RecordError> {
+        if record.service != service.path() || record.instance != instance {
+            return Err(body("ServiceRecord", "its service or instance is not its key's"));
+        }
+        if record.weight > MAX_WEIGHT {
+            return Err(body("ServiceRecord.weight", format!("is over {MAX_WEIGHT}")));
+        }
+        plain("ServiceRecord.zone", &record.zone)?;
+        for (name, value) in &record.labels {
+            plain("ServiceRecord.labels", name)?;
+            plain("ServiceRecord.labels", value)?;
+        }
+
+        let tier = u8::try_from(record.tier).map_err(|_| body("ServiceRecord.tier", "is over 255"))?;
+        let name = (!record.name.is_empty()).then(|| record.name.parse()).transpose();
+        let name = name.map_err(|_| body("ServiceRecord.name", "is not a DNS label"))?;
+
+        let labels = Arc::new(record.labels);
+        let default_port = v1::PortRecord {
+            name: record.port_name,
+            port: record.port,
+            protocol: record.protocol,
+            target: record.target,
+            healthy: record.healthy,
+            strict: record.strict,
+            check_fails: labels.contains_key(CHECK_FAILS_LABEL),
+            route: record.route,
+        };
+        let Some(default_port) = PortEntry::read(default_port, &labels)? else { return Ok(None) };
+
+        Ok(Some(Self {
+            service,
+            instance,
+            name,
+            zone: record.zone.into(),
+            draining: record.draining,
+            weight: if record.weight == 0 { DEFAULT_WEIGHT } else { record.weight },
+            tier,
+            further_ports: read_further_ports(record.ports, instance, &default_port)?,
+            default_port,
+        }))
+    }
+
+    /// The default endpoint, with the further ones. `spiffe` and `address` (QUIC) are those of the node `owner`.
+    pub fn endpoint(&self, owner: NodeId, spiffe: &SpiffeId, address: SocketAddr) -> Endpoint {
+        let name =
+            self.name.clone().unwrap_or_else(|| InstanceName::default_for(spiffe.node(), &self.default_port.labels));
+        let endpoint = |port: &PortEntry, number| Endpoint {
+            key: EndpointKey { node: owner, service: self.service.clone(), instance: number },
+            spiffe: spiffe.clone(),
+            address,
+            instance: name.clone(),
+            port: port.number,
+            port_name: Arc::clone(&port.name),
+            target: port.target,
+            protocol: port.protocol,
+            zone: Arc::clone(&self.zone),
+            labels: Arc::clone(&port.labels),
+            healthy: port.healthy,
+            strict: port.strict,
+            draining: self.draining,
+            weight: self.weight,
+            tier: self.tier,
+            route: Arc::clone(&port.route),
+            further_ports: Arc::default(),
+        };
+
+        let further = self.further_ports.iter().map(|port| endpoint(port, port.key().endpoint_number(self.instance)));
+        Endpoint { further_ports: further.collect(), ..endpoint(&self.default_port, self.instance) }
+    }
+
+    /// Whether one of its endpoints has this number.
+    pub(crate) fn has_endpoint(&self, number: u32) -> bool {
+        number == self.instance
+            || self.further_ports.iter().any(|port| port.key().endpoint_number(self.instance) == number)
+    }
+}
+
+fn read_further_ports(
+    records: Vec<v1::PortRecord>,
+    instance: u32,
+    default: &PortEntry,
+) -> Result<Vec<PortEntry>, RecordError> {
+    if records.len() > MAX_FURTHER_PORTS {
+        return Err(body("ServiceRecord.ports", format!("has more than {MAX_FURTHER_PORTS}")));
+    }
+    if !records.is_empty() && instance > MAX_INSTANCE_NUMBER {
+        return Err(body("ServiceRecord.instance", format!("is over {MAX_INSTANCE_NUMBER}")));
+    }
+
+    let known = records.into_iter().filter_map(|record| PortEntry::read(record, &default.labels).transpose());
+    let ports = known.collect::<Result<Vec<_>, _>>()?;
+
+    let mut seen = BTreeSet::from([default.key()]);
+    if !ports.iter().all(|port| seen.insert(port.key())) {
+        return Err(body("ServiceRecord.ports", "has a port twice"));
+    }
+    Ok(ports)
+}
+
+impl PortEntry {
+    /// `None` if it has a protocol of a later version.
+    fn read(record: v1::PortRecord, labels: &Arc<BTreeMap<String, String>>) -> Result<Option<Self>, RecordError> {
+        let number = u16::try_from(record.port).ok().filter(|port| *port != 0);
+        let number = number.ok_or_else(|| body("ServiceRecord.port", "is not 1 to 65535"))?;
+        let route = record.route.as_ref().map_or_else(|| Ok(RouteSettings::default()), RouteSettings::try_from);
+        let route = route.map_err(|error| body("ServiceRecord.route", error.to_string()))?;
+        plain("ServiceRecord.port_name", &record.name)?;
+        let Ok(protocol) = Protocol::try_from(record.protocol()) else { return Ok(None) };
+
+        let mut labels = Arc::clone(labels);
+        match (record.check_fails, labels.contains_key(CHECK_FAILS_LABEL)) {
+            (true, false) => _ = Arc::make_mut(&mut labels).insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned()),
+            (false, true) => _ = Arc::make_mut(&mut labels).remove(CHECK_FAILS_LABEL),
+            _ => {}
+        }
+
+        Ok(Some(Self {
+            number,
+            protocol,
+            healthy: record.healthy,
+            name: record.name.into(),
+            target: record.target.and_then(|target| target.address()),
+            strict: record.strict,
+            labels,
+            route: Arc::new(route),
+        }))
+    }
+
+    const fn key(&self) -> Port {
+        Port::new(self.number, self.protocol)
+    }
+}
