@@ -158,7 +158,7 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
             }
             event = remote_trips.recv() => match event {
                 Ok((by, BreakerEvent { endpoint, failed, observed })) => {
-                    if let Some(cluster) = proxy.clusters.load().cluster(&endpoint.service) {
+                    if let Some(cluster) = proxy.clusters.load().cluster_of(&endpoint) {
                         let counts = routing::Trip { failed, observed };
                         let accused = cluster.on_remote_trip(&endpoint, by, counts, Instant::now());
                         tracing::debug!(%by, service = %endpoint.service, ?accused, "a breaker opened elsewhere");

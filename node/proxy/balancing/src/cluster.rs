@@ -1,15 +1,16 @@
 //! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
 
+mod subsets;
+
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use starling_proto::{
-    Endpoint, EndpointKey, IndexMap, NodeId, Priority, RouteSettings, SPLIT_BY_LABEL, ServiceName, SplitBy,
-    VERSION_LABEL,
-};
+use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, RouteSettings, SPLIT_BY_LABEL, ServiceName, SplitBy};
 
+pub use self::subsets::PinError;
+use self::subsets::{Scope, Subsets};
 use crate::endpoint_stats::stall_timeout;
 use crate::load_balancing::{LoadBalancer, explain};
 use crate::locality::PriorityLevels;
@@ -54,7 +55,7 @@ const MAX_WAIT_RATIO: f64 = 4.0;
 /// Maximum number of endpoints searched for spare capacity.
 const MAX_SCANNED: usize = 64;
 
-/// The endpoints of one service and what this node knows of them. Immutable: a change makes a new one.
+/// The endpoints of one port of a service, and what this node knows of them. Immutable: a change makes a new one.
 ///
 /// The layout serves the request path: ready endpoints come first, sorted by tier and local zone, and each entry points
 /// to one cache line of statistics.
@@ -84,10 +85,8 @@ pub struct Cluster {
     healthy: HealthyCount,
     /// Routes or faults apply to requests for the service.
     is_routed: AtomicBool,
-    /// Set if it has only the endpoints with this label `version`.
-    version: Option<Box<str>>,
-    /// One cluster for each version. Built when a route first needs them.
-    versions: OnceLock<IndexMap<Box<str>, Arc<Self>>>,
+    scope: Scope,
+    subsets: Subsets,
 }
 
 /// Ability of a cluster to take a request.
@@ -157,58 +156,9 @@ impl Cluster {
             split_by,
             healthy,
             is_routed: AtomicBool::default(),
-            version: None,
-            versions: OnceLock::new(),
+            scope: Scope::default(),
+            subsets: Subsets::default(),
         }
-    }
-
-    /// The endpoints with this label `version`. They share statistics, circuit breakers and retry budget with the service.
-    #[must_use]
-    pub fn of_version(&self, version: &str, now: Instant) -> Option<&Arc<Self>> {
-        // Circuit breakers compare an endpoint with those of all versions.
-        self.refresh_summary(now);
-        let versions = self.versions.get_or_init(|| {
-            let mut versions: BTreeMap<&str, Vec<Entry>> = BTreeMap::new();
-            for entry in &self.entries {
-                if let Some(version) = entry.endpoint().labels.get(VERSION_LABEL) {
-                    versions.entry(version).or_default().push(entry.clone());
-                }
-            }
-            let subset =
-                |(version, entries): (&str, Vec<_>)| (version.into(), Arc::new(self.subset(version, entries.into())));
-            versions.into_iter().map(subset).collect()
-        });
-        versions.get(version)
-    }
-
-    fn subset(&self, version: &str, mut entries: Box<[Entry]>) -> Self {
-        let priority_levels = PriorityLevels::sort(&mut entries, &self.zone);
-        Self {
-            service: self.service.clone(),
-            source: entries.iter().map(|entry| Endpoint::clone(entry.endpoint())).collect(),
-            ready: entries.partition_point(Entry::is_ready),
-            priority_levels,
-            timeline: self.timeline,
-            baseline: Arc::clone(&self.baseline),
-            summary: ClusterSummary::default(),
-            service_stats: Arc::clone(&self.service_stats),
-            zone: Arc::clone(&self.zone),
-            local_route: self.local_route.clone(),
-            owner_route: self.owner_route.clone(),
-            policy: self.policy,
-            split_by: self.split_by.clone(),
-            healthy: self.healthy,
-            is_routed: AtomicBool::default(),
-            version: Some(version.into()),
-            versions: OnceLock::new(),
-            entries,
-        }
-    }
-
-    /// The version, if this is the result of [`Self::of_version`].
-    #[must_use]
-    pub fn version(&self) -> Option<&str> {
-        self.version.as_deref()
     }
 
     /// Do routes or faults apply to requests for the service?
@@ -601,7 +551,7 @@ impl ClusterSummary {
             .map(share)
             .fold((1.0, 0.0), |(least, most): (f64, f64), share| (least.min(share), most.max(share)));
         self.max_slow_start_factor.store(if least < most { most.to_bits() } else { 0 }, Relaxed);
-        if cluster.version.is_none() {
+        if cluster.scope.is_whole_port() {
             Self::refresh_baseline(cluster, now);
         }
         cluster.priority_levels.refresh(&cluster.entries, panics, now);

@@ -2,10 +2,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use starling_proto::{Endpoint, EndpointKey, IndexMap, RouteSettings, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, IndexMap, Port, RouteSettings, ServiceName};
 
 use crate::sync::{AtomicBool, Ordering::SeqCst};
-use crate::{Cluster, Timeline, Trip};
+use crate::{Cluster, Entry, Timeline, Trip};
 
 /// Clusters of all services: an immutable snapshot, replaced as a whole when the services change.
 #[derive(Debug, Clone)]
@@ -95,16 +95,21 @@ impl Clusters {
                 previous => {
                     let previous = previous.map(|(_, cluster)| &**cluster);
                     let local_routes = local_routes.get(service);
-                    let cluster = Cluster::new(
-                        service.clone(),
-                        source.clone(),
-                        local_routes,
-                        Arc::clone(&self.zone),
-                        previous,
-                        (self.timeline, now),
-                        &self.tripped,
-                    );
-                    cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(now));
+                    let build = |endpoints: Arc<[Endpoint]>, previous: Option<&Cluster>| {
+                        let cluster = Cluster::new(
+                            service.clone(),
+                            endpoints,
+                            local_routes,
+                            Arc::clone(&self.zone),
+                            previous,
+                            (self.timeline, now),
+                            &self.tripped,
+                        );
+                        cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(now));
+                        cluster
+                    };
+
+                    let cluster = build(source.clone(), previous).with_further_ports(previous, build);
                     cluster.set_routed(self.routed.contains(service));
                     Arc::new(cluster)
                 }
@@ -119,15 +124,38 @@ impl Clusters {
     /// Circuit breakers that opened since the last call, to report to other nodes. Cheap if none did.
     pub fn take_trips(&self) -> impl Iterator<Item = (&EndpointKey, Trip)> {
         let tripped = self.tripped.swap(false, SeqCst);
-        self.by_service.values().filter(move |_| tripped).flat_map(|cluster| cluster.take_trips())
+        self.by_service
+            .values()
+            .filter(move |_| tripped)
+            .flat_map(Cluster::all_ports)
+            .flat_map(|cluster| cluster.take_trips())
     }
 
-    /// The cluster of a service; `None` if nobody offers it
+    /// The cluster of the default ports of a service; `None` if nobody offers it
     /// ([`NoSuchService`](starling_proto::ErrorCode::NoSuchService)).
     #[inline]
     #[must_use]
     pub fn cluster(&self, service: &ServiceName) -> Option<&Arc<Cluster>> {
         self.by_service.get(service)
+    }
+
+    /// The current endpoints of the port, version or instance that an earlier cluster had.
+    #[must_use]
+    pub fn successor(&self, earlier: &Cluster, now: Instant) -> Option<&Arc<Cluster>> {
+        earlier.successor_in(self.cluster(earlier.service())?, now)
+    }
+
+    /// The cluster that would have this endpoint.
+    #[must_use]
+    pub fn cluster_of(&self, key: &EndpointKey) -> Option<&Arc<Cluster>> {
+        let cluster = self.cluster(&key.service)?;
+        Some(Port::split(key.instance).1.map_or(cluster, |port| cluster.for_port(port)))
+    }
+
+    /// The current state of an endpoint.
+    #[must_use]
+    pub fn endpoint(&self, key: &EndpointKey) -> Option<&Arc<Endpoint>> {
+        self.cluster_of(key)?.entries().iter().map(Entry::endpoint).find(|endpoint| endpoint.key == *key)
     }
 
     /// Route settings of this node's configuration for a service.

@@ -72,6 +72,11 @@ impl Entry {
         self.is_ready = !draining && (healthy || (ignores_checks && self.endpoint.responds()));
     }
 
+    /// The entry for calls that must reach this endpoint.
+    pub(crate) fn pinned(&self) -> Self {
+        Self { is_ready: true, ..self.clone() }
+    }
+
     /// Cost of a request there, relative to an endpoint of the default weight.
     pub(crate) const fn cost_factor(&self) -> f64 {
         self.cost_factor

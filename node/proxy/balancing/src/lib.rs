@@ -52,7 +52,7 @@ pub use circuit_breaker::{
     MIN_REQUESTS_FOR_SUCCESS_RATE, OUTLIER_MARGIN_PERCENT, REMOTE_TRIP_TTL, RemoteTripOutcome, Trip,
 };
 pub use client_throttle::ClientThrottle;
-pub use cluster::{Availability, Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT};
+pub use cluster::{Availability, Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT, PinError};
 pub use clusters::Clusters;
 pub use deadline::{
     CONNECT_TIMEOUT, DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, MAX_TRY_TIMEOUT, TimeoutError,

@@ -1,0 +1,242 @@
+//! The parts of a service that a call can name: a port, and within it a version or one instance.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use starling_proto::{Endpoint, IndexMap, InstanceName, InstancePin, Port, VERSION_LABEL};
+
+use super::{Cluster, ClusterSummary};
+use crate::Entry;
+use crate::locality::PriorityLevels;
+use crate::sync::AtomicBool;
+
+/// Which endpoints of its service a cluster has. By default, the default port of each instance.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Scope {
+    port: Option<Port>,
+    version: Option<Box<str>>,
+    pin: Option<InstancePin>,
+}
+
+impl Scope {
+    pub(super) const fn is_whole_port(&self) -> bool {
+        self.version.is_none() && self.pin.is_none()
+    }
+}
+
+/// The clusters below a cluster. Versions and instances are built when a call first needs them.
+#[derive(Debug, Default)]
+pub(super) struct Subsets {
+    ports: BTreeMap<Port, Arc<Cluster>>,
+    versions: OnceLock<IndexMap<Box<str>, Arc<Cluster>>>,
+    /// One cluster for each owner of a name.
+    instances: OnceLock<IndexMap<InstanceName, Vec<Arc<Cluster>>>>,
+}
+
+/// Why a pinned call has no endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PinError {
+    /// No instance has the name.
+    #[error("no instance of that name offers this port")]
+    Unknown,
+    /// Several instances that do not drain have the name.
+    #[error("several instances have that name")]
+    Ambiguous,
+}
+
+impl Cluster {
+    /// Adds a cluster for each further port. `build` gets its endpoints, and its cluster in `previous`.
+    pub(crate) fn with_further_ports(
+        mut self,
+        previous: Option<&Self>,
+        build: impl Fn(Arc<[Endpoint]>, Option<&Self>) -> Self,
+    ) -> Self {
+        let mut ports: BTreeMap<Port, Vec<Endpoint>> = BTreeMap::new();
+        for further in self.source.iter().flat_map(|default| default.further_ports.iter()) {
+            ports.entry(further.client_port()).or_default().push(further.clone());
+        }
+        // Instances may disagree on which of their ports is the default one.
+        for default in self.source.iter() {
+            if let Some(endpoints) = ports.get_mut(&default.client_port()) {
+                endpoints.push(default.clone());
+            }
+        }
+
+        for (port, endpoints) in ports {
+            let previous = previous.and_then(|cluster| cluster.subsets.ports.get(&port));
+            let mut cluster = build(endpoints.into(), previous.map(Arc::as_ref));
+            cluster.scope.port = Some(port);
+            self.subsets.ports.insert(port, Arc::new(cluster));
+        }
+        self
+    }
+
+    /// The endpoints for a call to a port: those that declare it, or else the default ones.
+    #[inline]
+    #[must_use]
+    pub fn for_port<'c>(self: &'c Arc<Self>, port: Port) -> &'c Arc<Self> {
+        self.subsets.ports.get(&port).unwrap_or(self)
+    }
+
+    /// This cluster and those of the further ports.
+    pub fn all_ports<'c>(self: &'c Arc<Self>) -> impl Iterator<Item = &'c Arc<Self>> {
+        std::iter::once(self).chain(self.subsets.ports.values())
+    }
+
+    /// Its port, unless it has the default ports of the instances.
+    #[must_use]
+    pub const fn further_port(&self) -> Option<Port> {
+        self.scope.port
+    }
+
+    /// The endpoint of one instance, which counts as ready whatever its health. A draining owner of the name yields to its successor.
+    ///
+    /// # Errors
+    /// Unless exactly one instance owns the name.
+    pub fn of_instance(&self, pin: &InstancePin, now: Instant) -> Result<&Arc<Self>, PinError> {
+        self.refresh_summary(now);
+        let instances = self.subsets.instances.get_or_init(|| self.instances());
+        let owners = instances.get(&pin.instance).into_iter().flatten();
+        let mut owners = owners.filter(|owner| pin.node.is_none_or(|node| owner.source[0].key.node == node));
+
+        let mut live = owners.clone().filter(|owner| !owner.source[0].draining);
+        match (live.next(), live.next()) {
+            (Some(_), Some(_)) => Err(PinError::Ambiguous),
+            (only, _) => only.or_else(|| owners.next()).ok_or(PinError::Unknown),
+        }
+    }
+
+    fn instances(&self) -> IndexMap<InstanceName, Vec<Arc<Self>>> {
+        let mut instances: IndexMap<_, Vec<_>> = IndexMap::default();
+        for entry in &self.entries {
+            let Endpoint { instance, key, .. } = &**entry.endpoint();
+            let pin = InstancePin { instance: instance.clone(), node: Some(key.node) };
+
+            let cluster = self.subset(Scope { pin: Some(pin), ..self.scope.clone() }, Box::new([entry.pinned()]));
+            instances.entry(instance.clone()).or_default().push(Arc::new(cluster));
+        }
+        instances
+    }
+
+    /// Whether this is the result of [`Self::of_instance`].
+    #[must_use]
+    pub const fn is_pinned(&self) -> bool {
+        self.scope.pin.is_some()
+    }
+
+    /// The same port, version and instance in a later cluster of the service.
+    pub(crate) fn successor_in<'c>(&self, service: &'c Arc<Self>, now: Instant) -> Option<&'c Arc<Self>> {
+        let cluster = match self.scope.port {
+            Some(port) => Some(service.for_port(port)).filter(|cluster| cluster.has_port(port.number))?,
+            None => service,
+        };
+
+        match (&self.scope.version, &self.scope.pin) {
+            (Some(version), _) => cluster.of_version(version, now),
+            (_, Some(pin)) => cluster.of_instance(pin, now).ok(),
+            (None, None) => Some(cluster),
+        }
+    }
+
+    /// The endpoints with this label `version`. They share statistics, circuit breakers and retry budget with the service.
+    #[must_use]
+    pub fn of_version(&self, version: &str, now: Instant) -> Option<&Arc<Self>> {
+        // Circuit breakers compare an endpoint with those of all versions.
+        self.refresh_summary(now);
+        let versions = self.subsets.versions.get_or_init(|| {
+            let mut versions: BTreeMap<&str, Vec<Entry>> = BTreeMap::new();
+            for entry in &self.entries {
+                if let Some(version) = entry.endpoint().labels.get(VERSION_LABEL) {
+                    versions.entry(version).or_default().push(entry.clone());
+                }
+            }
+            let subset = |(version, entries): (&str, Vec<_>)| {
+                let scope = Scope { version: Some(version.into()), ..self.scope.clone() };
+                (version.into(), Arc::new(self.subset(scope, entries.into())))
+            };
+            versions.into_iter().map(subset).collect()
+        });
+        versions.get(version)
+    }
+
+    fn subset(&self, scope: Scope, mut entries: Box<[Entry]>) -> Self {
+        let priority_levels = PriorityLevels::sort(&mut entries, &self.zone);
+        Self {
+            service: self.service.clone(),
+            source: entries.iter().map(|entry| Endpoint::clone(entry.endpoint())).collect(),
+            ready: entries.partition_point(Entry::is_ready),
+            priority_levels,
+            timeline: self.timeline,
+            baseline: Arc::clone(&self.baseline),
+            summary: ClusterSummary::default(),
+            service_stats: Arc::clone(&self.service_stats),
+            zone: Arc::clone(&self.zone),
+            local_route: self.local_route.clone(),
+            owner_route: self.owner_route.clone(),
+            policy: self.policy,
+            split_by: self.split_by.clone(),
+            healthy: self.healthy,
+            is_routed: AtomicBool::default(),
+            scope,
+            subsets: Subsets::default(),
+            entries,
+        }
+    }
+
+    /// The version, if this is the result of [`Self::of_version`].
+    #[must_use]
+    pub fn version(&self) -> Option<&str> {
+        self.scope.version.as_deref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::Protocol;
+    use starling_proto::testing::{endpoint, with_port};
+
+    use super::*;
+    use crate::Clusters;
+
+    fn cluster(endpoints: &[Endpoint]) -> Arc<Cluster> {
+        let service = &endpoints[0].key.service;
+        let clusters =
+            Clusters::new(Instant::now()).rebuild(&[(service.clone(), endpoints.into())].into(), Instant::now());
+        Arc::clone(clusters.cluster(service).unwrap())
+    }
+
+    fn names(cluster: &Cluster) -> Vec<String> {
+        cluster.source.iter().map(|one| format!("{}:{}", one.spiffe.node(), one.port)).collect()
+    }
+
+    #[test]
+    fn declared_port_has_only_the_instances_that_offer_it() {
+        let db = cluster(&[
+            with_port(endpoint("db", 1), "metrics", 9187, Protocol::Http),
+            Endpoint { port: 9187, ..endpoint("db", 2) },
+            Endpoint { port: 81, ..endpoint("db", 3) },
+        ]);
+
+        assert_eq!(names(db.for_port(Port::tcp(9187))), ["n1:9187", "n2:9187"]);
+        for other in [Port::tcp(0), Port::tcp(81), Port::new(9187, Protocol::Udp)] {
+            assert_eq!(names(db.for_port(other)), ["n1:80", "n2:9187", "n3:81"]);
+        }
+    }
+
+    #[test]
+    fn name_needs_exactly_one_live_owner() {
+        let pin = InstancePin { instance: "n1".parse().unwrap(), node: None };
+        let twin = Endpoint { instance: pin.instance.clone(), healthy: false, ..endpoint("db", 2) };
+        let find = |endpoints: &[Endpoint], pin: &InstancePin| {
+            cluster(endpoints).of_instance(pin, Instant::now()).map(|one| names(one))
+        };
+
+        assert_eq!(find(&[endpoint("db", 2)], &pin), Err(PinError::Unknown));
+        assert_eq!(find(&[endpoint("db", 1), twin.clone()], &pin), Err(PinError::Ambiguous));
+        assert_eq!(find(&[Endpoint { draining: true, ..endpoint("db", 1) }, twin.clone()], &pin).unwrap(), ["n2:80"]);
+
+        let by_address = InstancePin { node: Some(twin.key.node), ..pin };
+        assert_eq!(find(&[endpoint("db", 1), twin], &by_address).unwrap(), ["n2:80"]);
+    }
+}
