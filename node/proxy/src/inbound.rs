@@ -3,6 +3,7 @@
 mod application;
 mod authorization;
 mod context;
+mod destination;
 pub mod health_check;
 mod http1;
 mod http1_client;
@@ -203,10 +204,7 @@ fn admit(
     let state = &context.state;
     let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
-    let endpoint = state
-        .local_services
-        .find(&destination, head.instance)
-        .ok_or_else(|| Failure::new(ErrorCode::NotServedHere, format!("{destination} is not offered by this node")))?;
+    let endpoint = destination::find(state, &destination, head)?;
 
     let parent = match head.parent.as_str() {
         "" => None,
@@ -238,7 +236,7 @@ fn admit(
             state.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
         }
     };
-    if !takes_requests {
+    if !takes_requests && head.pinned.is_empty() {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
     }
     Ok(AdmittedRequest { endpoint, permit, parent_call, audited })

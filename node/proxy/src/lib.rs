@@ -5,6 +5,7 @@
 //! - [`shard`]: the threads that run both; a request never leaves its thread
 //! - [`ProxyState`]: what all shards share
 
+mod destination;
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
@@ -12,6 +13,7 @@ mod protection;
 mod relay;
 pub mod shard;
 mod state;
+mod withdrawn;
 
 use std::future::Future;
 use std::pin::Pin;

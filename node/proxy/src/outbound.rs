@@ -26,10 +26,10 @@ pub(crate) mod udp;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use crate::destination::Destination;
 use crate::relay::{SendTimeout, SlowReaders};
 pub use attest::Attestor;
 pub(crate) use caller::Caller;
-pub use destination::Destination;
 pub use listener::{bind_shared, next_connection};
 pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
 use parking_lot::{Mutex, MutexGuard};

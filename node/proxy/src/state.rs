@@ -14,22 +14,23 @@ use starling_balancing::{Cluster, Clusters, DownstreamRetryRate};
 use starling_config as config;
 use starling_connection::drain::DrainWatch;
 use starling_host::dns::VirtualIpTable;
+use starling_http::Failure;
 use starling_http::bulk_prediction::BulkPredictor;
 use starling_identity::IdentityStore;
 use starling_proto::mesh::v1;
-use starling_proto::{Protocol, ServiceName, Services};
+use starling_proto::{Port, Protocol, ServiceName, Services};
 use starling_routes::{RouteTable, ServiceRoutes, baggage};
 use starling_telemetry::{ContextPropagation, Telemetry};
 use tokio::sync::{Notify, watch};
 
+use crate::destination::Destination;
 use crate::inbound::LocalServices;
 use crate::outbound::Attestor;
+use crate::withdrawn::Withdrawn;
 
 /// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
 /// service: it may be back.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which the protocol of a withdrawn service is remembered, so that its TCP clients get no HTTP error response.
-const GONE_TTL: Duration = Duration::from_hours(24);
 
 /// Time for which a service is remembered after a client that does not speak HTTP. It is logged once in this time.
 const NON_HTTP_TTL: Duration = Duration::from_hours(1);
@@ -68,8 +69,8 @@ pub struct ProxyState {
     pub services: watch::Sender<Arc<Services>>,
     /// When the node started.
     pub started: Instant,
-    /// Services that lost their last endpoint, when, and their protocol. The host of the last one may just restart.
-    pub gone: Mutex<BTreeMap<ServiceName, (Instant, Protocol)>>,
+    /// Services and instances that were withdrawn. Their host may just restart.
+    pub gone: Mutex<Withdrawn>,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
     /// Metrics, access log and traces.
@@ -89,25 +90,33 @@ pub struct ProxyState {
 }
 
 impl ProxyState {
-    /// The cluster of a service; `None` if no node offers the service.
-    pub(crate) async fn cluster(&self, service: &ServiceName) -> Option<Arc<Cluster>> {
-        let known = || self.clusters.load().cluster(service).cloned();
-        if let Some(cluster) = known() {
-            return Some(cluster);
+    /// The endpoints for a call. Waits for a service or an instance that may just restart.
+    pub(crate) async fn cluster(&self, to: &Destination, protocol: Protocol) -> Result<Arc<Cluster>, Failure> {
+        let known = || to.cluster(&self.clusters.load(), protocol);
+        let failure = match known() {
+            Ok(cluster) => return Ok(cluster),
+            Err(failure) => failure,
+        };
+
+        let since = self.gone.lock().since(&to.name());
+        let until = since.map_or(self.started, |since| since.max(self.started)) + UNKNOWN_TIMEOUT;
+        if Instant::now() >= until {
+            return Err(failure);
         }
-        let gone = self.gone.lock().get(service).copied();
-        let until = gone.map_or(self.started, |(gone, _)| gone.max(self.started)) + UNKNOWN_TIMEOUT;
-        if Instant::now() < until { Box::pin(self.wait_until_known(known, until)).await } else { None }
+        Box::pin(self.wait_until_known(|| known().ok(), until)).await.ok_or(failure)
     }
 
-    /// Protocol that a service declares, or did before it was withdrawn. Waits for a service that may just restart.
-    pub(crate) async fn protocol(&self, service: &ServiceName) -> Option<Protocol> {
-        if self.is_only_routed(service) {
+    /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`].
+    pub(crate) async fn protocol(&self, to: &Destination) -> Option<Protocol> {
+        if self.is_only_routed(&to.service) {
             return Some(Protocol::Http);
         }
-        let cluster = self.cluster(service).await;
+
+        let cluster = self.cluster(to, Protocol::Tcp).await.ok().or_else(|| to.pool(&self.clusters.load()).cloned());
         let declared = cluster.as_ref().and_then(|cluster| cluster.entries().first());
-        declared.map(|entry| entry.endpoint().protocol).or_else(|| Some(self.gone.lock().get(service)?.1))
+        declared
+            .map(|entry| entry.endpoint().protocol)
+            .or_else(|| self.gone.lock().protocol(&to.service, Port::tcp(to.port)))
     }
 
     /// Does no node offer this service, and only a route defines it?
@@ -126,7 +135,7 @@ impl ProxyState {
 
     /// Remembers services that have just been withdrawn.
     pub fn on_services(&self, now: &Services, at: Instant) {
-        update_gone(&mut self.gone.lock(), &self.services.borrow(), now, at);
+        self.gone.lock().update(&self.services.borrow(), now, at);
     }
 
     /// Settings for a UDP flow that begins now.
@@ -145,14 +154,6 @@ impl ProxyState {
                 return found;
             }
         }
-    }
-}
-
-/// A service that returns keeps its entry: a request that has just missed its cluster must still wait for it.
-fn update_gone(gone: &mut BTreeMap<ServiceName, (Instant, Protocol)>, before: &Services, now: &Services, at: Instant) {
-    gone.retain(|_, (since, _)| at.duration_since(*since) < GONE_TTL);
-    for (service, endpoints) in before.iter().filter(|(service, _)| !now.contains_key(*service)) {
-        gone.extend(endpoints.first().map(|endpoint| (service.clone(), (at, endpoint.protocol))));
     }
 }
 
@@ -382,17 +383,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn withdrawal_is_remembered_after_the_service_has_returned() {
-        let (service, at): (ServiceName, _) = ("stock".parse().unwrap(), Instant::now());
-        let mut gone = BTreeMap::from([(service.clone(), (at, Protocol::Tcp))]);
-        let returned = Services::from([(service.clone(), Arc::default())]);
-        update_gone(&mut gone, &Services::new(), &returned, at);
-        assert!(gone.contains_key(&service));
-        update_gone(&mut gone, &returned, &returned, at + GONE_TTL);
-        assert!(gone.is_empty());
-    }
 
     fn name(name: &str) -> ServiceName {
         name.parse().unwrap()

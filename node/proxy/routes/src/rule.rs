@@ -13,7 +13,7 @@ use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use starling_balancing::{Availability, Cluster, Clusters, rendezvous_distance, unit_hash};
-use starling_proto::{Endpoint, RetryOn, RouteSettings, ServiceName};
+use starling_proto::{Endpoint, Port, RetryOn, RouteSettings, ServiceName};
 
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
@@ -568,6 +568,7 @@ impl Backend {
     }
 
     /// Endpoints of the backend: those of the service with its name, or else those of the parent with its version.
+    /// Without a port of its own, it has the port of `parent`.
     #[inline]
     #[must_use]
     pub fn cluster<'c>(
@@ -576,9 +577,16 @@ impl Backend {
         clusters: &'c Clusters,
         now: Instant,
     ) -> Option<&'c Arc<Cluster>> {
-        let of_version = || parent?.of_version(self.version_label(parent?.service())?, now);
-        let cluster = clusters.cluster(&self.service).or_else(of_version)?;
-        (self.is_service && self.port.is_none_or(|port| cluster.has_port(port))).then_some(cluster)
+        let port = self.port.or_else(|| Some(parent?.further_port()?.number));
+        let at_port = |service: &ServiceName| Some(clusters.cluster(service)?.for_port(Port::tcp(port.unwrap_or(0))));
+        let of_version = || {
+            let service = parent?.service();
+            let all = if self.port.is_some() { at_port(service)? } else { parent? };
+            all.of_version(self.version_label(service)?, now)
+        };
+
+        let cluster = at_port(&self.service).or_else(of_version)?;
+        (self.is_service && port.is_none_or(|port| cluster.has_port(port))).then_some(cluster)
     }
 
     /// Endpoints of the backend if it can take a request now, and whether that is a probe.

@@ -190,8 +190,8 @@ struct RouteGroup {
 impl RouteGroup {
     /// The rules for a request: those of gRPC routes take precedence for a gRPC call.
     #[inline]
-    fn rules(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Option<&Rules> {
-        let applies = |rules: &Rules| rules.ports.iter().any(|port| port.is_none_or(&has_port));
+    fn rules(&self, request: &Request<'_>, has_port: impl Fn(Option<u16>) -> bool) -> Option<&Rules> {
+        let applies = |rules: &Rules| rules.ports.iter().any(|port| has_port(*port));
         if request.is_grpc && applies(&self.grpc) {
             Some(&self.grpc)
         } else {
@@ -300,14 +300,23 @@ impl ServiceRoutes {
         &self.faults
     }
 
-    /// Finds the rule for a request. `has_port`: whether the service has a port.
+    /// Finds the rule for a request to the default port. `has_port`: whether that has a number.
     pub fn select(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Selection<'_> {
+        self.select_by(request, |port| port.is_none_or(&has_port))
+    }
+
+    /// Finds the rule for a request to a further port. Only routes that name the port apply.
+    pub fn select_at(&self, request: &Request<'_>, further_port: u16) -> Selection<'_> {
+        self.select_by(request, |port| port == Some(further_port))
+    }
+
+    fn select_by(&self, request: &Request<'_>, has_port: impl Fn(Option<u16>) -> bool) -> Selection<'_> {
         let consumer = request.caller.filter(|_| !self.consumers.is_empty());
         let consumer = consumer.and_then(|caller| self.consumers.get(caller.namespace())?.rules(request, &has_port));
         let Some(rules) = consumer.or_else(|| self.own.rules(request, &has_port)) else { return Selection::Service };
         let mut unmatched = Selection::NoMatch;
         let found = rules.index.find(request, |IndexedRule { route, rule, port }| {
-            if !port.is_none_or(&has_port) {
+            if !has_port(*port) {
                 return false;
             }
             // The client has done what the redirect asks for.

@@ -357,9 +357,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return Err(failure);
         }
         let deadline = self.request.time_limits.deadline().at();
-        let (context, version) = (self.request.context, self.cluster.version());
+        let context = self.request.context;
         self.cluster =
-            self.reconnect_wait.wait(context, endpoint, version, failure, self.is_repeatable, deadline).await?;
+            self.reconnect_wait.wait(context, endpoint, &self.cluster, failure, self.is_repeatable, deadline).await?;
         self.retry_state = RetryState::new(*self.retry_state.policy());
         Ok(())
     }

@@ -1,55 +1,15 @@
-//! Destinations of connections and requests: which service an authority, a host name or an address stands for.
+//! Resolves the host names and addresses that clients call: to a service, an instance, or a host outside the mesh.
 
-use std::fmt;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
-use http::Uri;
-use http::uri::Authority;
-use starling_balancing::Entry;
 use starling_host::capture;
-use starling_proto::ServiceName;
+use starling_proto::{Endpoint, InstancePin, MeshName, POD_SUFFIX, Protocol};
 
-use crate::outbound::Context;
+use crate::outbound::{Context, Destination};
 
 /// Maximum time of a DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Service and port that a request is sent to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Destination {
-    /// The service.
-    pub service: ServiceName,
-    /// The port that the client requested; 0 if it named none.
-    pub port: u16,
-}
-
-/// The authority does not name a service of the mesh.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NotAMeshName(String);
-
-impl fmt::Display for NotAMeshName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "'{}' is no service of the mesh: write name.mesh or name.namespace.mesh", self.0)
-    }
-}
-
-impl Destination {
-    /// Parses an authority such as `orders.mesh:80`. `suffix` is the DNS suffix of the mesh.
-    pub fn from_authority(authority: &Authority, suffix: &str) -> Result<Self, NotAMeshName> {
-        let invalid_name = || NotAMeshName(authority.to_string());
-        let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        let name = host.strip_suffix(suffix).and_then(|rest| rest.strip_suffix('.')).ok_or_else(invalid_name)?;
-        let service = name.parse().map_err(|_| invalid_name())?;
-        Ok(Self { service, port: authority.port_u16().unwrap_or(0) })
-    }
-
-    /// Destination of a request to the HTTP proxy: the authority of its request target.
-    pub fn from_target(target: &Uri, suffix: &str) -> Result<Self, NotAMeshName> {
-        let authority = target.authority().ok_or_else(|| NotAMeshName(target.to_string()))?;
-        Self::from_authority(authority, suffix)
-    }
-}
 
 /// Destination that an IP address and port belong to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,29 +33,54 @@ impl Target {
                 if capture::is_probe(vips.range(), SocketAddrV4::new(ip, address.port())) {
                     return Self::Probe;
                 }
-                let service = vips.service_of(ip);
-                service
-                    .map_or(Self::UnassignedVip, |service| Self::Service(Destination { service, port: address.port() }))
+                vips.name_of(ip)
+                    .map_or(Self::UnassignedVip, |name| Self::Service(Destination::new(name, address.port())))
             }
-            ip => Self::service_at(context, ip, address.port()).unwrap_or(Self::External(address)),
+            ip if ip.is_loopback() => Self::External(address),
+            ip => {
+                endpoint_at(context, SocketAddr::new(ip, address.port())).map_or(Self::External(address), Self::Service)
+            }
         }
+    }
+}
+
+/// The destination of a call to the address of a pod or a member; `None` if it has no endpoint, or several programs.
+///
+/// The call is pinned, unless it is for an HTTP service of a member.
+fn endpoint_at(context: &Context, address: SocketAddr) -> Option<Destination> {
+    let clusters = context.state.clusters.load();
+    let endpoints =
+        clusters.iter().flat_map(|cluster| cluster.entries()).flat_map(|entry| entry.endpoint().all_ports());
+    let matching: Vec<_> = endpoints
+        .filter(|endpoint| endpoint.protocol != Protocol::Udp)
+        .filter(|endpoint| {
+            is_pod_at(endpoint, address) || (endpoint.address.ip(), endpoint.port) == (address.ip(), address.port())
+        })
+        .collect();
+
+    let first = matching.first()?;
+    if !matching.iter().all(|other| other.key.service == first.key.service || other.shares_target_with(first)) {
+        return None;
     }
 
-    /// The service that has an endpoint with this address and port. `None` if there are several: the intended one is
-    /// unknown.
-    fn service_at(context: &Context, ip: IpAddr, port: u16) -> Option<Self> {
-        if ip.is_loopback() {
-            return None;
-        }
-        let clusters = context.state.clusters.load();
-        let mut matching = clusters.iter().filter(|cluster| {
-            let mut endpoints = cluster.entries().iter().map(Entry::endpoint);
-            endpoints.any(|endpoint| endpoint.port == port && endpoint.address.ip() == ip)
-        });
-        let (first, second) = (matching.next()?, matching.next());
-        let service = first.service().clone();
-        second.is_none().then_some(Self::Service(Destination { service, port }))
-    }
+    // Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.
+    let policies = context.state.local_services.policies();
+    let endpoint = matching.iter().min_by_key(|endpoint| {
+        let listens_there = endpoint.target.is_some_and(|target| target.port() == address.port());
+        (policies.for_parent(&endpoint.key.service).is_none(), endpoint.draining, !listens_there)
+    })?;
+
+    let is_pinned = !endpoint.protocol.is_http() || is_pod_at(endpoint, address);
+    let pin = is_pinned.then(|| InstancePin { instance: endpoint.instance.clone(), node: Some(endpoint.key.node) });
+    Some(Destination { service: endpoint.key.service.clone(), port: endpoint.port, pin })
+}
+
+fn is_pod_at(endpoint: &Endpoint, address: SocketAddr) -> bool {
+    let Some(target) = endpoint.target.filter(|target| target.port() == address.port()) else { return false };
+
+    // A sidecar has the address of its pod.
+    let ip = if target.ip().is_loopback() { endpoint.address.ip() } else { target.ip() };
+    ip == address.ip() && endpoint.spiffe.node().ends_with(POD_SUFFIX)
 }
 
 /// Destination of a request to a proxy.
@@ -118,8 +103,8 @@ async fn resolve_name(context: &Context, name: &str, port: u16) -> Option<ProxyT
     let host = name.trim_end_matches('.').to_ascii_lowercase();
     if host == *suffix || host.strip_suffix(suffix.as_str()).is_some_and(|rest| rest.ends_with('.')) {
         // Names under the mesh's domain exist only in the mesh: they are not looked up in DNS.
-        let service = host.strip_suffix(&format!(".{suffix}")).and_then(|name| name.parse().ok());
-        return service.map(|service| ProxyTarget::Service(Destination { service, port }));
+        let name: MeshName = host.strip_suffix(&format!(".{suffix}"))?.parse().ok()?;
+        return Some(ProxyTarget::Service(Destination::new(name, port)));
     }
     let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), port)));
     resolve_addresses(context, lookup.await.ok()?.ok()?.collect())
@@ -134,28 +119,4 @@ fn resolve_addresses(context: &Context, addresses: Vec<SocketAddr>) -> Option<Pr
         }
     }
     (!addresses.is_empty()).then_some(ProxyTarget::External(addresses))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mesh_name_is_split_into_service_and_port() {
-        let parse = |text: &str| Destination::from_authority(&text.parse().unwrap(), "mesh");
-        let orders = |port| Destination { service: "orders".parse().unwrap(), port };
-        assert_eq!(parse("orders.mesh"), Ok(orders(0)));
-        assert_eq!(parse("Orders.Mesh.:8080"), Ok(orders(8080)));
-        assert_eq!(parse("orders.shop.mesh").unwrap().service, "orders.shop".parse().unwrap());
-        for invalid in ["orders", "example.com", "mesh", "a.b.c.mesh", "ordersmesh", "127.0.0.1:80"] {
-            assert!(parse(invalid).is_err(), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn target_without_authority_is_refused() {
-        assert!(Destination::from_target(&"/path".parse().unwrap(), "mesh").is_err());
-        let target = "http://orders.mesh/path".parse().unwrap();
-        assert_eq!(Destination::from_target(&target, "mesh").unwrap().port, 0);
-    }
 }

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
-use starling_proto::{Protocol, Rejected};
+use starling_proto::{Port, Protocol, Rejected};
 use starling_routes::baggage;
 
 use crate::ingress::ExternalRequest;
@@ -72,7 +72,7 @@ fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, deta
 
 /// Serves a CONNECT request: a TCP service must accept the connection first.
 async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
-    if let Some(protocol) = context.state.protocol(&to.service).await
+    if let Some(protocol) = context.state.protocol(to).await
         && protocol.may_be_http()
     {
         return ProxyResponse::Connected(to.clone(), protocol);
@@ -122,9 +122,11 @@ async fn send(
     let (mut parts, body) = request.into_parts();
     let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
     let clusters = context.state.clusters.load();
+    let port = Port::tcp(to.port);
     let cluster = match clusters.cluster(&to.service) {
-        Some(cluster) if !cluster.is_routed() => Arc::clone(cluster),
-        parent => {
+        Some(cluster) if !cluster.is_routed() && to.pin.is_none() => Arc::clone(cluster.for_port(port)),
+        service => {
+            let parent = service.map(|cluster| cluster.for_port(port));
             let table = context.state.routes.load_full();
             let decision = routed::decide(&call, &table, &clusters, parent, &parts);
             drop(clusters);

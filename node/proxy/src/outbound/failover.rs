@@ -44,10 +44,7 @@ impl Failover<'_> {
         }
 
         let clusters = context.state.clusters.load();
-        let current = clusters.cluster(backend.service()).and_then(|service| match backend.version() {
-            Some(version) => service.of_version(version, now),
-            None => Some(service),
-        });
+        let current = clusters.successor(backend, now);
         let can_serve =
             current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
         !can_serve && (self.has_other_backend)()
@@ -58,9 +55,5 @@ impl Failover<'_> {
 /// do so while it completes its requests.
 pub(super) fn ignores_health_checks(context: &Context, endpoint: &Endpoint) -> bool {
     let clusters = context.state.clusters.load();
-    let entries = clusters.cluster(&endpoint.key.service).map_or(&[][..], |cluster| cluster.entries());
-    entries
-        .iter()
-        .map(Entry::endpoint)
-        .any(|current| current.key == endpoint.key && !current.draining && !current.responds())
+    clusters.endpoint(&endpoint.key).is_some_and(|current| !current.draining && !current.responds())
 }

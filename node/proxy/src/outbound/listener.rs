@@ -188,7 +188,7 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
         return None;
     }
 
-    match (configured, context.state.protocol(&to.service).await) {
+    match (configured, context.state.protocol(to).await) {
         // An unknown service counts as HTTP, which can carry an error response.
         (None, declared) => declared.filter(|declared| !declared.is_http()),
         // A listener cannot take the requests for a service out of the pipeline.
@@ -202,7 +202,7 @@ async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: Ing
     let ingress = Arc::clone(connection.ingress());
     let route = ListenerRoute::Ingress(connection);
     let service = match &ingress.target {
-        IngressTarget::Service(to) => Some((to, context.state.protocol(&to.service).await.unwrap_or(Protocol::Detect))),
+        IngressTarget::Service(to) => Some((to, context.state.protocol(to).await.unwrap_or(Protocol::Detect))),
         IngressTarget::Routes(_) => None,
     };
 

@@ -174,6 +174,7 @@ impl<'r> RequestHeadBuilder<'r> {
             mirrored: self.options.is_mirrored,
             parent: self.parent,
             parent_target: self.parent_target(),
+            pinned: self.to.pinned(),
         }
     }
 
@@ -237,6 +238,6 @@ pub(super) fn authority<'r>(context: &Context, to: &Destination, parts: &'r Part
     }
     match parts.headers.get(HOST) {
         Some(host) if !host.is_empty() => host.as_bytes().into(),
-        _ => format!("{}.{}", to.service, context.state.suffix).into_bytes().into(),
+        _ => format!("{}.{}", to.name(), context.state.suffix).into_bytes().into(),
     }
 }

@@ -16,7 +16,7 @@ use starling_balancing::{Availability, Cluster, Clusters, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::RawTarget;
-use starling_proto::{Endpoint, ErrorCode};
+use starling_proto::{Endpoint, ErrorCode, Protocol};
 use starling_routes::{
     Backend, Choice, ChoiceError, ChoiceOptions, Fault, Filter, Mirror, Redirect, Request, Rewrite, Route, RouteResult,
     RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
@@ -30,7 +30,7 @@ use crate::outbound::failover::Failover;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;
-use crate::outbound::{Destination, request_head, select, session};
+use crate::outbound::{Destination, request_head, session};
 use crate::state::RoutesInEffect;
 
 /// The decision of the routes on a request.
@@ -50,7 +50,8 @@ pub(super) struct SlowPath<'r> {
     faults: &'r [Arc<Fault>],
 }
 
-/// Decides on a request for a service that has routes or faults, or that no node offers. `parent`: its cluster.
+/// Decides on a request for a service that has routes or faults, that no node offers, or for one instance.
+/// `parent`: the cluster of its port.
 pub(super) fn decide<'r>(
     call: &'r Call<'r>,
     table: &'r RoutesInEffect,
@@ -61,9 +62,14 @@ pub(super) fn decide<'r>(
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
     let has_port = |port| parent.is_none_or(|cluster| cluster.has_port(port));
-    let select = |routes| with_request(call, parts, |request| ServiceRoutes::select(routes, request, has_port));
+    let select = |routes| {
+        with_request(call, parts, |request| match parent.and_then(|cluster| cluster.further_port()) {
+            Some(port) => ServiceRoutes::select_at(routes, request, port.number),
+            None => ServiceRoutes::select(routes, request, has_port),
+        })
+    };
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    let selection = routes.map_or(Selection::Service, select);
+    let selection = routes.filter(|_| call.to.pin.is_none()).map_or(Selection::Service, select);
 
     if let Selection::Rule(route, index) = selection
         && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, parts)
@@ -106,17 +112,19 @@ async fn send_without_rule(
     body: RequestBody,
     mut observer: RequestObserver,
 ) -> ProxyResponse {
-    let (state, service) = (&call.context.state, &call.to.service);
-    let Some(cluster) = state.cluster(service).await else {
-        return call.fail(observer, &select::unknown_service(service));
+    let state = &call.context.state;
+    let cluster = match state.cluster(call.to, Protocol::Http).await {
+        Ok(cluster) => cluster,
+        Err(failure) => return call.fail(observer, &failure),
     };
+
     for fault in faults {
         if let Break(end) = fault::inject(call, fault, || call.deadline(&cluster, None, parts)).await {
             return end.respond(call, observer);
         }
     }
     // Endpoints may have changed during a delay.
-    let cluster = state.clusters.load().cluster(service).cloned().unwrap_or(cluster);
+    let cluster = call.to.cluster(&state.clusters.load(), Protocol::Http).unwrap_or(cluster);
     let body = replayable(body, &mut observer);
     call.forward(Target::service(call.to, cluster), parts, body, observer).await.into_response()
 }
@@ -212,14 +220,14 @@ impl RoutedRequest<'_> {
     /// The deadline, by the first backend that has instances.
     fn deadline(&self, parts: &Parts) -> Option<Instant> {
         let (clusters, now) = (self.call.context.state.clusters.load(), Instant::now());
-        let parent = clusters.cluster(&self.call.to.service);
+        let parent = self.call.to.pool(&clusters);
         let cluster = self.rule.backends.iter().find_map(|one| one.cluster(parent, &clusters, now))?;
         self.call.deadline(cluster, Some(&self.rule.settings), parts)
     }
 
     fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
         let clusters = self.call.context.state.clusters.load();
-        self.choose_among(&clusters, clusters.cluster(&self.call.to.service), parts, failed, Instant::now())
+        self.choose_among(&clusters, self.call.to.pool(&clusters), parts, failed, Instant::now())
     }
 
     /// Whether a failover from the backend with this index would lead to one that can serve.
@@ -322,7 +330,7 @@ impl RoutedRequest<'_> {
             }
             // A version has the name of its parent. The copy in the call compares faster.
             let service = if cluster.version().is_some() { &call.to.service } else { cluster.service() };
-            let to = Destination { service: service.clone(), port: backend.port.unwrap_or(call.to.port) };
+            let to = Destination::new(service.clone(), backend.port.unwrap_or(0));
             observer.on_backend(&backend.counts, &to.service);
             // The original stays as it is, for a failover.
             let mut changed = self.with_version(backend, parts);

@@ -9,7 +9,7 @@ use starling_connection::{ConnectError, Connection, PoolTarget, RecvHalf, SendHa
 use starling_http::Failure;
 use starling_proto::error_code::Processed;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
 use crate::outbound::Context;
 
@@ -42,10 +42,6 @@ pub(super) fn pick(
     }
     let picked = cluster.pick(PickOptions { exclude, may_probe }, avoid, &mut context.rng(), now);
     picked.map_err(|error| Failure::new(error.code(), error.to_string()))
-}
-
-pub(super) fn unknown_service(service: &ServiceName) -> Failure {
-    Failure::new(ErrorCode::NoSuchService, format!("no node in the mesh offers {service}"))
 }
 
 /// Returns the connection to the node of `endpoint`, and opens one if there is none. The certificate of the node must
@@ -166,8 +162,7 @@ pub(super) struct ReconnectWait {
 }
 
 impl ReconnectWait {
-    /// Waits until the service can be reached again. `endpoint` is that of the last attempt. `version`: a route has
-    /// limited the request to these instances.
+    /// Waits until the successor of `cluster` can be reached. `endpoint` is that of the last attempt.
     ///
     /// # Errors
     /// `failure`, if the request must not be sent again, if no restart explains the failure, or if the node does not return
@@ -176,7 +171,7 @@ impl ReconnectWait {
         &mut self,
         context: &Context,
         endpoint: &EndpointKey,
-        version: Option<&str>,
+        cluster: &Cluster,
         failure: Failure,
         is_repeatable: bool,
         deadline: Option<Instant>,
@@ -193,7 +188,7 @@ impl ReconnectWait {
         tokio::time::sleep(MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count)).await;
         self.count += 1;
         while Instant::now() < until {
-            if let Some(cluster) = reachable(context, &endpoint.service, version) {
+            if let Some(cluster) = reachable(context, cluster) {
                 return Ok(cluster);
             }
             tokio::time::sleep(RECONNECT_CHECK_INTERVAL).await;
@@ -206,9 +201,7 @@ impl ReconnectWait {
 /// previous process arrives.
 fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorCode) -> bool {
     let clusters = context.state.clusters.load();
-    let entries = clusters.cluster(&endpoint.service).map_or(&[][..], |cluster| cluster.entries());
-    let known = entries.iter().find(|entry| entry.endpoint().key == *endpoint);
-    let Some(running) = known.map(Entry::endpoint).filter(|known| !known.draining) else { return true };
+    let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.draining) else { return true };
     match error {
         ErrorCode::Draining => true,
         ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
@@ -220,10 +213,9 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
 }
 
 /// The service, if a node that offers it, and does not stop, is connected.
-fn reachable(context: &Context, service: &ServiceName, version: Option<&str>) -> Option<Arc<Cluster>> {
+fn reachable(context: &Context, earlier: &Cluster) -> Option<Arc<Cluster>> {
     let clusters = context.state.clusters.load();
-    let all = clusters.cluster(service)?;
-    let cluster = Arc::clone(version.map_or(Some(all), |version| all.of_version(version, Instant::now()))?);
+    let cluster = Arc::clone(clusters.successor(earlier, Instant::now())?);
     let mut running = cluster.entries().iter().map(Entry::endpoint).filter(|endpoint| !endpoint.draining);
     let is_reached = running.any(|endpoint| {
         let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };

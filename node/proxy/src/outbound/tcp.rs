@@ -44,10 +44,12 @@ pub(super) async fn open_with(
     let drain_hold = context.state.drain.hold();
     let (started, telemetry) = (Instant::now(), &context.state.telemetry);
     let record = caller.record(&to.service, protocol);
-    let Some(cluster) = context.state.cluster(&to.service).await else {
-        let failure = select::unknown_service(&to.service);
-        let record = RequestRecord { error: Some(failure.code), ..record };
-        return Err((RequestObserver::new(telemetry, record, started), failure));
+    let cluster = match context.state.cluster(to, protocol).await {
+        Ok(cluster) => cluster,
+        Err(failure) => {
+            let record = RequestRecord { error: Some(failure.code), ..record };
+            return Err((RequestObserver::new(telemetry, record, started), failure));
+        }
     };
     let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
     let mut observer = observe(telemetry, record, started);
@@ -124,7 +126,7 @@ impl Opener {
         observer: &mut RequestObserver,
     ) -> Result<OpenStream, Failure> {
         // Endpoints may have come and gone since the first attempt.
-        let Some(mut cluster) = self.context.state.cluster(&self.to.service).await else { return Err(failure) };
+        let Ok(mut cluster) = self.context.state.cluster(&self.to, self.protocol).await else { return Err(failure) };
         self.prepare_retry(&mut cluster, pick, failure, observer).await?;
         self.open(cluster, observer).await
     }
@@ -176,7 +178,8 @@ impl Opener {
                 }
             }
             RetryDecision::GiveUp(_) => {
-                let waiting = self.reconnect_wait.wait(context, &endpoint.key, None, failure, true, self.deadline.at());
+                let waiting =
+                    self.reconnect_wait.wait(context, &endpoint.key, cluster, failure, true, self.deadline.at());
                 *cluster = Box::pin(waiting).await?;
                 self.retry_state = RetryState::new(*self.retry_state.policy());
             }
@@ -194,6 +197,7 @@ impl Opener {
             instance: endpoint.key.instance,
             relay: self.context.rng().next_u64(),
             speculative: self.is_speculative,
+            pinned: self.to.pinned().to_owned(),
             ..Default::default()
         }
     }

@@ -60,8 +60,7 @@ pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Parts)
     let host = authority.host().trim_matches(['[', ']']);
     match destination::resolve_host(context, host, port).await {
         Some(ProxyTarget::Service(to)) => {
-            let (namespace, name) = (to.service.namespace(), to.service.name());
-            parts.uri = to_service(&parts.uri, &format!("{name}.{namespace}.{}:{}", state.suffix, to.port));
+            parts.uri = to_service(&parts.uri, &format!("{}.{}:{}", to.name(), state.suffix, to.port));
             ExternalRoute::Mesh
         }
         Some(ProxyTarget::External(addresses)) => {

@@ -30,7 +30,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
     let context = Arc::clone(call.context);
     let counts = Arc::clone(&backend.counts);
     let clusters = context.state.clusters.load();
-    let cluster = backend.cluster(clusters.cluster(&call.to.service), &clusters, Instant::now()).cloned();
+    let cluster = backend.cluster(call.to.pool(&clusters), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
 
     let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());
@@ -47,7 +47,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
 
     // The copy must not bind the client's connection to an instance of the mirror.
     let caller = Caller { authenticated: Arc::default(), ..call.caller.clone() };
-    let to = Destination { service: cluster.service().clone(), port: backend.port.unwrap_or(call.to.port) };
+    let to = Destination::new(cluster.service().clone(), backend.port.unwrap_or(0));
 
     tokio::spawn(Box::pin(async move {
         let _permit = permit;

@@ -1,0 +1,44 @@
+//! Finds the local endpoint that a stream asks for.
+
+use std::sync::Arc;
+
+use starling_http::Failure;
+use starling_proto::mesh::v1;
+use starling_proto::{ErrorCode, Port, ServiceName};
+
+use super::local_services::LocalEndpoint;
+use crate::ProxyState;
+
+/// The caller may have an outdated view, or run a version that knows only default ports. So the port and the instance that
+/// its client named take precedence over the number of the endpoint.
+pub(super) fn find(
+    state: &ProxyState,
+    service: &ServiceName,
+    head: &v1::StreamHeader,
+) -> Result<Arc<LocalEndpoint>, Failure> {
+    let not_here = |what: String| Failure::new(ErrorCode::NotServedHere, format!("{what} is not offered by this node"));
+    let (instance, further_port) = Port::split(head.instance);
+    let port = further_port.unwrap_or_else(|| Port {
+        number: head.destination_port.try_into().unwrap_or(0),
+        is_udp: head.protocol() == v1::Protocol::Udp,
+    });
+
+    let mut endpoint = state.local_services.find(service, instance).ok_or_else(|| not_here(service.to_string()))?;
+    if port.number != 0 && port != Port::new(endpoint.port, endpoint.protocol) {
+        if let Some(declared) = state.local_services.find(service, port.endpoint_number(instance)) {
+            endpoint = declared;
+        } else if further_port.is_some() || is_declared_elsewhere(state, service, port) {
+            return Err(not_here(format!("port {} of {service}", port.number)));
+        }
+    }
+
+    // Numbers are reused.
+    if !head.pinned.is_empty() && head.pinned != endpoint.instance.as_str() {
+        return Err(not_here(format!("that instance of {service}")));
+    }
+    Ok(endpoint)
+}
+
+fn is_declared_elsewhere(state: &ProxyState, service: &ServiceName, port: Port) -> bool {
+    state.clusters.load().cluster(service).is_some_and(|cluster| cluster.for_port(port).further_port().is_some())
+}
