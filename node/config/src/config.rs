@@ -410,6 +410,10 @@ open_max = "10s"
         let [orders, users, cache] = &config.services[..] else { panic!("{:?}", config.services) };
         assert_eq!((orders.weight, orders.tier, orders.limit), (200, 1, ConcurrencyLimit::Fixed(64)));
         let health = Health {
+            port: None,
+            host: None,
+            headers: Vec::new(),
+            strict: false,
             http: Some("/healthz".to_owned()),
             grpc: None,
             tcp: None,

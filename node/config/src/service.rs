@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
 
 use nix::unistd;
 use starling_balancing::ConcurrencyLimit;
 use starling_logs::{LogProblem, Pattern, Source as LogSource};
 use starling_proto::{Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
 
+use super::health::Health;
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid, text};
-use super::schema::{Section, Type, keys};
+use super::schema::{Type, keys};
 use super::suggest::did_you_mean;
 use super::{read, schema, suggest};
 
@@ -21,9 +21,6 @@ const MAX_LABELS: usize = 16;
 const MAX_LABEL_BYTES: usize = 200;
 /// Maximum of `service.limit`.
 const MAX_LIMIT: usize = 1_000_000;
-
-/// Examples of a valid `service.health`.
-const HEALTH_HINT: &str = "write health = { http = \"/healthz\" }, { grpc = \"\" } or { tcp = true }";
 
 keys! {
     /// `[[service]]`: a service that this node offers.
@@ -64,50 +61,6 @@ keys! {
         limit: ConcurrencyLimit = limit_type().default("adaptive");
         /// Timeouts, retries and load balancing for this service: [`[service.route]`](#serviceroute).
         route: RouteSettings = schema::table().map(Option::unwrap_or_default);
-    }
-}
-
-keys! {
-    /// `[service.health]`: an active health check.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct Health {
-        /// Send `GET` for this path, such as `/healthz`. Status codes 2xx and 3xx are healthy.
-        http: Option<String> = Type::new("path", read_url_path).optional("none");
-        /// Call `grpc.health.v1.Health/Check` for this service, `""` for the whole server. `SERVING` is healthy.
-        grpc: Option<String> = Type::new("string", read_grpc_service).optional("none");
-        /// Open a connection. An accepted connection is healthy.
-        tcp: Option<bool> = Type::new("`true`", read::boolean).optional("none").check(check_probes);
-        /// Time between checks, with 10 % jitter. An unhealthy endpoint is checked at least twice a second.
-        interval: Duration = schema::duration().default("2s");
-        /// Timeout of a check.
-        timeout: Duration = schema::duration().default("1s");
-        /// Consecutive successes that make an endpoint healthy.
-        healthy: u32 = schema::integer(1..=100).default(2);
-        /// Consecutive failures that make an endpoint unhealthy. After the first failure, the next checks follow at once.
-        unhealthy: u32 = schema::integer(1..=100).default(3);
-    }
-}
-
-/// The request of a health check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Probe {
-    /// GET of this path; 2xx and 3xx are healthy.
-    Http(String),
-    /// `grpc.health.v1.Health/Check` of this service; empty: of the server.
-    Grpc(String),
-    /// An accepted connection is healthy.
-    Tcp,
-}
-
-impl Health {
-    /// The request of this check. Exactly one of `http`, `grpc` and `tcp` is set.
-    #[must_use]
-    pub fn probe(&self) -> Probe {
-        match self {
-            Self { http: Some(path), .. } => Probe::Http(path.clone()),
-            Self { grpc: Some(service), .. } => Probe::Grpc(service.clone()),
-            _ => Probe::Tcp,
-        }
     }
 }
 
@@ -257,33 +210,4 @@ fn read_log(raw: &Raw) -> Read<Option<LogSource>> {
 
 fn log_problem(LogProblem { text, hint }: LogProblem) -> Invalid {
     invalid(text, hint)
-}
-
-/// A gRPC service; empty for the whole server.
-fn read_grpc_service(raw: &Raw) -> Read<String> {
-    match &raw.value {
-        Value::Text(name) => Ok(name.clone()),
-        other => Err(invalid(format!("expected text, found {}", other.kind()), HEALTH_HINT)),
-    }
-}
-
-/// Checks that exactly one of `http`, `grpc` and `tcp` is set. Runs at `tcp`, which is read last.
-#[allow(clippy::ref_option, clippy::trivially_copy_pass_by_ref, reason = "checks of keys take a reference")]
-fn check_probes(section: &Section<'_>, tcp: &Option<bool>) {
-    match ["http", "grpc", "tcp"].into_iter().filter(|probe| section.is_set(probe)).count() {
-        0 => section.report("http", "is missing, and so are grpc and tcp", HEALTH_HINT),
-        1 if *tcp == Some(false) => section.report("tcp", "leaves nothing to check", "remove health"),
-        1 => {}
-        _ => section.report("http", "cannot be combined with another kind of check", HEALTH_HINT),
-    }
-}
-
-fn read_url_path(raw: &Raw) -> Read<String> {
-    let text = text(raw)?;
-    let is_valid = text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#');
-    if is_valid {
-        Ok(text.to_owned())
-    } else {
-        Err(invalid(format!("'{text}' is not a path"), "write a path such as \"/healthz\""))
-    }
 }
