@@ -10,6 +10,7 @@ mod http1_client;
 mod http2;
 mod http2_client;
 mod http2_sharing;
+mod local_endpoint;
 mod local_services;
 mod quota;
 mod request;
@@ -37,7 +38,8 @@ use crate::protection;
 use crate::relay::{http2_ends, relay_switched, stream_ends};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use local_services::{EndpointSettings, LocalEndpoint, LocalServices, Readiness, Tunnels};
+pub use local_endpoint::{EndpointSettings, LocalEndpoint, Readiness, Tunnels};
+pub use local_services::LocalServices;
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol};
 use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
-use super::local_services::LocalEndpoint;
+use super::local_endpoint::LocalEndpoint;
 use crate::protection::{self, Parent};
 
 /// A request as its client sent it, before a route led it to another service.

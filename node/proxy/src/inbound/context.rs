@@ -241,7 +241,7 @@ mod tests {
     use super::*;
     use crate::inbound::application::Application;
     use crate::inbound::authorization::Stream;
-    use crate::inbound::local_services::LocalEndpoint;
+    use crate::inbound::local_endpoint::LocalEndpoint;
 
     #[test]
     fn valid_name_is_cached_and_invalid_name_is_not() {

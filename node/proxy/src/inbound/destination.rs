@@ -6,7 +6,7 @@ use starling_http::Failure;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Port, ServiceName};
 
-use super::local_services::LocalEndpoint;
+use super::local_endpoint::LocalEndpoint;
 use crate::ProxyState;
 
 /// The caller may have an outdated view, or run a version that knows only default ports. So the port and the instance that

@@ -15,7 +15,7 @@ use starling_telemetry::RequestObserver;
 use crate::MAX_REPLAY_BYTES;
 use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
-use crate::inbound::local_services::InFlight;
+use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
     ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
     too_many_interim_responses,

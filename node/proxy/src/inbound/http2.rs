@@ -29,7 +29,7 @@ use starling_telemetry::RequestObserver;
 use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::application::LocalError;
 use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
-use crate::inbound::local_services::InFlight;
+use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
     ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
     too_many_interim_responses,

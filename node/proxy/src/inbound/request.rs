@@ -21,7 +21,7 @@ use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
 use crate::inbound::http2_client::Lease;
 use crate::inbound::http2_sharing::Sharing;
-use crate::inbound::local_services::{InFlight, LocalEndpoint};
+use crate::inbound::local_endpoint::{InFlight, LocalEndpoint};
 
 /// Response size above which the request stays active until the client's node has received everything, in bytes. A slow
 /// client can leave so much in the buffers of the stream for a long time, and a node that ends must not cut it off.

@@ -1,0 +1,237 @@
+//! One port of a local instance, with its policy and its load.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
+use starling_config::Health;
+use starling_policy::Policies;
+use starling_proto::mesh::v1;
+use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SpiffeId};
+use starling_quota::{Quotas, ServiceQuota};
+
+use crate::inbound::application::Application;
+use crate::protection::{LivePolicy, PolicyTrial};
+
+/// A local endpoint of a service.
+#[derive(Debug)]
+pub struct LocalEndpoint {
+    /// Name of the service.
+    pub service: ServiceName,
+    /// Name of its instance.
+    pub instance: InstanceName,
+    /// Distinguishes the endpoints of one service on this node.
+    pub number: u32,
+    /// Whether it takes requests, apart from its health checks.
+    pub readiness: Readiness,
+    /// The application that serves the requests.
+    pub application: Application,
+    /// Protocol of the application.
+    pub protocol: Protocol,
+    /// Port that clients use.
+    pub port: u16,
+    /// Name of the port; may be empty.
+    pub port_name: Arc<str>,
+    /// Labels for endpoint selection.
+    pub labels: BTreeMap<String, String>,
+    /// Load balancing settings for clients.
+    pub settings: EndpointSettings,
+    /// Active health check; `None`: the health follows from the requests.
+    pub health: Option<Health>,
+    /// Limits concurrent requests.
+    pub limiter: Arc<ConcurrencyLimiter>,
+    /// Who may call it.
+    pub(crate) policy: LivePolicy,
+    tunnels: Mutex<Option<Tunnels>>,
+    has_served_http: AtomicBool,
+    /// Shared by all endpoints of the service. Set when the endpoint is offered.
+    quota: Option<Arc<ServiceQuota>>,
+    pub(super) meter: LoadMeter,
+    /// Number of consecutive connections that the application refused.
+    refused_connections: AtomicU32,
+    /// For an application with protocol `detect`: it accepted a connection, but does not support HTTP/2.
+    is_http1: AtomicBool,
+}
+
+/// State of an endpoint according to its orchestrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// Serves requests.
+    Ready,
+    /// Announced as unhealthy; its requests are refused.
+    NotReady,
+    /// Announced as draining; serves requests only while no other endpoint can.
+    Terminating,
+}
+
+/// TCP connections to an HTTP service, whose requests no node has seen.
+#[derive(Debug, Clone)]
+pub struct Tunnels {
+    /// Their number since the last hour without any.
+    pub count: u64,
+    /// The node that opened the last one.
+    pub last_from: SpiffeId,
+    last_at: Instant,
+}
+
+impl Tunnels {
+    fn is_recent(&self) -> bool {
+        self.last_at.elapsed() < Duration::from_hours(1)
+    }
+}
+
+/// Load balancing settings that an endpoint announces to clients.
+#[derive(Debug, Clone, Default)]
+pub struct EndpointSettings {
+    /// Capacity relative to other endpoints; 0: the default.
+    pub weight: u32,
+    /// Failover tier: clients use the lowest tier that is available.
+    pub tier: u8,
+    /// Timeouts, retries and other settings for requests to the service.
+    pub route: RouteSettings,
+}
+
+/// Counts a request as in flight until it is dropped.
+#[derive(Debug)]
+pub struct InFlight {
+    endpoint: Arc<LocalEndpoint>,
+    /// Number of requests in flight when this one began, including itself.
+    concurrent: u32,
+}
+
+fn limiter(policy: ConcurrencyLimit) -> Arc<ConcurrencyLimiter> {
+    Arc::new(ConcurrencyLimiter::new(policy, timeline()))
+}
+
+fn timeline() -> Timeline {
+    Timeline::starting(Instant::now())
+}
+
+impl LocalEndpoint {
+    /// Creates an endpoint without load.
+    #[must_use]
+    pub fn new(service: ServiceName, application: Application, protocol: Protocol, port: u16) -> Self {
+        Self {
+            service,
+            instance: InstanceName::from_lossy(""),
+            number: 0,
+            readiness: Readiness::Ready,
+            application,
+            protocol,
+            port,
+            port_name: Arc::default(),
+            labels: BTreeMap::new(),
+            settings: EndpointSettings::default(),
+            health: None,
+            limiter: limiter(ConcurrencyLimit::Off),
+            policy: LivePolicy::default(),
+            tunnels: Mutex::default(),
+            has_served_http: AtomicBool::new(false),
+            quota: None,
+            meter: LoadMeter::new(timeline()),
+            refused_connections: AtomicU32::new(0),
+            is_http1: AtomicBool::new(false),
+        }
+    }
+
+    /// Sets the concurrency limit.
+    #[must_use]
+    pub fn with_limit(self, policy: ConcurrencyLimit) -> Self {
+        Self { limiter: limiter(policy), ..self }
+    }
+
+    pub(super) fn with_quota(self, quotas: &Quotas) -> Self {
+        Self { quota: Some(quotas.service(&self.service)), ..self }
+    }
+
+    /// The quota of its service, if that has limits.
+    pub(crate) fn quota(&self) -> Option<&ServiceQuota> {
+        self.quota.as_deref().filter(|quota| quota.has_limits())
+    }
+
+    pub(super) fn set_policy(&self, policies: &Policies, trials: &[PolicyTrial]) {
+        self.policy.set(&self.service, policies.for_service(&self.service), trials);
+    }
+
+    /// Remembers that an endpoint of protocol `detect` gets HTTP.
+    pub(crate) fn on_http_request(&self) {
+        if self.protocol == Protocol::Detect && !self.has_served_http.load(Ordering::Relaxed) {
+            self.has_served_http.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a TCP connection from this node, if the endpoint expects HTTP.
+    pub(crate) fn on_tunnel(&self, from: &SpiffeId) {
+        if self.protocol.is_http() || self.has_served_http.load(Ordering::Relaxed) {
+            let mut tunnels = self.tunnels.lock();
+            let count = tunnels.take().filter(Tunnels::is_recent).map_or(0, |tunnels| tunnels.count);
+            *tunnels = Some(Tunnels { count: count + 1, last_from: from.clone(), last_at: Instant::now() });
+        }
+    }
+
+    /// Its recent TCP connections, if it expects HTTP.
+    pub fn tunnels(&self) -> Option<Tunnels> {
+        self.tunnels.lock().clone().filter(Tunnels::is_recent)
+    }
+
+    /// Counts a request as in flight.
+    #[must_use]
+    pub fn begin_request(self: &Arc<Self>) -> InFlight {
+        InFlight { concurrent: self.meter.begin(), endpoint: Arc::clone(self) }
+    }
+
+    /// Reports whether the application accepted a connection or a request.
+    pub fn on_connect_result(&self, accepted: bool) {
+        if !accepted {
+            self.refused_connections.fetch_add(1, Ordering::Relaxed);
+        } else if self.refused_connections.load(Ordering::Relaxed) > 0 {
+            self.refused_connections.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether an application with protocol `detect` is known not to support HTTP/2.
+    pub fn is_http1_only(&self) -> bool {
+        self.is_http1.load(Ordering::Relaxed)
+    }
+
+    /// Stores the detected protocol. It is reset after a failure, because another program may have replaced the
+    /// application.
+    pub fn set_http1_only(&self, is_http1: bool) {
+        self.is_http1.store(is_http1, Ordering::Relaxed);
+    }
+
+    /// Number of consecutive connections that the application refused.
+    #[must_use]
+    pub fn refused_connections(&self) -> u32 {
+        self.refused_connections.load(Ordering::Relaxed)
+    }
+
+    /// Load report for clients, which is part of each response.
+    #[must_use]
+    pub fn load(&self, epoch: u32, downstream_retries: DownstreamRetryRate) -> v1::Load {
+        v1::Load {
+            in_flight: self.meter.in_flight(),
+            latency_us: self.meter.latency_us(),
+            limit: self.limiter.limit(),
+            epoch,
+            retry_permille: downstream_retries.permille,
+            retry_tiers: downstream_retries.tiers,
+        }
+    }
+}
+
+impl InFlight {
+    /// Records the latency of a response. Do not call it for failures: failing fast is not low latency.
+    pub fn on_response(&self, latency: Duration, now: Instant) {
+        self.endpoint.meter.on_response(self.concurrent, latency, now);
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.endpoint.meter.end();
+    }
+}
