@@ -28,6 +28,7 @@ mod hedging;
 mod hostile_applications;
 mod hostile_clients;
 mod http2;
+mod instances;
 mod invalid_requests;
 mod peers;
 mod pipeline;

@@ -23,7 +23,7 @@ use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects directly, so that a test can send any stream header.
-async fn dial(tls: &Tls, to: SocketAddr) -> (Dialer, Result<Connection, ConnectError>) {
+pub(crate) async fn dial(tls: &Tls, to: SocketAddr) -> (Dialer, Result<Connection, ConnectError>) {
     let dialer = Dialer::bind("127.0.0.1".parse().unwrap(), tls, &Limits::default()).unwrap();
     let connection = dialer.connect(to, None, Alpn::Data, CONNECT_TIMEOUT).await;
     (dialer, connection)
