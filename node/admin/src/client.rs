@@ -20,9 +20,10 @@ use tokio::net::UnixStream;
 use crate::report::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
+use crate::report::service::{EndpointReport, ServiceReport};
 use crate::report::{
-    CallsReport, CheckReport, EndpointReport, ErrorResponse, MemberReport, MembersReport, ReloadReport, RemoteNonce,
-    RemoteRequest, RouteStatReport, ServiceChange, ServiceReport, StatusReport, WhyReport,
+    CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, ReloadReport, RemoteNonce, RemoteRequest,
+    RouteStatReport, ServiceChange, StatusReport, WhyReport,
 };
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.

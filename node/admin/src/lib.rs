@@ -12,12 +12,13 @@ pub use report::identity::{
     KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
     TrialReport,
 };
+pub use report::service::{EndpointReport, PortReport, ReportedLoad, ServiceReport, SiblingReport};
 pub use report::state::{EndpointState, KeyState, MemberState};
 pub use report::{
-    CallReport, CallsReport, ChangeReport, CheckReport, CheckState, EndpointReport, ErrorResponse, ForceLeaveError,
-    HopReport, ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration,
-    ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, ReportedLoad, RouteStatReport,
-    ServiceChange, ServiceReport, ServiceTotals, SettingReport, StatusReport, WhyReport,
+    CallReport, CallsReport, ChangeReport, CheckReport, CheckState, ErrorResponse, ForceLeaveError, HopReport,
+    ListenerReport, LoadReport, MemberReport, MembersReport, NodeReport, RecentReport, Registration, ReloadError,
+    ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RouteStatReport, ServiceChange,
+    ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
 pub use search::{
     Cursors, Found, LOGS_PATH, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, REQUESTS_PATH,

@@ -2,11 +2,12 @@
 //! JSON fields are a released interface.
 
 pub(crate) mod identity;
+pub(crate) mod service;
 pub(crate) mod state;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -14,10 +15,11 @@ use bytes::Bytes;
 use jiff::{Timestamp, Unit};
 use serde::{Deserialize, Serialize, Serializer};
 use starling_documents::{Signer, read_message};
-use starling_proto::{Generation, NodeId, Protocol, ServiceName};
+use starling_proto::{Generation, NodeId, ServiceName};
 
 use self::identity::CertificateReport;
-use self::state::{EndpointState, MemberState};
+use self::service::EndpointReport;
+use self::state::MemberState;
 
 /// Rounds to whole seconds, which are easier to read.
 fn seconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
@@ -209,71 +211,6 @@ pub enum CheckState {
     Warning,
     /// Something does not work.
     Failed,
-}
-
-/// One line of `starling services`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceReport {
-    /// Name of the service.
-    pub name: ServiceName,
-    /// Its virtual IP on this host, once assigned.
-    pub vip: Option<IpAddr>,
-    /// The port callers use.
-    pub port: u16,
-    /// Protocol of the service.
-    pub protocol: Protocol,
-    /// Number of known endpoints.
-    pub endpoints: usize,
-    /// Number of endpoints that can get requests now.
-    pub usable: usize,
-}
-
-/// One line of `starling endpoints`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct EndpointReport {
-    /// The node that offers it.
-    pub node: String,
-    /// Zone of that node; empty if unset.
-    pub zone: String,
-    /// QUIC address of that node.
-    pub address: SocketAddr,
-    /// State in the view of this node.
-    pub state: EndpointState,
-    /// Estimated requests in flight: this node's own, and those that the endpoint last reported.
-    pub load: u32,
-    /// Whether this node can send it requests now.
-    pub chosen: bool,
-    /// The reason for `chosen`.
-    pub why: String,
-    /// Recent latency in seconds, once there was a request.
-    pub latency: Option<f64>,
-    /// Its last load report.
-    #[serde(default)]
-    pub told: Option<ReportedLoad>,
-    /// Number of other nodes whose circuit breaker for it opened recently.
-    #[serde(default)]
-    pub accusers: u32,
-    /// Fraction of its full share that it gets during slow start, up to 1.
-    #[serde(default)]
-    pub slow_start: f64,
-    /// Failover tier; lower tiers are used first.
-    #[serde(default)]
-    pub tier: u8,
-    /// Labels from its configuration.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// The load that an endpoint reported.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct ReportedLoad {
-    /// Requests in flight, including those that this node has sent since.
-    pub in_flight: u32,
-    /// Latency in seconds.
-    pub latency: f64,
-    /// Concurrency limit; 0: unlimited.
-    pub limit: u32,
-    /// Age of the report in seconds.
-    pub age: f64,
 }
 
 /// One line of `starling stat`: requests from one service to another through this node.

@@ -23,7 +23,6 @@ use starling_admin::{
     ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
 };
 use starling_admin_server::{MeshView, RemoteReader, Server, Source};
-use starling_balancing::Cluster;
 use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
@@ -38,7 +37,7 @@ use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, mesh_history, node_metrics, quotas, reports, routes};
+use crate::{certificates, mesh_history, node_metrics, quotas, reports, routes, service_reports};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -154,7 +153,7 @@ impl Source for AdminApi {
             services: ServiceTotals {
                 offered: self.state.offered_services(),
                 known: clusters.iter().count(),
-                endpoints: clusters.iter().map(|cluster| cluster.len()).sum(),
+                endpoints: clusters.iter().flat_map(service_reports::entries).count(),
             },
             shards: config.node.shards.get(),
             ways: self.state.listener_reports(),
@@ -200,35 +199,12 @@ impl Source for AdminApi {
     }
 
     fn services(&self) -> Vec<ServiceReport> {
-        let now = Instant::now();
-        let clusters = self.state.proxy.clusters.load();
-        let report = |cluster: &Arc<Cluster>| {
-            let first = cluster.entries().first()?.endpoint();
-            Some(ServiceReport {
-                name: cluster.service().clone(),
-                vip: self.state.proxy.vips.address_of(cluster.service()).map(Into::into),
-                port: first.port,
-                protocol: first.protocol,
-                endpoints: cluster.len(),
-                usable: cluster
-                    .explain(now)
-                    .into_iter()
-                    .map(|one| reports::endpoint(&self.state, one))
-                    .filter(|one| one.chosen)
-                    .count(),
-            })
-        };
-        clusters.iter().filter_map(report).collect()
+        service_reports::services(&self.state)
     }
 
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
-        let now = Instant::now();
         let clusters = self.state.proxy.clusters.load();
-        let cluster = clusters.cluster(service)?;
-        let mut reports: Vec<EndpointReport> =
-            cluster.explain(now).into_iter().map(|explanation| reports::endpoint(&self.state, explanation)).collect();
-        reports.sort_by(|a, b| a.node.cmp(&b.node));
-        Some(reports)
+        Some(service_reports::instances(&self.state, clusters.cluster(service)?))
     }
 
     fn why(&self, service: &ServiceName) -> Option<WhyReport> {

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
 use crate::state::State;
-use crate::{catalog_limits, certificates, node_metrics, reports};
+use crate::{catalog_limits, certificates, node_metrics, reports, service_reports};
 pub(crate) use rules::list;
 use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
 
@@ -297,7 +297,7 @@ impl Checker {
             .into_iter()
             .map(|one| {
                 let failures = failures(&one);
-                let endpoint = reports::endpoint(&self.state, one);
+                let endpoint = service_reports::endpoint(&self.state, one);
                 match failures {
                     Some(failures) => Some(format!("{} {failures}", endpoint.node)),
                     None => (!endpoint.chosen).then(|| format!("{} is {}", endpoint.node, endpoint.state)),

@@ -22,6 +22,7 @@ mod recorder;
 mod reload;
 mod reports;
 mod routes;
+mod service_reports;
 mod state;
 mod traffic_capture;
 mod updates;

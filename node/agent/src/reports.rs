@@ -1,4 +1,4 @@
-//! Builds the reports of the admin API on endpoints, route settings, certificates, documents and group keys.
+//! Builds the reports of the admin API on route settings, certificates, documents and group keys.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -8,11 +8,10 @@ use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
 use prost::Message as _;
 use starling_admin::{
-    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EndpointReport, EndpointState, HolderReport,
-    IdentityReport, KeyReportLine, KeyState, KeyringReport, MemberState, ReportedLoad, SeenCertificateReport,
-    SettingReport, TokenReport, TrialReport,
+    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, HolderReport, IdentityReport, KeyReportLine,
+    KeyState, KeyringReport, MemberState, SeenCertificateReport, SettingReport, TokenReport, TrialReport,
 };
-use starling_balancing::{CircuitBreakerState, Cluster, Explanation, RoutePolicy};
+use starling_balancing::{Cluster, RoutePolicy};
 use starling_config::{Defaults, status_codes};
 use starling_documents::{Document, Hash, PublicKey, Store, TrialDocument};
 use starling_gossip::{KeyReport, Member, State as GossipState, View};
@@ -29,42 +28,6 @@ pub(crate) const fn member_state(state: GossipState) -> MemberState {
         GossipState::Suspect => MemberState::Suspect,
         GossipState::Down => MemberState::Down,
         GossipState::Left => MemberState::Left,
-    }
-}
-
-pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointReport {
-    let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
-    let is_silent = state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe));
-    let (state, chosen, why) = match stats.breaker {
-        _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
-        _ if endpoint.draining => (EndpointState::Draining, chosen, why),
-        CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
-        CircuitBreakerState::Closed | CircuitBreakerState::HalfOpen(_) if is_silent => {
-            (EndpointState::Silent, false, "the connection to its node is unresponsive".to_owned())
-        }
-        // The next request shows whether it works again.
-        CircuitBreakerState::HalfOpen(_) => (EndpointState::Ready, true, why),
-        CircuitBreakerState::Closed => (EndpointState::Ready, chosen, why),
-    };
-    EndpointReport {
-        node: endpoint.spiffe.node().to_owned(),
-        zone: endpoint.zone.to_string(),
-        address: endpoint.address,
-        state,
-        load: stats.in_flight,
-        chosen,
-        why,
-        latency: stats.latency.map(|latency| latency.as_secs_f64()),
-        told: last_report.map(|load| ReportedLoad {
-            in_flight: load.in_flight,
-            latency: load.latency.as_secs_f64(),
-            limit: load.limit,
-            age: load.age.as_secs_f64(),
-        }),
-        accusers: remote_trips,
-        slow_start,
-        tier: endpoint.tier,
-        labels: (*endpoint.labels).clone(),
     }
 }
 

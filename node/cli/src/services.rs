@@ -1,5 +1,7 @@
 //! `starling services` and `starling endpoints`.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use starling_admin::{ClientError, EndpointReport, ServiceReport};
 use starling_config::default;
@@ -7,7 +9,7 @@ use starling_proto::ServiceName;
 
 use crate::args::{Global, service};
 use crate::failure::Failure;
-use crate::output::{Listing, column, filter_by_names, millis, wide_column, yes_no};
+use crate::output::{Format, Listing, column, filter_by_names, millis, wide_column, yes_no};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -23,11 +25,33 @@ const SERVICES: Listing<ServiceReport> = Listing {
         column("PORT", |service| service.port.to_string()),
         column("USABLE", |service| format!("{}/{}", service.usable, service.endpoints)),
         column("VIP", |service| service.vip.map_or_else(String::new, |vip| vip.to_string())),
+        column("OTHER PORTS", further_ports),
         wide_column("NAMESPACE", |service| service.name.namespace().to_owned()),
+        wide_column("OTHER NAMES", sibling_names),
     ],
     name: |service| service.name.to_string(),
     empty: "no services",
 };
+
+/// `metrics:9187`, or only the number. Empty for the report of an older agent.
+fn port_text(name: &str, number: u16) -> String {
+    match (name, number) {
+        (_, 0) => String::new(),
+        ("", _) => number.to_string(),
+        _ => format!("{name}:{number}"),
+    }
+}
+
+fn further_ports(service: &ServiceReport) -> String {
+    let further = service.ports.iter().filter(|port| !port.default);
+    further.map(|port| format!("{}/{}", port_text(&port.name, port.port), port.protocol)).collect::<Vec<_>>().join(",")
+}
+
+fn sibling_names(service: &ServiceReport) -> String {
+    let siblings = service.ports.iter().flat_map(|port| &port.siblings);
+    let names: BTreeSet<_> = siblings.map(|sibling| sibling.service.to_string()).collect();
+    Vec::from_iter(names).join(",")
+}
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let services = global.client().services().await?;
@@ -49,7 +73,7 @@ pub(super) struct EndpointsArguments {
     service: ServiceName,
 }
 
-pub(super) const ENDPOINTS: Listing<EndpointReport> = Listing {
+const ENDPOINTS: Listing<EndpointReport> = Listing {
     columns: &[
         column("NODE", |endpoint| endpoint.node.clone()),
         column("ZONE", |endpoint| endpoint.zone.clone()),
@@ -57,6 +81,8 @@ pub(super) const ENDPOINTS: Listing<EndpointReport> = Listing {
         column("STATE", |endpoint| endpoint.state.to_string()),
         column("LOAD", |endpoint| endpoint.load.to_string()),
         column("CHOSEN", |endpoint| yes_no(endpoint.chosen)),
+        column("INSTANCE", |endpoint| endpoint.instance_name().to_string()),
+        column("PORT", |endpoint| port_text(&endpoint.port_name, endpoint.port)),
         column("WHY", |endpoint| endpoint.why.clone()),
         wide_column("LATENCY", |endpoint| millis(endpoint.latency)),
         wide_column("REPORTED", reported_load),
@@ -83,7 +109,17 @@ fn labels(endpoint: &EndpointReport) -> String {
 pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -> Result<(), Failure> {
     let client = global.client();
     let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
-    ENDPOINTS.print(global.output, &endpoints)
+    print_endpoints(global.output, &endpoints)
+}
+
+/// Tables have a row for each port. The other formats have an element for each instance.
+pub(super) fn print_endpoints(format: Format, instances: &[EndpointReport]) -> Result<(), Failure> {
+    if !matches!(format, Format::Table | Format::Wide) {
+        return ENDPOINTS.print(format, instances);
+    }
+
+    let rows: Vec<_> = instances.iter().flat_map(EndpointReport::all_ports).cloned().collect();
+    ENDPOINTS.print(format, &rows)
 }
 
 /// Calls `request` for a service. `orders.mesh` means `orders` in the namespace `mesh` if that exists, else the DNS

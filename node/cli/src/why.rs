@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
 use crate::protection::authorizer;
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
-use crate::services::{ENDPOINTS, look_up};
+use crate::services::{look_up, print_endpoints};
 use crate::trial::print_trials;
 
 #[derive(Debug, Args)]
@@ -209,5 +209,5 @@ fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {
     write_stdout("\n")?;
     SETTINGS.print(format, &report.settings)?;
     write_stdout("\n")?;
-    ENDPOINTS.print(Format::Wide, &report.endpoints)
+    print_endpoints(Format::Wide, &report.endpoints)
 }

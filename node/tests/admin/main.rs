@@ -98,8 +98,14 @@ async fn json_output_has_the_released_fields() {
             "load": { "in_flight": 3, "cpu_permille": 250, "overload": 0, "unhealthy": 0 },
         })
     );
-    assert_eq!(admin.json(&["endpoints", "orders"]).await, fake_node::endpoints());
-    assert_eq!(admin.json(&["services"]).await, fake_node::services());
+    for (printed, released) in [
+        (admin.json(&["endpoints", "orders"]).await, fake_node::endpoints()),
+        (admin.json(&["services"]).await, fake_node::services()),
+    ] {
+        for (field, value) in released[0].as_object().unwrap() {
+            assert_eq!(&printed[0][field], value, "{field}");
+        }
+    }
     assert_eq!(admin.json(&["stat"]).await, fake_node::routes());
     let why = admin.json(&["why", "orders"]).await;
     assert_eq!(why["settings"], serde_json::json!([{ "setting": "timeout", "value": "2s", "from": "service" }]));
@@ -125,7 +131,7 @@ async fn tables_names_and_yaml_show_the_reports() {
     );
     assert_eq!(
         admin.stdout(&["services"]).await,
-        "NAME    PROTOCOL  PORT  USABLE  VIP\norders  http      80    2/3     127.77.0.4\n"
+        "NAME    PROTOCOL  PORT  USABLE  VIP         OTHER PORTS\norders  http      80    2/3     127.77.0.4  -\n"
     );
     let wide = admin.stdout(&["endpoints", "orders", "-o", "wide"]).await;
     for part in ["version=v1", "5/64 at 4.0ms, 200.0ms ago", "50%"] {

@@ -190,6 +190,12 @@ impl Endpoint {
             && self.client_port().is_udp == other.client_port().is_udp
     }
 
+    /// Whether its program responds, but does not pass a strict health check, like a replica under the name of the primary.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.strict && !self.healthy && self.responds()
+    }
+
     /// Does its program respond? It may be unhealthy by its own report.
     #[must_use]
     pub fn responds(&self) -> bool {

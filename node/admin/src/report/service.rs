@@ -1,0 +1,144 @@
+//! Reports on services, their ports and their endpoints.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use starling_proto::{InstanceName, Protocol, ServiceName};
+
+use super::state::EndpointState;
+
+/// A service in `starling services`. All fields except `ports` describe the default ports of its instances.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceReport {
+    /// Name of the service.
+    pub name: ServiceName,
+    /// Its virtual IP on this host, once assigned.
+    pub vip: Option<IpAddr>,
+    /// The port callers use.
+    pub port: u16,
+    /// Protocol of the service.
+    pub protocol: Protocol,
+    /// Number of known endpoints.
+    pub endpoints: usize,
+    /// Number of endpoints that can get requests now.
+    pub usable: usize,
+    /// All ports, the default ones first. Older agents send none.
+    #[serde(default)]
+    pub ports: Vec<PortReport>,
+}
+
+/// A port of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortReport {
+    /// The number that clients use.
+    pub port: u16,
+    /// Name of the port; may be empty.
+    pub name: String,
+    /// Application protocol.
+    pub protocol: Protocol,
+    /// Whether it is the default port of its instances.
+    pub default: bool,
+    /// Whether any of its endpoints has a strict health check.
+    pub strict: bool,
+    /// Number of known endpoints.
+    pub endpoints: usize,
+    /// Number of endpoints that can get requests now.
+    pub usable: usize,
+    /// Ports of other services that lead to the same socket as one of its endpoints.
+    pub siblings: Vec<SiblingReport>,
+}
+
+/// Another name for a port of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiblingReport {
+    /// The other service.
+    pub service: ServiceName,
+    /// The number that its clients use.
+    pub port: u16,
+    /// The protocol that it declares.
+    pub protocol: Protocol,
+    /// Whether it is a default port of that service.
+    pub default: bool,
+}
+
+/// One line of `starling endpoints`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct EndpointReport {
+    /// The node that offers it.
+    pub node: String,
+    /// Zone of that node; empty if unset.
+    pub zone: String,
+    /// QUIC address of that node.
+    pub address: SocketAddr,
+    /// State in the view of this node.
+    pub state: EndpointState,
+    /// Estimated requests in flight: this node's own, and those that the endpoint last reported.
+    pub load: u32,
+    /// Whether this node can send it requests now.
+    pub chosen: bool,
+    /// The reason for `chosen`.
+    pub why: String,
+    /// Recent latency in seconds, once there was a request.
+    pub latency: Option<f64>,
+    /// Its last load report.
+    #[serde(default)]
+    pub told: Option<ReportedLoad>,
+    /// Number of other nodes whose circuit breaker for it opened recently.
+    #[serde(default)]
+    pub accusers: u32,
+    /// Fraction of its full share that it gets during slow start, up to 1.
+    #[serde(default)]
+    pub slow_start: f64,
+    /// Failover tier; lower tiers are used first.
+    #[serde(default)]
+    pub tier: u8,
+    /// Labels from its configuration.
+    pub labels: BTreeMap<String, String>,
+    /// Name of its instance. Older agents send neither this nor the following fields.
+    #[serde(default)]
+    pub instance: String,
+    /// The port that clients use.
+    #[serde(default)]
+    pub port: u16,
+    /// Name of the port; may be empty.
+    #[serde(default)]
+    pub port_name: String,
+    /// Application protocol.
+    #[serde(default)]
+    pub protocol: Option<Protocol>,
+    /// Address of its program, as its node sees it.
+    #[serde(default)]
+    pub target: Option<SocketAddr>,
+    /// Whether its node enforces the health check.
+    #[serde(default)]
+    pub strict: bool,
+    /// The other endpoints of the instance, if this is its default port.
+    #[serde(default)]
+    pub further_ports: Vec<Self>,
+}
+
+impl EndpointReport {
+    /// This endpoint and its further ports.
+    pub fn all_ports(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.further_ports)
+    }
+
+    /// The name of its instance, also if the agent has sent none.
+    pub fn instance_name(&self) -> InstanceName {
+        self.instance.parse().unwrap_or_else(|_| InstanceName::default_for(&self.node, &self.labels))
+    }
+}
+
+/// The load that an endpoint reported.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct ReportedLoad {
+    /// Requests in flight, including those that this node has sent since.
+    pub in_flight: u32,
+    /// Latency in seconds.
+    pub latency: f64,
+    /// Concurrency limit; 0: unlimited.
+    pub limit: u32,
+    /// Age of the report in seconds.
+    pub age: f64,
+}

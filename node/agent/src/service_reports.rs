@@ -1,0 +1,173 @@
+//! Builds the reports of the admin API on services, their ports and their endpoints.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use starling_admin::{EndpointReport, EndpointState, PortReport, ReportedLoad, ServiceReport, SiblingReport};
+use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
+use starling_proto::{Endpoint, NodeId, Port};
+
+use crate::state::State;
+
+/// The endpoints of all services, by the node and the address of their program.
+type Targets<'c> = BTreeMap<(NodeId, SocketAddr), Vec<&'c Endpoint>>;
+
+/// Each endpoint of a service once, with the cluster of its port.
+pub(crate) fn entries(service: &Arc<Cluster>) -> impl Iterator<Item = (&Arc<Cluster>, &Entry)> {
+    let all = service.all_ports().flat_map(|port| port.entries().iter().map(move |entry| (port, entry)));
+    all.filter(|(port, entry)| belongs_to(port, entry.endpoint()))
+}
+
+/// Explains each endpoint of a service once, the default ones first.
+fn explanations(service: &Arc<Cluster>) -> impl Iterator<Item = Explanation> {
+    let now = Instant::now();
+    service.all_ports().flat_map(move |port| {
+        port.explain(now).into_iter().filter(move |explanation| belongs_to(port, &explanation.endpoint))
+    })
+}
+
+/// The cluster of a further port also has the default endpoints with that port number.
+const fn belongs_to(port: &Cluster, endpoint: &Endpoint) -> bool {
+    port.further_port().is_none() || !endpoint.is_default_port()
+}
+
+pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
+    let clusters = state.proxy.clusters.load_full();
+
+    let mut targets = Targets::new();
+    for (_, entry) in clusters.iter().flat_map(entries) {
+        let endpoint: &Endpoint = entry.endpoint();
+        if let Some(target) = endpoint.target {
+            targets.entry((endpoint.key.node, target)).or_default().push(endpoint);
+        }
+    }
+
+    let report = |cluster: &Arc<Cluster>| {
+        let first = cluster.entries().first()?.endpoint();
+        let ports = ports(state, cluster, &targets);
+        Some(ServiceReport {
+            name: cluster.service().clone(),
+            vip: state.proxy.vips.address_of(cluster.service()).map(Into::into),
+            port: first.port,
+            protocol: first.protocol,
+            endpoints: cluster.len(),
+            usable: ports.iter().filter(|port| port.default).map(|port| port.usable).sum(),
+            ports,
+        })
+    };
+    clusters.iter().filter_map(report).collect()
+}
+
+fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<PortReport> {
+    let mut ports = BTreeMap::new();
+    for explanation in explanations(service) {
+        let own = &explanation.endpoint;
+        let key = (!own.is_default_port(), own.port, own.protocol.as_str());
+        let port = ports.entry(key).or_insert_with(|| PortReport {
+            port: own.port,
+            name: String::new(),
+            protocol: own.protocol,
+            default: own.is_default_port(),
+            strict: false,
+            endpoints: 0,
+            usable: 0,
+            siblings: Vec::new(),
+        });
+
+        // Older nodes publish no port names.
+        if port.name.is_empty() {
+            port.name.push_str(&own.port_name);
+        }
+        for sibling in siblings(own, targets) {
+            if !port.siblings.contains(&sibling) {
+                port.siblings.push(sibling);
+            }
+        }
+
+        port.strict |= own.strict;
+        port.endpoints += 1;
+        port.usable += usize::from(endpoint(state, explanation).chosen);
+    }
+    ports.into_values().collect()
+}
+
+fn siblings(own: &Endpoint, targets: &Targets<'_>) -> Vec<SiblingReport> {
+    let same_address = own.target.and_then(|target| targets.get(&(own.key.node, target)));
+    same_address
+        .into_iter()
+        .flatten()
+        .filter(|other| other.key.service != own.key.service && other.shares_target_with(own))
+        .map(|other| SiblingReport {
+            service: other.key.service.clone(),
+            port: other.port,
+            protocol: other.protocol,
+            default: other.is_default_port(),
+        })
+        .collect()
+}
+
+/// The default endpoint of each instance, with its further ports.
+pub(crate) fn instances(state: &State, service: &Arc<Cluster>) -> Vec<EndpointReport> {
+    let mut instances: BTreeMap<_, EndpointReport> = BTreeMap::new();
+    for explanation in explanations(service) {
+        let key = &explanation.endpoint.key;
+        let instance = (key.node, Port::split(key.instance).0);
+
+        let report = endpoint(state, explanation);
+        if let Some(default) = instances.get_mut(&instance) {
+            default.further_ports.push(report);
+        } else {
+            instances.insert(instance, report);
+        }
+    }
+
+    let mut reports: Vec<_> = instances.into_values().collect();
+    reports.sort_by(|a, b| (&a.node, &a.instance).cmp(&(&b.node, &b.instance)));
+    reports
+}
+
+pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointReport {
+    let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
+    let is_silent = state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe));
+    let (state, chosen, why) = match stats.breaker {
+        _ if endpoint.is_standby() => (EndpointState::Standby, chosen, why),
+        _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
+        _ if endpoint.draining => (EndpointState::Draining, chosen, why),
+        CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
+        CircuitBreakerState::Closed | CircuitBreakerState::HalfOpen(_) if is_silent => {
+            (EndpointState::Silent, false, "the connection to its node is unresponsive".to_owned())
+        }
+        // The next request shows whether it works again.
+        CircuitBreakerState::HalfOpen(_) => (EndpointState::Ready, true, why),
+        CircuitBreakerState::Closed => (EndpointState::Ready, chosen, why),
+    };
+    EndpointReport {
+        node: endpoint.spiffe.node().to_owned(),
+        zone: endpoint.zone.to_string(),
+        address: endpoint.address,
+        state,
+        load: stats.in_flight,
+        chosen,
+        why,
+        latency: stats.latency.map(|latency| latency.as_secs_f64()),
+        told: last_report.map(|load| ReportedLoad {
+            in_flight: load.in_flight,
+            latency: load.latency.as_secs_f64(),
+            limit: load.limit,
+            age: load.age.as_secs_f64(),
+        }),
+        accusers: remote_trips,
+        slow_start,
+        tier: endpoint.tier,
+        labels: (*endpoint.labels).clone(),
+        instance: endpoint.instance.to_string(),
+        port: endpoint.port,
+        port_name: endpoint.port_name.to_string(),
+        protocol: Some(endpoint.protocol),
+        target: endpoint.target,
+        strict: endpoint.strict,
+        further_ports: Vec::new(),
+    }
+}
