@@ -17,7 +17,7 @@ use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId, ServiceName, SpiffeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
 use crate::admission::Peer;
 use crate::catalog::wire::{MemberInfo, MemberLookup};
@@ -582,9 +582,9 @@ impl Engine {
         up.map(|(node, peer)| (node, peer.identity.address.quic())).collect()
     }
 
-    /// Services whose instances are all on members that are down, with the names of those members.
-    pub fn unavailable_services(&self) -> BTreeMap<ServiceName, Vec<String>> {
-        self.publisher.unavailable_services(&self.cx)
+    /// The last known instances of the members that are down.
+    pub fn lost_endpoints(&self) -> Vec<starling_proto::Endpoint> {
+        crate::publisher::lost_endpoints(&self.cx)
     }
 
     /// Did any member have the same documents, or a version without documents, since the start?

@@ -130,19 +130,6 @@ impl Publisher {
         })
     }
 
-    /// Services whose instances are all on members that are down, with the names of those members.
-    pub(crate) fn unavailable_services(&self, cx: &Context) -> BTreeMap<ServiceName, Vec<String>> {
-        let mut lost: BTreeMap<ServiceName, Vec<String>> = BTreeMap::new();
-        for (node, peer) in cx.admission.iter().filter(|(_, peer)| peer.state == State::Down) {
-            for service in cx.catalog.services_of(node).map(|entry| &entry.service) {
-                if peer.verified.may_run(service) && !self.view.services.contains_key(service) {
-                    lost.entry(service.clone()).or_default().push(peer.name());
-                }
-            }
-        }
-        lost
-    }
-
     fn own_member(&self, cx: &Context) -> Member {
         let local = &cx.local;
         let state = if local.leaving { State::Left } else { State::Alive };
@@ -165,6 +152,16 @@ impl Publisher {
             certificate: None,
         }
     }
+}
+
+/// The last known instances of the members that are down.
+pub(crate) fn lost_endpoints(cx: &Context) -> Vec<Endpoint> {
+    let mut lost = Vec::new();
+    for (node, peer) in cx.admission.iter().filter(|(_, peer)| peer.state == State::Down) {
+        let entries = cx.catalog.services_of(node).filter(|entry| peer.verified.may_run(&entry.service));
+        lost.extend(entries.map(|entry| entry.endpoint(node, &peer.verified.spiffe, peer.identity.address.quic())));
+    }
+    lost
 }
 
 fn member(cx: &Context, peer: &Peer, flapping: bool) -> Member {

@@ -1,6 +1,5 @@
 //! Start of the membership, and its interface for other crates.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -286,9 +285,9 @@ impl Membership {
         self.shared().events.diagnostics()
     }
 
-    /// Services whose nodes are all down, with the names of these nodes.
-    pub async fn unavailable_services(&self) -> Result<BTreeMap<ServiceName, Vec<String>>, MembershipError> {
-        Ok(self.shared().commands.read(Engine::unavailable_services).await?)
+    /// The last known instances of the members that are down.
+    pub async fn lost_endpoints(&self) -> Result<Vec<starling_proto::Endpoint>, MembershipError> {
+        Ok(self.shared().commands.read(Engine::lost_endpoints).await?)
     }
 
     /// Results of the latest attempts to join.

@@ -22,7 +22,7 @@ use starling_admin::{
     RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange,
     ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
 };
-use starling_admin_server::{MeshView, RemoteReader, Server, Source};
+use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::Span;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
@@ -37,7 +37,7 @@ use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, mesh_history, node_metrics, quotas, reports, routes, service_reports};
+use crate::{certificates, inventory, mesh_history, node_metrics, quotas, reports, routes, service_reports};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -205,6 +205,10 @@ impl Source for AdminApi {
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
         let clusters = self.state.proxy.clusters.load();
         Some(service_reports::instances(&self.state, clusters.cluster(service)?))
+    }
+
+    async fn inventory(&self) -> Result<Inventory, String> {
+        inventory::read(&self.state).await
     }
 
     fn why(&self, service: &ServiceName) -> Option<WhyReport> {

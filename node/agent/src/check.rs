@@ -268,11 +268,16 @@ impl Checker {
         let clusters = self.state.proxy.clusters.load_full();
         let mut unavailable: Vec<UnavailableService> =
             clusters.iter().filter_map(|cluster| self.explain(cluster, now)).collect();
-        for (service, nodes) in self.state.membership.unavailable_services().await.unwrap_or_default() {
+
+        let mut lost: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+        for endpoint in self.state.membership.lost_endpoints().await.unwrap_or_default() {
+            lost.entry(endpoint.key.service).or_default().insert(endpoint.spiffe.node().to_owned());
+        }
+        for (service, nodes) in lost {
             if clusters.cluster(&service).is_none() {
                 unavailable.push(UnavailableService {
                     service,
-                    reason: format!("its nodes are down: {}", rules::list(&nodes)),
+                    reason: format!("its nodes are down: {}", rules::list(&Vec::from_iter(nodes))),
                 });
             }
         }

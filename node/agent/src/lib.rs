@@ -11,6 +11,7 @@ mod data_plane;
 mod dns;
 mod health;
 mod identity;
+mod inventory;
 mod link_faults;
 mod listeners;
 mod memory;

@@ -15,7 +15,7 @@ use starling_admin::{
     RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError,
     RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, StatusReport, TokenReport, WhyReport,
 };
-use starling_admin_server::{Members, MeshView, Source};
+use starling_admin_server::{Inventory, Members, MeshView, Source};
 use starling_history::{Catalog, Span};
 use starling_proto::{NodeId, ServiceName};
 use tokio::sync::Notify;
@@ -171,6 +171,10 @@ impl Source for FakeNode {
 
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
         (service.name() == "orders").then(|| report(endpoints()))
+    }
+
+    async fn inventory(&self) -> Result<Inventory, String> {
+        Ok(Inventory::default())
     }
 
     fn why(&self, service: &ServiceName) -> Option<WhyReport> {

@@ -307,7 +307,20 @@ async fn non_loopback_address_serves_only_monitoring() {
     let admin = TestServer::start_at("0.0.0.0:0".parse().unwrap());
     let admin = TestServer { tcp: SocketAddr::new(IpAddr::from([127, 0, 0, 1]), admin.tcp.port()), ..admin };
     assert!(admin.get("/metrics", "web-1").await.starts_with("HTTP/1.1 200"));
-    assert!(admin.get("/v1/members", "127.0.0.1").await.starts_with("HTTP/1.1 403"));
+    for path in ["/v1/members", "/v1/prometheus/nodes", "/v1/prometheus/instances"] {
+        assert!(admin.get(path, "127.0.0.1").await.starts_with("HTTP/1.1 403"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn service_discovery_is_served_on_loopback_and_refuses_invalid_parameters() {
+    let admin = TestServer::start();
+    for (route, status) in
+        [("nodes", 200), ("instances?port=a&port=b", 200), ("nodes?port=0", 400), ("instances?x=1", 400)]
+    {
+        let response = admin.get(&format!("/v1/prometheus/{route}"), "localhost").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{route}: {response}");
+    }
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use starling_admin::{
     RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceReport, StatusReport,
     TokenReport, WhyReport,
 };
-use starling_admin_server::{MeshView, Source};
+use starling_admin_server::{Inventory, MeshView, Source};
 use starling_history::Span;
 use starling_proto::mesh::v1::KeyringState;
 use starling_proto::{NodeId, ServiceName};
@@ -203,6 +203,10 @@ impl Source for Agent {
     }
 
     fn services(&self) -> Vec<ServiceReport> {
+        unreachable!("{UNUSED}")
+    }
+
+    async fn inventory(&self) -> Result<Inventory, String> {
         unreachable!("{UNUSED}")
     }
 

@@ -392,23 +392,23 @@ fn restarted_member_returns_after_force_leave() {
 }
 
 #[test]
-fn services_without_live_instances_are_reported() {
+fn instances_of_a_down_member_are_reported_until_its_removal() {
     let mut world = World::mesh(7, 5);
     world.offer(4, "orders");
     world.offer(4, "stock");
     world.offer(3, "stock");
     world.level();
     let lost = |world: &World| {
-        let lost = world.nodes[0].engine.unavailable_services().into_iter();
-        lost.map(|(service, nodes)| (service.to_string(), nodes)).collect::<Vec<_>>()
+        let lost = world.nodes[0].engine.lost_endpoints().into_iter();
+        lost.map(|endpoint| format!("{} on {}", endpoint.key.service, endpoint.spiffe.node())).collect::<Vec<_>>()
     };
-    assert_eq!(lost(&world), []);
+    assert!(lost(&world).is_empty());
     world.kill(4);
     world.expect_within(Duration::from_mins(1), |world| world.all_see(4, State::Down));
-    assert_eq!(lost(&world), [("orders".to_owned(), vec!["n4".to_owned()])]);
+    assert_eq!(lost(&world), ["orders on n4", "stock on n4"]);
     // After the removal the service is not reported as missing.
     dismiss(&mut world, 0, 4, false);
-    assert_eq!(lost(&world), []);
+    assert!(lost(&world).is_empty());
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]

@@ -25,6 +25,7 @@ use starling_proto::ServiceName;
 
 use crate::Source;
 use crate::mesh_view::{LIVE_SECONDS, MeshView};
+use crate::prometheus::{InstanceFilter, NodesQuery, TargetGroup};
 
 /// Maximum size of signed documents in a request, in bytes.
 const MAX_DOCUMENTS_BYTES: usize = 64 << 20;
@@ -58,6 +59,8 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/endpoints/{service}", get(endpoints))
         .route("/v1/why/{service}", get(why))
         .route("/v1/usage/{service}", get(usage))
+        .route("/v1/prometheus/nodes", get(node_targets))
+        .route("/v1/prometheus/instances", get(instance_targets))
         .route("/v1/check", get(check));
     let view = {
         let source = Arc::clone(&source);
@@ -224,6 +227,23 @@ fn service_response<T: Serialize>(service: &str, report: impl FnOnce(&ServiceNam
     }
 }
 
+async fn node_targets(State(node): State<Node>, Query(query): Query<NodesQuery>) -> Response {
+    targets_response(node.inventory().await.map(|inventory| inventory.node_targets(&query)))
+}
+
+async fn instance_targets(State(node): State<Node>, Query(query): Query<Vec<(String, String)>>) -> Response {
+    match InstanceFilter::parse(query) {
+        Ok(filter) => targets_response(node.inventory().await.map(|inventory| inventory.instance_targets(&filter))),
+        Err(error) => error_response(StatusCode::BAD_REQUEST, error, "filter with service=NAME and port=NAME"),
+    }
+}
+
+/// Prometheus keeps its targets after an error, but drops those that a partial list lacks.
+fn targets_response(targets: Result<Vec<TargetGroup>, String>) -> Response {
+    let targets = targets.map_err(|reason| format!("the catalog is not complete: {reason}"));
+    respond(targets, |_| (StatusCode::SERVICE_UNAVAILABLE, "if this lasts, run `starling check`"))
+}
+
 /// Each parameter `key` names a key to show.
 async fn usage(
     State(node): State<Node>,
@@ -308,7 +328,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -14,6 +14,7 @@ use starling_history::Span;
 use starling_proto::ServiceName;
 
 use crate::mesh_view::MeshView;
+use crate::prometheus::Inventory;
 
 /// The node behind the admin API. Methods that are not `async` must not block.
 #[async_trait]
@@ -30,6 +31,8 @@ pub trait Source: Send + Sync {
     fn why(&self, service: &ServiceName) -> Option<WhyReport>;
     /// The endpoints of a service; `None` if it is unknown.
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>>;
+    /// All members and instances. The error says why the catalog is not complete.
+    async fn inventory(&self) -> Result<Inventory, String>;
     /// Statistics of the traffic through this node.
     fn routes(&self) -> Vec<RouteStatReport>;
     /// Calls of the last hour.
