@@ -581,6 +581,7 @@ mod tests {
             administrators: Vec::new(),
             changes: Vec::new(),
             authorization: Default::default(),
+            all_ports: true,
             other: Default::default(),
         };
         let member = |seed: u8, generation: u64, certificate| {

@@ -17,6 +17,8 @@ const MESH_NAME: &str = "mesh";
 const MAX_CHANGES: usize = 200;
 /// The part with the default of authorization.
 const DEFAULT: &str = "default";
+/// The part with [`MeshSpec::all_ports`].
+const ALL_PORTS: &str = "allPorts";
 /// Admin route with the calls of the last hour.
 pub const CALLS_PATH: &str = "/v1/calls";
 /// Admin route with the certificates of members, also of former ones.
@@ -42,6 +44,11 @@ pub struct MeshSpec {
     /// Defaults of authorization.
     #[serde(default)]
     pub authorization: Authorization,
+    /// Policies also guard the other ways to a further port: its other names, and a pod's address. Otherwise they only audit those.
+    ///
+    /// It is no part of [`Authorization`], whose unknown fields released versions drop when they sign.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_ports: bool,
     /// Changes of its parts, the latest last: of two versions signed at the same time, the one that has changed a part counts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Change>,
@@ -107,6 +114,9 @@ impl MeshSpec {
         if self.authorization != before.authorization {
             parts.push(DEFAULT.to_owned());
         }
+        if self.all_ports != before.all_ports {
+            parts.push(ALL_PORTS.to_owned());
+        }
         parts.extend(self.authorities.iter().filter(|one| !before.authorities.contains(one)).map(Authority::part));
         for (one, other) in [(&*self, before), (before, &*self)] {
             let differing = one.administrators.iter().filter(|right| !other.has_right(right));
@@ -156,6 +166,11 @@ impl MeshSpec {
             (true, false) => {}
             (false, true) => self.authorization = other.authorization.clone(),
             _ => self.authorization.default = own.authorization.default.max(other.authorization.default),
+        }
+        match (own.has_changed(ALL_PORTS, other), other.has_changed(ALL_PORTS, &own)) {
+            (true, false) => {}
+            (false, true) => self.all_ports = other.all_ports,
+            _ => self.all_ports |= other.all_ports,
         }
         for (field, value) in &other.other {
             self.other.entry(field.clone()).or_insert_with(|| value.clone());

@@ -29,6 +29,7 @@ fn spec(term: u64, owner: u8, recovery: u8, administrators: &[(u8, Role, &str)])
         administrators: administrators.iter().map(administrator).collect(),
         changes: Vec::new(),
         authorization: Authorization::default(),
+        all_ports: false,
         other: Map::new(),
     }
 }
@@ -395,6 +396,18 @@ fn removed_administrator_does_not_keep_a_right_that_was_given_elsewhere_at_the_s
         let left: Vec<_> =
             spec.administrators.iter().filter(|one| is_alice(one)).map(|one| &one.namespaces[0]).collect();
         assert_eq!(left, ["bank"]);
+    }
+}
+
+#[test]
+fn change_of_all_ports_survives_a_concurrent_change() {
+    for all_ports in [false, true] {
+        let first = MeshSpec { all_ports: !all_ports, ..spec(1, OWNER, RECOVERY, &[]) };
+        let switch = |spec: &mut MeshSpec| spec.all_ports = all_ports;
+        let deny = |spec: &mut MeshSpec| spec.authorization.default = DefaultAction::Deny;
+
+        assert_eq!(combined(&first, switch, deny).all_ports, all_ports);
+        assert_eq!(combined(&first, deny, switch).all_ports, all_ports);
     }
 }
 

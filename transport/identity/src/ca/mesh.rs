@@ -192,6 +192,7 @@ fn first_spec(administrator: &Administrator) -> Result<(MeshSpec, Option<Recover
         administrators: Vec::new(),
         changes: Vec::new(),
         authorization: Authorization::default(),
+        all_ports: true,
         other: Map::new(),
     };
     Ok((spec, Some(recovery)))
