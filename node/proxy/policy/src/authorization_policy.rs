@@ -177,6 +177,11 @@ impl AuthorizationPolicy {
         format!("{}/{}", self.namespace, self.name)
     }
 
+    /// Whether it selects `service` by a name or pattern that leaves out `other`.
+    pub(crate) fn singles_out(&self, service: &ServiceName, other: &ServiceName) -> bool {
+        self.services.known.iter().any(|pattern| pattern.matches(service) && !pattern.matches(other))
+    }
+
     /// Does it concern this service? Unknown if some of its services cannot be read.
     pub(crate) fn selects(&self, service: &ServiceName) -> Match {
         if self.namespace != service.namespace() {

@@ -104,6 +104,11 @@ impl Decision {
     /// The decision on a request that no policy concerns.
     pub const UNRESTRICTED: Self = Self { allowed: true, reason: Reason::Default, audited: None };
 
+    /// Combines the present result with the one that audited policies would give.
+    pub(crate) fn new((allowed, reason): (bool, Reason), audited: Option<(bool, Reason)>) -> Self {
+        Self { allowed, reason, audited: audited.filter(|(other, _)| *other != allowed).map(|(_, reason)| reason) }
+    }
+
     /// The decision on a request that must pass `other` too.
     #[must_use]
     pub fn and(self, other: Self) -> Self {

@@ -80,6 +80,8 @@ pub(crate) struct Compared<'r> {
     path: Option<Cow<'r, str>>,
     port: u16,
     action: Action,
+    /// The port carries no HTTP, so a connection hides no method or path.
+    has_no_requests: bool,
 }
 
 impl<'r> Compared<'r> {
@@ -91,7 +93,12 @@ impl<'r> Compared<'r> {
             Action::Allow => path.map(Cow::Borrowed),
             Action::Deny => path.and_then(folded),
         };
-        Self { method, path, port: request.port, action }
+        Self { method, path, port: request.port, action, has_no_requests: false }
+    }
+
+    /// The same request at another port.
+    pub(crate) fn at_port(self, port: u16, has_no_requests: bool) -> Self {
+        Self { port, has_no_requests, ..self }
     }
 
     /// The least that `find` finds for the path, or for Deny rules for one that programs may treat alike; `otherwise` if the
@@ -176,6 +183,11 @@ impl Conditions {
             && covers(self.operations.as_ref(), other.operations.as_ref(), Operation::covers)
     }
 
+    /// Whether only HTTP requests can meet the rule.
+    pub(crate) fn needs_requests(&self) -> bool {
+        self.operations.as_ref().is_some_and(|all| !all.has_unknown && all.known.iter().all(Operation::reads_requests))
+    }
+
     /// Does the caller meet the rule?
     pub(crate) fn match_caller(&self, caller: Caller<'_>) -> Match {
         let known = if self.has_unknown { Match::Unknown } else { Match::Yes };
@@ -238,7 +250,15 @@ impl Operation {
             && covers(self.paths.as_ref(), other.paths.as_ref(), contains_path)
     }
 
+    pub(crate) const fn reads_requests(&self) -> bool {
+        self.methods.is_some() || self.paths.is_some()
+    }
+
     fn matches(&self, request: &Compared<'_>) -> Match {
+        if request.has_no_requests && self.reads_requests() {
+            return Match::No;
+        }
+
         let known = if self.has_unknown { Match::Unknown } else { Match::Yes };
         let port = self.ports.as_ref().map_or(Match::Yes, |ports| match request.port {
             0 => Match::Unknown,

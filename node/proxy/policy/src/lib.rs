@@ -5,6 +5,7 @@
 //! - [`AuthorizationPolicy`]: a signed document that says who may call a service
 //! - [`Policies`]: all such documents of a mesh; [`ServicePolicy`]: those that concern one service, indexed for quick
 //!   decisions
+//! - [`PortPolicy`]: those that a call to one port must pass, including those of its [`Siblings`]
 //! - [`convert`]: policies of Istio and Linkerd as such documents
 //!
 //! A condition that cannot be decided matches in a Deny rule and not in an Allow rule: see [`Match`]. So does one that this
@@ -16,6 +17,8 @@ mod conditions;
 pub mod convert;
 mod path;
 mod policy_tests;
+mod port_policy;
+mod served_port;
 mod service_policy;
 
 pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, PolicyDefect, key_hint, read_selector};
@@ -23,4 +26,6 @@ pub use authorize::{Action, Decision, Mode, Reason};
 pub use conditions::{Caller, Match, Request, RequestSelector};
 pub use path::{PathPattern, folded};
 pub use policy_tests::{Call, TestFailure, run_tests};
+pub use port_policy::{PolicyIndex, PortPolicy};
+pub use served_port::{ServedPort, Siblings};
 pub use service_policy::{Policies, ServicePolicy};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use starling_documents::{DefaultAction, Store};
-use starling_proto::{ServiceName, ServicePatterns};
+use starling_proto::{Protocol, ServiceName, ServicePatterns};
 
 use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect};
 use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
@@ -39,6 +39,30 @@ struct ServiceRule {
 
 /// Whether a policy counts now, and if audited ones were enforced.
 type Counts = [bool; 2];
+
+/// The steps of a decision that count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    DenyRules,
+    /// Deny and Allow rules.
+    Rules,
+    RulesAndDefault,
+}
+
+/// How the policies of a service apply to a request, which may have named another service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Terms {
+    pub(crate) scope: Scope,
+    /// The port that the rules see; `None`: that of the request.
+    pub(crate) port: Option<u16>,
+    /// Rules on methods and paths skip connections.
+    pub(crate) is_opaque: bool,
+}
+
+impl Terms {
+    /// For a call to the default port of the service itself.
+    pub(crate) const OWN: Self = Self { scope: Scope::RulesAndDefault, port: None, is_opaque: false };
+}
 
 #[derive(Debug)]
 struct CallerRules {
@@ -86,36 +110,42 @@ impl ServicePolicy {
         })
     }
 
-    /// Whether it can deny a request. Audited policies cannot.
-    #[must_use]
-    pub fn is_enforced(&self) -> bool {
-        self.default == DefaultAction::Deny
-            || self.allowing[0].is_some()
-            || self.rules.iter().any(|rule| rule.counts[0])
+    /// Whether a rule can deny a call. Audited policies cannot. `is_opaque`: see [`Terms`].
+    pub(crate) fn is_enforced(&self, is_opaque: bool) -> bool {
+        let can_match = |rule: &ServiceRule| rule.counts[0] && !(is_opaque && rule.conditions.needs_requests());
+        self.has_allow_policy(false) || self.rules.iter().any(can_match)
+    }
+
+    pub(crate) fn has_allow_policy(&self, with_audited: bool) -> bool {
+        self.allowing[usize::from(with_audited)].is_some()
+    }
+
+    /// Whether an audit can have another result.
+    pub(crate) fn is_audited(&self) -> bool {
+        self.has_audited || self.default == DefaultAction::Audit
     }
 
     /// Whether a rule has methods or paths, so that a request may be allowed although a connection is not.
     #[must_use]
     pub fn reads_requests(&self) -> bool {
         let mut operations = self.rules.iter().flat_map(|rule| &rule.conditions.operations).flat_map(|all| &all.known);
-        operations.any(|operation| operation.methods.is_some() || operation.paths.is_some())
+        operations.any(Operation::reads_requests)
     }
 
     /// Decides on a request.
     #[must_use]
     pub fn decide(&self, request: &Request<'_>) -> Decision {
-        let rules = self.rules_of(request.caller);
-        let (allowed, reason) = self.result(&rules, request, false);
-        let has_audited = self.has_audited || self.default == DefaultAction::Audit;
-        let audited = if has_audited { Some(self.result(&rules, request, true)) } else { None };
-        Decision { allowed, reason, audited: audited.filter(|(other, _)| *other != allowed).map(|(_, reason)| reason) }
+        let audited = self.is_audited().then(|| self.result(request, Terms::OWN, true));
+        Decision::new(self.result(request, Terms::OWN, false), audited)
     }
 
     /// 1. A matching Deny rule refuses. 2. If Allow documents select the service, one of their rules must match.
     /// 3. Otherwise the default decides.
-    fn result(&self, rules: &CallerRules, request: &Request<'_>, with_audited: bool) -> (bool, Reason) {
+    pub(crate) fn result(&self, request: &Request<'_>, terms: Terms, with_audited: bool) -> (bool, Reason) {
+        let rules = self.rules_of(request.caller);
+        let port = terms.port.unwrap_or(request.port);
         let find = |index: &RuleIndex, action, least: Match| {
-            let compared = Compared::new(request, action);
+            let compared = Compared::new(request, action).at_port(port, terms.is_opaque && request.http.is_none());
             index.find(&compared, |number| {
                 let rule = &self.rules[number as usize];
                 rule.counts[usize::from(with_audited)] && rule.conditions.match_operation(&compared) >= least
@@ -126,13 +156,17 @@ impl ServicePolicy {
         if let Some(number) = denied {
             return (false, reason(number));
         }
+        if terms.scope == Scope::DenyRules {
+            return (true, Reason::Default);
+        }
+
         let Some(documents) = &self.allowing[usize::from(with_audited)] else {
             let is_allowed = match self.default {
                 DefaultAction::Allow => true,
                 DefaultAction::Audit => !with_audited,
                 DefaultAction::Deny => false,
             };
-            return (is_allowed, Reason::Default);
+            return (is_allowed || terms.scope == Scope::Rules, Reason::Default);
         };
         match find(&rules.allow, Action::Allow, Match::Yes) {
             Some(number) => (true, reason(number)),
@@ -271,6 +305,7 @@ impl RuleIndex {
 pub struct Policies {
     all: Vec<Arc<AuthorizationPolicy>>,
     default: DefaultAction,
+    audits_ports: bool,
 }
 
 impl Policies {
@@ -280,7 +315,8 @@ impl Policies {
         let default = store.mesh().map(|mesh| mesh.spec.authorization.default).unwrap_or_default();
         let in_effect = store.effective_of(KIND);
         let all = in_effect.filter_map(|found| AuthorizationPolicy::of_document(found.document).map(Arc::new));
-        Self { all: all.collect(), default }
+        let audits_ports = store.mesh().is_some_and(|mesh| !mesh.spec.all_ports);
+        Self { all: all.collect(), default, audits_ports }
     }
 
     /// The same policies with another one, which replaces the one of the same name.
@@ -296,6 +332,45 @@ impl Policies {
     pub fn with_default(mut self, default: DefaultAction) -> Self {
         self.default = default;
         self
+    }
+
+    /// The same policies with another [`MeshSpec::all_ports`](starling_documents::MeshSpec::all_ports).
+    #[must_use]
+    pub fn with_all_ports(mut self, all_ports: bool) -> Self {
+        self.audits_ports = !all_ports;
+        self
+    }
+
+    /// Whether the other ways to a further port are only audited.
+    pub(crate) const fn audits_ports(&self) -> bool {
+        self.audits_ports
+    }
+
+    /// Whether a port of a service must be shut to traffic around the mesh. `further_port`: its protocol, unless it is the default port.
+    #[must_use]
+    pub fn protects(&self, service: &ServiceName, further_port: Option<Protocol>) -> bool {
+        if self.default == DefaultAction::Deny {
+            return true;
+        }
+        if self.audits_ports && further_port.is_some() {
+            return false;
+        }
+
+        let is_opaque = further_port.is_some_and(|protocol| !protocol.may_be_http());
+        self.for_service(service).is_some_and(|policy| policy.is_enforced(is_opaque))
+    }
+
+    /// Whether an Allow policy selects `service` by a name or pattern that leaves out `other`.
+    pub(crate) fn allows_separately(&self, service: &ServiceName, other: &ServiceName, with_audited: bool) -> bool {
+        let is_replaced = |policy: &AuthorizationPolicy| {
+            let mut audited = self.iter().filter(|next| next.mode == Mode::Audit && next.namespace == policy.namespace);
+            audited.any(|next| next.replaces.as_ref() == Some(&policy.name))
+        };
+
+        self.iter()
+            .filter(|policy| policy.action == Action::Allow && policy.namespace == service.namespace())
+            .filter(|policy| policy.singles_out(service, other))
+            .any(|policy| if with_audited { !is_replaced(policy) } else { policy.mode == Mode::Enforce })
     }
 
     /// What concerns a service; `None` if everybody may call it.
