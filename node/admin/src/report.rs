@@ -325,6 +325,12 @@ pub struct CallReport {
     /// Path, without query.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
+    /// Port of the service; missing if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The client named one instance, so no route applied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pinned: bool,
     /// Minute of the most recent call.
     pub last: Timestamp,
 }

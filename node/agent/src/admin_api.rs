@@ -259,6 +259,8 @@ impl Source for AdminApi {
             src: call.src,
             method: call.method.map(|method| method.to_string()),
             path: call.path,
+            port: (call.port != 0).then_some(call.port),
+            pinned: call.is_pinned,
             last: at(call.last),
         };
         let began = SystemTime::UNIX_EPOCH + Duration::from_secs(self.state.proxy.telemetry.recent_calls_since());

@@ -493,6 +493,12 @@ pub struct RecentPath {
     /// Time of the last call.
     #[prost(uint64, tag = "4")]
     pub last: u64,
+    /// Port of the service; 0 if unknown.
+    #[prost(uint32, tag = "5")]
+    pub port: u32,
+    /// The client named one instance.
+    #[prost(bool, tag = "6")]
+    pub is_pinned: bool,
 }
 
 #[cfg(test)]

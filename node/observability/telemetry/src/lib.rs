@@ -253,15 +253,7 @@ impl Telemetry {
     /// Calls of the last hour and open connections, and whether there were more than could be stored.
     #[must_use]
     pub fn recent_calls(&self, now: SystemTime) -> (Vec<RecentCall>, bool) {
-        let (mut calls, is_incomplete) = self.recent_calls.all(now);
-        let is_open = |edge: &&Arc<Edge>| edge.key.direction == Direction::Inbound && edge.tcp().open > 0;
-        for edge in self.edges.all().iter().filter(is_open) {
-            let EdgeKey { src, dst: Some(dst), .. } = edge.key.clone() else { continue };
-            if !calls.iter().any(|call| call.method.is_none() && call.src == src && call.dst == dst) {
-                calls.push(RecentCall { src, dst, method: None, path: String::new(), last: now });
-            }
-        }
-        (calls, is_incomplete)
+        self.recent_calls.all(now)
     }
 
     /// Since when [`Self::recent_calls`] has all calls, in Unix seconds.

@@ -227,6 +227,10 @@ impl Running {
         edge.on_start(*protocol);
         (self.edge, self.is_waiting) = (Some(edge), protocol.is_http());
         self.follow();
+
+        if is_served_connection(&self.record) {
+            self.telemetry.recent_calls.on_opened(&self.record);
+        }
     }
 
     fn stop_waiting(&mut self) {
@@ -259,6 +263,10 @@ impl Running {
     }
 }
 
+fn is_served_connection(record: &RequestRecord) -> bool {
+    record.direction == Direction::Inbound && !record.protocol.is_http()
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
         self.stop_waiting();
@@ -285,6 +293,9 @@ impl Drop for Running {
         }
         if let Some(edge) = &self.edge {
             edge.on_end(record.protocol);
+            if is_served_connection(record) {
+                self.telemetry.recent_calls.on_closed(record);
+            }
             if self.is_followed {
                 edge.unfollow(key);
             } else if record.bytes_in > 0 {

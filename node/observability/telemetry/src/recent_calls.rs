@@ -1,6 +1,7 @@
 //! Which calls the services of this node have got in the last hour, for `starling plan`.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +14,7 @@ use starling_proto::{ServiceName, clock};
 
 use crate::RequestRecord;
 
-/// Maximum number of combinations of caller, called service and method.
+/// Maximum number of combinations of caller, called service, port and method.
 const MAX_GROUPS: usize = 1_000;
 /// Maximum number of paths in each.
 const MAX_PATHS: usize = 100;
@@ -37,6 +38,8 @@ pub(crate) struct RecentCalls {
     recorded: [AtomicU64; SLOTS],
     ticks: AtomicU64,
     groups: Mutex<Groups>,
+    /// Numbers of open connections, which are recorded only when they end.
+    open: Mutex<HashMap<Group, usize>>,
     /// Minute of the last call that was not stored, because there are too many.
     missed: AtomicU64,
     /// Minute in which old groups were last removed.
@@ -52,7 +55,26 @@ type Groups = HashMap<Group, HashMap<u64, Path>>;
 struct Group {
     src: Option<ServiceName>,
     dst: ServiceName,
+    port: u16,
+    is_pinned: bool,
     method: Option<Method>,
+}
+
+impl Group {
+    fn of(record: &RequestRecord) -> Self {
+        Self {
+            src: record.src.clone(),
+            dst: record.dst.clone(),
+            port: record.port,
+            is_pinned: record.is_pinned,
+            method: record.method.clone(),
+        }
+    }
+
+    fn call(&self, path: &str, last: SystemTime) -> RecentCall {
+        let Self { src, dst, port, is_pinned, method } = self.clone();
+        RecentCall { src, dst, port, is_pinned, method, path: path.to_owned(), last }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -68,6 +90,10 @@ pub struct RecentCall {
     pub src: Option<ServiceName>,
     /// Called service.
     pub dst: ServiceName,
+    /// Its port; 0 if unknown.
+    pub port: u16,
+    /// The client named one instance.
+    pub is_pinned: bool,
     /// Method; `None` for TCP and UDP.
     pub method: Option<Method>,
     /// Path of one of them, without query.
@@ -83,6 +109,7 @@ impl RecentCalls {
             recorded: [const { AtomicU64::new(0) }; SLOTS],
             ticks: AtomicU64::new(0),
             groups: Mutex::default(),
+            open: Mutex::default(),
             missed: AtomicU64::new(0),
             cleared: AtomicU64::new(0),
             started: now,
@@ -102,6 +129,8 @@ impl RecentCalls {
             method: call.method.map(|method| method.to_string()).unwrap_or_default(),
             path: call.path,
             last: minute(call.last) * 60,
+            port: call.port.into(),
+            is_pinned: call.is_pinned,
         };
         let paths = calls.into_iter().map(path).collect();
         Frame { second, paths, paths_since: self.since(), has_more_paths, ..Frame::default() }
@@ -114,9 +143,15 @@ impl RecentCalls {
         if frame.has_more_paths {
             self.missed.store(frame.second / 60, Relaxed);
         }
-        for RecentPath { pair, method, path, last } in &frame.paths {
+        for RecentPath { pair, method, path, last, port, is_pinned } in &frame.paths {
             let Ok(dst) = ServiceName::from_path(&pair.destination) else { continue };
-            let group = Group { src: ServiceName::from_path(&pair.source).ok(), dst, method: method.parse().ok() };
+            let group = Group {
+                src: ServiceName::from_path(&pair.source).ok(),
+                dst,
+                port: u16::try_from(*port).unwrap_or(0),
+                is_pinned: *is_pinned,
+                method: method.parse().ok(),
+            };
             self.store(group, path.as_bytes(), last / 60);
         }
     }
@@ -125,6 +160,8 @@ impl RecentCalls {
     pub(crate) fn record(&self, record: &RequestRecord, edge: usize) {
         let mut hasher = self.hasher.build_hasher();
         hasher.write_usize(edge);
+        hasher.write_u16(record.port);
+        hasher.write_u8(record.is_pinned.into());
         hasher.write(record.method.as_ref().map_or("", Method::as_str).as_bytes());
         let mut whole = hasher.clone();
         whole.write(&record.target);
@@ -141,8 +178,20 @@ impl RecentCalls {
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
         let (path, minute) = (record.path(), minute(record.at));
         hasher.write_u64(minute);
-        let group = || Group { src: record.src.clone(), dst: record.dst.clone(), method: record.method.clone() };
-        self.once(write_path(hasher, path), || self.store(group(), path, minute));
+        self.once(write_path(hasher, path), || self.store(Group::of(record), path, minute));
+    }
+
+    pub(crate) fn on_opened(&self, connection: &RequestRecord) {
+        *self.open.lock().entry(Group::of(connection)).or_default() += 1;
+    }
+
+    pub(crate) fn on_closed(&self, connection: &RequestRecord) {
+        if let Entry::Occupied(mut count) = self.open.lock().entry(Group::of(connection)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 
     /// Call it once a second.
@@ -189,20 +238,17 @@ impl RecentCalls {
         groups.len() < MAX_GROUPS
     }
 
-    /// The calls of the last hour, and whether there were more than could be stored.
+    /// The calls of the last hour and the open connections, and whether there were more than could be stored.
     pub(crate) fn all(&self, now: SystemTime) -> (Vec<RecentCall>, bool) {
         let since = minute(now).saturating_sub(MINUTES);
-        let groups = self.groups.lock();
-        let recent = groups.iter().flat_map(|(group, paths)| {
-            paths.values().filter(|path| path.minute >= since).map(|path| RecentCall {
-                src: group.src.clone(),
-                dst: group.dst.clone(),
-                method: group.method.clone(),
-                path: path.text.clone(),
-                last: UNIX_EPOCH + Duration::from_mins(path.minute),
-            })
-        });
-        (recent.collect(), self.missed.load(Relaxed) >= since.max(1))
+        let open = self.open.lock().clone();
+        let mut calls: Vec<_> = open.keys().map(|group| group.call("", now)).collect();
+
+        for (group, paths) in self.groups.lock().iter().filter(|(group, _)| !open.contains_key(*group)) {
+            let recent = paths.values().filter(|path| path.minute >= since);
+            calls.extend(recent.map(|path| group.call(&path.text, UNIX_EPOCH + Duration::from_mins(path.minute))));
+        }
+        (calls, self.missed.load(Relaxed) >= since.max(1))
     }
 }
 

@@ -25,6 +25,10 @@ pub struct RequestRecord {
     pub src: Option<ServiceName>,
     /// Called service.
     pub dst: ServiceName,
+    /// The port that policies have seen; 0 if unknown.
+    pub port: u16,
+    /// The client named one instance. Only the serving node records that.
+    pub is_pinned: bool,
     /// Node that served it; `None` if it reached none.
     pub endpoint: Option<SpiffeId>,
     /// Peer that sent it to this node.
@@ -70,6 +74,8 @@ impl RequestRecord {
             duration: Duration::ZERO,
             src,
             dst,
+            port: 0,
+            is_pinned: false,
             endpoint: None,
             peer: Peer::Unknown,
             method: None,

@@ -61,6 +61,8 @@ impl InboundRequest {
             endpoint: Some(self.context.state.identity.load().spiffe().clone()),
             attempts: 1,
             policy: self.audited.clone(),
+            port: self.endpoint.port,
+            is_pinned: !self.head.pinned.is_empty(),
             ..RequestRecord::new(Direction::Inbound, protocol, source, destination)
         };
         let mut observer = RequestObserver::new(&self.context.state.telemetry, record, self.started);
