@@ -262,13 +262,17 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     let policy_trial = |one: &TrialDocument| {
         let requests = trials.requests(one.id);
         if one.tried.kind == MESH_KIND {
-            return PolicyTrial { concerns: None, requests };
+            return PolicyTrial { concerns: None, is_quota: false, requests };
         }
         if one.tried.kind == QUOTA_KIND {
             let versions = [store, &in_effect].into_iter().filter_map(|store| store.effective(&one.tried));
             let limited: Vec<_> =
                 versions.filter_map(|found| Some(Quota::of_document(found.document)?.ok()?.service)).collect();
-            return PolicyTrial { concerns: Some(Arc::new(move |service| limited.contains(service))), requests };
+            return PolicyTrial {
+                concerns: Some(Arc::new(move |service| limited.contains(service))),
+                is_quota: true,
+                requests,
+            };
         }
         let is_tried = |policy: &&AuthorizationPolicy| {
             (&policy.namespace, &policy.name) == (&one.tried.namespace, &one.tried.name)
@@ -277,7 +281,7 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
         // A set with only this policy shows which services it selects.
         let versions: Vec<_> = versions.map(|policy| Policies::default().with(policy.clone())).collect();
         let concerns = move |service: &ServiceName| versions.iter().any(|one| one.for_service(service).is_some());
-        PolicyTrial { concerns: Some(Arc::new(concerns)), requests }
+        PolicyTrial { concerns: Some(Arc::new(concerns)), is_quota: false, requests }
     };
     let policy_trials = used
         .iter()

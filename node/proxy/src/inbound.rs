@@ -4,6 +4,7 @@ mod application;
 mod authorization;
 mod context;
 mod destination;
+mod endpoint_policies;
 pub mod health_check;
 mod http1;
 mod http1_client;
@@ -216,7 +217,8 @@ fn admit(
     };
     let parent_call = parent.map(|parent| {
         let target = if head.parent_target.is_empty() { &head.target } else { &head.parent_target };
-        Arc::new(ParentCall { port: parent.port(&state.clusters.load()), target: target.clone(), parent })
+        let port = parent.port(&state.clusters.load(), head.parent_port.try_into().unwrap_or(0));
+        Arc::new(ParentCall { port, target: target.clone(), parent })
     });
 
     let stream = authorization::Stream::new(peer, &permit, &endpoint, head).routed_from(parent_call.as_ref());

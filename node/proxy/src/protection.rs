@@ -5,14 +5,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use starling_balancing::Clusters;
 use starling_http::Failure;
-use starling_policy::{Action, Decision, Policies, Reason, Request, ServicePolicy};
-use starling_proto::{ErrorCode, IndexMap, ServiceName};
+use starling_policy::{Action, Decision, Policies, PolicyIndex, PortPolicy, Reason, Request};
+use starling_proto::{ErrorCode, IndexMap, Port, ServiceName};
 use starling_quota::{Quotas, ServiceQuota};
-use starling_routes::RouteTable;
+use starling_routes::{RouteTable, RoutedPorts, resolve_port};
 use starling_telemetry::{AuthorizationResult, DecidedBy, Telemetry};
 
 /// Selects services.
@@ -23,6 +23,8 @@ type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
 pub struct PolicyTrial {
     /// Does the policy concern a service? `None`: the default of the mesh is on trial.
     pub concerns: Option<Selector>,
+    /// Whether it is a quota, which siblings do not inherit.
+    pub is_quota: bool,
     /// Requests that met it.
     pub requests: Arc<AtomicU64>,
 }
@@ -33,11 +35,10 @@ impl fmt::Debug for PolicyTrial {
     }
 }
 
-/// The policies of one service. They change in place, so that open streams can be checked again.
+/// The policies of one endpoint, or of a parent. They change in place, so that open streams can be checked again.
 #[derive(Debug, Default)]
 pub(crate) struct LivePolicy {
-    /// `None`: every service may call it.
-    policy: ArcSwapOption<ServicePolicy>,
+    policy: ArcSwap<PortPolicy>,
     trials: RwLock<Vec<PolicyTrial>>,
     is_on_trial: AtomicBool,
 }
@@ -46,29 +47,32 @@ impl LivePolicy {
     pub(crate) fn set<'t>(
         &self,
         service: &ServiceName,
-        policy: Option<ServicePolicy>,
+        policy: PortPolicy,
         trials: impl IntoIterator<Item = &'t PolicyTrial>,
     ) {
-        self.policy.store(policy.map(Arc::new));
+        let is_met = |trial: &&PolicyTrial| match &trial.concerns {
+            None => true,
+            Some(concerns) if trial.is_quota => concerns(service),
+            Some(concerns) => policy.sources().any(&**concerns),
+        };
+        let trials: Vec<_> = trials.into_iter().filter(is_met).cloned().collect();
 
-        let trials =
-            trials.into_iter().filter(|trial| trial.concerns.as_ref().is_none_or(|concerns| concerns(service)));
-        let trials: Vec<_> = trials.cloned().collect();
+        self.policy.store(Arc::new(policy));
         self.is_on_trial.store(!trials.is_empty(), Ordering::Relaxed);
         *self.trials.write() = trials;
     }
 
     pub(crate) fn exists(&self) -> bool {
-        self.policy.load().is_some()
+        !self.policy.load().is_empty()
     }
 
     pub(crate) fn reads_requests(&self) -> bool {
-        self.policy.load().as_ref().is_some_and(|policy| policy.reads_requests())
+        self.policy.load().reads_requests()
     }
 
     /// `None` if no policy concerns the service.
     pub(crate) fn decide<'r>(&self, request: impl FnOnce() -> Request<'r>) -> Option<Decision> {
-        self.policy.load().as_ref().map(|policy| policy.decide(&request()))
+        self.policy.load().decide(request)
     }
 
     /// Counts a request that met a change on trial.
@@ -90,14 +94,16 @@ pub(crate) struct Parent {
     pub(crate) quota: Arc<ServiceQuota>,
     /// The services that share its quota.
     pub(crate) backends: BTreeSet<ServiceName>,
-    route_port: u16,
+    routed_ports: RoutedPorts,
 }
 
 impl Parent {
     /// The port that its policies and its quota see.
-    pub(crate) fn port(&self, clusters: &Clusters) -> u16 {
-        let entry = clusters.cluster(&self.service).and_then(|cluster| cluster.entries().first());
-        entry.map_or(self.route_port, |entry| entry.endpoint().port)
+    pub(crate) fn port(&self, clusters: &Clusters, called: u16) -> u16 {
+        let Some(cluster) = clusters.cluster(&self.service) else { return self.routed_ports.resolve(called) };
+
+        let pool = cluster.for_port(Port::tcp(called));
+        resolve_port(called, pool.entries().iter().map(|entry| entry.endpoint().port))
     }
 }
 
@@ -124,14 +130,15 @@ impl Parents {
                 policy: Arc::clone(live.entry(service.clone()).or_default()),
                 quota: quotas.service(service),
                 backends: routes.other_backends(service).into_iter().cloned().collect(),
-                route_port: routes.only_port(),
+                routed_ports: routes.routed_ports(),
             };
             parents.insert(service.clone(), Arc::new(parent));
         }
 
         live.retain(|_, policy| Arc::strong_count(policy) > 1);
+        let index = PolicyIndex::new(policies.clone());
         for (service, policy) in &*live {
-            policy.set(service, policies.for_parent(service), trials.iter().filter(|trial| trial.concerns.is_some()));
+            policy.set(service, index.for_parent(service), trials.iter().filter(|trial| trial.concerns.is_some()));
         }
 
         self.current.store(Arc::new(parents));

@@ -128,6 +128,7 @@ impl Heads {
             parent: "",
             pinned: "",
             parent_target: &[],
+            parent_port: 0,
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

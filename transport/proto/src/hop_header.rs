@@ -61,6 +61,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub parent: &'a str,
     pub parent_target: &'a [u8],
     pub pinned: &'a str,
+    pub parent_port: u16,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -92,6 +93,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         bytes(buffer, 28, self.parent.as_bytes());
         bytes(buffer, 29, self.parent_target);
         bytes(buffer, 31, self.pinned.as_bytes());
+        number(buffer, 32, self.parent_port.into());
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -238,6 +240,7 @@ impl DecodeHeader for v1::StreamHeader {
                 29 => head.parent_target = parts.bytes(part)?,
                 30 => head.speculative = parts.long(part)? != 0,
                 31 => head.pinned = parts.text(part)?,
+                32 => head.parent_port = parts.number(part)?,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -491,7 +494,7 @@ mod tests {
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
             (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
             (upgrade, parent, parent_target) in (some_bytes(), "[a-z/]{0,20}", some_bytes()),
-            pinned in "[a-z]{0,9}",
+            (pinned, parent_port) in ("[a-z]{0,9}", any::<u16>()),
         ) -> v1::StreamHeader {
             v1::StreamHeader {
                 protocol: v1::Protocol::Http2.into(),
@@ -523,6 +526,7 @@ mod tests {
                 parent_target: parent_target.into(),
                 speculative: false,
                 pinned,
+                parent_port: parent_port.into(),
             }
         }
     }
@@ -554,6 +558,7 @@ mod tests {
             parent: &message.parent,
             parent_target: &message.parent_target,
             pinned: &message.pinned,
+            parent_port: u16::try_from(message.parent_port).unwrap(),
         };
         encoded(head, compression)
     }

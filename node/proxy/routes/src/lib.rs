@@ -30,4 +30,4 @@ pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,
 };
 pub use rule::{Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, RouteResult, Rule, StickyKey};
-pub use table::{RouteTable, Selection, ServiceRoutes};
+pub use table::{RouteTable, RoutedPorts, Selection, ServiceRoutes};

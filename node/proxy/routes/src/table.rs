@@ -180,6 +180,20 @@ pub struct ServiceRoutes {
     faults: Vec<Arc<Fault>>,
 }
 
+/// The ports of a service that only routes define.
+#[derive(Debug)]
+pub struct RoutedPorts {
+    named: Vec<u16>,
+    default: u16,
+}
+
+impl RoutedPorts {
+    /// The port that a call reaches; 0 if that is ambiguous.
+    pub fn resolve(&self, called: u16) -> u16 {
+        if self.named.contains(&called) { called } else { self.default }
+    }
+}
+
 /// Routes of one namespace.
 #[derive(Debug, Default)]
 struct RouteGroup {
@@ -256,16 +270,21 @@ impl ServiceRoutes {
     /// The ports on which it is called if no node offers it: those of its parents, or else those of its backends.
     #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
-        let named: BTreeSet<u16> = self.own.http.ports.iter().chain(&self.own.grpc.ports).flatten().copied().collect();
+        let named: BTreeSet<u16> = self.parent_ports().collect();
         let backends = self.rules().flat_map(|(_, _, rule)| &rule.backends);
         if named.is_empty() { backends.filter_map(|backend| backend.port).collect() } else { named }
     }
 
-    /// The port that policies and quotas see if no node offers it; 0 if that is ambiguous.
+    fn parent_ports(&self) -> impl Iterator<Item = u16> {
+        self.own.http.ports.iter().chain(&self.own.grpc.ports).flatten().copied()
+    }
+
+    /// The ports that policies and quotas see if no node offers it.
     #[must_use]
-    pub fn only_port(&self) -> u16 {
+    pub fn routed_ports(&self) -> RoutedPorts {
         let mut ports = self.ports();
-        if ports.len() == 1 { ports.pop_first().unwrap_or(0) } else { 0 }
+        let default = if ports.len() == 1 { ports.pop_first().unwrap_or(0) } else { 0 };
+        RoutedPorts { named: self.parent_ports().collect(), default }
     }
 
     /// The other services that serve requests in the name of `parent`, and share its quota. A route of another namespace
@@ -308,6 +327,12 @@ impl ServiceRoutes {
     /// Finds the rule for a request to a further port. Only routes that name the port apply.
     pub fn select_at(&self, request: &Request<'_>, further_port: u16) -> Selection<'_> {
         self.select_by(request, |port| port == Some(further_port))
+    }
+
+    /// Finds the rule for a request to a service that no node offers. A port that no route names stands for any.
+    pub fn select_unoffered(&self, request: &Request<'_>, called: u16) -> Selection<'_> {
+        let is_named = self.parent_ports().any(|port| port == called);
+        self.select(request, |port| !is_named || port == called)
     }
 
     fn select_by(&self, request: &Request<'_>, has_port: impl Fn(Option<u16>) -> bool) -> Selection<'_> {

@@ -118,7 +118,12 @@ impl<'s> Stream<'s> {
             call.parent.policy.count_for_trials(of_parent.as_ref());
             if call.parent.backends.contains(service) {
                 let dst = call.parent.service.clone();
-                telemetry.on_parent_call(&RequestRecord { dst, target: call.target.clone(), ..self.record() });
+                telemetry.on_parent_call(&RequestRecord {
+                    dst,
+                    port: call.port,
+                    target: call.target.clone(),
+                    ..self.record()
+                });
             }
 
             if of_parent.as_ref().is_some_and(|decision| !decision.allowed) {
@@ -154,6 +159,7 @@ impl<'s> Stream<'s> {
         RequestRecord {
             method: (!self.method.is_empty()).then(|| Method::from_bytes(self.method).unwrap_or_default()),
             target: self.target.clone(),
+            port: self.endpoint.port,
             ..RequestRecord::new(
                 Direction::Inbound,
                 protocol,

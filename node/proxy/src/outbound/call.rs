@@ -200,8 +200,7 @@ impl<'c> Call<'c> {
             is_mirrored,
         };
         let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
-        let head =
-            RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options).called_as(&self.to.service);
+        let head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options).called_as(self.to);
         if head.is_too_large() {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));

@@ -10,9 +10,9 @@ use http::{Method, StatusCode, Version};
 use starling_http::headers;
 use starling_http::headers::ForwardedHeaders;
 use starling_http::http1::RawTarget;
+use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
-use starling_proto::{Priority, ServiceName};
 use starling_telemetry::{Hop, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
@@ -25,6 +25,7 @@ pub(super) struct RequestHeadBuilder<'r> {
     to: &'r Destination,
     /// Path of the service that the client called, if its route leads to another one.
     parent: &'r str,
+    parent_port: u16,
     parts: &'r Parts,
     forwarded: ForwardedHeaders<'r>,
     target: Cow<'r, [u8]>,
@@ -76,6 +77,7 @@ impl<'r> RequestHeadBuilder<'r> {
             source: caller.source_path(),
             to,
             parent: "",
+            parent_port: 0,
             parts,
             forwarded: ForwardedHeaders::new(&parts.headers),
             target: target(parts),
@@ -87,8 +89,12 @@ impl<'r> RequestHeadBuilder<'r> {
     }
 
     /// Names the service that the client called, so that its policies and its quota follow the request.
-    pub(super) fn called_as(self, service: &'r ServiceName) -> Self {
-        if *service == self.to.service { self } else { Self { parent: service.path(), ..self } }
+    pub(super) fn called_as(self, called: &'r Destination) -> Self {
+        if called.service == self.to.service {
+            self
+        } else {
+            Self { parent: called.service.path(), parent_port: called.port, ..self }
+        }
     }
 
     fn parent_target(&self) -> &[u8] {
@@ -173,6 +179,7 @@ impl<'r> RequestHeadBuilder<'r> {
             client_connection: self.options.client_connection,
             mirrored: self.options.is_mirrored,
             parent: self.parent,
+            parent_port: self.parent_port,
             parent_target: self.parent_target(),
             pinned: self.to.pinned(),
         }

@@ -61,11 +61,13 @@ pub(super) fn decide<'r>(
 ) -> Decision<'r> {
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
-    let has_port = |port| parent.is_none_or(|cluster| cluster.has_port(port));
-    let select = |routes| {
-        with_request(call, parts, |request| match parent.and_then(|cluster| cluster.further_port()) {
-            Some(port) => ServiceRoutes::select_at(routes, request, port.number),
-            None => ServiceRoutes::select(routes, request, has_port),
+    let select = |routes: &'r ServiceRoutes| {
+        with_request(call, parts, |request| {
+            let Some(cluster) = parent else { return routes.select_unoffered(request, call.to.port) };
+            match cluster.further_port() {
+                Some(port) => routes.select_at(request, port.number),
+                None => routes.select(request, |port| cluster.has_port(port)),
+            }
         })
     };
     let faults = routes.map_or(&[][..], |routes| routes.faults());

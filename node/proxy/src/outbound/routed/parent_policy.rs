@@ -24,7 +24,8 @@ pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &
     let identity = state.identity.load();
     let caller = call.caller.source.as_ref().map_or(Caller::AnyOf(identity.services()), Caller::Service);
     let target = request_head::target(parts);
-    let request = || Request::new(caller, parts.method.as_str().as_bytes(), &target, parent.port(clusters));
+    let request =
+        || Request::new(caller, parts.method.as_str().as_bytes(), &target, parent.port(clusters, call.to.port));
     let decision = parent.policy.decide(request).filter(|decision| !decision.allowed)?;
 
     parent.policy.count_for_trials(Some(&decision));
@@ -38,9 +39,12 @@ pub(in crate::outbound) fn deny(
     parts: &Parts,
     mut observer: RequestObserver,
 ) -> ProxyResponse {
-    let telemetry = &call.context.state.telemetry;
+    let state = &call.context.state;
+    let telemetry = &state.telemetry;
     let service = &call.to.service;
+    let parent = state.local_services.parents.find(service);
     let record = RequestRecord {
+        port: parent.map_or(0, |parent| parent.port(&state.clusters.load(), call.to.port)),
         method: Some(parts.method.clone()),
         target: Bytes::copy_from_slice(&request_head::target(parts)),
         ..call.caller.record(service, Protocol::Http)
