@@ -13,6 +13,7 @@ use starling_host::fd_store::FdStore;
 use starling_host::loopback::listen_hint;
 use starling_host::netns::Netns;
 use starling_host::{capture, loopback};
+use starling_proto::ServiceName;
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener, bind_shared};
 use starling_proxy::shard::{BoundListener, UdpSocketConfig};
 use tokio_util::sync::CancellationToken;
@@ -294,7 +295,7 @@ impl BoundSockets {
         for (address, sockets) in captured {
             self.add(&name, address, sockets, &listener);
         }
-        Ok(CapturedNamespace { netns, captures_ipv6, is_reserved, dns })
+        Ok(CapturedNamespace { netns, source: namespace.source.clone(), captures_ipv6, is_reserved, dns })
     }
 }
 
@@ -343,6 +344,8 @@ impl NamespaceSockets {
 /// A captured network namespace, with the sockets of its DNS server.
 pub(crate) struct CapturedNamespace {
     pub(crate) netns: Arc<Netns>,
+    /// Calling service of its programs.
+    pub(crate) source: ServiceName,
     /// The capture port is also bound for IPv6.
     pub(crate) captures_ipv6: bool,
     /// The reserved capture and DNS ports are bound.

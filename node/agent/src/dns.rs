@@ -26,7 +26,7 @@ use crate::bind::BoundSockets;
 use crate::listeners::{BOUND, problem};
 use crate::state::State;
 use crate::traffic_capture::{self, RESOLV_CONF};
-use crate::vips::Vips;
+use crate::vips::{NamespaceVips, Vips};
 
 const DNS_PORT: u16 = 53;
 /// Time from the first response of a member until the services of all members are known.
@@ -38,6 +38,7 @@ pub(crate) struct DnsServers {
     servers: Vec<DnsServer>,
     on_demand: Arc<OnDemandListeners>,
     requests: mpsc::Receiver<ListenerRequest>,
+    namespaces: Vec<NamespaceVips>,
     /// Whether queries for all DNS servers of the host are redirected here.
     intercepts: Arc<AtomicBool>,
     /// Listeners on virtual IPs, inherited from the previous process.
@@ -69,6 +70,7 @@ impl DnsServers {
             servers: Vec::new(),
             on_demand,
             requests,
+            namespaces: Vec::new(),
             intercepts,
             inherited: bound.inherited_fds.take_virtual_ip_listeners(bound.vip_range),
             programs,
@@ -93,12 +95,15 @@ impl DnsServers {
             vips.assume_uses(SystemTime::now());
         }
         for namespace in &mut bound.namespaces {
+            let namespace_vips = NamespaceVips::new(&namespace.netns, &namespace.source);
             for (tcp, udp) in std::mem::take(&mut namespace.dns) {
                 let upstreams = Upstreams::of_host(Path::new(RESOLV_CONF), bound.vip_range);
-                let server = DnsServer::of_sockets(tcp, udp, zone.clone(), upstreams);
+                let server = DnsServer::of_sockets(tcp, udp, zone.clone(), upstreams)
+                    .map(|server| server.with_on_demand_listeners(namespace_vips.on_demand()));
                 let path = namespace.netns.path().display();
                 dns.servers.push(server.map_err(|error| problem(&key, format!("within '{path}': {error}"), ""))?);
             }
+            dns.namespaces.push(namespace_vips);
         }
         if let Some(path) = &loaded.config.dns.resolv_conf {
             write_resolv_conf(path, address.ip()).map_err(|error| {
@@ -163,7 +168,7 @@ impl DnsServers {
                 }
             }?;
         let (tcp, udp) = server.sockets();
-        FdStore::keep(tcp.map(|tcp| (address, tcp)).into_iter());
+        FdStore::keep(iter::once((address, tcp)));
         FdStore::keep(iter::once((address, udp)));
         Ok(server.with_on_demand_listeners(Arc::clone(&self.on_demand)))
     }
@@ -179,6 +184,9 @@ impl DnsServers {
         let (proxy, status) = (&state.proxy, &state.capture);
         status.set_install_command(self.install);
         let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
+        for namespace in self.namespaces {
+            tokio::spawn(namespace.serve(Arc::clone(proxy), udp.clone()));
+        }
         if self.programs == Programs::Host {
             let vips = Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited);
             tokio::spawn(vips.serve(self.requests));

@@ -152,7 +152,6 @@ impl Node {
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));
-        tokio::spawn(Arc::clone(&vips).keep_persisted());
         tokio::spawn(memory::release_free_memory(stop.clone()));
         let redirects = Redirects::new(&bound, &config);
         tokio::spawn(Arc::clone(&redirects).keep_active());
@@ -183,7 +182,8 @@ impl Node {
         let record =
             recorder.run(membership.clone(), Arc::clone(&state.proxy), stop.clone(), move || mesh_view.sweep());
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
-        let background = async { _ = tokio::join!(keep_current, record, save_quotas) };
+        let save_vips = vips.keep_persisted(stop.clone());
+        let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);

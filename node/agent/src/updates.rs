@@ -101,7 +101,7 @@ fn apply_services(proxy: &ProxyState, services: Arc<Services>) {
             "dns.vip_range is full: services got no address; choose a larger range"
         );
     }
-    proxy.vips.set_services(Arc::clone(&services));
+    proxy.vips.set_services(Arc::clone(&services), SystemTime::now());
     let now = Instant::now();
     proxy.on_services(&services, now);
     proxy.clusters.rcu(|clusters| clusters.rebuild(&services, now));

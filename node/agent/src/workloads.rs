@@ -95,7 +95,7 @@ impl Workloads {
         let guard = stop.clone().drop_guard();
         let zone = Zone::try_new(&proxy.suffix, Arc::clone(&proxy.vips)).map_err(io::Error::other)?;
         for socket in &sockets.dns {
-            let server = DnsServer::for_pod(socket.try_clone()?, zone.clone(), &self.dns_counts)?;
+            let server = DnsServer::for_pod(socket.try_clone()?, netns, zone.clone(), &self.dns_counts).await?;
             tokio::spawn(server.run(stop.clone()));
         }
         let (source, netns) = (Some(source.clone()), Some(Arc::clone(netns)));

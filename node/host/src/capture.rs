@@ -28,11 +28,12 @@ pub use redirect::{
     CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,
 };
 pub use redirect_lease::{AddressFamilies, RedirectLease};
+pub(crate) use registration::expect_tcp_query;
 pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datagrams, withdraw_datagrams};
 pub use resolv_conf::{ResolvConf, is_stub};
 pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
 pub use ruleset::{InstalledRules, Remembered, RememberedFile, Selection, is_shut, network};
-pub use virtual_ip_listeners::{ListenerChanges, VirtualIpBindError, VirtualIpListeners};
+pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
 use crate::dns::VirtualIpRange;
 pub use crate::loopback::{has_address, is_own_address};

@@ -176,7 +176,8 @@ pub fn is_own_connection(peer: SocketAddr) -> bool {
     UNMARKED.lock().contains(&peer.port())
 }
 
-fn open(address: SocketAddr) -> io::Result<Socket> {
+/// A TCP socket that the capture of selected traffic exempts.
+pub(crate) fn open(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     if needs_mark(address) {

@@ -1,7 +1,7 @@
-//! DNS: each service of the mesh has a stable loopback address on this host, its virtual IP.
+//! DNS: each service and instance of the mesh has a stable loopback address on this host, its virtual IP.
 //!
 //! - [`VirtualIpRange`]: addresses for services, and reserved ones
-//! - [`VirtualIpTable`]: mapping of services to virtual IPs, stable over restarts; lock-free for readers
+//! - [`VirtualIpTable`]: mapping of names to virtual IPs, stable over restarts; lock-free for readers
 //! - [`Zone`]: handles one query; no I/O
 //! - [`Upstreams`]: DNS servers of the host, for names outside the mesh
 //! - [`RebindingGuard`]: no name outside the mesh has an address of a service
@@ -9,6 +9,7 @@
 //! - [`DnsServer`]: the sockets
 
 mod host_resolver;
+mod range;
 mod rebinding;
 mod server;
 mod upstream;
@@ -16,8 +17,9 @@ mod virtual_ip;
 mod zone;
 
 pub use host_resolver::HostResolver;
+pub use range::{VirtualIpRange, VirtualIpRangeError};
 pub use rebinding::{LeadsIntoMesh, RebindingGuard};
 pub use server::{DnsCounts, DnsServer, ListenerRequest, OnDemandListeners};
 pub use upstream::Upstreams;
-pub use virtual_ip::{TableChanges, VirtualIpRange, VirtualIpRangeError, VirtualIpTable};
+pub use virtual_ip::{TableChanges, VirtualIpTable};
 pub use zone::{AGENT_NAME, Zone, ZoneError, ZoneResponse};

@@ -101,7 +101,8 @@ pub(super) fn list(nft: &Path) -> Result<Value, NftError> {
 
 /// The rules of one table, in the syntax of nft(8).
 pub(super) fn list_table(nft: &Path, table: &str) -> Result<Vec<u8>, NftError> {
-    spawn(nft, &["list", "table", table], &[]).map(|output| output.stdout)
+    // Without the elements of named sets, which packets change.
+    spawn(nft, &["--terse", "list", "table", table], &[]).map(|output| output.stdout)
 }
 
 fn spawn(nft: &Path, arguments: &[&str], input: &[u8]) -> Result<Output, NftError> {

@@ -1,7 +1,8 @@
 //! Capture in the network namespace of a Kubernetes pod: its rules, and the agent's sockets there.
 //!
 //! Only names of the mesh and virtual IPs are redirected, so all other traffic of a pod works without an agent. While no
-//! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it.
+//! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it. DNS over
+//! TCP is redirected whatever the name, but only while an agent listens.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -10,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use socket2::{SockFilter, SockRef};
+use starling_proto::SOCKET_MARK;
 
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
@@ -20,8 +22,8 @@ use crate::loopback;
 const TABLE: &str = "inet starling-pod";
 /// Offset of the name in a DNS query over UDP: after the headers of UDP and DNS.
 const NAME_OFFSET: usize = 8 + 12;
-/// Maximum size of the labels before the suffix, in bytes: a service and its namespace.
-const MAX_PREFIX: usize = 2 * 64;
+/// Maximum size of the labels before the suffix, in bytes: `_PORT._tcp._instances.SERVICE.NAMESPACE`.
+const MAX_PREFIX: usize = 3 * 64 + "._tcp._instances".len();
 /// Connections that wait in the kernel, also while one agent replaces another.
 const BACKLOG: i32 = 4096;
 
@@ -57,6 +59,9 @@ impl PodRules {
 
     /// A query for the mesh gets another port before connection tracking sees it, and its response gets port 53 back. A
     /// redirect by itself would apply to all later queries of the same socket.
+    ///
+    /// A DNS connection that finds no agent suspends its redirect. Connection tracking has seen the reset and forgotten the
+    /// connection, so the client's next SYN reaches the real server.
     fn script(&self) -> String {
         let names = (2..=MAX_PREFIX).fold(String::new(), |mut rules, prefix| {
             let matches = bytes_at(NAME_OFFSET + prefix, &wire_name(&self.suffix));
@@ -66,6 +71,7 @@ impl PodRules {
         format!(
             "{removal}
 table {TABLE} {{
+  set no_agent {{ type nf_proto; flags dynamic,timeout; timeout 3s; size 16; }}
   chain names {{
 {names}  }}
   chain output {{
@@ -77,6 +83,11 @@ table {TABLE} {{
     type nat hook output priority {PRIORITY}; policy accept;
     ip daddr {range} meta l4proto tcp redirect to :{CAPTURE_PORT}
     udp dport {DNS_PORT} redirect to :{DNS_PORT}
+    tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}
+  }}
+  chain refusals {{
+    type filter hook output priority 0; policy accept;
+    tcp sport {DNS_PORT} tcp flags == rst | ack tcp sequence 0 ct status dnat update @no_agent {{ meta nfproto }} drop
   }}
   chain input {{
     type filter hook input priority 200; policy accept;

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::os::fd::AsFd;
 
 use socket2::SockRef;
 
@@ -24,6 +25,8 @@ const AGENT_TTL: u8 = 0x77;
 const REGISTER: u16 = 9;
 /// UDP port of a packet that ends this registration.
 const WITHDRAW: u16 = 10;
+/// UDP port (unassigned) of a packet that redirects TCP connections to the registered DNS servers.
+const EXPECT_TCP: u16 = 4;
 /// Payload of a packet that ends the redirect of a UDP service.
 const WITHDRAWAL: [u8; 1] = [0];
 /// Unused port, to test whether UDP services can be registered.
@@ -138,12 +141,14 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
         "table {name} starling {{
   set unprivileged {{ type ether_type; flags dynamic,timeout; timeout 3s; size 2; elements = {{ {name} }}; }}
   set nameservers {{ type {address}; flags dynamic,timeout; timeout 3s; size 64; }}
+  set truncated {{ type ether_type; flags dynamic,timeout; timeout 2s; size 16; }}
   chain registrations {{
     type filter hook output priority -300; policy accept;
     {guard}
     {name} {ttl} != {AGENT_TTL} accept
     {agents} accept
     {name} daddr {own} udp dport {listen} update @unprivileged {{ meta protocol }} drop
+    {name} daddr {localhost} udp dport {EXPECT_TCP} update @truncated {{ meta protocol }} drop
     udp dport {REGISTER} update @nameservers {{ {name} daddr }} drop
     udp dport {WITHDRAW} delete @nameservers {{ {name} daddr }} drop
   }}
@@ -152,6 +157,8 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
     {name} {ttl} {AGENT_TTL} return
     {name} daddr @nameservers udp dport 53 {QUERY} meta protocol @unprivileged redirect to :{dns}
     {name} daddr @nameservers udp dport 53 {QUERY} redirect to :{reserved}
+    {name} daddr @nameservers tcp dport 53 meta protocol @truncated meta protocol @unprivileged redirect to :{dns}
+    {name} daddr @nameservers tcp dport 53 meta protocol @truncated redirect to :{reserved}
   }}
   chain responses {{
     type filter hook output priority 0; policy accept;
@@ -161,6 +168,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
 }}
 ",
         priority = super::ruleset::PRIORITY,
+localhost = localhost(own.is_ipv4()),
     )
 }
 
@@ -190,10 +198,24 @@ fn guard(config: &CaptureConfig, others: &str) -> String {
 }
 
 /// Marks the packets of a socket as the agent's own.
-pub fn mark_as_agent(socket: &UdpSocket) -> io::Result<()> {
+pub fn mark_as_agent(socket: &impl AsFd) -> io::Result<()> {
     let (socket, ttl) = (SockRef::from(socket), u32::from(AGENT_TTL));
     let is_ipv4 = socket.local_addr()?.is_ipv4();
     if is_ipv4 { socket.set_ttl_v4(ttl) } else { socket.set_unicast_hops_v6(ttl) }
+}
+
+/// Redirects TCP connections to the registered DNS servers for the next two seconds. A lasting redirect would break updates
+/// and zone transfers.
+pub(crate) fn expect_tcp_query(is_ipv4: bool) {
+    let address = localhost(is_ipv4);
+    let _dropped = UdpSocket::bind((address, 0)).and_then(|socket| {
+        mark_as_agent(&socket)?;
+        socket.send_to(&[], (address, EXPECT_TCP))
+    });
+}
+
+fn localhost(is_ipv4: bool) -> IpAddr {
+    if is_ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() }
 }
 
 /// Registers with the rules of this network namespace.

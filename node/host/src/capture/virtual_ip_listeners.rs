@@ -12,7 +12,7 @@ use crate::sock_diag::{self, Transport};
 const BACKLOG: i32 = 1024;
 
 /// Maximum number of listeners: each takes a file descriptor. For more services, install the capture.
-const MAX_LISTENERS: usize = 512;
+pub const MAX_LISTENERS: usize = 512;
 
 /// Maximum number of searches for port owners in one update: each scans `/proc`.
 const MAX_PROC_SCANS: usize = 16;

@@ -1,5 +1,7 @@
 //! The DNS server: its sockets, limits and counters, and lookups that wait for the listeners of a service.
 
+mod pod;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,14 +12,15 @@ use std::time::{Duration, SystemTime};
 use arc_swap::ArcSwap;
 use hickory_proto::op::ResponseCode;
 use parking_lot::Mutex;
-use starling_proto::ServiceName;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use starling_proto::MeshName;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::upstream::{Answered, Forwarded};
 use super::{RebindingGuard, Upstreams, Zone, ZoneResponse};
+use crate::netns::Netns;
 use crate::{capture, loopback};
 
 /// Maximum size of a query in bytes (RFC 6891 suggests 4096).
@@ -45,8 +48,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// At other addresses it answers names of the mesh for everyone, but forwards no query of another host.
 pub struct DnsServer {
     udp: Arc<UdpSocket>,
-    /// `None` in a pod.
-    tcp: Option<TcpListener>,
+    tcp: TcpListener,
     handler: Arc<QueryHandler>,
 }
 
@@ -58,7 +60,7 @@ impl DnsServer {
         tcp.bind(address)?;
         let tcp = tcp.listen(128)?;
         let udp = UdpSocket::bind(tcp.local_addr()?).await?;
-        Self::new(Some(tcp), udp, zone, upstreams)
+        Self::new(tcp, udp, zone, upstreams)
     }
 
     /// Uses sockets that are already bound to the same address.
@@ -70,31 +72,19 @@ impl DnsServer {
     ) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
         udp.set_nonblocking(true)?;
-        Self::new(Some(TcpListener::from_std(tcp)?), UdpSocket::from_std(udp)?, zone, upstreams)
+        Self::new(TcpListener::from_std(tcp)?, UdpSocket::from_std(udp)?, zone, upstreams)
     }
 
-    /// Answers names of the mesh on a socket in the network namespace of a pod. `counts` may be shared with other servers.
-    pub fn for_pod(udp: std::net::UdpSocket, zone: Zone, counts: &Arc<DnsCounts>) -> io::Result<Self> {
-        udp.set_nonblocking(true)?;
-        let mut server = Self::new(None, UdpSocket::from_std(udp)?, zone, Upstreams::Refuse)?;
-        if let Some(handler) = Arc::get_mut(&mut server.handler) {
-            // The addresses of the pod are not those of this host.
-            (handler.serves_others, handler.counts) = (true, Arc::clone(counts));
-        }
-        Ok(server)
-    }
-
-    fn new(tcp: Option<TcpListener>, udp: UdpSocket, zone: Zone, upstreams: Upstreams) -> io::Result<Self> {
+    fn new(tcp: TcpListener, udp: UdpSocket, zone: Zone, upstreams: Upstreams) -> io::Result<Self> {
         let own = udp.local_addr()?;
-        if let Some(tcp) = &tcp {
-            loopback::serve_this_host(tcp, own.ip());
-        }
+        loopback::serve_this_host(&tcp, own.ip());
         loopback::serve_this_host(&udp, own.ip());
         let handler = QueryHandler {
             guard: Arc::new(of_services(&zone)),
             zone,
             upstreams: upstreams.excluding(own),
             openings: None,
+            pod: None,
             serves_others: !own.ip().is_loopback(),
             forwarding: TaskLimit::new(MAX_FORWARDED),
             connections: TaskLimit::new(MAX_TCP_CONNECTIONS),
@@ -133,8 +123,8 @@ impl DnsServer {
     }
 
     /// Listening sockets.
-    pub fn sockets(&self) -> (Option<&TcpListener>, &UdpSocket) {
-        (self.tcp.as_ref(), &self.udp)
+    pub fn sockets(&self) -> (&TcpListener, &UdpSocket) {
+        (&self.tcp, &self.udp)
     }
 
     /// Runs until cancelled.
@@ -142,7 +132,7 @@ impl DnsServer {
         tokio::select! {
             () = stop.cancelled() => {}
             () = serve_udp(&self.udp, &self.handler) => {}
-            Some(()) = async { serve_tcp(self.tcp.as_ref()?, &self.handler, &stop).await; Some(()) } => {}
+            () = serve_tcp(&self.tcp, &self.handler, &stop) => {}
         }
     }
 }
@@ -161,7 +151,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
         let Some(is_local) = handler.admit(client) else { continue };
         let pending = match handler.handle(&buffer[..length], is_local) {
             HandledQuery::Reply(reply) => {
-                send(socket, &Zone::fit(reply, &buffer[..length]), client).await;
+                send(socket, &handler.fit(reply, &buffer[..length], client), client).await;
                 continue;
             }
             HandledQuery::Nothing => continue,
@@ -172,11 +162,13 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
         let (socket, handler) = (Arc::clone(socket), Arc::clone(handler));
         tokio::spawn(async move {
             let forwarded = Forwarded { query: &query, over_tcp: false, was_leaving: !is_loopback(client) };
+            let is_forwarded = matches!(pending, Pending::Forward);
             let reply = tokio::select! {
                 reply = handler.finish(pending, forwarded) => reply,
                 _ = place => Zone::refuse(&query, ResponseCode::ServFail),
             };
             if let Some(reply) = reply {
+                let reply = if is_forwarded { reply } else { handler.fit(reply, &query, client) };
                 send(&socket, &reply, client).await;
             }
         });
@@ -224,7 +216,7 @@ enum Pending {
     /// Forward to the host's DNS servers.
     Forward,
     /// Send this response if the virtual IP leads into the mesh.
-    Open(Vec<u8>, ServiceName),
+    Open(Vec<u8>, MeshName),
 }
 
 struct QueryHandler {
@@ -232,6 +224,8 @@ struct QueryHandler {
     upstreams: Upstreams,
     /// `None` if virtual IPs always lead into the mesh.
     openings: Option<Arc<OnDemandListeners>>,
+    /// The network namespace of the pod that it serves.
+    pod: Option<Arc<Netns>>,
     guard: Arc<RebindingGuard>,
     /// Clients on other hosts get the names of the mesh.
     serves_others: bool,
@@ -269,16 +263,16 @@ impl QueryHandler {
                 HandledQuery::Reply(reply)
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
-            ZoneResponse::Address(address, service) => {
+            ZoneResponse::Address(address, name) => {
                 let known =
-                    self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&service));
+                    self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&name));
                 if known.is_some() {
                     self.counts.on(QueryResult::Answered);
                 }
                 match known {
                     Some(true) => HandledQuery::Reply(address),
                     Some(false) => reply(Zone::without_address(query)),
-                    None => HandledQuery::Pending(Pending::Open(address, service)),
+                    None => HandledQuery::Pending(Pending::Open(address, name)),
                 }
             }
             ZoneResponse::Forward if is_local => HandledQuery::Pending(Pending::Forward),
@@ -293,13 +287,23 @@ impl QueryHandler {
         }
     }
 
+    /// Truncates a response of the zone for UDP. The client then asks the same server over TCP, which must be redirected too.
+    fn fit(&self, reply: Vec<u8>, query: &[u8], client: SocketAddr) -> Vec<u8> {
+        let length = reply.len();
+        let reply = Zone::fit(reply, query);
+        if reply.len() < length && !self.serves_others {
+            capture::expect_tcp_query(client.is_ipv4());
+        }
+        reply
+    }
+
     async fn finish(&self, pending: Pending, forwarded: Forwarded<'_>) -> Option<Vec<u8>> {
         match pending {
             Pending::Forward => self.forward(forwarded).await,
-            Pending::Open(reply, service) => {
+            Pending::Open(reply, name) => {
                 self.counts.on(QueryResult::Answered);
                 let known = match &self.openings {
-                    Some(openings) => openings.open(&service).await,
+                    Some(openings) => openings.open(&name).await,
                     None => Some(true),
                 };
                 match known {
@@ -315,12 +319,19 @@ impl QueryHandler {
         let mut query = Vec::new();
         loop {
             let length = tokio::time::timeout(TCP_IDLE, stream.read_u16()).await??;
-            if usize::from(length) > MAX_QUERY {
+            if usize::from(length) > MAX_QUERY && self.pod.is_none() {
                 self.counts.on(QueryResult::Rejected);
                 return Ok(());
             }
             query.resize(length.into(), 0);
             tokio::time::timeout(TCP_IDLE, stream.read_exact(&mut query)).await??;
+
+            if let Some(netns) = &self.pod
+                && !self.zone.is_asked(&query)
+            {
+                return self.relay(stream, &query, netns).await;
+            }
+
             let reply = match self.handle(&query, is_local) {
                 HandledQuery::Reply(reply) => Some(reply),
                 HandledQuery::Nothing => None,
@@ -330,9 +341,7 @@ impl QueryHandler {
                 }
             };
             let Some(reply) = reply else { return Ok(()) };
-            let length = u16::try_from(reply.len()).map_err(|_| io::ErrorKind::InvalidData)?;
-            let framed = [&length.to_be_bytes()[..], &reply].concat();
-            tokio::time::timeout(TCP_IDLE, stream.write_all(&framed)).await??;
+            write_message(&mut stream, &reply).await?;
         }
     }
 
@@ -368,6 +377,13 @@ impl QueryHandler {
             }
         }
     }
+}
+
+/// Writes a message with its length (RFC 1035, section 4.2.2).
+async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidData)?;
+    let framed = [&length.to_be_bytes()[..], message].concat();
+    tokio::time::timeout(TCP_IDLE, stream.write_all(&framed)).await?
 }
 
 /// Only this agent gives out addresses of services.
@@ -475,7 +491,7 @@ impl TaskLimit {
 /// listener takes a port that another program may need.
 #[derive(Debug)]
 pub struct OnDemandListeners {
-    known: ArcSwap<BTreeMap<ServiceName, bool>>,
+    known: ArcSwap<BTreeMap<MeshName, bool>>,
     wanted: mpsc::Sender<ListenerRequest>,
 }
 
@@ -486,32 +502,32 @@ impl OnDemandListeners {
         (Arc::new(Self { known: ArcSwap::default(), wanted }), openings)
     }
 
-    /// Sets for each known service whether its virtual IP leads into the mesh.
-    pub fn set(&self, known: BTreeMap<ServiceName, bool>) {
+    /// Sets for each known name whether its virtual IP leads into the mesh.
+    pub fn set(&self, known: BTreeMap<MeshName, bool>) {
         self.known.store(Arc::new(known));
     }
 
     /// `None` if listeners must be requested first.
-    pub fn get(&self, service: &ServiceName) -> Option<bool> {
-        self.known.load().get(service).copied()
+    pub fn get(&self, name: &MeshName) -> Option<bool> {
+        self.known.load().get(name).copied()
     }
 
     /// Waits until the state is known; `None` after a timeout.
-    async fn open(&self, service: &ServiceName) -> Option<bool> {
+    async fn open(&self, name: &MeshName) -> Option<bool> {
         let (done, told) = oneshot::channel();
-        if self.wanted.try_send(ListenerRequest { service: service.clone(), done }).is_err() {
+        if self.wanted.try_send(ListenerRequest { name: name.clone(), done }).is_err() {
             return None;
         }
         let _dropped = tokio::time::timeout(OPEN_TIMEOUT, told).await;
-        self.get(service)
+        self.get(name)
     }
 }
 
-/// A program looked up a service without listeners.
+/// A program looked up a name without listeners.
 #[derive(Debug)]
 pub struct ListenerRequest {
-    /// Service.
-    pub service: ServiceName,
+    /// The service or instance.
+    pub name: MeshName,
     /// Drop it after calling [`OnDemandListeners::set`].
     pub done: oneshot::Sender<()>,
 }
@@ -525,6 +541,7 @@ mod tests {
     use hickory_proto::rr::{Name, RData, Record, RecordType};
 
     use super::*;
+    use crate::dns::virtual_ip::tests::offered;
     use crate::dns::{VirtualIpRange, VirtualIpTable};
 
     #[test]
@@ -672,6 +689,7 @@ mod tests {
                 zone: Zone::try_new("mesh", vips).unwrap(),
                 upstreams: Upstreams::Refuse,
                 openings: None,
+                pod: None,
                 guard: Arc::new(RebindingGuard::new(&[], Box::new(|_| false))),
                 serves_others: false,
                 forwarding: TaskLimit::new(1),
@@ -750,8 +768,8 @@ mod tests {
         tokio::spawn(async move {
             // Another program uses the port of `web`.
             while let Some(opening) = looked_up.recv().await {
-                let leads = opening.service.name() == "orders";
-                openings.set([(opening.service, leads)].into());
+                let leads = opening.name.service.name() == "orders";
+                openings.set([(opening.name, leads)].into());
             }
         });
         for _ in 0..2 {
@@ -761,6 +779,31 @@ mod tests {
             let answer = by_tcp(address, &query("web.mesh.")).await;
             assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 0));
         }
+    }
+
+    #[tokio::test]
+    async fn long_list_of_instances_is_truncated_over_udp_and_complete_over_tcp() {
+        let vips = Arc::new(VirtualIpTable::in_memory(VirtualIpRange::default()));
+        vips.observe(&["db".parse().unwrap()], SystemTime::now());
+        vips.set_services(offered(&[("db", &[5432; 111])]), SystemTime::now());
+        let zone = Zone::try_new("mesh", vips).unwrap();
+        let server = DnsServer::bind("127.0.0.1:0".parse().unwrap(), zone, Upstreams::Refuse).await.unwrap();
+        let address = server.local_address().unwrap();
+        tokio::spawn(server.run(CancellationToken::new()));
+
+        let mut message = Message::new(99, MessageType::Query, OpCode::Query);
+        message.add_query(Query::query(
+            Name::from_ascii("_5432._tcp._instances.db.default.mesh.").unwrap(),
+            RecordType::SRV,
+        ));
+        let query = message.to_vec().unwrap();
+
+        let truncated = by_udp(address, &query).await;
+        assert!(truncated.metadata.truncation && truncated.answers.is_empty());
+
+        let complete = by_tcp(address, &query).await;
+        assert!(!complete.metadata.truncation);
+        assert_eq!(complete.answers.len(), 111);
     }
 
     #[tokio::test]

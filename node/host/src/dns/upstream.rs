@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UdpSocket;
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::Instant;
 
 use super::VirtualIpRange;
@@ -222,7 +222,10 @@ async fn ask_by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 async fn ask_by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let too_long = |_| io::Error::from(io::ErrorKind::InvalidInput);
-    let mut stream = dial::connect_local(server).await?;
+    let socket = dial::open(server)?;
+    capture::mark_as_agent(&socket)?;
+    let mut stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
+
     let asked = with_new_id(query);
     let length = u16::try_from(asked.len()).map_err(too_long)?;
     stream.write_all(&[&length.to_be_bytes()[..], &asked].concat()).await?;

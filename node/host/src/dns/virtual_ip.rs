@@ -1,27 +1,31 @@
-//! Virtual IPs: their range, the address of each service, and the file that keeps these over restarts.
+//! Virtual IPs: the addresses of services and instances, and the file that keeps them over restarts.
+
+mod instances;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
-use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_proto::{ServiceName, Services};
+use starling_proto::{MeshName, ServiceName, Services};
 use starling_proto::{atomic_file, clock};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::VirtualIpRange;
 
 /// Maximum number of services, which limits the file and the memory of the table (about 2 MB when full).
 const MAX_SERVICES: usize = 16_384;
 
-/// Time for which the name of a vanished service still resolves: the mesh forgets a dead member after a day.
+/// Time for which the name of a vanished service or instance still resolves: the mesh forgets a dead member after a day.
 const RETENTION: Duration = Duration::from_hours(24);
 
 /// Time for which an address counts as used after the last lookup or connection. Some programs look up a name only at
@@ -34,19 +38,12 @@ const USE_INTERVAL: Duration = Duration::from_hours(1);
 /// Minimum interval between disk writes.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum size of the file in bytes; a full table takes about 3 MB.
+/// Maximum size of the file in bytes; a full table takes up to 6 MB.
 const MAX_FILE: u64 = 8 << 20;
 
-const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
-const LOCALHOST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 24);
-/// Maximum prefix length: the range must contain the DNS address at offset 53.
-const MAX_PREFIX_LEN: u8 = 26;
-const DNS_OFFSET: u32 = 53;
-const PROBE_OFFSET: u32 = 1;
-
-/// Mapping of services to virtual IPs.
+/// Mapping of services and instances to virtual IPs.
 ///
-/// Addresses are chosen by a hash of the service's name, so that nodes usually agree, and persisted, so that they
+/// Addresses are chosen by a hash of the name, so that nodes usually agree, and persisted, so that they
 /// survive restarts. Lock-free for readers; writers ([`VirtualIpTable::observe`]) take turns.
 pub struct VirtualIpTable {
     range: VirtualIpRange,
@@ -98,16 +95,16 @@ impl VirtualIpTable {
         self.complete.load(Ordering::Relaxed)
     }
 
-    /// Records that a local program uses the address of this service.
-    pub fn note_use(&self, service: &ServiceName, now: SystemTime) {
+    /// Records that a local program uses the address of this name.
+    pub fn note_use(&self, name: &MeshName, now: SystemTime) {
         let now = unix(now);
         let is_noted = |vip: &Vip| vip.used_at.is_some_and(|at| now.abs_diff(at) < USE_INTERVAL.as_secs());
-        if self.vips.load().of_service.get(service).is_none_or(is_noted) {
+        if self.vips.load().get(name).is_none_or(is_noted) {
             return;
         }
         let _turn = self.writing.lock();
         let mut vips = Vips::clone(&self.vips.load());
-        if let Some(vip) = vips.of_service.get_mut(service) {
+        if let Some(vip) = vips.get_mut(name) {
             vip.used_at = Some(now);
         }
         self.vips.store(Arc::new(vips));
@@ -127,13 +124,13 @@ impl VirtualIpTable {
         self.changed.notify_one();
     }
 
-    /// Services whose addresses local programs used within the last week.
-    pub fn in_use(&self, now: SystemTime) -> BTreeSet<ServiceName> {
+    /// Names whose addresses local programs used within the last week.
+    pub fn in_use(&self, now: SystemTime) -> BTreeSet<MeshName> {
         let (now, vips) = (unix(now), self.vips.load());
         let is_used = |vip: &Vip| {
             vip.is_resolvable(now) && vip.used_at.is_some_and(|at| now < at.saturating_add(IN_USE.as_secs()))
         };
-        vips.of_service.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name.clone()).collect()
+        vips.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name).collect()
     }
 
     /// Range of the addresses.
@@ -146,8 +143,18 @@ impl VirtualIpTable {
         self.vips.load().of_service.get(service).map(|vip| vip.address)
     }
 
-    /// The service at an address. It may no longer exist; the client then gets the mesh's error.
-    pub fn service_of(&self, address: Ipv4Addr) -> Option<ServiceName> {
+    /// The address of a service or an instance, if it has one.
+    pub fn address_of_name(&self, name: &MeshName) -> Option<Ipv4Addr> {
+        self.vips.load().get(name).map(|vip| vip.address)
+    }
+
+    /// All names with their addresses, services first.
+    pub fn names(&self) -> Vec<(MeshName, Ipv4Addr)> {
+        self.vips.load().iter().map(|(name, vip)| (name, vip.address)).collect()
+    }
+
+    /// The service or instance at an address. It may no longer exist; the client then gets the mesh's error.
+    pub fn name_of(&self, address: Ipv4Addr) -> Option<MeshName> {
         self.vips.load().of_address.get(&address).cloned()
     }
 
@@ -162,12 +169,7 @@ impl VirtualIpTable {
         vips.of_service.iter().any(|(name, vip)| name.namespace() == namespace && vip.is_resolvable(now))
     }
 
-    /// Sets the services of the mesh with their ports.
-    pub fn set_services(&self, services: Arc<Services>) {
-        self.services.store(services);
-    }
-
-    /// Ports of a service in ascending order; empty if nobody offers it.
+    /// Default ports of a service in ascending order; empty if nobody offers it.
     pub fn ports_of(&self, service: &ServiceName) -> Vec<u16> {
         let services = self.services.load();
         let ports: BTreeSet<u16> = services
@@ -224,18 +226,24 @@ impl VirtualIpTable {
         self.path.as_ref().map_or(Ok(()), |path| store(path, self.range, &vips))
     }
 
-    /// Writes the table after each change, on another thread. Runs until dropped; errors are logged and retried at the
-    /// next change. Call [`VirtualIpTable::persist`] once more before the process ends.
-    pub async fn keep_persisted(self: Arc<Self>) {
+    /// Writes the table after each change, on another thread, and returns once the last change before `stop` is written.
+    /// Errors are logged and retried at the next change.
+    pub async fn keep_persisted(self: Arc<Self>, stop: CancellationToken) {
         loop {
-            self.changed.notified().await;
-            tokio::time::sleep(PERSIST_INTERVAL).await;
+            tokio::select! {
+                biased;
+                () = self.changed.notified() => {}
+                () = stop.cancelled() => return,
+            }
+
             let table = Arc::clone(&self);
             match tokio::task::spawn_blocking(move || table.persist()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, path = ?self.path, "the addresses of services were not saved"),
                 Err(error) => tracing::error!(%error, "saving the addresses of services broke off"),
             }
+
+            stop.run_until_cancelled(tokio::time::sleep(PERSIST_INTERVAL)).await;
         }
     }
 }
@@ -252,15 +260,33 @@ pub struct TableChanges {
 #[derive(Clone, Default)]
 struct Vips {
     of_service: BTreeMap<ServiceName, Vip>,
-    of_address: BTreeMap<Ipv4Addr, ServiceName>,
+    of_instance: BTreeMap<MeshName, Vip>,
+    of_address: BTreeMap<Ipv4Addr, MeshName>,
     /// Loaded from an older version, which did not record the use of addresses.
     lacks_uses: bool,
 }
 
 impl Vips {
-    fn insert(&mut self, name: ServiceName, vip: Vip) {
+    fn get(&self, name: &MeshName) -> Option<&Vip> {
+        if name.instance.is_some() { self.of_instance.get(name) } else { self.of_service.get(&name.service) }
+    }
+
+    fn get_mut(&mut self, name: &MeshName) -> Option<&mut Vip> {
+        if name.instance.is_some() { self.of_instance.get_mut(name) } else { self.of_service.get_mut(&name.service) }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (MeshName, &Vip)> {
+        let services = self.of_service.iter().map(|(service, vip)| (MeshName::from(service.clone()), vip));
+        services.chain(self.of_instance.iter().map(|(name, vip)| (name.clone(), vip)))
+    }
+
+    fn insert(&mut self, name: MeshName, vip: Vip) {
         self.of_address.insert(vip.address, name.clone());
-        self.of_service.insert(name, vip);
+        if name.instance.is_some() {
+            self.of_instance.insert(name, vip);
+        } else {
+            self.of_service.insert(name.service, vip);
+        }
     }
 
     /// Does each of these have an address, and is every other one marked as missing?
@@ -293,12 +319,21 @@ impl Vips {
     fn place(&mut self, range: VirtualIpRange, most: usize, name: &ServiceName) -> Option<Ipv4Addr> {
         if self.of_service.len() >= most {
             self.evict_longest_missing()?;
+        } else if self.of_address.len() >= range.capacity() {
+            self.evict_longest_missing().or_else(|| self.evict_instance(|_| true))?;
         }
-        let (start, size) = (hash(name), range.size());
+
+        self.assign(range, name.clone().into())
+    }
+
+    fn assign(&mut self, range: VirtualIpRange, name: MeshName) -> Option<Ipv4Addr> {
+        let start = hash(&name);
+        let size = range.size();
         let address = (0..size)
             .map(|step| range.address_at(start.wrapping_add(step) % size))
             .find(|address| range.is_assignable(*address) && !self.of_address.contains_key(address))?;
-        self.insert(name.clone(), Vip { address, absent_since: None, used_at: None });
+
+        self.insert(name, Vip { address, absent_since: None, used_at: None, looked_up_at: None });
         Some(address)
     }
 
@@ -314,12 +349,15 @@ impl Vips {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Vip {
     address: Ipv4Addr,
-    /// Unix seconds since which the service is missing; `None` while it exists.
+    /// Unix seconds since which the name is missing; `None` while it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     absent_since: Option<u64>,
     /// Unix seconds of the last lookup or connection by a local program, to the hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_at: Option<u64>,
+    /// Unix seconds of the last lookup of an instance by any client, to the hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    looked_up_at: Option<u64>,
 }
 
 impl Vip {
@@ -336,9 +374,11 @@ impl Vip {
 }
 
 /// FNV-1a hash of the name's path, folded to 32 bits: identical on all nodes and in all releases.
-fn hash(name: &ServiceName) -> u32 {
+fn hash(name: &MeshName) -> u32 {
+    let instance = name.instance.iter().flat_map(|instance| "/".bytes().chain(instance.as_str().bytes()));
+
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in name.path().bytes() {
+    for byte in name.service.path().bytes().chain(instance) {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
     // Any 32 bits of the hash are sufficient.
@@ -355,12 +395,15 @@ fn unix(now: SystemTime) -> u64 {
 struct Stored {
     range: Ipv4Net,
     services: BTreeMap<ServiceName, Vip>,
+    /// Older versions ignore it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    instances: BTreeMap<MeshName, Vip>,
     /// Does it record the use of addresses? Older versions did not.
     #[serde(default)]
     has_uses: bool,
 }
 
-/// Loads valid entries: at most `most`, each with a unique address in the range.
+/// Loads valid entries: at most `most` services, each with a unique address in the range.
 fn load(path: &Path, range: VirtualIpRange, most: usize) -> Vips {
     let stored = match read(path) {
         Ok(Some(stored)) => stored,
@@ -371,14 +414,18 @@ fn load(path: &Path, range: VirtualIpRange, most: usize) -> Vips {
         }
     };
     let mut vips = Vips::default();
-    let count = stored.services.len();
+    let count = stored.services.len() + stored.instances.len();
     vips.lacks_uses = !stored.has_uses;
-    for (name, vip) in stored.services.into_iter().take(most) {
+
+    let services = stored.services.into_iter().take(most).map(|(service, vip)| (MeshName::from(service), vip));
+    let instances = stored.instances.into_iter().filter(|(name, _)| name.instance.is_some());
+    for (name, vip) in services.chain(instances.take(instances::budget(range))) {
         if range.is_assignable(vip.address) && !vips.of_address.contains_key(&vip.address) {
             vips.insert(name, vip);
         }
     }
-    let unusable = count - vips.of_service.len();
+
+    let unusable = count - vips.of_address.len();
     if unusable > 0 {
         tracing::warn!(unusable, path = %path.display(), stored_range = %stored.range, %range, "some services get new addresses");
     }
@@ -397,104 +444,13 @@ fn read(path: &Path) -> io::Result<Option<Stored>> {
 }
 
 fn store(path: &Path, range: VirtualIpRange, vips: &Vips) -> io::Result<()> {
-    let text = serde_json::to_vec(&Stored { range: range.net(), services: vips.of_service.clone(), has_uses: true })?;
+    let text = serde_json::to_vec(&Stored {
+        range: range.net(),
+        services: vips.of_service.clone(),
+        instances: vips.of_instance.clone(),
+        has_uses: true,
+    })?;
     atomic_file::replace(path, &text, atomic_file::PUBLIC)
-}
-
-/// Loopback range of virtual IPs, `127.77.0.0/16` by default.
-///
-/// Its first and last address, [`VirtualIpRange::dns_address`] and [`VirtualIpRange::probe_address`] are reserved.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct VirtualIpRange(Ipv4Net);
-
-/// Why a range cannot be used for virtual IPs.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VirtualIpRangeError {
-    /// Outside `127.0.0.0/8`: packets would leave the host if the redirect is missing.
-    #[error("{0} is not within 127.0.0.0/8: choose a loopback range such as 127.77.0.0/16")]
-    NotLoopback(Ipv4Net),
-    /// Contains addresses used by the host (`127.0.0.1`, and `127.0.0.53` of systemd-resolved).
-    #[error("{0} takes in 127.0.0.0/24, which the host itself uses: choose a range such as 127.77.0.0/16")]
-    HoldsLocalhost(Ipv4Net),
-    /// Fewer than 64 addresses.
-    #[error("{0} is too small: a prefix of at most /26 is needed")]
-    TooSmall(Ipv4Net),
-}
-
-impl VirtualIpRange {
-    /// Host bits are cleared.
-    pub fn try_new(net: Ipv4Net) -> Result<Self, VirtualIpRangeError> {
-        let net = net.trunc();
-        if !LOOPBACK.contains(&net) {
-            return Err(VirtualIpRangeError::NotLoopback(net));
-        }
-        if net.contains(&LOCALHOST) || LOCALHOST.contains(&net) {
-            return Err(VirtualIpRangeError::HoldsLocalhost(net));
-        }
-        if net.prefix_len() > MAX_PREFIX_LEN {
-            return Err(VirtualIpRangeError::TooSmall(net));
-        }
-        Ok(Self(net))
-    }
-
-    /// The range as a network.
-    pub const fn net(&self) -> Ipv4Net {
-        self.0
-    }
-
-    /// Address of the DNS server once the capture is installed, port 53: `127.77.0.53`.
-    pub fn dns_address(&self) -> Ipv4Addr {
-        self.address_at(DNS_OFFSET)
-    }
-
-    /// Address for testing the redirect: `127.77.0.1`.
-    pub fn probe_address(&self) -> Ipv4Addr {
-        self.address_at(PROBE_OFFSET)
-    }
-
-    /// Can this address be assigned to a service?
-    pub fn is_assignable(&self, address: Ipv4Addr) -> bool {
-        let reserved = [self.0.network(), self.0.broadcast(), self.dns_address(), self.probe_address()];
-        self.0.contains(&address) && !reserved.contains(&address)
-    }
-
-    /// Is the address in the range, reserved ones included?
-    pub fn contains(&self, address: Ipv4Addr) -> bool {
-        self.0.contains(&address)
-    }
-
-    /// Number of assignable addresses.
-    pub fn capacity(&self) -> usize {
-        self.size() as usize - 4
-    }
-
-    /// Number of addresses, reserved ones included; at most 2^24.
-    pub fn size(self) -> u32 {
-        1 << (32 - self.0.prefix_len())
-    }
-
-    /// The address at this offset.
-    pub fn address_at(self, offset: u32) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.0.network().to_bits() + offset)
-    }
-}
-
-impl Default for VirtualIpRange {
-    fn default() -> Self {
-        Self(Ipv4Net::new_assert(Ipv4Addr::new(127, 77, 0, 0), 16))
-    }
-}
-
-impl fmt::Display for VirtualIpRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl fmt::Debug for VirtualIpRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "VipRange({})", self.0)
-    }
 }
 
 #[cfg(test)]
@@ -517,7 +473,7 @@ pub(super) mod tests {
         Arc::new(services.iter().map(service).collect())
     }
 
-    fn at(seconds: u64) -> SystemTime {
+    pub(super) fn at(seconds: u64) -> SystemTime {
         std::time::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
@@ -525,12 +481,12 @@ pub(super) mod tests {
         text.iter().map(|name| name.parse().unwrap()).collect()
     }
 
-    fn numbered(count: usize) -> BTreeSet<ServiceName> {
+    pub(super) fn numbered(count: usize) -> BTreeSet<ServiceName> {
         (0..count).map(|n| format!("s{n}").parse().unwrap()).collect()
     }
 
     /// Path of a file that does not exist yet.
-    fn file() -> (tempfile::TempDir, PathBuf) {
+    pub(super) fn file() -> (tempfile::TempDir, PathBuf) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("vips.json");
         (directory, path)
@@ -547,14 +503,14 @@ pub(super) mod tests {
         let orders = "orders".parse().unwrap();
         assert!(one.address_of(&orders).is_some());
         assert_eq!(one.address_of(&orders), other.address_of(&orders));
-        assert_eq!(one.service_of(one.address_of(&orders).unwrap()), Some(orders));
+        assert_eq!(one.name_of(one.address_of(&orders).unwrap()), Some(orders.into()));
     }
 
     #[test]
     fn each_port_is_listed_once() {
         let table = VirtualIpTable::in_memory(VirtualIpRange::default());
         table.observe(&names(&["a", "orders", "web.shop"]), at(0));
-        table.set_services(offered(&[("b", &[1]), ("orders", &[80, 80, 8]), ("web.shop", &[2])]));
+        table.set_services(offered(&[("b", &[1]), ("orders", &[80, 80, 8]), ("web.shop", &[2])]), at(0));
         assert_eq!(table.ports_of(&"orders".parse().unwrap()), [8, 80]);
         assert_eq!(table.ports_of(&"a".parse().unwrap()), [0; 0], "nobody offers it now");
     }
@@ -633,7 +589,8 @@ pub(super) mod tests {
     async fn change_is_persisted() {
         let (_directory, path) = file();
         let table = Arc::new(VirtualIpTable::open(VirtualIpRange::default(), path.clone()));
-        let keeper = tokio::spawn(Arc::clone(&table).keep_persisted());
+        let stop = CancellationToken::new();
+        let keeper = tokio::spawn(Arc::clone(&table).keep_persisted(stop.clone()));
         table.observe(&names(&["orders"]), at(1));
         tokio::time::timeout(Duration::from_secs(10), async {
             while !path.exists() {
@@ -642,7 +599,11 @@ pub(super) mod tests {
         })
         .await
         .expect("the file appears");
-        keeper.abort();
+
+        table.observe(&names(&["orders", "late"]), at(2));
+        stop.cancel();
+        keeper.await.unwrap();
+        assert_eq!(VirtualIpTable::open(VirtualIpRange::default(), path).len(), 2, "a change just before the stop");
     }
 
     proptest! {
@@ -659,7 +620,7 @@ pub(super) mod tests {
                 for (name, vip) in table.entries() {
                     prop_assert!(range.is_assignable(vip));
                     prop_assert_eq!(*placed.entry(name.clone()).or_insert(vip), vip);
-                    prop_assert_eq!(table.service_of(vip), Some(name));
+                    prop_assert_eq!(table.name_of(vip), Some(name.into()));
                 }
                 let distinct: BTreeSet<_> = placed.values().collect();
                 prop_assert_eq!(distinct.len(), placed.len());
@@ -671,7 +632,7 @@ pub(super) mod tests {
     fn address_is_in_use_for_a_week_after_a_lookup() {
         let (_directory, path) = file();
         let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
-        let orders: ServiceName = "orders".parse().unwrap();
+        let orders: MeshName = "orders".parse().unwrap();
         table.observe(&names(&["orders", "web"]), at(0));
         assert!(table.in_use(at(0)).is_empty());
         table.note_use(&orders, at(10));
@@ -690,28 +651,5 @@ pub(super) mod tests {
         assert!(table.in_use(at(20)).is_empty());
         table.assume_uses(at(20));
         assert_eq!(table.in_use(at(20)).len(), 1);
-    }
-
-    #[test]
-    fn default_range_reserves_four_addresses() {
-        let range = VirtualIpRange::default();
-        assert_eq!(range.dns_address(), Ipv4Addr::new(127, 77, 0, 53));
-        assert_eq!(range.capacity(), 65_532);
-        for reserved in ["127.77.0.0", "127.77.255.255", "127.77.0.53", "127.77.0.1", "127.78.0.5"] {
-            assert!(!range.is_assignable(reserved.parse().unwrap()), "{reserved}");
-        }
-        assert!(range.is_assignable("127.77.0.2".parse().unwrap()));
-    }
-
-    #[test]
-    fn invalid_range_is_refused_with_a_hint() {
-        let refused = |net: &str| VirtualIpRange::try_new(net.parse().unwrap()).unwrap_err();
-        assert!(matches!(refused("10.0.0.0/16"), VirtualIpRangeError::NotLoopback(_)));
-        assert!(matches!(refused("127.0.0.0/8"), VirtualIpRangeError::HoldsLocalhost(_)));
-        assert!(matches!(refused("127.0.0.0/16"), VirtualIpRangeError::HoldsLocalhost(_)));
-        assert!(matches!(refused("127.0.0.64/26"), VirtualIpRangeError::HoldsLocalhost(_)));
-        assert!(matches!(refused("127.9.0.0/27"), VirtualIpRangeError::TooSmall(_)));
-        assert!(VirtualIpRange::try_new("127.9.0.0/26".parse().unwrap()).is_ok());
-        assert!(VirtualIpRange::try_new("127.128.0.0/9".parse().unwrap()).is_ok());
     }
 }

@@ -1,5 +1,7 @@
 //! The mesh's DNS zone: finds the entry at a name, and builds the response. No I/O.
 
+mod instances;
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -9,7 +11,7 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::rdata::{A, PTR, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use ipnet::IpNet;
-use starling_proto::ServiceName;
+use starling_proto::{MeshName, ServiceName};
 
 use super::{VirtualIpRange, VirtualIpTable};
 
@@ -52,7 +54,7 @@ pub enum ZoneResponse {
     /// Send this response; the code is for the counters.
     Reply(Vec<u8>, ResponseCode),
     /// Send this response with a virtual IP, if that leads into the mesh.
-    Address(Vec<u8>, ServiceName),
+    Address(Vec<u8>, MeshName),
     /// Send this response to a query for [`AGENT_NAME`], which is not counted.
     Agent(Vec<u8>),
     /// A name outside the mesh.
@@ -112,19 +114,30 @@ impl Zone {
         if !matches!(query.query_class(), DNSClass::IN | DNSClass::ANY) {
             return reply(&response(&request, ResponseCode::Refused));
         }
-        match (&found.entry, self.answer(&request, query, &found)) {
+        match (&found.entry, self.answer(&request, query, &found, now)) {
             (Entry::Unknown, _) => reply(&response(&request, ResponseCode::ServFail)),
             (Entry::Agent, answer) => answer.to_vec().map_or(ZoneResponse::Ignore, ZoneResponse::Agent),
             (Entry::Service { service, .. } | Entry::Transport { service, .. }, answer)
                 if !answer.answers.is_empty() =>
             {
-                answer.to_vec().map_or(ZoneResponse::Ignore, |reply| ZoneResponse::Address(reply, service.clone()))
+                answer
+                    .to_vec()
+                    .map_or(ZoneResponse::Ignore, |reply| ZoneResponse::Address(reply, service.clone().into()))
+            }
+            (Entry::Instance(name), answer) if !answer.answers.is_empty() => {
+                answer.to_vec().map_or(ZoneResponse::Ignore, |reply| ZoneResponse::Address(reply, name.clone()))
             }
             (_, answer) => reply(&answer),
         }
     }
 
-    /// Is it a service's name with one of these search domains appended?
+    /// Whether a message asks for a name below the suffix.
+    pub(super) fn is_asked(&self, bytes: &[u8]) -> bool {
+        Message::from_vec(bytes)
+            .is_ok_and(|request| request.queries.iter().any(|query| self.suffix.zone_of(query.name())))
+    }
+
+    /// Is it a name of the mesh with one of these search domains appended?
     pub fn is_expanded(&self, bytes: &[u8], search: &[String], now: SystemTime) -> bool {
         let Ok(request) = Message::from_vec(bytes) else { return false };
         let [query] = &request.queries[..] else { return false };
@@ -134,19 +147,17 @@ impl Zone {
             let mut service = Name::from_labels(name.iter().take(labels)).unwrap_or_default();
             service.set_fqdn(true);
             domain.zone_of(&name)
-                && self.find(&service, now).is_some_and(|found| matches!(found.entry, Entry::Service { .. }))
+                && self.find(&service, now).is_some_and(|found| {
+                    matches!(found.entry, Entry::Service { .. } | Entry::Instance(_) | Entry::Instances(_))
+                })
         })
     }
 
     /// A response without an address, for a service whose virtual IP does not lead into the mesh.
     pub fn without_address(bytes: &[u8]) -> Option<Vec<u8>> {
         let request = Message::from_vec(bytes).ok()?;
-        let mut response = response(&request, ResponseCode::NoError);
-        if let Some(edns) = &mut response.edns {
-            let text = b"a port of this service is taken on this host: see `starling check`";
-            edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, [&OTHER_ERROR[..], text].concat()));
-        }
-        response.to_vec().ok()
+        let reason = "a port of this service is taken on this host: see `starling check`";
+        explained(&request, ResponseCode::NoError, reason).to_vec().ok()
     }
 
     /// A response for a name outside the mesh that nobody resolved.
@@ -173,7 +184,7 @@ impl Zone {
         message.to_vec().unwrap_or(reply)
     }
 
-    fn answer(&self, request: &Message, query: &Query, found: &Found) -> Message {
+    fn answer(&self, request: &Message, query: &Query, found: &Found, now: SystemTime) -> Message {
         let mut answer = response(request, ResponseCode::NoError);
         answer.metadata.authoritative = true;
         let asks = |kind| matches!(query.query_type(), asked if asked == kind || asked == RecordType::ANY);
@@ -181,6 +192,18 @@ impl Zone {
         match &found.entry {
             Entry::Service { vip, .. } if asks(RecordType::A) => {
                 answer.add_answer(Record::from_rdata(name(), TTL, RData::A(A(*vip))));
+            }
+            Entry::Instance(instance) if asks(RecordType::A) => {
+                let Some(vip) = self.vips.look_up_instance(instance, now) else {
+                    return explained(request, ResponseCode::ServFail, "this host has no address left for instances");
+                };
+                answer.add_answer(Record::from_rdata(name(), TTL, RData::A(A(vip))));
+            }
+            // No additional addresses: listing a service would assign one to each instance, and open its listeners.
+            Entry::Instances(records) if asks(RecordType::SRV) => {
+                for srv in records {
+                    answer.add_answer(Record::from_rdata(name(), TTL, RData::SRV(srv.clone())));
+                }
             }
             Entry::Agent if asks(RecordType::A) => {
                 answer.add_answer(Record::from_rdata(name(), TTL, RData::A(A(self.vips.range().dns_address()))));
@@ -214,7 +237,7 @@ impl Zone {
     /// 2308, section 5).
     fn authority(&self, zone: &Name, ttl: u32) -> Record {
         let child = |label: &str| self.suffix.prepend_label(label).unwrap_or_else(|_| self.suffix.clone());
-        let soa = SOA::new(child("ns"), child("hostmaster"), 1, 3600, 600, 86_400, TTL);
+        let soa = SOA::new(child("ns"), child("hostmaster"), 1, 3600, 600, 86_400, ttl);
         Record::from_rdata(zone.clone(), ttl, RData::SOA(soa))
     }
 
@@ -240,6 +263,9 @@ impl Zone {
         let at = self.service(&service, now);
         match (&underscored[..], at) {
             ([], at) => at,
+            ([below @ .., last], Entry::Service { service, .. }) if *last == instances::LABEL => {
+                self.instance_list(&service, below)
+            }
             ([transport], Entry::Service { .. }) if is_transport(transport) => Entry::Between,
             ([_, transport], Entry::Service { service, vip, ports }) if is_transport(transport) => {
                 let mut target = name.base_name().base_name();
@@ -255,6 +281,7 @@ impl Zone {
         let service = match labels {
             [name] => name.parse::<ServiceName>(),
             [name, namespace] => ServiceName::try_new(namespace, name),
+            [instance, name, namespace] => return self.instance(instance, name, namespace, now),
             _ => return Entry::None,
         };
         let Ok(service) = service else { return Entry::None };
@@ -295,12 +322,13 @@ impl Zone {
     }
 
     fn named(&self, address: Ipv4Addr, now: SystemTime) -> Entry {
-        let service = self.vips.service_of(address).filter(|service| self.vips.resolve(service, now).is_some());
-        let name = service.and_then(|service| {
-            let below = Name::from_ascii(service.to_string()).ok()?;
-            below.append_domain(&self.suffix).ok()
-        });
-        name.map_or(Entry::None, Entry::Address)
+        let name = self.vips.name_of(address).filter(|name| self.vips.has_name(name, now));
+        name.and_then(|name| self.host_name(&name)).map_or(Entry::None, Entry::Address)
+    }
+
+    /// `None` if it is too long with the suffix.
+    fn host_name(&self, name: &MeshName) -> Option<Name> {
+        Name::from_ascii(name.to_string()).ok()?.append_domain(&self.suffix).ok()
     }
 }
 
@@ -332,6 +360,15 @@ fn response(request: &Message, code: ResponseCode) -> Message {
     response
 }
 
+/// A response without records. Clients with EDNS also get the reason.
+fn explained(request: &Message, code: ResponseCode, reason: &str) -> Message {
+    let mut response = response(request, code);
+    if let Some(edns) = &mut response.edns {
+        edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, [&OTHER_ERROR[..], reason.as_bytes()].concat()));
+    }
+    response
+}
+
 fn reply(message: &Message) -> ZoneResponse {
     match message.to_vec() {
         Ok(bytes) => ZoneResponse::Reply(bytes, message.metadata.response_code),
@@ -350,9 +387,13 @@ enum Entry {
     Service { service: ServiceName, vip: Ipv4Addr, ports: Vec<u16> },
     /// `_anything._tcp` below a service, `target` (RFC 2782).
     Transport { target: Name, service: ServiceName, vip: Ipv4Addr, ports: Vec<u16> },
+    /// An instance, which may have no address yet.
+    Instance(MeshName),
+    /// One port of each instance of a service.
+    Instances(Vec<SRV>),
     /// The agent itself.
     Agent,
-    /// Reverse entry of a service's address.
+    /// Reverse entry of a virtual IP.
     Address(Name),
     /// Apex of a zone.
     Top,
@@ -378,27 +419,27 @@ mod tests {
     use super::*;
     use crate::dns::virtual_ip::tests::offered;
 
-    fn now() -> SystemTime {
+    pub(super) fn now() -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(1000)
     }
 
-    fn zone() -> Zone {
+    pub(super) fn zone() -> Zone {
         let vips = Arc::new(VirtualIpTable::in_memory(VirtualIpRange::default()));
         let services: Vec<ServiceName> =
             ["orders", "orders.shop", "web"].iter().map(|name| name.parse().unwrap()).collect();
         vips.observe(&services, now());
-        vips.set_services(offered(&[("orders", &[80]), ("orders.shop", &[5433, 5432])]));
+        vips.set_services(offered(&[("orders", &[80]), ("orders.shop", &[5433, 5432])]), now());
         Zone::try_new("mesh", vips).unwrap()
     }
 
-    fn query(name: &str, kind: RecordType) -> Message {
+    pub(super) fn query(name: &str, kind: RecordType) -> Message {
         let mut message = Message::new(7, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
         message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
         message
     }
 
-    fn ask(zone: &Zone, message: &Message) -> Message {
+    pub(super) fn ask(zone: &Zone, message: &Message) -> Message {
         match zone.handle(&message.to_vec().unwrap(), now()) {
             ZoneResponse::Reply(bytes, code) => {
                 let answer = Message::from_vec(&bytes).unwrap();
@@ -413,11 +454,11 @@ mod tests {
         }
     }
 
-    fn code_of(zone: &Zone, name: &str, kind: RecordType) -> ResponseCode {
+    pub(super) fn code_of(zone: &Zone, name: &str, kind: RecordType) -> ResponseCode {
         ask(zone, &query(name, kind)).metadata.response_code
     }
 
-    fn addresses(answer: &Message) -> Vec<Ipv4Addr> {
+    pub(super) fn addresses(answer: &Message) -> Vec<Ipv4Addr> {
         answer
             .answers
             .iter()
@@ -461,7 +502,7 @@ mod tests {
     }
 
     /// Port and target of each SRV record.
-    fn located(answer: &Message) -> Vec<(u16, String)> {
+    pub(super) fn located(answer: &Message) -> Vec<(u16, String)> {
         let srv = |record: &Record| match &record.data {
             RData::SRV(srv) => Some((srv.port, srv.target.to_ascii())),
             _ => None,
@@ -540,7 +581,7 @@ mod tests {
         let long = format!("{}.{}", "a".repeat(63), "b".repeat(63));
         let service: ServiceName = long.parse().unwrap();
         zone.vips.observe([&service], now());
-        zone.vips.set_services(offered(&[(&long, &[1, 2, 3, 4, 5, 6, 7, 8])]));
+        zone.vips.set_services(offered(&[(&long, &[1, 2, 3, 4, 5, 6, 7, 8])]), now());
         let fitted = |message: &Message| {
             let bytes = message.to_vec().unwrap();
             let ZoneResponse::Address(reply, _) = zone.handle(&bytes, now()) else { panic!("no reply") };
@@ -565,8 +606,7 @@ mod tests {
             let answer = ask(&zone, &query(name, RecordType::A));
             assert_eq!(answer.metadata.response_code, ResponseCode::NXDomain, "{name}");
             let RData::SOA(soa) = &answer.authorities[0].data else { panic!("no SOA for {name}") };
-            // The smaller value applies.
-            assert_eq!((soa.minimum, answer.authorities[0].ttl), (5, 0));
+            assert_eq!((soa.minimum, answer.authorities[0].ttl), (0, 0));
             assert_eq!(answer.authorities[0].name, Name::from_ascii("mesh.").unwrap());
         }
     }

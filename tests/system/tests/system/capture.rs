@@ -112,7 +112,7 @@ async fn node() {
             answer_probe(stream).await.unwrap();
             continue;
         }
-        let body = format!("{:?} {}", vips.service_of(*destination.ip()), destination.port());
+        let body = format!("{:?} {}", vips.name_of(*destination.ip()), destination.port());
         let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let mut request = [0; 4096];
         if stream.read(&mut request).await.is_ok_and(|length| length > 0) {
@@ -163,8 +163,8 @@ fn vip_traffic_reaches_unprivileged_node_and_port_80_stays_usable() {
 
     let _node = host.spawn(role(&net, "node").unprivileged());
     wait_until(WAIT_TIMEOUT, "the node is found", || run_role(&net, "probe").stdout.contains("works=true"));
-    assert_eq!(get(host, "http://orders.mesh/").as_deref(), Some("Some(ServiceName(orders)) 80"));
-    assert_eq!(get(host, "http://ORDERS.default.mesh:9999/").as_deref(), Some("Some(ServiceName(orders)) 9999"));
+    assert_eq!(get(host, "http://orders.mesh/").as_deref(), Some("Some(MeshName(orders)) 80"));
+    assert_eq!(get(host, "http://ORDERS.default.mesh:9999/").as_deref(), Some("Some(MeshName(orders)) 9999"));
     assert!(
         get(host, "http://127.0.0.1/").unwrap().contains("Directory listing"),
         "the program on port 80 has its port"
