@@ -17,12 +17,16 @@ use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::Notify;
 
 use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
+use crate::limits::MIN_IDLE_TIMEOUT;
+use crate::outage::OutageState;
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
-use crate::{Alpn, CloseReason, RecvHalf, SendHalf, TransportProtocol};
+use crate::{Alpn, CloseReason, RecvHalf, SendHalf, TransportProtocol, congestion};
 
 /// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
 const MAX_STREAM_RESETS: usize = 4096;
+/// Interval of the probes of [`Connection::responds_within`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection to a peer with a valid certificate. Cheap to clone. It closes when the last clone and the last half of
 /// its streams are dropped.
@@ -50,6 +54,7 @@ impl Connection {
             outstanding: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
             became_silent: Notify::new(),
+            outage: Mutex::default(),
             draining: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
@@ -70,7 +75,7 @@ impl Connection {
         self
     }
 
-    /// Detects silence on an accepted connection that carries requests of this node.
+    /// Detects silence on an accepted connection.
     pub(crate) fn with_monitor(self, monitor: &Arc<SilenceMonitorHandle>) -> Self {
         self.0.monitor.get_or_init(|| Arc::clone(monitor));
         self
@@ -242,6 +247,39 @@ impl Connection {
         }
     }
 
+    /// Fails the requests of a silent connection. It is closed unless it has [tunnels](RecvHalf::mark_as_tunnel), which
+    /// continue if it recovers within [`Limits::outage_grace`](crate::Limits::outage_grace).
+    pub(crate) fn suspend(&self) {
+        self.0.outage.lock().suspend();
+        self.0.expire_outage();
+    }
+
+    /// Whether its requests have failed, and only tunnels still wait for the peer.
+    pub fn is_suspended(&self) -> bool {
+        self.0.outage.lock().is_suspended()
+    }
+
+    pub(crate) fn outage(&self) -> &Mutex<OutageState> {
+        &self.0.outage
+    }
+
+    /// Probes the peer until it acknowledges something. False if it does not in time, or if the connection is closed.
+    pub async fn responds_within(&self, timeout: Duration) -> bool {
+        let Some(before) = self.0.observe() else { return false };
+
+        // Counts intervals, so that a stall of this thread does not use up the time.
+        let mut remaining = timeout + before.rtt;
+        while !remaining.is_zero() && self.0.probe() {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if self.0.observe().is_some_and(|seen| seen.received != before.received) {
+                return true;
+            }
+            remaining = remaining.saturating_sub(PROBE_INTERVAL);
+        }
+
+        false
+    }
+
     /// Is the peer draining, or has this connection reached its limits? New streams should use another connection.
     pub fn is_draining(&self) -> bool {
         self.0.draining.load(Ordering::Relaxed)
@@ -297,12 +335,13 @@ pub(crate) struct ConnectionInner {
     /// The stream that proved that the peer accepts this node; the first request uses it.
     unused_stream: Mutex<Option<(SendStream, RecvStream)>>,
     has_unused_stream: AtomicBool,
-    /// Detects silence; unset on connections that only serve.
+    /// Detects silence; unset on some accepted connections.
     monitor: OnceLock<Arc<SilenceMonitorHandle>>,
     watched: AtomicBool,
     outstanding: AtomicUsize,
     silent: AtomicBool,
     became_silent: Notify,
+    outage: Mutex<OutageState>,
     /// The peer is draining or accepts no more streams on this connection.
     draining: AtomicBool,
     /// Streams reset by the peer.
@@ -329,10 +368,32 @@ impl ConnectionInner {
 
     /// Returns false if the connection is closed.
     pub(crate) fn probe(&self) -> bool {
+        if let RawConnection::Quic(quic) = &self.raw
+            && self.silent.load(Ordering::Relaxed)
+        {
+            congestion::allow_probe(quic);
+        }
         self.raw.probe()
     }
 
+    /// Applies the time limits of a silent connection.
+    pub(crate) fn expire_outage(&self) {
+        let now = Instant::now();
+        let grace = self.monitor.get().map_or(Duration::ZERO, |monitor| monitor.outage_grace);
+
+        let mut outage = self.outage.lock();
+        if outage.silent_for(now) >= MIN_IDLE_TIMEOUT {
+            outage.suspend();
+        }
+
+        if outage.is_over(grace, now) {
+            drop(outage);
+            self.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+        }
+    }
+
     pub(crate) fn set_silent(&self, silent: bool) {
+        self.outage.lock().set_silent(silent, Instant::now());
         self.silent.store(silent, Ordering::Relaxed);
         if silent {
             self.became_silent.notify_waiters();
@@ -386,6 +447,11 @@ impl OpenConnections {
     /// Number of open connections of a peer.
     pub(crate) fn count(&self, peer: &SpiffeId) -> usize {
         self.by_peer.lock().get(peer).map_or(0, |links| links.iter().filter(|link| link.strong_count() > 0).count())
+    }
+
+    /// The connections of a peer, dialed or accepted.
+    pub(crate) fn of_peer(&self, peer: &SpiffeId) -> Vec<Connection> {
+        self.by_peer.lock().get(peer).into_iter().flatten().filter_map(Weak::upgrade).map(Connection).collect()
     }
 
     pub(crate) fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {

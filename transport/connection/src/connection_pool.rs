@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
 use crate::dial_backoff::DialBackoff;
-use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget};
+use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget, TransportProtocol};
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
@@ -25,6 +25,10 @@ const MAX_CONCURRENT_DIALS: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Minimum interval at which all peers are probed. On an overloaded host, probes can cause further silence.
 const MIN_PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time in which a connection to a restarted peer must respond, to show that it leads to the new process.
+const RESTART_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// If TCP replaces QUIC after less silence than this, the peer was reachable all along, and UDP is blocked.
+const MAX_FALLBACK_DELAY: Duration = Duration::from_secs(1);
 /// Idle timeout of a bulk connection, and delay before the next dial after a failed or lost one.
 const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -114,14 +118,23 @@ impl ConnectionPool {
         entry.connection.as_ref().filter(works).cloned()
     }
 
-    /// Closes a [dedicated](Self::dial_dedicated_tcp) connection, and returns, if it stays silent while others reach
-    /// the peer.
-    pub async fn close_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
-        self.0.shared.close_if_unreachable(spiffe, connection).await;
+    /// Suspends a [dedicated](Self::dial_dedicated_tcp) connection whenever it stays silent while the peer responds on
+    /// others, or is down.
+    pub async fn suspend_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
+        while connection.close_reason().is_none() {
+            self.0.shared.suspend_if_unreachable(spiffe, connection).await;
+        }
     }
 
-    /// Dials this peer immediately, because it runs in a new process.
+    /// Dials this peer immediately, because it runs in a new process, and ends the tunnels from and to the previous one.
+    /// Call it on the worker thread's runtime.
     pub fn on_restarted(&self, spiffe: &SpiffeId) {
+        for connection in self.0.shared.dialer.tls().open_connections().of_peer(spiffe) {
+            if connection.outage().lock().has_tunnels() {
+                tokio::spawn(close_unless_responsive(connection, RESTART_PROBE_TIMEOUT));
+            }
+        }
+
         self.0.shared.dialer.tls().certificate_backoff().reset(spiffe);
         self.0.shared.state.lock().handle_restarted(spiffe, Instant::now());
         self.0.shared.wake.notify_one();
@@ -145,11 +158,11 @@ impl ConnectionPool {
         self.0.shared.probe(spiffe);
     }
 
-    /// Sets the peers that membership reports as down. Silent connections to them are closed with all their requests,
-    /// instead of at the idle timeout. Call it on the worker thread's runtime.
+    /// Sets the peers that membership reports as down. Silent connections to them are
+    /// [suspended](Connection::is_suspended). Call it on the worker thread's runtime.
     pub fn set_down_peers(&self, down: BTreeSet<SpiffeId>) {
         for spiffe in &down {
-            self.0.shared.close_silent(spiffe);
+            self.0.shared.suspend_silent(spiffe);
         }
         *self.0.shared.down_peers.lock() = down;
     }
@@ -163,6 +176,15 @@ impl ConnectionPool {
     /// Is the peer silent, or has the last dial failed?
     pub fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
         self.0.shared.state.lock().is_unreachable(spiffe, now)
+    }
+
+    /// Whether nothing arrives from the peer. False if it refuses connections, and during the first dial.
+    pub fn is_cut_off(&self, spiffe: &SpiffeId) -> bool {
+        let state = self.0.shared.state.lock();
+        match state.dial_error(spiffe) {
+            Some(error) => matches!(error, ConnectError::Timeout(_) | ConnectError::Address { .. }),
+            None => state.is_silent(spiffe),
+        }
     }
 
     /// Peers with a working connection, whenever that changes.
@@ -226,12 +248,12 @@ impl Shared {
         Err(error)
     }
 
-    fn close_silent(&self, spiffe: &SpiffeId) {
+    fn suspend_silent(&self, spiffe: &SpiffeId) {
         for connection in self.state.lock().connections(spiffe) {
             let outstanding = connection.begin_request();
             tokio::spawn(async move {
                 if tokio::time::timeout(PROBE_TIMEOUT, outstanding.connection().silent()).await.is_ok() {
-                    outstanding.connection().close(ErrorCode::ConnectionLost, "the peer is down");
+                    outstanding.connection().suspend();
                 }
             });
         }
@@ -283,8 +305,8 @@ impl Shared {
         self.changed.notify_waiters();
     }
 
-    /// Closes a connection that stays silent while the peer responds on others, or is down.
-    async fn close_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
+    /// Suspends a connection that stays silent while the peer responds on others, or is down.
+    async fn suspend_if_unreachable(&self, spiffe: &SpiffeId, connection: &Connection) {
         loop {
             connection.silent().await;
             let others: Vec<_> = self
@@ -298,7 +320,7 @@ impl Shared {
             tokio::time::sleep(SILENT_CLOSE_DELAY).await;
             let is_heard = others.iter().any(|(before, other)| other.traffic().0 > *before && !other.is_silent());
             if connection.is_silent() && (is_heard || self.down_peers.lock().contains(spiffe)) {
-                return connection.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+                return connection.suspend();
             }
         }
     }
@@ -369,9 +391,14 @@ impl Driver {
                     Event::DialedQuic { number, spiffe, made }
                 });
             }
-            Output::Close { number, link } => {
+            Output::Suspend { number, link } => {
                 self.closings.remove(&number).iter().for_each(AbortHandle::abort);
-                link.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+                link.suspend();
+
+                let silent_for = link.outage().lock().silent_for(Instant::now());
+                if link.protocol() == TransportProtocol::Quic && silent_for < MAX_FALLBACK_DELAY {
+                    tokio::spawn(close_unless_responsive(link, SILENT_CLOSE_DELAY));
+                }
             }
             // The connection closes when its last stream is dropped, so the task that waits for that must not hold it.
             Output::Retire { number } => self.closings.remove(&number).iter().for_each(AbortHandle::abort),
@@ -458,6 +485,13 @@ impl PooledConnection for Connection {
     }
 }
 
+/// Closes a connection with its tunnels, if probes confirm that it leads nowhere.
+async fn close_unless_responsive(connection: Connection, timeout: Duration) {
+    if !connection.responds_within(timeout).await {
+        connection.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
+    }
+}
+
 fn millis(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
@@ -513,7 +547,7 @@ async fn keep_bulk_connection(shared: Arc<Shared>, target: PoolTarget) {
             };
             let was_lost = tokio::select! {
                 _ = connection.closed() => true,
-                () = shared.close_if_unreachable( spiffe, connection) => true,
+                () = shared.suspend_if_unreachable(spiffe, connection) => true,
                 () = unused => false,
             };
             // Some paths accept connections and break them later, together with all uploads. Wait before the next dial.

@@ -19,7 +19,7 @@ use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
 use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
 use crate::tls::{Expected, PeerVerification, SERVER_NAME};
-use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, UdpReachability};
+use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, TransportProtocol, UdpReachability};
 use starling_proto::TransportMode;
 
 /// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network.
@@ -54,8 +54,15 @@ impl Dialer {
         let runtime = Arc::new(Runtime(Arc::clone(tls.link_faults())));
         let start = || Endpoint::new(EndpointConfig::default(), None, bound(address, false)?, runtime);
         let endpoint = start().map_err(|source| DialerError { address, source })?;
-        let (tcp_connections, tls, limits) = (Registry::new(), tls.clone(), limits.clone());
-        Ok(Self { endpoint, tcp_connections, local, tls, limits, silence_monitor: SilenceMonitor::start() })
+
+        Ok(Self {
+            endpoint,
+            tcp_connections: Registry::new(),
+            local,
+            tls: tls.clone(),
+            limits: limits.clone(),
+            silence_monitor: SilenceMonitor::start(limits.outage_grace),
+        })
     }
 
     /// Local address for QUIC.
@@ -289,6 +296,16 @@ impl Dialer {
         &self.tls
     }
 
+    /// Probes an accepted QUIC connection while it is silent, so that data lost in an outage is sent again right after it.
+    /// Over TCP, the kernel decides when that happens.
+    #[must_use]
+    pub fn monitor(&self, accepted: Connection) -> Connection {
+        match accepted.protocol() {
+            TransportProtocol::Quic => accepted.with_monitor(self.silence_monitor_handle()),
+            TransportProtocol::Tcp => accepted,
+        }
+    }
+
     pub(crate) fn silence_monitor_handle(&self) -> &Arc<SilenceMonitorHandle> {
         self.silence_monitor.handle()
     }
@@ -330,7 +347,7 @@ async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::
         socket.bind(SocketAddr::new(local, 0))?;
     }
     let stream = socket.connect(address).await?;
-    prepare(&stream, limits.idle_timeout)?;
+    prepare(&stream, limits.idle_timeout())?;
     Ok(stream)
 }
 

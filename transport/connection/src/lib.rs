@@ -13,6 +13,7 @@
 //! Each worker thread has a runtime of its own. Everything except [`Tls`] and [`Port`] belongs to one thread.
 
 mod admission;
+mod congestion;
 mod connection;
 mod connection_pool;
 mod datagrams;
@@ -25,6 +26,7 @@ mod limits;
 mod link_faults;
 mod listener;
 mod mux;
+mod outage;
 mod port;
 #[cfg(feature = "raw")]
 pub mod raw;

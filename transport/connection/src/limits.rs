@@ -6,6 +6,7 @@ use std::time::Duration;
 use quinn::{IdleTimeout, TransportConfig, VarInt};
 
 use crate::Alpn;
+use crate::congestion::ProbingCubicFactory;
 use starling_proto::TransportMode;
 
 /// Limits of a listener, a dialer and their connections.
@@ -36,8 +37,8 @@ pub struct Limits {
     /// Maximum number of connections of one peer, with all listeners and dialers of this node. A peer opens two for each of
     /// its worker threads, and up to 256 for large transfers.
     pub connections_each: usize,
-    /// Time without received packets after which a connection is closed. Long enough to survive a short partition.
-    pub idle_timeout: Duration,
+    /// Time for which [tunnels](crate::RecvHalf::mark_as_tunnel) wait for a peer that is unreachable.
+    pub outage_grace: Duration,
     /// Keep-alive interval of idle dialed connections.
     pub keep_alive: Duration,
     /// Protocols that connections may use.
@@ -56,13 +57,15 @@ impl Default for Limits {
             handshakes: 256,
             connections: 4096,
             connections_each: 2048,
-            idle_timeout: Duration::from_secs(20),
+            outage_grace: Duration::ZERO,
             keep_alive: Duration::from_secs(5),
             mode: TransportMode::Both,
         }
     }
 }
 
+/// Minimum idle timeout. Requests never wait longer than this on a silent connection.
+pub(crate) const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of concurrent streams of each kind on a control connection.
 const CONTROL_STREAMS: u32 = 64;
 /// Maximum number of concurrent streams of a client without a certificate.
@@ -75,6 +78,12 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 const DATAGRAM_BUFFER: usize = 256 << 10;
 
 impl Limits {
+    /// Time without received packets after which a connection is closed; the peer's applies if it is shorter. The last packet
+    /// may precede an outage by one keep-alive interval.
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        MIN_IDLE_TIMEOUT.max(self.outage_grace + self.keep_alive)
+    }
+
     /// Streams that the peer may open: bidirectional, unidirectional.
     pub(crate) fn remote_stream_counts(&self, alpn: Alpn, accepted: bool) -> (u32, u32) {
         match (alpn, accepted) {
@@ -95,13 +104,14 @@ impl Limits {
 
     fn shared(&self) -> TransportConfig {
         let mut config = TransportConfig::default();
-        let idle = u32::try_from(self.idle_timeout.as_millis()).unwrap_or(u32::MAX);
+        let idle = u32::try_from(self.idle_timeout().as_millis()).unwrap_or(u32::MAX);
         config
             .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(idle))))
             .stream_receive_window(self.stream_window.into())
             .receive_window(self.connection_window.into())
             .send_window(self.send_window.into())
             .initial_rtt(INITIAL_RTT)
+            .congestion_controller_factory(Arc::new(ProbingCubicFactory))
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
             .datagram_send_buffer_size(DATAGRAM_BUFFER);
         config

@@ -333,7 +333,7 @@ async fn admit_tcp(
     limits: &Limits,
     registry: &Registry,
 ) -> Result<Connection, Refusal> {
-    prepare(&stream, limits.idle_timeout).map_err(|_| Refusal::Aborted)?;
+    prepare(&stream, limits.idle_timeout()).map_err(|_| Refusal::Aborted)?;
     let verification = PeerVerification::default();
     let began = Instant::now();
     let result = tls_stream::accept(tls.tcp_server(&verification), stream).await;

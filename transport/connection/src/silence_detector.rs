@@ -112,8 +112,9 @@ pub(crate) struct SilenceMonitor {
 
 impl SilenceMonitor {
     /// Starts the task on the current runtime.
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(outage_grace: Duration) -> Self {
         let handle = Arc::new(SilenceMonitorHandle {
+            outage_grace,
             arrivals: Mutex::default(),
             wake: Notify::new(),
             changed: watch::channel(()).0,
@@ -136,6 +137,7 @@ impl Drop for SilenceMonitor {
 /// Registers connections with the monitor.
 #[derive(Debug)]
 pub(crate) struct SilenceMonitorHandle {
+    pub(crate) outage_grace: Duration,
     arrivals: Mutex<Vec<Weak<ConnectionInner>>>,
     wake: Notify,
     changed: watch::Sender<()>,
@@ -177,6 +179,10 @@ async fn run(handle: Arc<SilenceMonitorHandle>) {
         let elapsed = before.elapsed();
         watched.retain_mut(|(link, silence)| {
             let Some(link) = link.upgrade() else { return false };
+            if silence.silent {
+                link.expire_outage();
+            }
+
             let Some(seen) = link.observe() else { return false };
             match silence.handle(seen, elapsed) {
                 SilenceAction::Wait => true,

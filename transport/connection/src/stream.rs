@@ -5,7 +5,7 @@ mod decoder;
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
@@ -19,8 +19,9 @@ use starling_proto::mesh::v1;
 
 pub(crate) use self::decoder::Decoder;
 pub use self::decoder::{Frame, MalformedStream};
+use crate::outage::StreamRole;
 use crate::raw_connection::{RecvStream, SendStream};
-use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
+use crate::{CloseReason, Connection, DatagramRecv, DatagramSend, StreamError};
 
 /// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.
 const ENCODE_BUFFER_LEN: usize = 16 * 1024;
@@ -137,6 +138,12 @@ impl SendHalf {
         self.stream.stopped()
     }
 
+    /// Whether the peer gave up this request during an outage. It may have sent it to another node long ago.
+    pub fn is_abandoned(&self) -> bool {
+        let stopped = pin!(self.stopped()).poll(&mut Context::from_waker(Waker::noop()));
+        matches!(stopped, Poll::Ready(Err(StreamError::Reset(ErrorCode::ConnectionLost))))
+    }
+
     fn write_frames(&mut self, mut data: Bytes) {
         while !data.is_empty() {
             let piece = data.split_to(data.len().min(MAX_PAYLOAD));
@@ -235,13 +242,20 @@ pub struct RecvHalf {
     stream: RecvStream,
     decoder: Decoder,
     connection: Connection,
+    role: StreamRole,
     /// Read to the end, reset, or stopped.
     closed: bool,
 }
 
 impl RecvHalf {
     pub(crate) fn new(stream: RecvStream, connection: Connection) -> Self {
-        Self { stream, decoder: Decoder::new(), connection, closed: false }
+        Self { stream, decoder: Decoder::new(), connection, role: StreamRole::Request, closed: false }
+    }
+
+    /// Declares that the stream cannot move to another peer. When the peer becomes unreachable, it waits for
+    /// [`Limits::outage_grace`](crate::Limits::outage_grace) instead of failing.
+    pub fn mark_as_tunnel(&mut self) {
+        self.role = self.connection.outage().lock().on_tunnel(self.role);
     }
 
     /// Receives a header message of at most `limit` bytes. Its `Bytes` fields share the buffer of the packet.
@@ -317,13 +331,35 @@ impl RecvHalf {
     pub fn stop(&mut self, code: ErrorCode) {
         if !self.closed {
             self.closed = true;
+            // The request may still arrive after the outage, see `SendHalf::is_abandoned`.
+            let is_abandoned =
+                code == ErrorCode::Cancelled && self.role != StreamRole::Tunnel && self.connection.is_silent();
+            let code = if is_abandoned { ErrorCode::ConnectionLost } else { code };
             self.stream.stop(code.number());
         }
     }
 
+    /// Reads from the stream. A request fails instead of waiting on a suspended connection.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
+        if self.role != StreamRole::Abandoned {
+            let polled = self.stream.poll_read(cx);
+            if polled.is_ready() || self.role == StreamRole::Tunnel {
+                return polled;
+            }
+
+            self.role = self.connection.outage().lock().on_pending(self.role, cx.waker());
+            if self.role != StreamRole::Abandoned {
+                return Poll::Pending;
+            }
+        }
+
+        self.stop(ErrorCode::ConnectionLost);
+        Poll::Ready(Err(CloseReason::Suspended.into()))
+    }
+
     /// Reads the next chunk for the decoder; false at the end of the stream.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StreamError>> {
-        Poll::Ready(match ready!(self.stream.poll_read(cx)) {
+        Poll::Ready(match ready!(self.poll_chunk(cx)) {
             Ok(Some(chunk)) => {
                 self.decoder.handle_chunk(chunk);
                 Ok(true)
@@ -352,6 +388,10 @@ impl Drop for RecvHalf {
             let _ = self.poll_more(&mut Context::from_waker(Waker::noop()));
         }
         self.stop(ErrorCode::Cancelled);
+
+        if self.role != StreamRole::Request {
+            self.connection.outage().lock().remove(self.role);
+        }
     }
 }
 

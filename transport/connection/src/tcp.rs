@@ -76,7 +76,7 @@ impl TcpConnection {
             sent: AtomicU64::new(0),
             drained: AtomicU64::new(0),
         });
-        let timeouts = IdleTimeouts { idle: limits.idle_timeout, keep_alive: is_dialer.then_some(limits.keep_alive) };
+        let timeouts = IdleTimeouts { idle: limits.idle_timeout(), keep_alive: is_dialer.then_some(limits.keep_alive) };
         let entry = registry.enter(&shared);
         tokio::spawn(Driver::new(
             TlsStream::new(handshake, alpn, TcpLink::new(faults, remote.ip())),

@@ -104,7 +104,7 @@ async fn run_client(client: HandoverClient, successors: Successors, activity: &A
         let take_over = recv.recv_head::<v1::TakeOver>(frame::MAX_HEAD).await;
         let _ = successors.source.send(take_over.map(|v1::TakeOver { after }| Successor { recv, after }));
     };
-    tokio::join!(moving, pool.close_if_unreachable(&target.spiffe, &connection));
+    tokio::join!(moving, pool.suspend_if_unreachable(&target.spiffe, &connection));
 }
 
 /// Asks the server's node on a dedicated connection; `None` if the handover is not possible.

@@ -22,7 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const MIN_QUIC_RETRY: Duration = Duration::from_secs(5);
 /// up to this maximum.
 const MAX_QUIC_RETRY: Duration = Duration::from_mins(1);
-/// Time after which a silent connection is closed if another protocol reaches the peer. Requests that may be repeated
+/// Time after which a silent connection is suspended if another protocol reaches the peer. Requests that may be repeated
 /// then move to the new connection within two seconds.
 pub(super) const SILENT_CLOSE_DELAY: Duration = Duration::from_millis(600);
 /// Minimum age of that other connection. An overloaded peer is slow on both.
@@ -129,6 +129,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
     pub(crate) fn handle_failed(&mut self, spiffe: &SpiffeId, error: E, jitter: f64, now: Instant) {
         self.dialing = self.dialing.saturating_sub(1);
         if let Some(peer) = self.peers.get_mut(spiffe) {
+            peer.dial_error = Some(error.clone());
             peer.back_off(error, jitter, now);
         }
     }
@@ -137,6 +138,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
     pub(crate) fn handle_certificate_backoff(&mut self, spiffe: &SpiffeId, error: E, until: Instant) {
         self.dialing = self.dialing.saturating_sub(1);
         if let Some(peer) = self.peers.get_mut(spiffe) {
+            peer.dial_error = Some(error.clone());
             peer.wait(error, until);
         }
     }
@@ -189,7 +191,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         let mut outputs = Vec::new();
         for peer in self.peers.values_mut() {
             while let Some((number, link)) = peer.take_unreachable(now) {
-                outputs.push(Output::Close { number, link });
+                outputs.push(Output::Suspend { number, link });
             }
             self.retired.extend(peer.take_redundant());
             if !peer.warm && now >= peer.used + IDLE_TIMEOUT {
@@ -253,6 +255,11 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         })
     }
 
+    /// Why the last dial failed, if no connection works.
+    pub(crate) fn dial_error(&self, spiffe: &SpiffeId) -> Option<&E> {
+        self.peers.get(spiffe).filter(|peer| !peer.is_usable())?.dial_error.as_ref()
+    }
+
     pub(crate) fn is_restarting(&self, spiffe: &SpiffeId, now: Instant) -> bool {
         self.peers.get(spiffe).and_then(|peer| peer.restarting_until).is_some_and(|until| now < until)
     }
@@ -305,8 +312,8 @@ pub(crate) enum Output<L> {
     DialQuic { number: u64, spiffe: SpiffeId, address: SocketAddr },
     /// Release a connection: its streams may finish.
     Retire { number: u64 },
-    /// Close a connection with all its streams.
-    Close { number: u64, link: L },
+    /// Release a silent connection, and fail its requests.
+    Suspend { number: u64, link: L },
 }
 
 #[derive(Debug)]
@@ -319,6 +326,8 @@ struct Peer<L, E> {
     /// Time of the last request.
     used: Instant,
     dial: Dial<E>,
+    /// Kept until a dial succeeds.
+    dial_error: Option<E>,
     /// Replacement of a TCP fallback by QUIC.
     quic_upgrade: QuicUpgrade,
     quic_failures: u32,
@@ -340,6 +349,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
             wanted: false,
             used: now,
             dial: Dial::Idle,
+            dial_error: None,
             quic_upgrade: QuicUpgrade::Idle,
             quic_failures: 0,
             failures: 0,
@@ -474,6 +484,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
 
     fn add(&mut self, number: u64, link: L, address: SocketAddr, now: Instant) {
         self.is_outdated = false;
+        self.dial_error = None;
         self.connections.push(PeerConnection { number, link, address, since: now, silent_since: None });
     }
 

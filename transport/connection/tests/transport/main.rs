@@ -10,6 +10,7 @@ mod fixture;
 mod handshake;
 mod hostile;
 mod migration;
+mod outage;
 mod relay;
 mod restart;
 mod shards;

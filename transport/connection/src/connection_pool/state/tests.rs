@@ -398,7 +398,7 @@ fn silent_connection_is_closed_once_the_other_protocol_works() {
     assert_eq!(bench.outputs(), []);
     assert_eq!(bench.machine.poll_timeout(), Some(bench.now + SILENT_CLOSE_DELAY));
     bench.pass(SILENT_CLOSE_DELAY);
-    assert_eq!(bench.outputs(), [Output::Close { number, link: first }]);
+    assert_eq!(bench.outputs(), [Output::Suspend { number, link: first }]);
     assert_eq!(bench.request(), PoolLookup::Ready(stand_in));
     let tried_again = bench.now + MIN_QUIC_RETRY;
     assert_eq!(bench.machine.poll_timeout(), tried_again.checked_sub(SILENT_CLOSE_DELAY));
@@ -416,7 +416,7 @@ fn silent_connection_gets_time_to_recover() {
     assert_eq!(bench.outputs(), [], "the peer may have been late for both");
     assert_eq!(bench.machine.poll_timeout(), Some(bench.now + MIN_ALTERNATIVE_AGE));
     bench.pass(MIN_ALTERNATIVE_AGE);
-    assert_eq!(bench.outputs(), [Output::Close { number, link: first }]);
+    assert_eq!(bench.outputs(), [Output::Suspend { number, link: first }]);
 }
 
 #[test]
@@ -530,7 +530,7 @@ impl Shell {
                     self.better_dials.push((number, spiffe));
                 }
                 Output::Retire { number } => assert!(self.links.remove(&number).is_some(), "retired twice"),
-                Output::Close { number, link } => {
+                Output::Suspend { number, link } => {
                     assert!(link.is_silent(), "closed though it works");
                     assert!(self.links.remove(&number).is_some_and(|(_, known)| known == link));
                 }
