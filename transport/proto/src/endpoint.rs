@@ -151,6 +151,8 @@ pub struct Endpoint {
     pub healthy: bool,
     /// Its node refuses calls while it is unhealthy, unless they are pinned.
     pub strict: bool,
+    /// Fingerprint of its active health check; 0: none, or its node does not publish it.
+    pub check: u32,
     /// It is draining: new requests should use other endpoints.
     pub draining: bool,
     /// Relative capacity; default 100.

@@ -20,6 +20,7 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         labels: Arc::default(),
         healthy: true,
         strict: false,
+        check: 0,
         draining: false,
         weight: 100,
         tier: 0,

@@ -49,6 +49,7 @@ pub struct PortEntry {
     name: Arc<str>,
     target: Option<SocketAddr>,
     strict: bool,
+    check: u32,
     labels: Arc<BTreeMap<String, String>>,
     route: Arc<RouteSettings>,
 }
@@ -84,6 +85,7 @@ impl ServiceEntry {
             target: record.target,
             healthy: record.healthy,
             strict: record.strict,
+            check: record.check,
             check_fails: labels.contains_key(CHECK_FAILS_LABEL),
             route: record.route,
         };
@@ -119,6 +121,7 @@ impl ServiceEntry {
             labels: Arc::clone(&port.labels),
             healthy: port.healthy,
             strict: port.strict,
+            check: port.check,
             draining: self.draining,
             weight: self.weight,
             tier: self.tier,
@@ -183,6 +186,7 @@ impl PortEntry {
             name: record.name.into(),
             target: record.target.and_then(|target| target.address()),
             strict: record.strict,
+            check: record.check,
             labels,
             route: Arc::new(route),
         }))

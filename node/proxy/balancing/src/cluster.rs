@@ -1,5 +1,6 @@
 //! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
 
+mod health;
 mod subsets;
 
 use std::collections::BTreeMap;
@@ -9,6 +10,8 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, RouteSettings, SPLIT_BY_LABEL, ServiceName, SplitBy};
 
+use self::health::HealthyCount;
+pub use self::health::MIN_HEALTHY_PERCENT;
 pub use self::subsets::PinError;
 use self::subsets::{Scope, Subsets};
 use crate::endpoint_stats::stall_timeout;
@@ -20,20 +23,13 @@ use crate::sliding_window::{Counts, nanos};
 use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::{
-    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, Pick, PickError, PickOptions,
+    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, Pick, PickError, PickOptions, Reachability,
     RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
 };
 
 /// Maximum share of a service's endpoints that circuit breakers may eject, in percent. Above it the service itself is
 /// failing, and circuit breakers are ignored (panic mode).
 pub const MAX_EJECTION_PERCENT: usize = 50;
-
-/// Health checks are ignored while fewer endpoints pass than this percentage of those that used to pass together: they may
-/// all depend on something that has failed, and the others could not take the load. Endpoints whose program does not respond
-/// are still left out. A check that selects the leader of a cluster is always followed, since only one passes at a time.
-pub const MIN_HEALTHY_PERCENT: usize = 50;
-/// Time for which endpoints must pass together. New ones count as healthy until their first checks have failed.
-const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
 /// An attempt may time out only after this many times the median latency.
 const MIN_ATTEMPT_LATENCIES: u32 = 3;
@@ -83,6 +79,7 @@ pub struct Cluster {
     policy: RoutePolicy,
     split_by: Option<SplitBy>,
     healthy: HealthyCount,
+    has_strict_endpoint: bool,
     /// Routes or faults apply to requests for the service.
     is_routed: AtomicBool,
     scope: Scope,
@@ -125,8 +122,19 @@ impl Cluster {
             previous.iter().flat_map(|cluster| &cluster.entries).map(|entry| (&entry.endpoint().key, entry)).collect();
         let entry = |endpoint: &Endpoint| Entry::new(endpoint, known.get(&endpoint.key).copied(), timeline, &peers);
         let mut entries: Box<[Entry]> = source.iter().map(entry).collect();
-        let healthy = previous.map(|cluster| cluster.healthy).unwrap_or_default().updated(&source, now);
-        let ignores_checks = healthy.is_too_low(&source);
+
+        // How many endpoints passed an earlier check says nothing about a new one.
+        let has_new_check = source.iter().any(|endpoint| match known.get(&endpoint.key) {
+            Some(before) => before.endpoint().check != endpoint.check,
+            None => known.values().all(|other| other.endpoint().check != endpoint.check),
+        });
+        let healthy = match previous {
+            Some(cluster) if !has_new_check => cluster.healthy.updated(&source, now),
+            _ => HealthyCount::default().updated(&source, now),
+        };
+
+        let has_strict_endpoint = source.iter().any(|endpoint| endpoint.strict);
+        let ignores_checks = !has_strict_endpoint && healthy.is_too_low(&source);
         for entry in &mut entries {
             entry.update_readiness(ignores_checks);
         }
@@ -155,6 +163,7 @@ impl Cluster {
             policy,
             split_by,
             healthy,
+            has_strict_endpoint,
             is_routed: AtomicBool::default(),
             scope: Scope::default(),
             subsets: Subsets::default(),
@@ -232,7 +241,7 @@ impl Cluster {
     /// - `LeastRequest`: of two random endpoints, the one with the lower (in flight + 1) x latency (power of two
     ///   choices over peak EWMA).
     ///
-    /// `avoid` returns true if the connection to an endpoint's node is silent; such an endpoint is the last resort. It
+    /// `reachability` describes the connection to an endpoint's node; `true` stands for an unreachable one. It
     /// is called up to seven times, or once more for each endpoint, so it must be cheap.
     ///
     /// Endpoints that are draining, unhealthy or whose circuit breaker is not closed are skipped unless nothing better
@@ -242,15 +251,15 @@ impl Cluster {
     /// No allocation. The usual case reads up to seven endpoints; all are read only if none of those can be used.
     ///
     /// # Errors
-    /// If the service has no endpoint, or all were excluded.
-    pub fn pick<'a>(
+    /// If the service has no [candidate](Self::candidates), or all were excluded.
+    pub fn pick<'a, R: Into<Reachability>>(
         &self,
         wanted: impl Into<PickOptions<'a>>,
-        avoid: impl Fn(&Endpoint) -> bool,
+        reachability: impl Fn(&Endpoint) -> R,
         rng: &mut impl Rng,
         now: Instant,
     ) -> Result<Pick, PickError> {
-        LoadBalancer::new(self, wanted.into(), &avoid, now).pick(rng)
+        LoadBalancer::new(self, wanted.into(), &|endpoint: &Endpoint| reachability(endpoint).into(), now).pick(rng)
     }
 
     /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
@@ -462,34 +471,6 @@ impl Cluster {
         let accused = self.entries.iter().find(|entry| entry.endpoint().key == *key);
         let now = self.timeline.nanos(now);
         accused.map_or(RemoteTripOutcome::Unknown, |entry| entry.stats().breaker().on_remote_trip(by, counts, now))
-    }
-}
-
-/// Number of healthy endpoints over time.
-#[derive(Debug, Clone, Copy, Default)]
-struct HealthyCount {
-    current: usize,
-    /// When `current` was last raised, in nanoseconds.
-    since: u64,
-    /// Largest number that has lasted, and at most the number of endpoints.
-    usual: usize,
-}
-
-impl HealthyCount {
-    fn updated(self, endpoints: &[Endpoint], now: u64) -> Self {
-        let current = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.healthy).count();
-        let has_lasted = now.saturating_sub(self.since) >= nanos(MIN_HEALTHY_TIME);
-        let usual = self.usual.max(if has_lasted { self.current } else { 0 });
-        Self {
-            current,
-            since: if current > self.current { now } else { self.since },
-            usual: usual.min(endpoints.len()),
-        }
-    }
-
-    fn is_too_low(self, endpoints: &[Endpoint]) -> bool {
-        let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds()).count();
-        self.current * 100 < self.usual.min(responding) * MIN_HEALTHY_PERCENT
     }
 }
 

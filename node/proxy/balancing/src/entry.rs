@@ -226,6 +226,9 @@ pub enum PickError {
     /// This request has tried all endpoints.
     #[error("every endpoint of the service was tried")]
     AllTried,
+    /// The service has strict health checks, and no endpoint passes.
+    #[error("no endpoint of the service passes its strict health check")]
+    NoneHealthy,
 }
 
 impl PickError {
@@ -259,6 +262,16 @@ impl Pick {
     #[must_use]
     pub const fn endpoint(&self) -> &Arc<Endpoint> {
         self.entry.endpoint()
+    }
+
+    /// What an error says about the endpoint. A refusal by a strict health check is no failure: its role has changed.
+    #[must_use]
+    pub fn outcome_of(&self, error: ErrorCode) -> Outcome {
+        if error == ErrorCode::NotServedHere && self.endpoint().strict {
+            Outcome::Neutral
+        } else {
+            Outcome::from_error(error)
+        }
     }
 
     /// Records the result, at the response headers or on failure; the time since the choice is the latency. A later

@@ -84,8 +84,7 @@ enum State {
 
 /// Health state machine of one local instance; it does no I/O.
 ///
-/// An instance counts as healthy until the first check. Otherwise a restarted node would withdraw its services until
-/// they are checked; a request that arrives too early is refused unprocessed and retried elsewhere.
+/// The first result of a check decides alone, and is always published.
 #[derive(Debug)]
 pub struct HealthChecker {
     policy: HealthCheckPolicy,
@@ -201,10 +200,7 @@ impl HealthChecker {
 
     fn on_result(&mut self, passed: bool) -> HealthAction {
         match (self.state, passed) {
-            (State::Unknown, true) => {
-                self.state = State::Healthy;
-                HealthAction::Idle
-            }
+            (State::Unknown, true) => self.set_state(State::Healthy),
             (State::Unknown, false) => self.set_state(State::Failing),
             (State::Healthy, true) | (State::Failing, false) => {
                 self.contrary_results = 0;
@@ -287,7 +283,7 @@ mod tests {
     #[test]
     fn each_state_handles_each_check_result() {
         for (state, outcome, step, healthy) in [
-            ("unknown", Passed, Idle, true),
+            ("unknown", Passed, Publish(true), true),
             ("unknown", Failed, Publish(false), false),
             ("unknown", TimedOut, Publish(false), false),
             ("healthy", Passed, Idle, true),
@@ -343,7 +339,10 @@ mod tests {
             assert!(number > 1 || at == start);
             assert_eq!(health.handle_tick(&mut rng, at), HealthAction::Check(number));
             assert_eq!(health.handle_tick(&mut rng, at), Idle, "one at a time");
-            assert_eq!(health.handle_result(number, Passed, &mut rng, at), Idle);
+            assert_eq!(
+                health.handle_result(number, Passed, &mut rng, at),
+                if number == 1 { Publish(true) } else { Idle }
+            );
             assert!(number == 1 || (ms(1_800)..=ms(2_200)).contains(&(at - before)), "{:?}", at - before);
             before = at;
         }
@@ -446,6 +445,7 @@ mod tests {
             for (pause, input, refused) in inputs {
                 now += ms(pause);
                 let before = health.is_healthy();
+                let state_before = health.state;
                 let step = match input {
                     0 => health.handle_tick(&mut rng, now),
                     1 => health.handle_result(number, Passed, &mut rng, now),
@@ -457,7 +457,7 @@ mod tests {
                     number = next;
                 }
                 let told = if let Publish(healthy) = step { healthy } else { before };
-                prop_assert_eq!((health.is_healthy(), told != before), (told, matches!(step, Publish(_))));
+                prop_assert_eq!((health.is_healthy(), health.state != state_before), (told, matches!(step, Publish(_))));
                 let watched = health.poll_timeout().is_some_and(|at| at <= now + ms(2_200));
                 prop_assert!(watched || (!active && health.is_healthy()), "{:?}", health);
             }

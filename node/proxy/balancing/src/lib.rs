@@ -61,7 +61,7 @@ pub use deadline::{
 pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
 pub use entry::{Entry, Pick, PickError};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
-pub use load_balancing::{Explanation, LastLoadReport, PickOptions};
+pub use load_balancing::{Explanation, LastLoadReport, PickOptions, Reachability};
 pub use load_meter::LoadMeter;
 pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
 pub use outcome::Outcome;

@@ -46,20 +46,37 @@ impl<'a, Keys: AsRef<[EndpointKey]> + ?Sized> From<&'a Keys> for PickOptions<'a>
     }
 }
 
+/// State of the connection to an endpoint's node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reachability {
+    /// It works, or none was needed yet.
+    Reachable,
+    /// A handshake is in progress. Nothing has failed, so only equal endpoints of the same tier are preferred.
+    Connecting,
+    /// It is silent or has failed: the endpoint is the last resort.
+    Unreachable,
+}
+
+impl From<bool> for Reachability {
+    fn from(is_unreachable: bool) -> Self {
+        if is_unreachable { Self::Unreachable } else { Self::Reachable }
+    }
+}
+
 /// Chooses an endpoint of a cluster for one attempt.
 pub(crate) struct LoadBalancer<'a, F> {
     cluster: &'a Cluster,
     options: PickOptions<'a>,
-    is_avoided: &'a F,
+    reachability: &'a F,
     /// Panic mode: circuit breakers are ignored.
     panic: bool,
     now: u64,
 }
 
-impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
-    pub(crate) fn new(cluster: &'a Cluster, options: PickOptions<'a>, is_avoided: &'a F, now: Instant) -> Self {
+impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
+    pub(crate) fn new(cluster: &'a Cluster, options: PickOptions<'a>, reachability: &'a F, now: Instant) -> Self {
         let now = cluster.refresh_summary(now);
-        Self { cluster, options, is_avoided, panic: cluster.summary.is_in_panic_mode(), now }
+        Self { cluster, options, reachability, panic: cluster.summary.is_in_panic_mode(), now }
     }
 
     /// See [`Cluster::pick`].
@@ -84,10 +101,14 @@ impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
     #[cold]
     #[inline(never)]
     fn pick_any(&self, rng: &mut impl Rng) -> Result<Chosen<'a>, PickError> {
-        let mut best: Option<((Rank, usize), &Entry, Option<&Entry>)> = None;
+        let mut best: Option<(Preference, &Entry, Option<&Entry>)> = None;
         let mut seen = 0;
-        for (at, entry) in self.cluster.entries.iter().enumerate().filter(|(_, entry)| !self.excludes(entry)) {
-            let rank = (self.rank(entry), self.cluster.priority_levels.index_of(at));
+        for (at, entry) in self.cluster.entries.iter().enumerate() {
+            if self.excludes(entry) || !self.cluster.is_candidate(entry) {
+                continue;
+            }
+
+            let rank = self.preference(entry, at);
             match &mut best {
                 Some((best_rank, ..)) if rank > *best_rank => {}
                 Some((best_rank, first, second)) if rank == *best_rank => {
@@ -102,8 +123,9 @@ impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
                 _ => (best, seen) = (Some((rank, entry, None)), 1),
             }
         }
-        let ((rank, _), entry) = match best {
+        let (Preference { rank, .. }, entry) = match best {
             None if self.cluster.is_empty() => return Err(PickError::Empty),
+            None if self.cluster.candidates().next().is_none() => return Err(PickError::NoneHealthy),
             None => return Err(PickError::AllTried),
             Some((rank, only, None)) => (rank, only),
             // On a tie the first wins, so the order is random.
@@ -261,9 +283,19 @@ impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
         warmth < 1.0 && f64::from(rng.next_u32()) >= warmth * f64::from(u32::MAX)
     }
 
-    fn rank(&self, entry: &Entry) -> Rank {
+    fn preference(&self, entry: &Entry, index: usize) -> Preference {
+        let reachability = (self.reachability)(entry.endpoint());
+        Preference {
+            rank: self.rank(entry, reachability),
+            tier: if entry.is_ready() { entry.endpoint().tier } else { u8::MAX },
+            reachability,
+            level: self.cluster.priority_levels.index_of(index),
+        }
+    }
+
+    fn rank(&self, entry: &Entry, reachability: Reachability) -> Rank {
         let endpoint = entry.endpoint();
-        if self.avoids(entry) {
+        if reachability == Reachability::Unreachable {
             Rank::Avoided
         } else if !endpoint.healthy && !entry.is_ready() {
             Rank::Unhealthy
@@ -306,15 +338,22 @@ impl<'a, F: Fn(&Endpoint) -> bool> LoadBalancer<'a, F> {
     }
 
     fn avoids(&self, entry: &Entry) -> bool {
-        (self.is_avoided)(entry.endpoint())
+        (self.reachability)(entry.endpoint()) != Reachability::Reachable
     }
 }
 
 /// The chosen endpoint, and whether the request probes its half-open circuit breaker.
 type Chosen<'c> = (&'c Entry, bool);
 
-/// Order of preference. The best rank that has an endpoint is used, within it the first priority level, and within that
-/// the cheaper of two random endpoints.
+/// Order of preference, field by field. Among equal endpoints, the cheaper of two random ones is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    rank: Rank,
+    tier: u8,
+    reachability: Reachability,
+    level: usize,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     /// Healthy, not draining, circuit breaker closed (or ignored in panic mode), connection responsive.
@@ -449,6 +488,9 @@ pub(crate) fn explain(cluster: &Cluster, now: u64) -> Vec<Explanation> {
 
 fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
     let (endpoint, panic) = (entry.endpoint(), cluster.is_in_panic_mode());
+    if endpoint.strict && !endpoint.healthy {
+        return (false, "it does not pass its strict health check".to_owned());
+    }
     if !endpoint.healthy && !entry.is_ready() {
         return (false, "its node says that it can't serve".to_owned());
     }

@@ -5,7 +5,7 @@ use starling_proto::EndpointKey;
 #[cfg(doc)]
 use starling_proto::ErrorCode;
 
-use crate::{Cluster, Deadline, FailureCause, RetryContext, RetryDecision, RetryPolicy};
+use crate::{Cluster, Deadline, FailureCause, NoRetryReason, RetryContext, RetryDecision, RetryPolicy};
 
 /// Retry state of one request: the endpoints tried, and the number of attempts. Allocates only after a failure.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl RetryState {
     #[must_use]
     pub fn has_alternative(&self, endpoint: &EndpointKey, cluster: &Cluster) -> bool {
         self.attempt_number < self.policy.retries
-            && cluster.entries().iter().any(|entry| {
+            && cluster.candidates().any(|entry| {
                 let key = &entry.endpoint().key;
                 key != endpoint && !self.tried.contains(key)
             })
@@ -108,6 +108,14 @@ impl RetryState {
             // A response would take at least the minimum latency.
             remaining: deadline.remaining(now).saturating_sub(cluster.latency_min(now).unwrap_or_default()),
         };
+
+        // The caller waits for the next primary instead.
+        if !attempt.has_alternative
+            && matches!(failure.cause, FailureCause::Error(error) if cluster.may_be_switchover(error))
+        {
+            return RetryDecision::GiveUp(NoRetryReason::NoOtherEndpoint);
+        }
+
         let verdict = self.policy.decide(&attempt, cluster.budget(), rng, now);
         if let RetryDecision::Retry { after, elsewhere } = verdict {
             self.attempt_number += 1;
@@ -116,7 +124,7 @@ impl RetryState {
                 self.tried.clear();
             }
             // If all were tried, one that was slow before is better than the one that has just failed.
-            if elsewhere || cluster.len() > 1 {
+            if elsewhere || cluster.candidates().nth(1).is_some() {
                 self.tried.push(failure.endpoint.clone());
             }
         }
@@ -130,7 +138,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{cluster, epoch, rng};
-    use crate::{MAX_BACKOFF, MIN_BACKOFF, NoRetryReason, Outcome};
+    use crate::{MAX_BACKOFF, MIN_BACKOFF, Outcome};
 
     /// A request of which one attempt after the other fails: its state, and each decision with the endpoint that failed.
     fn fail<const N: usize>(

@@ -177,6 +177,7 @@ impl Cluster {
             policy: self.policy,
             split_by: self.split_by.clone(),
             healthy: self.healthy,
+            has_strict_endpoint: self.has_strict_endpoint,
             is_routed: AtomicBool::default(),
             scope,
             subsets: Subsets::default(),
