@@ -20,6 +20,7 @@ mod routed;
 mod select;
 mod session;
 mod socks5;
+mod switchover;
 mod tcp;
 pub(crate) mod udp;
 

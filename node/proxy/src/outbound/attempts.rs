@@ -33,7 +33,7 @@ use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendB
 use crate::outbound::request_head::RequestHeadBuilder;
 use crate::outbound::response::InterimResponses;
 use crate::outbound::select::ReconnectWait;
-use crate::outbound::{Context, select};
+use crate::outbound::{Context, select, switchover};
 
 /// Maximum interval between checks whether another attempt may start beside the running ones.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -105,6 +105,11 @@ impl<'r, 'c> Attempts<'r, 'c> {
     /// Sends the request until a response can be returned, or nothing more can be tried.
     pub(super) async fn run(&mut self) -> Result<AttemptResponse, NoResponse> {
         let request = self.request;
+        if switchover::is_pending(&self.cluster) {
+            let until = switchover::end_of_wait(request.time_limits.deadline().at());
+            self.cluster = Box::pin(switchover::wait_for_healthy(&request.context.state, &self.cluster, until)).await?;
+        }
+
         let mut running = Running(Vec::new());
         // A response that reports a failure, while another attempt may still bring a better one.
         let mut failed: Option<AttemptResponse> = None;
@@ -187,7 +192,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// Whether another endpoint could get the request after the attempt with this number.
     fn may_follow(&self, number: u32) -> bool {
-        number < self.retry_state.policy().retries && self.cluster.len() > number as usize + 1
+        number < self.retry_state.policy().retries && self.cluster.candidates().nth(number as usize + 1).is_some()
     }
 
     /// When to check for the first time whether another attempt is to start beside the one that begins now.
@@ -762,7 +767,8 @@ impl<'r> PendingAttempt<'r> {
         let pick = self.pick.take().expect("it is taken once");
         // The short timeout of one route must not open a circuit breaker for all callers.
         let is_timeout = failure.code == ErrorCode::TryTimeout;
-        pick.finish(if is_timeout { Outcome::TimedOut } else { Outcome::from_error(failure.code) }, Instant::now());
+        let outcome = if is_timeout { Outcome::TimedOut } else { pick.outcome_of(failure.code) };
+        pick.finish(outcome, Instant::now());
     }
 }
 

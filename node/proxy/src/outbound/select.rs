@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use starling_balancing::{Cluster, DownstreamRetryRate, Entry, Pick, PickOptions, Session};
+use starling_balancing::{Cluster, DownstreamRetryRate, Entry, Pick, PickOptions, Reachability, Session};
 use starling_connection::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 use starling_http::Failure;
 use starling_proto::error_code::Processed;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
-use crate::outbound::Context;
+use crate::outbound::{Context, switchover};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
@@ -36,11 +36,21 @@ pub(super) fn pick(
     exclude: &[EndpointKey],
     may_probe: bool,
 ) -> Result<Pick, Failure> {
-    let (avoid, now) = (|endpoint: &Endpoint| context.pool.is_unusable(&endpoint.spiffe), Instant::now());
+    let now = Instant::now();
     if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, now)) {
         return Ok(pick);
     }
-    let picked = cluster.pick(PickOptions { exclude, may_probe }, avoid, &mut context.rng(), now);
+
+    let reachability = |Endpoint { spiffe, .. }: &Endpoint| {
+        if !context.pool.is_unusable(spiffe) {
+            Reachability::Reachable
+        } else if context.pool.is_unreachable(spiffe, now) || context.pool.is_restarting(spiffe) {
+            Reachability::Unreachable
+        } else {
+            Reachability::Connecting
+        }
+    };
+    let picked = cluster.pick(PickOptions { exclude, may_probe }, reachability, &mut context.rng(), now);
     picked.map_err(|error| Failure::new(error.code(), error.to_string()))
 }
 
@@ -165,8 +175,8 @@ impl ReconnectWait {
     /// Waits until the successor of `cluster` can be reached. `endpoint` is that of the last attempt.
     ///
     /// # Errors
-    /// `failure`, if the request must not be sent again, if no restart explains the failure, or if the node does not return
-    /// in time.
+    /// `failure`, if the request must not be sent again, if no restart or switchover explains the failure, or if no
+    /// endpoint is back in time.
     pub(super) async fn wait(
         &mut self,
         context: &Context,
@@ -176,6 +186,11 @@ impl ReconnectWait {
         is_repeatable: bool,
         deadline: Option<Instant>,
     ) -> Result<Arc<Cluster>, Failure> {
+        if cluster.may_be_switchover(failure.code) {
+            let until = *self.until.get_or_insert_with(|| switchover::end_of_wait(deadline));
+            return switchover::wait_after_failure(&context.state, cluster, failure, until).await;
+        }
+
         let may_resend =
             failure.code.processed() == Processed::No || (is_repeatable && failure.code == ErrorCode::ConnectionLost);
         if !may_resend || !is_caused_by_restart(context, endpoint, failure.code) {
@@ -216,8 +231,7 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
 fn reachable(context: &Context, earlier: &Cluster) -> Option<Arc<Cluster>> {
     let clusters = context.state.clusters.load();
     let cluster = Arc::clone(clusters.successor(earlier, Instant::now())?);
-    let mut running = cluster.entries().iter().map(Entry::endpoint).filter(|endpoint| !endpoint.draining);
-    let is_reached = running.any(|endpoint| {
+    let is_reached = cluster.candidates().map(Entry::endpoint).filter(|endpoint| !endpoint.draining).any(|endpoint| {
         let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
         matches!(context.pool.try_connection(&target), Some(Ok(_)))
     });

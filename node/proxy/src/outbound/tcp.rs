@@ -20,7 +20,7 @@ use starling_proto::{Endpoint, ErrorCode, Protocol, RouteSettings, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 
 use crate::outbound::select::ReconnectWait;
-use crate::outbound::{Caller, Context, Destination, select, session};
+use crate::outbound::{Caller, Context, Destination, select, session, switchover};
 
 /// Maximum time that an application has to close a connection that was discarded unused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,6 +105,11 @@ impl Opener {
 
     /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
     async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
+        if switchover::is_pending(&cluster) {
+            let until = switchover::end_of_wait(self.deadline.at());
+            cluster = Box::pin(switchover::wait_for_healthy(&self.context.state, &cluster, until)).await?;
+        }
+
         loop {
             let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
             let mut pick = select::pick(&self.context, &cluster, session, excluded, true)?;
@@ -160,7 +165,8 @@ impl Opener {
         observer: &mut RequestObserver,
     ) -> Result<(), Failure> {
         let (context, endpoint) = (&self.context, Arc::clone(pick.endpoint()));
-        pick.finish(Outcome::from_error(failure.code), Instant::now());
+        let outcome = pick.outcome_of(failure.code);
+        pick.finish(outcome, Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
         // The application has received no data, or the route allows it to be processed twice.
         let failed = FailedAttempt {
