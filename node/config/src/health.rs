@@ -1,5 +1,6 @@
 //! `[service.health]`: the active health check of a port.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use http::uri::Authority;
@@ -72,6 +73,23 @@ impl Health {
             _ => Probe::Tcp,
         }
     }
+
+    /// Whether a result of this check is also one of `other`.
+    #[must_use]
+    pub fn has_same_request(&self, other: &Self) -> bool {
+        self.probe() == other.probe()
+            && self.port == other.port
+            && self.host == other.host
+            && self.headers == other.headers
+    }
+
+    /// Lets other nodes notice that another check applies. Never 0. Headers are left out, since they may be secrets.
+    #[must_use]
+    pub fn fingerprint(&self) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        (&self.http, &self.grpc, self.port, &self.host).hash(&mut hasher);
+        u32::try_from(hasher.finish() >> 32).unwrap_or_default().max(1)
+    }
 }
 
 /// A gRPC service; empty for the whole server.
@@ -139,4 +157,34 @@ fn read_headers(raw: &Raw) -> Read<Vec<(HeaderName, HeaderValue)>> {
         Ok((name, value))
     };
     table.iter().map(header).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::Files;
+
+    fn files(keys: &str) -> Files {
+        Files::new(&format!("[[service]]\nname = 'db'\naddress = '127.0.0.1:5432'\nhealth = {{ {keys} }}"))
+    }
+
+    #[test]
+    fn invalid_host_or_header_is_refused_without_its_value() {
+        for (keys, error) in [
+            ("tcp = true, host = 'db'", "has no effect on a tcp check"),
+            ("http = '/', host = 'me:secret@db'", "is not a host"),
+            ("http = '/', headers = { Host = 'db' }", "use the key host"),
+            ("http = '/', headers = { content-length = '1' }", "cannot set 'content-length'"),
+            ("http = '/', headers = { 'a b' = 'secret' }", "is not a header name"),
+            (r#"http = '/', headers = { key = "secret\r\nmore: 1" }"#, "has an invalid value"),
+        ] {
+            let errors = files(keys).errors();
+            assert!(errors.contains(error) && !errors.contains("secret"), "{errors}");
+        }
+    }
+
+    #[test]
+    fn header_values_are_not_shown() {
+        let loaded = files("http = '/', headers = { key = 'secret' }").load().unwrap();
+        assert!(!format!("{:?} {:?}", loaded.values, loaded.config).contains("secret"));
+    }
 }

@@ -6,6 +6,7 @@ mod context;
 mod destination;
 mod endpoint_policies;
 pub mod health_check;
+mod health_status;
 mod http1;
 mod http1_client;
 mod http2;
@@ -39,6 +40,7 @@ use crate::protection;
 use crate::relay::{http2_ends, relay_switched, stream_ends};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
+pub use health_status::{CurrentCheck, HealthState, HealthStatus};
 pub use local_endpoint::{EndpointSettings, LocalEndpoint, Readiness, Tunnels};
 pub use local_services::LocalServices;
 
@@ -55,13 +57,19 @@ pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
     }
 }
 
-/// Ends streams that are not allowed any more, each time the certificate of this node or a policy changes. Runs until the
-/// node ends.
+/// Ends streams that are not allowed any more, each time the certificate of this node, a policy or a strict health check
+/// changes. Runs until the node ends.
 pub(crate) async fn recheck_permits(context: Arc<Context>) {
     let (mut identities, mut policies) =
         (context.state.identity.subscribe(), context.state.local_services.policy_changes());
+    let mut failed_checks = context.state.local_services.failed_checks.subscribe();
+
     loop {
         let changed = tokio::select! {
+            Ok(()) = failed_checks.changed() => {
+                context.stream_tasks.end_unhealthy();
+                continue;
+            }
             changed = identities.changed() => changed,
             changed = policies.changed() => changed,
         };
@@ -109,10 +117,28 @@ async fn serve_stream(
         starling_http::headers::trim_value(&mut field.value);
     }
 
-    let admitted = match acquire_drain_hold(context, &peer).await {
+    let mut admitted = match acquire_drain_hold(context, &peer).await {
         Ok(drain_hold) => admit(context, slot, &peer, &head).map(|admitted| (admitted, drain_hold)),
         Err(failure) => Err(failure),
     };
+
+    if let Ok((AdmittedRequest { endpoint, .. }, _)) = &admitted
+        && head.pinned.is_empty()
+    {
+        if !endpoint.is_strict() {
+            // A reload may make its check strict.
+            slot.end_when_unhealthy();
+        } else if let Err(refusal) = Box::pin(endpoint.require_healthy()).await {
+            admitted = Err(refusal);
+        } else {
+            slot.end_when_unhealthy();
+            if !head.method.is_empty() {
+                // Callers retry an idempotent request after this code.
+                send.set_drop_code(ErrorCode::UpstreamReset);
+            }
+        }
+    }
+
     match admitted {
         Ok((AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold)) => {
             // More requests would follow, which no policy or quota sees.

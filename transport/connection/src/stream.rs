@@ -48,11 +48,25 @@ pub struct SendHalf {
     finish_pending: bool,
     /// Error that was not reported yet.
     error: Option<StreamError>,
+    drop_code: ErrorCode,
 }
 
 impl SendHalf {
     pub(crate) fn new(stream: SendStream, repeats: Arc<Mutex<HeaderCompression>>) -> Self {
-        Self { stream, repeats, closed: false, unsent: Vec::new(), finish_pending: false, error: None }
+        Self {
+            stream,
+            repeats,
+            closed: false,
+            unsent: Vec::new(),
+            finish_pending: false,
+            error: None,
+            drop_code: ErrorCode::Cancelled,
+        }
+    }
+
+    /// Sets the code with which the stream is reset if it is dropped unfinished, in place of `Cancelled`.
+    pub const fn set_drop_code(&mut self, code: ErrorCode) {
+        self.drop_code = code;
     }
 
     /// Sends a header message with its length prefix.
@@ -214,7 +228,7 @@ impl SendHalf {
 impl Drop for SendHalf {
     fn drop(&mut self) {
         if !self.closed {
-            self.reset(ErrorCode::Cancelled);
+            self.reset(self.drop_code);
         }
     }
 }

@@ -31,7 +31,7 @@ const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
 
 /// An application. Connection pools use [`Application::id`] as their key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Application {
     id: u64,
     location: Location,
@@ -41,7 +41,7 @@ pub struct Application {
     authority: Option<Bytes>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Location {
     Address(SocketAddr),
     Host { name: String, port: u16 },

@@ -116,6 +116,8 @@ pub(super) struct Slot {
     waker: OnceLock<Waker>,
     /// The current stream must end: its permit has become invalid.
     is_revoked: AtomicBool,
+    /// The current stream must end when its endpoint fails a strict health check.
+    needs_health: AtomicBool,
 }
 
 #[derive(Default)]
@@ -194,9 +196,26 @@ impl StreamTaskPool {
             }
         }
     }
+
+    /// Ends the streams to endpoints that fail a strict health check.
+    pub(super) fn end_unhealthy(&self) {
+        for slot in self.all.lock().iter().filter_map(Weak::upgrade) {
+            let state = slot.state.lock();
+            let Some(stream) = &state.served else { continue };
+            if slot.needs_health.load(Ordering::Relaxed) && stream.endpoint.status.fails_strict_check() {
+                slot.is_revoked.store(true, Ordering::Relaxed);
+                slot.wake();
+            }
+        }
+    }
 }
 
 impl Slot {
+    /// Subjects the current stream to [`StreamTaskPool::end_unhealthy`].
+    pub(super) fn end_when_unhealthy(&self) {
+        self.needs_health.store(true, Ordering::Relaxed);
+    }
+
     /// Registers the current stream for later checks.
     pub(super) fn on_admitted(&self, stream: AdmittedStream) {
         self.state.lock().served = Some(stream);
@@ -211,6 +230,7 @@ impl Slot {
         .await;
         self.state.lock().served = None;
         self.is_revoked.store(false, Ordering::Relaxed);
+        self.needs_health.store(false, Ordering::Relaxed);
     }
 
     fn wake(&self) {

@@ -1,13 +1,16 @@
 //! Health checks of local applications.
 
 use std::future::poll_fn;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use http::{Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use prost::Message;
-use starling_config::Probe;
+use starling_balancing::HealthCheckPolicy;
+use starling_config::{Health, Probe};
+use starling_host::sock_diag::{self, Transport};
 use starling_proto::Protocol;
 
 use super::application::{Application, Resolver};
@@ -52,42 +55,120 @@ pub enum HealthCheckError {
     TimedOut(Duration),
 }
 
-/// Runs one health check with this timeout. Boxed, so that the HTTP clients are not compiled again into the calling crate.
-pub fn check<'a>(
-    probe: &'a Probe,
-    application: &'a Application,
-    protocol: Protocol,
-    resolver: &'a Resolver,
-    timeout: Duration,
-) -> BoxFuture<'a, Result<(), HealthCheckError>> {
-    let checking = async move {
-        match probe {
-            Probe::Tcp => {
-                let connected = application.connect(resolver).await;
-                return connected.map(drop).map_err(|error| HealthCheckError::Failed(error.to_string()));
-            }
-            Probe::Grpc(service) => grpc(application, resolver, service).await,
-            Probe::Http(path) if matches!(protocol, Protocol::Http2 | Protocol::Grpc) => {
-                http2(application, resolver, path).await.map(check_status)
-            }
-            Probe::Http(path) => http1(application, resolver, path).await.map(check_status),
+/// The health check of one port of an application.
+#[derive(Debug)]
+pub struct HealthCheck {
+    pub(super) application: Application,
+    pub(super) protocol: Protocol,
+    /// `None`: only the port is checked, after it has refused connections.
+    pub(super) settings: Option<Health>,
+}
+
+impl HealthCheck {
+    /// Interval, timeout and thresholds.
+    #[must_use]
+    pub fn policy(&self) -> HealthCheckPolicy {
+        self.settings.as_ref().map_or(HealthCheckPolicy::PASSIVE, |health| HealthCheckPolicy {
+            active: true,
+            interval: health.interval,
+            timeout: health.timeout,
+            healthy_after: health.healthy,
+            unhealthy_after: health.unhealthy,
+        })
+    }
+
+    /// Whether this node enforces the check.
+    #[must_use]
+    pub fn is_strict(&self) -> bool {
+        self.settings.as_ref().is_some_and(|health| health.strict)
+    }
+
+    /// Runs the check once. Boxed, so that the HTTP clients are not compiled again into the calling crate.
+    pub fn run<'a>(&'a self, resolver: &'a Resolver) -> BoxFuture<'a, Result<(), HealthCheckError>> {
+        let timeout = self.policy().timeout;
+        Box::pin(async move {
+            let checking = Box::pin(self.check_ports(resolver));
+            tokio::time::timeout(timeout, checking).await.unwrap_or(Err(HealthCheckError::TimedOut(timeout)))
+        })
+    }
+
+    async fn check_ports(&self, resolver: &Resolver) -> Result<(), HealthCheckError> {
+        let Some(health) = &self.settings else { return self.connect(resolver).await };
+        let ports = self.application.address().zip(health.port);
+        let Some((own, port)) = ports.filter(|(own, port)| own.port() != *port) else {
+            return probe(health, &self.application, self.protocol, resolver).await;
+        };
+
+        // Databases log connections that end without a login, and MySQL blocks their source. So ask the kernel if possible.
+        let is_local = is_on_this_host(own);
+        if is_local && !has_listener(own, self.protocol) {
+            // A firewall rule may forward the port.
+            self.connect(resolver).await?;
         }
-        .map_err(HealthCheckError::Failed)?
-        .map_err(HealthCheckError::Unhealthy)
+
+        let mut address = own;
+        address.set_port(port);
+        let checked = Application::local(address).with_source(self.application.source());
+        probe(health, &checked, Protocol::Http, resolver).await?;
+
+        if is_local { Ok(()) } else { self.connect(resolver).await }
+    }
+
+    async fn connect(&self, resolver: &Resolver) -> Result<(), HealthCheckError> {
+        if self.protocol == Protocol::Udp {
+            check_udp(&self.application).await
+        } else {
+            check_tcp(&self.application, resolver).await
+        }
+    }
+}
+
+/// The kernel reaches an address of this host from that same address. Connecting a UDP socket sends nothing.
+fn is_on_this_host(address: SocketAddr) -> bool {
+    let source = || {
+        let any = if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect(address)?;
+        socket.local_addr()
     };
-    Box::pin(async move {
-        tokio::time::timeout(timeout, Box::pin(checking)).await.unwrap_or(Err(HealthCheckError::TimedOut(timeout)))
+    address.ip().is_loopback() || source().is_ok_and(|source| source.ip() == address.ip())
+}
+
+fn has_listener(address: SocketAddr, protocol: Protocol) -> bool {
+    let transport = if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp };
+    sock_diag::receivers(transport).iter().any(|listener| {
+        let ip = listener.address.ip().to_canonical();
+        let is_wildcard = ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4());
+        listener.address.port() == address.port() && (is_wildcard || ip == address.ip())
     })
+}
+
+async fn probe(
+    health: &Health,
+    application: &Application,
+    protocol: Protocol,
+    resolver: &Resolver,
+) -> Result<(), HealthCheckError> {
+    let response = match health.probe() {
+        Probe::Tcp => return check_tcp(application, resolver).await,
+        Probe::Grpc(service) => grpc(health, application, resolver, &service).await,
+        Probe::Http(path) if matches!(protocol, Protocol::Http2 | Protocol::Grpc) => {
+            http2(health, application, resolver, &path).await.map(check_status)
+        }
+        Probe::Http(path) => http1(health, application, resolver, &path).await.map(check_status),
+    };
+    response.map_err(HealthCheckError::Failed)?.map_err(HealthCheckError::Unhealthy)
+}
+
+async fn check_tcp(application: &Application, resolver: &Resolver) -> Result<(), HealthCheckError> {
+    application.connect(resolver).await.map(drop).map_err(|error| HealthCheckError::Failed(error.to_string()))
 }
 
 /// Timeout for the ICMP message that reports a closed UDP port. On this host it arrives at once.
 const UDP_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sends an empty datagram, to find out whether the UDP port is open.
-///
-/// # Errors
-/// If the port is closed.
-pub async fn check_udp(application: &Application) -> Result<(), HealthCheckError> {
+async fn check_udp(application: &Application) -> Result<(), HealthCheckError> {
     let checking = async {
         let socket = udp::connect(application).await?;
         socket.send(&[]).await?;
@@ -104,9 +185,19 @@ fn check_status(status: StatusCode) -> Result<(), String> {
     if is_healthy { Ok(()) } else { Err(format!("it answers {}", status.as_u16())) }
 }
 
-async fn http1(application: &Application, resolver: &Resolver, path: &str) -> Result<StatusCode, String> {
-    let head =
-        format!("GET {path} HTTP/1.1\r\nhost: {application}\r\nuser-agent: {USER_AGENT}\r\nconnection: close\r\n\r\n");
+async fn http1(
+    health: &Health,
+    application: &Application,
+    resolver: &Resolver,
+    path: &str,
+) -> Result<StatusCode, String> {
+    let host = host(health, application);
+    let mut head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n").into_bytes();
+    for (name, value) in &headers(health) {
+        head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend(b"connection: close\r\n\r\n");
+
     let request = RequestWriter::<LocalBody>::new(head.into(), None);
     // Opens a new connection: one from the pool would not show whether the application still accepts connections.
     let exchange = Http1Pool::default()
@@ -121,8 +212,13 @@ async fn http1(application: &Application, resolver: &Resolver, path: &str) -> Re
     }
 }
 
-async fn http2(application: &Application, resolver: &Resolver, path: &str) -> Result<StatusCode, String> {
-    let request = request(application, "GET", path);
+async fn http2(
+    health: &Health,
+    application: &Application,
+    resolver: &Resolver,
+    path: &str,
+) -> Result<StatusCode, String> {
+    let request = request(health, application, "GET", path);
     let lease =
         Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
     let to_text = |error: h2::Error| error.to_string();
@@ -131,25 +227,43 @@ async fn http2(application: &Application, resolver: &Resolver, path: &str) -> Re
     Ok(response.await.map_err(to_text)?.status())
 }
 
-fn request(application: &Application, method: &str, path: &str) -> http::Result<Request<()>> {
-    let uri = format!("http://{application}{path}");
-    Request::builder().method(method).uri(uri).version(http::Version::HTTP_2).header("user-agent", USER_AGENT).body(())
+fn request(health: &Health, application: &Application, method: &str, path: &str) -> http::Result<Request<()>> {
+    let uri = format!("http://{}{path}", host(health, application));
+    let mut request = Request::builder().method(method).uri(uri).version(http::Version::HTTP_2).body(())?;
+    *request.headers_mut() = headers(health);
+    Ok(request)
+}
+
+fn host(health: &Health, application: &Application) -> String {
+    health.host.clone().unwrap_or_else(|| application.to_string())
+}
+
+fn headers(health: &Health) -> HeaderMap {
+    let mut headers: HeaderMap = health.headers.iter().cloned().collect();
+    headers.entry(http::header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
+    headers
 }
 
 /// Returns what the application says of its health.
-async fn grpc(application: &Application, resolver: &Resolver, service: &str) -> Result<Result<(), String>, String> {
+async fn grpc(
+    health: &Health,
+    application: &Application,
+    resolver: &Resolver,
+    service: &str,
+) -> Result<Result<(), String>, String> {
     let to_text = |error: h2::Error| error.to_string();
     let lease =
         Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
     let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
-    let request = request(application, "POST", "/grpc.health.v1.Health/Check").map_err(|error| error.to_string())?;
+    let request =
+        request(health, application, "POST", "/grpc.health.v1.Health/Check").map_err(|error| error.to_string())?;
     let (mut parts, ()) = request.into_parts();
-    parts.headers.insert("content-type", http::HeaderValue::from_static("application/grpc"));
-    parts.headers.insert("te", http::HeaderValue::from_static("trailers"));
+    parts.headers.insert("content-type", HeaderValue::from_static("application/grpc"));
+    parts.headers.insert("te", HeaderValue::from_static("trailers"));
     let (response, mut stream) = sender.send_request(Request::from_parts(parts, ()), false).map_err(to_text)?;
     stream.send_data(encode_message(&HealthCheckRequest { service: service.to_owned() }), true).map_err(to_text)?;
     let (parts, mut body) = response.await.map_err(to_text)?.into_parts();
-    let grpc_status = |headers: &http::HeaderMap| headers.get("grpc-status").map(|status| status.as_bytes().to_vec());
+    let grpc_status = |headers: &HeaderMap| headers.get("grpc-status").map(|status| status.as_bytes().to_vec());
     let mut status = grpc_status(&parts.headers);
     let mut message = BytesMut::new();
     while let Some(data) = body.data().await {
@@ -230,7 +344,7 @@ mod tests {
                             stream.send_data(encode_message(&HealthCheckResponse { status }), false).unwrap();
                         }
                         let trailers = [("grpc-status".parse().unwrap(), grpc_status.parse().unwrap())];
-                        stream.send_trailers(http::HeaderMap::from_iter(trailers)).unwrap();
+                        stream.send_trailers(HeaderMap::from_iter(trailers)).unwrap();
                     }
                 });
             }
@@ -238,8 +352,44 @@ mod tests {
         Application::local(address)
     }
 
+    fn settings(probe: &Probe) -> Health {
+        Health {
+            http: if let Probe::Http(path) = probe { Some(path.clone()) } else { None },
+            grpc: if let Probe::Grpc(service) = probe { Some(service.clone()) } else { None },
+            tcp: None,
+            port: None,
+            host: None,
+            headers: Vec::new(),
+            strict: false,
+            interval: TEST_TIMEOUT,
+            timeout: TEST_TIMEOUT,
+            healthy: 1,
+            unhealthy: 1,
+        }
+    }
+
+    async fn run(health: Health, application: &Application, protocol: Protocol) -> Result<(), HealthCheckError> {
+        let check = HealthCheck { application: application.clone(), protocol, settings: Some(health) };
+        check.run(&Resolver::default()).await
+    }
+
     async fn run_check(probe: &Probe, application: &Application, protocol: Protocol) -> Result<(), String> {
-        check(probe, application, protocol, &Resolver::default(), TEST_TIMEOUT).await.map_err(|error| error.to_string())
+        run(settings(probe), application, protocol).await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn check_on_another_port_needs_the_own_port_but_does_not_connect_to_it() {
+        let role = application_with_response(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+        let health = Health { port: Some(role.address().unwrap().port()), ..settings(&Probe::Http("/".to_owned())) };
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let database = Application::local(listener.local_addr().unwrap());
+
+        assert_eq!(run(health.clone(), &database, Protocol::Grpc).await, Ok(()));
+        assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+
+        drop(listener);
+        assert!(matches!(run(health, &database, Protocol::Grpc).await, Err(HealthCheckError::Failed(_))));
     }
 
     #[tokio::test]
@@ -304,8 +454,9 @@ mod tests {
     async fn check_without_response_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let unresponsive = Application::local(listener.local_addr().unwrap());
-        let (resolver, timeout) = (Resolver::default(), Duration::from_millis(50));
-        let result = check(&Probe::Http("/".to_owned()), &unresponsive, Protocol::Http, &resolver, timeout).await;
+        let timeout = Duration::from_millis(50);
+        let health = Health { timeout, ..settings(&Probe::Http("/".to_owned())) };
+        let result = run(health, &unresponsive, Protocol::Http).await;
         assert_eq!(result, Err(HealthCheckError::TimedOut(timeout)));
         assert_eq!(result.unwrap_err().to_string(), "no answer within 50ms");
     }

@@ -1,0 +1,193 @@
+//! The current health of a local endpoint. It belongs to the program's port, so it outlives a reload that keeps the address.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use starling_config::Health;
+use starling_http::Failure;
+use starling_proto::ErrorCode;
+use tokio::sync::watch;
+
+use super::health_check::HealthCheck;
+use super::local_endpoint::{LocalEndpoint, Readiness};
+
+/// Time beyond the timeout of the first check for which a call waits for its result.
+const FIRST_RESULT_MARGIN: Duration = Duration::from_secs(1);
+
+/// What the checks of a program have found.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HealthState {
+    /// No result yet.
+    #[default]
+    Unknown,
+    /// It passes.
+    Healthy,
+    /// It fails.
+    Unhealthy {
+        /// The program itself reports that, as a replica does.
+        responds: bool,
+    },
+}
+
+/// A check and its result.
+#[derive(Debug, Default)]
+pub struct CurrentCheck {
+    /// `None` until the endpoint is offered.
+    check: Option<Arc<HealthCheck>>,
+    is_started: bool,
+    state: HealthState,
+}
+
+impl CurrentCheck {
+    /// False once a reload has replaced `check`.
+    #[must_use]
+    pub fn is(&self, check: &Arc<HealthCheck>) -> bool {
+        self.check.as_ref().is_some_and(|current| Arc::ptr_eq(current, check))
+    }
+}
+
+/// Shared by an endpoint and those that replace it at the same address. The latest check applies to the calls of all of them.
+#[derive(Debug, Default)]
+pub struct HealthStatus {
+    current: watch::Sender<CurrentCheck>,
+    refused_connections: AtomicU32,
+}
+
+impl HealthStatus {
+    /// Returns each check once, for the caller to run.
+    pub fn start_check(&self) -> Option<Arc<HealthCheck>> {
+        let mut check = None;
+        self.current.send_if_modified(|current| {
+            if !std::mem::replace(&mut current.is_started, true) {
+                check.clone_from(&current.check);
+            }
+            false
+        });
+        check
+    }
+
+    /// Stores what `check` has found, unless it was replaced. Returns the previous state if that differs.
+    pub fn update(&self, check: &Arc<HealthCheck>, state: HealthState) -> Option<HealthState> {
+        let mut previous = None;
+        self.current.send_if_modified(|current| {
+            if current.is(check) && current.state != state {
+                previous = Some(std::mem::replace(&mut current.state, state));
+            }
+            previous.is_some()
+        });
+        previous
+    }
+
+    /// Notifies of each change, including that of [`Self::refused_connections`]. Closes when the last call has ended.
+    pub fn subscribe(&self) -> watch::Receiver<CurrentCheck> {
+        self.current.subscribe()
+    }
+
+    /// Number of consecutive connections that the application refused.
+    pub fn refused_connections(&self) -> u32 {
+        self.refused_connections.load(Relaxed)
+    }
+
+    pub(super) fn fails_strict_check(&self) -> bool {
+        let current = self.current.borrow();
+        matches!(current.state, HealthState::Unhealthy { .. })
+            && current.check.as_deref().is_some_and(HealthCheck::is_strict)
+    }
+
+    fn set_check(&self, check: HealthCheck) {
+        self.current.send_if_modified(|current| {
+            let before = current.check.as_deref().filter(|before| before.protocol == check.protocol);
+            if before.is_some_and(|before| {
+                before.settings == check.settings && before.application.source() == check.application.source()
+            }) {
+                return false;
+            }
+
+            let settings = before.and_then(|before| before.settings.as_ref()).zip(check.settings.as_ref());
+            if !settings.is_some_and(|(before, after)| before.has_same_request(after)) {
+                current.state = HealthState::Unknown;
+            }
+
+            self.refused_connections.store(0, Relaxed);
+            current.check = Some(Arc::new(check));
+            current.is_started = false;
+            true
+        });
+    }
+}
+
+impl LocalEndpoint {
+    /// Puts its check into effect, and continues the health of the endpoint that it replaces if that has the same address.
+    pub(super) fn with_health_of(mut self, previous: Option<&Self>) -> Self {
+        if let Some(previous) = previous
+            && previous.readiness != Readiness::NotReady
+            && self.application.is_local()
+            && self.application.address() == previous.application.address()
+        {
+            self.status = Arc::clone(&previous.status);
+        }
+
+        self.status.set_check(self.health_check());
+        self
+    }
+
+    /// Its check, which can run before the endpoint is offered.
+    pub fn health_check(&self) -> HealthCheck {
+        HealthCheck { application: self.application.clone(), protocol: self.protocol, settings: self.health.clone() }
+    }
+
+    /// See [`Health::fingerprint`]; 0 without an active check.
+    pub fn check_fingerprint(&self) -> u32 {
+        self.health.as_ref().map_or(0, Health::fingerprint)
+    }
+
+    /// Whether this node enforces its health check.
+    pub fn is_strict(&self) -> bool {
+        self.health.as_ref().is_some_and(|health| health.strict)
+    }
+
+    /// What its checks have found.
+    pub fn health_state(&self) -> HealthState {
+        self.status.current.borrow().state
+    }
+
+    /// Whether it is announced as healthy. Only a strict check must pass first: a restart does not withdraw other services.
+    pub fn is_healthy(&self) -> bool {
+        match self.health_state() {
+            _ if self.readiness == Readiness::NotReady => false,
+            HealthState::Unknown => !self.is_strict(),
+            HealthState::Healthy => true,
+            HealthState::Unhealthy { .. } => false,
+        }
+    }
+
+    /// Whether the program itself reports that it is unhealthy.
+    pub fn fails_but_responds(&self) -> bool {
+        self.health_state() == HealthState::Unhealthy { responds: true }
+    }
+
+    /// Reports whether the application accepted a connection or a request.
+    pub fn on_connect_result(&self, accepted: bool) {
+        let HealthStatus { current, refused_connections } = &*self.status;
+        if !accepted {
+            current.send_modify(|_| _ = refused_connections.fetch_add(1, Relaxed));
+        } else if refused_connections.load(Relaxed) > 0 {
+            current.send_modify(|_| refused_connections.store(0, Relaxed));
+        }
+    }
+
+    /// Waits for the first result of its strict check, and refuses a call unless the check passes.
+    pub(super) async fn require_healthy(&self) -> Result<(), Failure> {
+        let timeout = self.health.as_ref().map_or(Duration::ZERO, |health| health.timeout) + FIRST_RESULT_MARGIN;
+        let mut current = self.status.subscribe();
+        let _ = tokio::time::timeout(timeout, current.wait_for(|current| current.state != HealthState::Unknown)).await;
+
+        if self.is_healthy() {
+            return Ok(());
+        }
+        let detail = format!("instance {} of {} does not pass its strict health check", self.instance, self.service);
+        Err(Failure::new(ErrorCode::NotServedHere, detail))
+    }
+}
