@@ -100,7 +100,7 @@ pub(crate) fn configured(loaded: &Loaded) -> Result<Vec<ListenerSpec>, ConfigErr
     let config = &loaded.config;
     let mut all = Vec::new();
     for (index, listener) in config.listeners.iter().enumerate() {
-        let destination = Destination { service: listener.service.clone(), port: 0 };
+        let destination = Destination::new(listener.service.clone(), listener.port.unwrap_or(0));
         let source = listener.source.clone();
         let traffic = if listener.protocol == Some(Protocol::Udp) {
             Traffic::Datagrams { destination, source }
@@ -345,7 +345,8 @@ pub(crate) fn ingresses(loaded: &Loaded) -> Result<Vec<Ingress>, ConfigError> {
     let read = |(index, configured): (usize, &starling_config::Ingress)| {
         let (target, protocol) = match &configured.service {
             Some(service) => {
-                (IngressTarget::Service(Destination { service: service.clone(), port: 0 }), EdgeProtocol::Opaque)
+                let destination = Destination::new(service.clone(), configured.port.unwrap_or(0));
+                (IngressTarget::Service(destination), EdgeProtocol::Opaque)
             }
             None => (IngressTarget::Routes(configured.routes.clone()), EdgeProtocol::Http),
         };

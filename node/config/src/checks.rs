@@ -8,8 +8,10 @@ use starling_proto::{Protocol, Seed, ServiceName, SplitBy, SplitKey, TransportMo
 use super::agent::Listen;
 use super::config::Config;
 use super::default::GOSSIP_PORT;
+use super::ports;
 use super::problem::{Key, SetValue};
 use super::schema::Diagnostics;
+use super::service::Service;
 use super::suggest::did_you_mean;
 
 pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
@@ -127,11 +129,33 @@ pub(crate) fn check_services(config: &Config, diagnostics: &Diagnostics<'_>) {
             diagnostics
                 .report(diagnostics.key(&format!("service[{index}].split_by")).problem(cause, "write \"caller\""));
         }
-        if let Some(first) = config.services[..index].iter().position(|other| other.name == service.name).map(key) {
-            let cause = format!("'{}' is already offered by {} ({})", service.name, first.path, first.location);
-            let hint = "give it another name; a node offers one instance of a service";
-            diagnostics.report(key(index).problem(cause, hint));
-        }
+        ports::check(service, &format!("service[{index}]"), diagnostics);
+        check_copy(service, &config.services[..index], diagnostics);
+    }
+}
+
+/// Compares a `[[service]]` with the earlier ones of the same name.
+fn check_copy(service: &Service, earlier: &[Service], diagnostics: &Diagnostics<'_>) {
+    let key = |index: usize, name: &str| diagnostics.key(&format!("service[{index}].{name}"));
+    let copies = || earlier.iter().enumerate().filter(|(_, other)| other.name == service.name);
+
+    if let Some((first, _)) = copies().find(|(_, other)| other.instance == service.instance) {
+        let name = if service.instance.is_some() { "instance" } else { "name" };
+        let first = key(first, name);
+        let instance = service.instance.as_ref().map_or_else(String::new, |name| format!("instance '{name}' of "));
+        let cause = format!("{instance}'{}' is already offered by {} ({})", service.name, first.path, first.location);
+        let hint = "give each copy its own instance = \"NAME\"; a further port of one program belongs in ports.NAME";
+        diagnostics.report(key(earlier.len(), name).problem(cause, hint));
+    }
+
+    if service.log_pattern.is_some()
+        && let Some((first, other)) = copies().find(|(_, other)| other.log_pattern.is_some())
+        && other.log_pattern != service.log_pattern
+    {
+        let first = key(first, "log_pattern");
+        let cause = format!("differs from {} ({})", first.path, first.location);
+        diagnostics
+            .report(key(earlier.len(), "log_pattern").problem(cause, "the copies of a service share one pattern"));
     }
 }
 
@@ -213,13 +237,20 @@ pub(crate) fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
             check_vip_range(config, diagnostics, &later.key, later.address);
         }
     }
-    for (index, service) in config.services.iter().enumerate() {
-        let key = diagnostics.key(&format!("service[{index}].address"));
-        check_vip_range(config, diagnostics, &key, service.address);
-        let own = sockets.iter().find(|own| own.layer == Layer::Tcp && reaches(service.address, own.address));
-        if let Some(own) = own {
-            let cause = format!("{} is {} of this node, not the address of a program", service.address, own.key.path);
+
+    let check_program = |path: &str, address: SocketAddr, layer: Layer| {
+        let key = diagnostics.key(path);
+        check_vip_range(config, diagnostics, &key, address);
+        if let Some(own) = sockets.iter().find(|own| own.layer == layer && reaches(address, own.address)) {
+            let cause = format!("{address} is {} of this node, not the address of a program", own.key.path);
             diagnostics.report(key.problem(cause, "write the address that the program listens on"));
+        }
+    };
+    for (index, service) in config.services.iter().enumerate() {
+        check_program(&format!("service[{index}].address"), service.address, Layer::Tcp);
+        for (name, port) in &service.ports {
+            let layer = if port.protocol == Protocol::Udp { Layer::Udp } else { Layer::Tcp };
+            check_program(&format!("service[{index}].ports.{name}.address"), port.address, layer);
         }
     }
 }
@@ -284,6 +315,18 @@ fn check_vip_range(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, ad
 #[cfg(test)]
 mod tests {
     use crate::tests::Files;
+
+    #[test]
+    fn copies_need_different_instance_names_across_files() {
+        let copy = |name: &str| format!("[[service]]\nname = 'web'\naddress = '127.0.0.1:1'\ninstance = '{name}'");
+        let files = Files::new(&copy("blue")).with("conf.d/a.toml", &copy("green"));
+        assert_eq!(files.load().unwrap().config.services.len(), 2);
+
+        let errors = files.with("conf.d/b.toml", &copy("blue")).errors();
+        let expected = "conf.d/b.toml:4: service[0].instance: instance 'blue' of 'web' is already offered by \
+                        service[0].instance (starling.toml:4)";
+        assert!(errors.starts_with(expected), "{errors}");
+    }
 
     #[test]
     fn seed_with_the_gossip_port_causes_a_warning() {

@@ -27,7 +27,7 @@ keys! {
         dns: Dns = section();
         /// `[proxy]`
         proxy: Proxy = section();
-        /// `[[service]]`. Names are unique.
+        /// `[[service]]`
         services: Vec<Service> = tables("none").key("service");
         /// `[[listener]]`
         listeners: Vec<Listener> = tables("none").key("listener");
@@ -299,6 +299,9 @@ resolv_conf = "resolv.conf"
         assert_eq!(
             config.services,
             [Service {
+                instance: None,
+                port_name: None,
+                ports: Vec::new(),
                 source_address: "127.0.0.7".parse().ok(),
                 name: "orders.shop".parse().unwrap(),
                 address: "127.0.0.1:8080".parse().unwrap(),
@@ -494,7 +497,7 @@ open_max = "10s"
         let SectionRows { rows, .. } = sections("", &SCHEMA).into_iter().find(|section| section.name == name)?;
         let mut table = "| key | type | default | description |\n| --- | --- | --- | --- |\n".to_owned();
         add(name, if name == "route" { &rows[..1] } else { rows }, separate, &mut table);
-        Some(table)
+        Some(table.replace("| `service.ports.", "| `service.ports.NAME."))
     }
 
     /// `UPDATE_REFERENCE=1 cargo test -p starling-config reference` writes the tables.
@@ -507,8 +510,11 @@ open_max = "10s"
         let mut parts = page.split(START);
         let mut expected = parts.next().unwrap().to_owned();
         for (part, name) in parts.zip(&names) {
-            let table = reference(name, &[&names[..], &["egress.route"]].concat())
-                .unwrap_or_else(|| panic!("no section is called {name}"));
+            let table = reference(
+                name,
+                &[&names[..], &["egress.route", "service.ports.health", "service.ports.route"]].concat(),
+            )
+            .unwrap_or_else(|| panic!("no section is called {name}"));
             let (_, after) = part.split_once(END).unwrap_or_else(|| panic!("{END} is missing after {name}"));
             expected += &[START, name, " -->\n", &table, END, after].concat();
         }

@@ -39,6 +39,12 @@ keys! {
                 _ => {}
             }
         });
+        /// [Port](#serviceportsname) of `ingress.service`.
+        port: Option<u16> = schema::port().optional("its default port").check(|section, port| {
+            if port.is_some() && !section.is_set("service") {
+                section.report("port", "has no effect without service", "set port in each [[ingress.route]]");
+            }
+        });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
         trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
         /// Calling service of the requests. The certificate must name it.
@@ -69,6 +75,8 @@ keys! {
         }).or_else("any", |_| Some(PathPrefix::default()));
         /// Service that gets the matching requests.
         service: ServiceName = schema::service().required("write the destination service, such as service = \"orders\"");
+        /// [Port of the service](#serviceportsname).
+        port: Option<u16> = schema::port().optional("its default port");
     }
 }
 

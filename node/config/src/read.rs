@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_proto::{Protocol, RouteSettings, ServiceName, ServiceNameError, duration};
+use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, ServiceNameError, duration};
 
 use super::problem::Source;
 use super::raw::{Raw, Value};
@@ -367,6 +367,13 @@ pub(crate) fn service(raw: &Raw) -> Read<ServiceName> {
         Some(meant) => invalid(error.to_string(), did_you_mean(&meant)),
         None => invalid(error.to_string(), HINT),
     })
+}
+
+/// One DNS label.
+pub(crate) fn label(raw: &Raw) -> Read<InstanceName> {
+    let text = text(raw)?;
+    text.parse()
+        .map_err(|error: ServiceNameError| invalid(error.to_string(), did_you_mean(&InstanceName::from_lossy(text))))
 }
 
 pub(crate) fn protocol(raw: &Raw) -> Read<Protocol> {

@@ -302,6 +302,15 @@ pub(crate) fn tables<T: Keys>(default: &str) -> Field<'static, Vec<T>> {
     Field::new("list of tables", default, |section, key| Some(section.tables(key))).with_keys(T::rows(), true)
 }
 
+/// `[key.NAME]`: sections whose names the user chooses. `hint` shows one.
+pub(crate) fn named_tables<T: Keys>(
+    hint: &'static str,
+    read_name: fn(&Raw) -> Read<String>,
+) -> Field<'static, Vec<(String, T)>> {
+    Field::new("table of tables", "none", move |section, key| Some(section.named_tables(key, hint, read_name)))
+        .with_keys(T::rows(), true)
+}
+
 /// A list. Each invalid element is reported with its index and location, and skipped.
 pub(crate) fn list<T: 'static>(name: &str, read: fn(&str) -> Read<T>) -> Type<Vec<T>> {
     let read = move |raw: &Raw, report: Report<'_>| {
@@ -511,6 +520,36 @@ impl<'a> Section<'a> {
                     }
                 }
                 other => invalid(path, location, "a section", &other),
+            }
+        }
+        read
+    }
+
+    /// Takes all sections `[key.NAME]`, in the order of their lines, without the invalid ones.
+    fn named_tables<T: Keys>(
+        &mut self,
+        key: &str,
+        hint: &str,
+        read_name: fn(&Raw) -> Read<String>,
+    ) -> Vec<(String, T)> {
+        let Some(Raw { location, value, .. }) = self.table.remove(key) else { return Vec::new() };
+        let path = join(&self.path, key);
+        let Value::Table(table) = value else {
+            let cause = format!("expected a table, found {}", value.kind());
+            self.diagnostics.report(Key { path, location }.problem(cause, hint));
+            return Vec::new();
+        };
+
+        let mut names: Vec<_> = table.iter().map(|(name, raw)| (raw.location.clone(), name.clone())).collect();
+        names.sort();
+
+        let mut outer = self.inner(join(&self.id, key), path, location, table);
+        let mut read = Vec::new();
+        for (location, name) in names {
+            let key = Key { path: join(&outer.path, &name), location: location.clone() };
+            match read_name(&Raw { location, index: 0, value: Value::Text(name.clone()) }) {
+                Ok(valid) => read.extend(outer.table(&name).map(|section| (valid, section))),
+                Err(Invalid { cause, hint }) => self.diagnostics.report(key.problem(cause, hint)),
             }
         }
         read

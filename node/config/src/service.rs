@@ -7,9 +7,10 @@ use std::path::{Component, Path, PathBuf};
 use nix::unistd;
 use starling_balancing::ConcurrencyLimit;
 use starling_logs::{LogProblem, Pattern, Source as LogSource};
-use starling_proto::{Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
+use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
 
 use super::health::Health;
+use super::ports::{self, ServicePort};
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid, text};
 use super::schema::{Type, keys};
@@ -23,11 +24,13 @@ const MAX_LABEL_BYTES: usize = 200;
 const MAX_LIMIT: usize = 1_000_000;
 
 keys! {
-    /// `[[service]]`: a service that this node offers.
+    /// `[[service]]`: an instance of a service that this node offers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Service {
-        /// Name of the service, unique in the configuration.
+        /// Name of the service. Repeat it with another `instance` for a second copy.
         name: ServiceName = schema::service().required("write the name that callers use, such as name = \"orders\"");
+        /// Name of this instance, unique within its service. See [Instances](#instances).
+        instance: Option<InstanceName> = Type::new("DNS label", read::label).optional("name of the node or pod");
         /// Address where the program listens, such as `127.0.0.1:8080`.
         address: SocketAddr = Type::new("address", read_local_address)
             .required("write the address of the program, such as address = \"127.0.0.1:8080\"");
@@ -37,6 +40,10 @@ keys! {
         protocol: Protocol = protocol_type().default("http");
         /// Port that clients use.
         port: u16 = schema::port().or_else("port of `service.address`", |_| Some(address?.port()));
+        /// Name of that port, for SRV records and Prometheus service discovery.
+        port_name: Option<String> = Type::new("DNS label", ports::read_name).optional("none");
+        /// Further ports by name: [`[service.ports.NAME]`](#serviceportsname).
+        ports: Vec<(String, ServicePort)> = schema::named_tables(ports::HINT, ports::read_name);
         /// Labels, such as `{ version = "v1" }`. At most 16, each with up to 200 bytes including its value.
         labels: BTreeMap<String, String> = Type::new("table of strings", read_labels).or_empty();
         /// Session affinity: keep the requests of a user at one endpoint, by the cookie, header or caller that this names, such as
@@ -73,6 +80,8 @@ keys! {
             .required("write the listen address, such as address = \"127.0.0.1:9001\"");
         /// Service that the port forwards to.
         service: ServiceName = schema::service().required("write the destination service, such as service = \"orders\"");
+        /// [Port of the service](#serviceportsname).
+        port: Option<u16> = schema::port().optional("its default port");
         /// Protocol of the clients. Required for `udp`.
         protocol: Option<Protocol> = protocol_type().optional("that of the service");
         /// Calling service of all connections to this port. The certificate must name it.
@@ -100,7 +109,7 @@ impl User {
     }
 }
 
-fn protocol_type() -> Type<Protocol> {
+pub(crate) fn protocol_type() -> Type<Protocol> {
     Type::new(schema::listed(Protocol::ALL.iter().map(|protocol| protocol.as_str())), read::protocol)
 }
 
@@ -113,7 +122,7 @@ pub(crate) fn limit_type() -> Type<ConcurrencyLimit> {
 }
 
 /// An address that a client can connect to.
-fn read_local_address(raw: &Raw) -> Read<SocketAddr> {
+pub(crate) fn read_local_address(raw: &Raw) -> Read<SocketAddr> {
     let address = read::address_or(raw, Ipv4Addr::LOCALHOST)?;
     if address.ip().is_unspecified() {
         let ip = if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use starling_proto::Protocol;
+use starling_proto::{Protocol, ServiceName};
 
 use super::config::Config;
+use super::ports::ServicePort;
 use super::schema::Diagnostics;
 
 /// The remedy for [`appears_local`].
@@ -22,32 +23,47 @@ fn reaches(source: IpAddr, target: IpAddr) -> bool {
     source.is_ipv4() == target.is_ipv4() && (target.is_loopback() || !source.is_loopback())
 }
 
-/// Checks the source address of each service, and fills in that of `[defaults]`.
+/// Checks the source address of each port, and fills in that of its service or of `[defaults]`.
 pub(crate) fn resolve(config: &mut Config, diagnostics: &Diagnostics<'_>) {
     for (index, service) in config.services.iter_mut().enumerate() {
-        let key = |name: &str| diagnostics.key(&format!("service[{index}].{name}"));
-        let target = service.address.ip();
+        let inherited: Vec<_> = service.source_address.into_iter().chain(config.defaults.source_address).collect();
+        let section = format!("service[{index}]");
+        service.source_address =
+            resolve_port(&service.name, &service.default_port(), &inherited, &section, diagnostics);
 
-        match service.source_address {
-            Some(source) if !reaches(source, target) => {
-                let hint = "write an address of this host in the program's network, or remove the key";
-                diagnostics.report(key("source_address").problem(format!("{source} cannot connect to {target}"), hint));
-            }
-            Some(_) => {}
-            None => service.source_address = config.defaults.source_address.filter(|source| reaches(*source, target)),
-        }
-
-        if appears_local(service.protocol, service.address, service.source_address) {
-            let cause = format!(
-                "without source_address, {} sees all callers as localhost, and may ask for no password",
-                service.name
-            );
-            let hint = if target.is_ipv4() {
-                SOURCE_ADDRESS_HINT
-            } else {
-                "IPv6 has only one loopback address: use 127.0.0.1 with source_address = \"127.0.0.6\""
-            };
-            diagnostics.warn(key("address").problem(cause, hint));
+        for (name, port) in &mut service.ports {
+            let section = format!("{section}.ports.{name}");
+            port.source_address = resolve_port(&service.name, port, &inherited, &section, diagnostics);
         }
     }
+}
+
+fn resolve_port(
+    service: &ServiceName,
+    port: &ServicePort,
+    inherited: &[IpAddr],
+    section: &str,
+    diagnostics: &Diagnostics<'_>,
+) -> Option<IpAddr> {
+    let key = |name: &str| diagnostics.key(&format!("{section}.{name}"));
+    let target = port.address.ip();
+    if let Some(source) = port.source_address
+        && !reaches(source, target)
+    {
+        let hint = "write an address of this host in the program's network, or remove the key";
+        diagnostics.report(key("source_address").problem(format!("{source} cannot connect to {target}"), hint));
+    }
+
+    let source = port.source_address.or_else(|| inherited.iter().copied().find(|source| reaches(*source, target)));
+    if appears_local(port.protocol, port.address, source) {
+        let cause =
+            format!("without source_address, {service} sees all callers as localhost, and may ask for no password");
+        let hint = if target.is_ipv4() {
+            SOURCE_ADDRESS_HINT
+        } else {
+            "IPv6 has only one loopback address: use 127.0.0.1 with source_address = \"127.0.0.6\""
+        };
+        diagnostics.warn(key("address").problem(cause, hint));
+    }
+    source
 }

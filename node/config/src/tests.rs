@@ -307,8 +307,8 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "[[service]]\nname = 'a'\naddress = '127.0.0.1:1'\n[[service]]\nname = 'a.default'\naddress = '127.0.0.1:2'",
-        "starling.toml:5: service[1].name: 'a' is already offered by service[0].name (starling.toml:2)\n  hint: give it \
-         another name; a node offers one instance of a service",
+        "starling.toml:5: service[1].name: 'a' is already offered by service[0].name (starling.toml:2)\n  hint: give each \
+         copy its own instance = \"NAME\"; a further port of one program belongs in ports.NAME",
     ),
     (
         "[[service]]\nname = 'a'\naddress = '127.0.0.1:9001'\n[[listener]]\naddress = '0.0.0.0:9001'\nservice = 'b'",

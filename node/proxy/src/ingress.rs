@@ -117,13 +117,13 @@ impl IngressConnection {
         };
         let host = request.headers().get(http::header::HOST).map_or(Ok(""), |host| host.to_str());
         let host = request.uri().authority().map_or(host, |authority| Ok(authority.as_str()));
-        let service = ingress::choose(routes, host.map_err(|_| Rejected::BadHost)?, request.uri().path().as_bytes());
-        let service = service.map_err(|why| match why {
+        let route = ingress::choose(routes, host.map_err(|_| Rejected::BadHost)?, request.uri().path().as_bytes());
+        let route = route.map_err(|why| match why {
             NoRoute::NoMatch => Rejected::NoRoute,
             NoRoute::InvalidHost => Rejected::BadHost,
             NoRoute::AmbiguousPath => Rejected::AmbiguousPath,
         })?;
-        Ok(Destination { service: service.clone(), port: 0 })
+        Ok(Destination::new(route.service.clone(), route.port.unwrap_or(0)))
     }
 
     /// Is the peer one of `ingress.trusted`?

@@ -19,6 +19,8 @@ pub struct IngressRule {
     pub path: PathPrefix,
     /// The service that gets these requests.
     pub service: ServiceName,
+    /// Its port; `None`: the default port.
+    pub port: Option<u16>,
 }
 
 /// One host, or a pattern for several.
@@ -187,7 +189,7 @@ fn is_port(text: &str) -> bool {
 ///
 /// # Errors
 /// If no route matches, or another program might find another route.
-pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Result<&'a ServiceName, NoRoute> {
+pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Result<&'a IngressRule, NoRoute> {
     let host = host_of(authority).ok_or(NoRoute::InvalidHost)?;
     let path = KnownPath::new(path);
     let rank = |route: &IngressRule| (route.host.rank(), route.path.comparable.len());
@@ -202,7 +204,7 @@ pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Re
         }
     }
     match best {
-        Some((route, true)) => Ok(&route.service),
+        Some((route, true)) => Ok(route),
         Some((_, false)) => Err(NoRoute::AmbiguousPath),
         None => Err(NoRoute::NoMatch),
     }
@@ -295,7 +297,12 @@ mod tests {
     use super::*;
 
     fn route(host: &str, path: &str, service: &str) -> IngressRule {
-        IngressRule { host: host.parse().unwrap(), path: path.parse().unwrap(), service: service.parse().unwrap() }
+        IngressRule {
+            host: host.parse().unwrap(),
+            path: path.parse().unwrap(),
+            service: service.parse().unwrap(),
+            port: None,
+        }
     }
 
     #[test]
@@ -321,7 +328,7 @@ mod tests {
         ];
         for _ in 0..2 {
             for (host, path, service) in table {
-                let found = choose(&routes, host, path.as_bytes()).map(ToString::to_string).ok();
+                let found = choose(&routes, host, path.as_bytes()).map(|route| route.service.to_string()).ok();
                 assert_eq!(found.as_deref(), service, "{host}{path}");
             }
             routes.reverse();
@@ -364,7 +371,7 @@ mod tests {
             ("files.example", "/private//a", Err(NoRoute::NoMatch)),
         ];
         for (host, path, service) in table {
-            let found = choose(&routes, host, path.as_bytes()).map(ToString::to_string);
+            let found = choose(&routes, host, path.as_bytes()).map(|route| route.service.to_string());
             assert_eq!(found.as_deref().map_err(|why| *why), service, "{host}{path}");
         }
     }

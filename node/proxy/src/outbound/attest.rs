@@ -37,6 +37,12 @@ struct ServiceSelector {
     group: Option<PathBuf>,
 }
 
+/// The name that all of them have: copies of a service count once.
+fn only_service<'s>(mut services: impl Iterator<Item = &'s ServiceName>) -> Option<ServiceName> {
+    let first = services.next()?;
+    services.all(|other| other == first).then(|| first.clone())
+}
+
 impl Attestor {
     /// Selectors for the services in a configuration.
     pub fn new(config: &Config) -> Self {
@@ -50,9 +56,10 @@ impl Attestor {
             group: service.cgroup.as_ref().map(group),
         });
         // On a node with one service, every caller belongs to it. With several services, the caller is unknown.
-        let default_service = match &config.services[..] {
-            [only] if only.user.is_none() && only.cgroup.is_none() => Some(only.name.clone()),
-            _ => None,
+        let default_service = if config.services.iter().any(|service| has_selector(&service)) {
+            None
+        } else {
+            only_service(config.services.iter().map(|service| &service.name))
         };
         Self { selectors: selectors.collect(), default_service, groups: Mutex::default() }
     }
@@ -102,11 +109,8 @@ impl Attestor {
             let in_group = || matching_selectors.as_ref().is_some_and(|matching| matching.get(*index) == Some(&true));
             selector.uid.is_none_or(|uid| uid == owner.uid) && (selector.group.is_none() || in_group())
         };
-        let mut matching = self.selectors.iter().enumerate().filter(matches);
-        match (matching.next(), matching.next()) {
-            (Some((_, only)), None) => Some(only.service.clone()),
-            _ => self.default_service.clone(),
-        }
+        let matching = self.selectors.iter().enumerate().filter(matches);
+        only_service(matching.map(|(_, selector)| &selector.service)).or_else(|| self.default_service.clone())
     }
 
     fn matching_selectors(&self, number: u64) -> Box<[bool]> {
