@@ -22,8 +22,8 @@ use crate::report::identity::{
 };
 use crate::report::service::{EndpointReport, ServiceReport};
 use crate::report::{
-    CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, ReloadReport, RemoteNonce, RemoteRequest,
-    RouteStatReport, ServiceChange, StatusReport, WhyReport,
+    CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, Registration, ReloadReport, RemoteNonce,
+    RemoteRequest, RouteStatReport, ServiceChange, StatusReport, WhyReport,
 };
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.
@@ -233,7 +233,9 @@ impl Client {
         match change {
             ServiceChange::Register(name, keys) => {
                 let body = serde_json::to_vec(keys).map_err(|error| self.malformed(&error))?;
-                self.request(Method::PUT, &format!("/v1/services/{name}"), body.into()).await
+                let client =
+                    Self { timeout: self.timeout.saturating_add(Registration::MAX_CHECK_WAIT), ..self.clone() };
+                client.request(Method::PUT, &format!("/v1/services/{name}"), body.into()).await
             }
             ServiceChange::Deregister(name) => {
                 self.request(Method::DELETE, &format!("/v1/services/{name}"), Bytes::new()).await

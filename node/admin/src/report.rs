@@ -15,7 +15,7 @@ use bytes::Bytes;
 use jiff::{Timestamp, Unit};
 use serde::{Deserialize, Serialize, Serializer};
 use starling_documents::{Signer, read_message};
-use starling_proto::{Generation, NodeId, ServiceName};
+use starling_proto::{Generation, MeshName, NodeId, ServiceName};
 
 use self::identity::CertificateReport;
 use self::service::EndpointReport;
@@ -385,15 +385,24 @@ pub struct Registration {
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port_name: Option<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, serde_json::Value>,
+}
+
+impl Registration {
+    /// Maximum time for which one request waits for health checks. The admin API closes connections after 20 s.
+    pub const MAX_CHECK_WAIT: std::time::Duration = std::time::Duration::from_secs(15);
 }
 
 /// A change of the services that a node offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceChange {
-    /// Adds or replaces a service.
-    Register(ServiceName, Registration),
-    /// Removes a registered service.
-    Deregister(ServiceName),
+    /// Adds or replaces an instance.
+    Register(MeshName, Box<Registration>),
+    /// Removes a registered instance.
+    Deregister(MeshName),
     /// Marks all services as draining until the agent restarts.
     Drain,
 }
@@ -406,7 +415,15 @@ pub enum ReloadError {
     Refused(String),
     /// The service to remove is unknown.
     #[error("'{0}' is not registered at this node")]
-    NotRegistered(ServiceName),
+    NotRegistered(MeshName),
+    /// The replacement of a running instance is not ready.
+    #[error("{address} does not pass its health check ({reason}); the previous instance still serves")]
+    NotHealthy {
+        /// Address of the new program.
+        address: String,
+        /// The last failure of the check.
+        reason: String,
+    },
     /// The node did not start from a file.
     #[error("this node was not started from a configuration file")]
     NoFile,

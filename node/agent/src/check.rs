@@ -21,8 +21,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
+use crate::registry::Registry;
 use crate::state::State;
-use crate::{catalog_limits, certificates, node_metrics, reports, service_reports};
+use crate::{certificates, node_metrics, reports, service_reports};
 pub(crate) use rules::list;
 use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
 
@@ -38,6 +39,7 @@ const FIRST_CHECK_DELAY: Duration = Duration::from_mins(1);
 /// Runs the checks, on request and periodically.
 pub(crate) struct Checker {
     state: Arc<State>,
+    registry: Registry,
     identity: Arc<IdentityManager>,
     /// Names of the checks that have a gauge.
     published: parking_lot::Mutex<BTreeSet<String>>,
@@ -46,7 +48,7 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>) -> Self {
+    pub(crate) fn new(state: &Arc<State>, registry: &Registry, identity: &Arc<IdentityManager>) -> Self {
         let (state, identity) = (Arc::clone(state), Arc::clone(identity));
         Self { state, identity, published: parking_lot::Mutex::default(), running: tokio::sync::Mutex::default() }
     }
@@ -155,9 +157,9 @@ impl Checker {
 
     /// Pods, and services that were registered before a start, can exceed the limits that a configuration is checked against.
     fn unpublished_services(&self) -> Option<CheckReport> {
-        let instances = self.state.proxy.local_services.all();
-        let limit = catalog_limits::check(&instances, &self.state.config.load().node.zone).err()?;
-        Some(CheckReport::failed("services", format!("not all services can be published: {limit}"), limit.hint()))
+        let refusals = self.registry.refusals();
+        let first = refusals.first()?;
+        Some(CheckReport::failed("services", format!("not all services can be published: {first}"), first.cause.hint()))
     }
 
     /// Probes again if the first members came up during the probe.

@@ -6,16 +6,15 @@ use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use starling_balancing::Clusters;
-use starling_config::{Config, Egress, Service};
-use starling_connection::edge::EdgeClient;
+use starling_config::Config;
 use starling_connection::{ConnectionPool, Incoming, Limits, Tls, drain};
 use starling_gossip::{Member, State, View};
 use starling_host::dns::VirtualIpTable;
 use starling_host::fd_limit;
 use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
-use starling_proto::{Liveness, NodeStatus, SPLIT_BY_LABEL, ServiceDirectory, ServiceName, clock};
-use starling_proxy::inbound::{Application, EndpointSettings, LocalEndpoint, LocalServices};
+use starling_proto::{Liveness, NodeStatus, ServiceDirectory, ServiceName, clock};
+use starling_proxy::inbound::LocalServices;
 use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
@@ -135,15 +134,12 @@ fn directory(view: &View) -> ServiceDirectory {
 
 pub(crate) fn proxy_state(
     config: &Config,
-    egresses: Vec<(Egress, Option<EdgeClient>)>,
     identity: &IdentityStore,
     membership: &Membership,
     vips: &Arc<VirtualIpTable>,
     telemetry: &Arc<Telemetry>,
     drain: drain::DrainWatch,
 ) -> ProxyState {
-    let services = config.services.iter().map(service_instance);
-    let outside = egresses.into_iter().map(|(egress, tls)| egress_instance(&egress, tls));
     let passthrough_counts = Arc::new(PassthroughCounts::default());
     telemetry.on_render({
         let passthrough_counts = Arc::clone(&passthrough_counts);
@@ -159,10 +155,7 @@ pub(crate) fn proxy_state(
         suffix: config.dns.suffix.clone(),
         defaults: ArcSwap::from_pointee(config.defaults.clone()),
         limits: ArcSwap::from_pointee(config.limits.clone()),
-        local_services: LocalServices::new(
-            services.chain(outside),
-            crate::quotas::open(&config.node.data_dir, membership.id()),
-        ),
+        local_services: LocalServices::new([], crate::quotas::open(&config.node.data_dir, membership.id())),
         start_gate: Arc::default(),
         gone: parking_lot::Mutex::default(),
         context_propagation: Arc::default(),
@@ -181,29 +174,6 @@ pub(crate) fn proxy_state(
         // Only needs to differ between starts.
         epoch: u32::try_from(now.as_secs() & u64::from(u32::MAX)).unwrap_or(0),
     }
-}
-
-/// The instance behind a `[[service]]`.
-pub(crate) fn service_instance(service: &Service) -> LocalEndpoint {
-    let application = Application::local(service.address).with_source(service.source_address);
-    let mut instance = LocalEndpoint::new(service.name.clone(), application, service.protocol, service.port);
-    instance.labels.clone_from(&service.labels);
-    if let Some(split_by) = &service.split_by {
-        instance.labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
-    }
-    instance = instance.with_limit(service.limit);
-    instance.health.clone_from(&service.health);
-    instance.settings = EndpointSettings { weight: service.weight, tier: service.tier, route: service.route.clone() };
-    instance
-}
-
-/// The host behind an `[[egress]]`.
-pub(crate) fn egress_instance(egress: &Egress, tls: Option<EdgeClient>) -> LocalEndpoint {
-    let application = Application::external(&egress.address.host, egress.address.port, tls, &egress.authority());
-    let mut instance = LocalEndpoint::new(egress.name.clone(), application, egress.protocol, egress.port);
-    instance = instance.with_limit(egress.limit);
-    instance.settings = EndpointSettings { weight: egress.weight, tier: egress.tier, route: egress.route.clone() };
-    instance
 }
 
 /// The services that listeners and ingresses lead to.

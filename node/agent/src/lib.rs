@@ -3,7 +3,6 @@
 
 mod admin_api;
 mod bind;
-mod catalog_limits;
 mod certificates;
 mod check;
 mod cluster_keys;
@@ -20,6 +19,7 @@ mod node_metrics;
 mod quotas;
 mod rate_limit_service;
 mod recorder;
+mod registry;
 mod reload;
 mod reports;
 mod routes;
@@ -39,7 +39,6 @@ use std::time::{Duration, Instant};
 
 use admin_api::{AdminApi, AdminThread};
 use bind::BoundSockets;
-pub use catalog_limits::check_catalog_limits;
 pub use certificates::certificate_warnings;
 use check::Checker;
 use cluster_keys::ClusterKeys;
@@ -51,8 +50,11 @@ use listeners::Listeners;
 pub use listeners::check_tls_files;
 use mesh_history::MeshHistory;
 use recorder::{HistoryClock, Recorder};
+pub use registry::configured::check_catalog_limits;
+use registry::registered::Registrations;
+pub use registry::{ExternalHost, Instance, InstancePort, InstanceSource, Refusal, RefusalCause, Registry, Target};
 use reload::Reloader;
-pub use reload::{ConfigSource, MAX_INSTANCES, ReadConfig};
+pub use reload::{ConfigSource, ReadConfig};
 pub use starling_admin::CheckReport;
 use starling_admin_server::MeshView;
 use starling_config::{Config, ConfigError, Loaded};
@@ -64,7 +66,7 @@ use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
 use starling_proxy::ProxyState;
-pub use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
+pub use starling_proxy::inbound::Readiness;
 use starling_proxy::shard::ShardError;
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use state::{ClockOffset, OwnAddress, State};
@@ -123,17 +125,17 @@ impl Node {
         // After the membership has locked the data directory.
         let recorder = Recorder::open(&config, &telemetry, history_clock).await;
         let (drain, watch) = drain::channel();
-        let egresses = listeners::egresses(loaded)?;
-        let proxy = data_plane::proxy_state(&config, egresses, &identity, &membership, &vips, &telemetry, watch);
+        let instances = registry::configured::instances(&config, listeners::egresses(loaded)?);
+        let proxy = data_plane::proxy_state(&config, &identity, &membership, &vips, &telemetry, watch);
         let proxy = Arc::new(proxy);
+        let registry = Registry::new(&config.node, &proxy, &membership);
+        let mut registrations = Registrations::load(&registry);
+        registrations.apply_configuration(&config, instances).await;
         let policies = updates::start_policies(&proxy, &membership).await;
         let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
         let clock = Arc::<ClockOffset>::default();
         let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
         let shards = Shards::start(&config, &mut bound, &proxy, &tls, (&membership, &enrollment), &stop_shards)?;
-        for instance in proxy.local_services.all() {
-            membership.register(instance.record(&config.node.zone, false)).await?;
-        }
         tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         tokio::spawn(link_faults::follow_link_faults(
@@ -151,7 +153,7 @@ impl Node {
         }
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
-        tokio::spawn(health::watch(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder), stop.clone()));
+        tokio::spawn(health::watch(Arc::clone(&proxy), registry.clone(), Arc::clone(&recorder), stop.clone()));
         tokio::spawn(memory::release_free_memory(stop.clone()));
         let redirects = Redirects::new(&bound, &config);
         tokio::spawn(Arc::clone(&redirects).keep_active());
@@ -163,9 +165,9 @@ impl Node {
         let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
         let identity = Arc::new(IdentityManager::new(&state));
         let dns_counts = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
-        let workloads = Workloads { state: Arc::clone(&state), shards: shards.listener_senders, dns_counts };
-        let reloader = Arc::new(Reloader::start(&workloads, &identity, listeners, cluster_keys).await);
-        let checker = Arc::new(Checker::new(&state, &identity));
+        let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns_counts };
+        let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
+        let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity));
         tokio::spawn(updates::open_start_gate(proxy, membership.clone(), policies, state.has_other_seeds()));
         tokio::spawn(clock.measure(membership.clone(), stop.clone()));
         tokio::spawn(Arc::clone(&enrollment).record_absences(stop.clone()));

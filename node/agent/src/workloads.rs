@@ -2,65 +2,33 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsCounts, DnsServer, Zone};
 use starling_host::netns::Netns;
-use starling_membership::MembershipError;
 use starling_proto::ServiceName;
-use starling_proxy::inbound::LocalEndpoint;
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::registry::Registry;
 use crate::state::State;
-
-/// A removed or replaced instance serves callers with an outdated view for this long.
-const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Changes the programs of a running node. Use it on the node's main thread.
 #[derive(Clone)]
 pub struct Workloads {
     pub(crate) state: Arc<State>,
+    pub(crate) registry: Registry,
     pub(crate) shards: Vec<mpsc::Sender<BoundListener>>,
     pub(crate) dns_counts: Arc<DnsCounts>,
 }
 
 impl Workloads {
-    /// Offers an instance, in place of the one with the same service and number. Open requests continue.
-    pub async fn offer(&self, instance: LocalEndpoint) -> Result<(), MembershipError> {
-        let record = instance.record(&self.state.config.load().node.zone, false);
-        self.forget_later(self.state.proxy.local_services.add(instance));
-        self.state.membership.register(record).await
-    }
-
-    /// Withdraws an instance. Callers switch before their requests are refused.
-    pub async fn withdraw(&self, service: &ServiceName, number: u32) -> Result<(), MembershipError> {
-        self.state.membership.withdraw(service, number).await?;
-        self.forget_later(self.state.proxy.local_services.remove(service, number));
-        Ok(())
-    }
-
-    /// Withdraws an instance and refuses its requests at once, because another program may get its address.
-    pub async fn withdraw_now(&self, service: &ServiceName, number: u32) -> Result<(), MembershipError> {
-        self.withdraw(service, number).await?;
-        let instances = &self.state.proxy.local_services;
-        while let Some(former) = instances.find(service, number) {
-            instances.forget(&former);
-        }
-        Ok(())
-    }
-
-    fn forget_later(&self, removed: Option<Arc<LocalEndpoint>>) {
-        let Some(removed) = removed else { return };
-        let proxy = Arc::clone(&self.state.proxy);
-        tokio::spawn(async move {
-            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-            proxy.local_services.forget(&removed);
-        });
+    /// The instances of the node.
+    pub const fn registry(&self) -> &Registry {
+        &self.registry
     }
 
     /// Returns true if the certificate of this node names the service.

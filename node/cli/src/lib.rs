@@ -59,7 +59,6 @@ use serde_json::json;
 use starling_admin::ServiceChange;
 use starling_host::memory::forbid_core_files;
 use starling_kubernetes::cni::NodeDirs;
-use starling_proto::ServiceName;
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
@@ -86,11 +85,7 @@ enum Verb {
     /// Offer a program as a service of this node, until `deregister`; survives restarts of the agent
     Register(register::Arguments),
     /// Stop offering a registered service; open requests finish
-    Deregister {
-        /// Name of the service
-        #[arg(value_parser = args::service)]
-        name: ServiceName,
-    },
+    Deregister(register::Name),
     /// Ask callers to prefer other nodes for all services of this one, until the agent restarts
     Drain,
     /// Check a configuration and show the values that are not defaults
@@ -251,7 +246,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::DemoService(arguments) => block_on(demo::serve(arguments)),
         Verb::Reload => block_on(configuration::reload(&global)),
         Verb::Register(arguments) => block_on(register::register(&global, arguments)),
-        Verb::Deregister { name } => block_on(register::change(&global, ServiceChange::Deregister(name))),
+        Verb::Deregister(name) => block_on(register::change(&global, ServiceChange::Deregister(name.into()))),
         Verb::Drain => block_on(register::change(&global, ServiceChange::Drain)),
         Verb::Validate(arguments) => configuration::validate(&global, arguments),
         Verb::Ca(verb) => block_on(ca::run(&global, verb)),

@@ -1,19 +1,40 @@
 //! `starling register`, `deregister` and `drain`: change the services of the running agent without its configuration.
 
-use clap::Args;
-use serde_json::json;
-use starling_admin::{Registration, ServiceChange};
-use starling_proto::ServiceName;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use crate::args::{Global, service};
+use clap::Args;
+use serde_json::{Map, Value, json};
+use starling_admin::{ClientError, Registration, ServiceChange};
+use starling_proto::{InstanceName, MeshName, ServiceName};
+
+use crate::args::{Global, duration, service};
 use crate::configuration::print_changes;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
+
+/// Status of the agent's response while a replacement does not pass its health check.
+const NOT_HEALTHY: u16 = 409;
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(super) struct Name {
     /// Name that callers use, such as orders or orders.shop; the certificate of this node must name it
     #[arg(value_parser = service)]
     name: ServiceName,
+    /// Name of the instance, such as blue [default: that of the node]
+    #[arg(long, value_name = "NAME")]
+    instance: Option<InstanceName>,
+}
+
+impl From<Name> for MeshName {
+    fn from(Name { name, instance }: Name) -> Self {
+        Self { service: name, instance }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    name: Name,
     /// Address of the program, such as 127.0.0.1:8080
     #[arg(long)]
     address: String,
@@ -26,12 +47,33 @@ pub(super) struct Arguments {
     /// Port that callers use [default: that of the address]
     #[arg(long)]
     port: Option<u16>,
+    /// Name of that port, for SRV records and Prometheus
+    #[arg(long, value_name = "NAME")]
+    port_name: Option<String>,
+    /// Further port, such as metrics,address=127.0.0.1:9187; other keys: protocol, port, health; repeatable
+    #[arg(long = "named-port", value_name = "NAME,KEY=VALUE", value_parser = named_port)]
+    named_ports: Vec<(String, Value)>,
     /// Label of the endpoint, such as version=v2; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
     /// Health check: a path for GET such as /healthz, or tcp, or grpc
     #[arg(long, value_name = "PATH")]
     health: Option<String>,
+    /// Refuse and close calls while the health check fails
+    #[arg(long, requires = "health")]
+    health_strict: bool,
+    /// Port for the health check [default: that of the address]
+    #[arg(long, value_name = "PORT", requires = "health")]
+    health_port: Option<u16>,
+    /// Host header of the health check [default: the checked address]
+    #[arg(long, value_name = "HOST", requires = "health")]
+    health_host: Option<String>,
+    /// Further header of the health check; repeatable
+    #[arg(long = "health-header", value_name = "NAME=VALUE", value_parser = label, requires = "health")]
+    health_headers: Vec<(String, String)>,
+    /// Time that a replacement has to pass its health check; the previous instance serves meanwhile
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1m")]
+    wait: Duration,
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {
@@ -39,16 +81,86 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
     pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("write KEY=VALUE, such as version=v2")
 }
 
-pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { name, address, source_address, protocol, port, labels, health } = arguments;
-    let health = health.map(|check| match &*check {
+fn named_port(text: &str) -> Result<(String, Value), String> {
+    const HINT: &str = "write a name and its keys, such as metrics,address=127.0.0.1:9187,protocol=http";
+    let (name, pairs) = text.split_once(',').ok_or(HINT)?;
+
+    let mut keys = Map::new();
+    for pair in pairs.split(',') {
+        let (key, text) = pair.trim().split_once('=').ok_or(HINT)?;
+        let value = match key {
+            "health" => probe(text),
+            _ => text.parse::<u32>().map_or_else(|_| text.into(), Value::from),
+        };
+        if keys.insert(key.to_owned(), value).is_some() {
+            return Err(format!("'{key}' is given twice"));
+        }
+    }
+    Ok((name.to_owned(), keys.into()))
+}
+
+fn probe(check: &str) -> Value {
+    match check {
         "tcp" => json!({"tcp": true}),
         "grpc" => json!({"grpc": ""}),
         path => json!({"http": path}),
-    });
-    let registration =
-        Registration { address, source_address, protocol, port, labels: labels.into_iter().collect(), health };
-    change(global, ServiceChange::Register(name, registration)).await
+    }
+}
+
+impl Arguments {
+    /// Has only the keys that are given, because older agents refuse the others.
+    fn health_check(&self) -> Option<Value> {
+        let mut check = probe(self.health.as_ref()?);
+        if self.health_strict {
+            check["strict"] = true.into();
+        }
+        if let Some(port) = self.health_port {
+            check["port"] = port.into();
+        }
+        if let Some(host) = &self.health_host {
+            check["host"] = host.as_str().into();
+        }
+        for (name, value) in &self.health_headers {
+            check["headers"][name] = value.as_str().into();
+        }
+        Some(check)
+    }
+
+    fn into_change(self) -> Result<ServiceChange, Failure> {
+        let health = self.health_check();
+        let Self { name, address, source_address, protocol, port, port_name, named_ports, labels, .. } = self;
+
+        let mut ports = BTreeMap::new();
+        for (name, keys) in named_ports {
+            if ports.insert(name.clone(), keys).is_some() {
+                return Err(Failure::new(Exit::Usage, format!("two ports are called '{name}'"), "rename one of them"));
+            }
+        }
+
+        let labels = labels.into_iter().collect();
+        let registration = Registration { address, source_address, protocol, port, labels, health, port_name, ports };
+        Ok(ServiceChange::Register(name.into(), registration.into()))
+    }
+}
+
+pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<(), Failure> {
+    let wait = arguments.wait;
+    let change = arguments.into_change()?;
+    let started = Instant::now();
+    let mut last_reason = String::new();
+
+    // The agent holds each request for some seconds.
+    loop {
+        match global.client().change_services(&change).await {
+            Err(ClientError::Refused { status, response }) if status == NOT_HEALTHY && started.elapsed() < wait => {
+                if response.error != last_reason {
+                    eprintln!("waiting: {}", response.error);
+                    last_reason = response.error;
+                }
+            }
+            result => return print_changes(global, &result?),
+        }
+    }
 }
 
 pub(super) async fn change(global: &Global, change: ServiceChange) -> Result<(), Failure> {

@@ -180,7 +180,7 @@ fn services_that_do_not_fit_into_the_catalog_are_refused() {
     let node = mesh.add(&config).unwrap();
     let file = node.config().to_owned();
     let too_many = [
-        (with_services(&config, 256, 3), "256 services on one node; the limit is 255"),
+        (with_services(&config, 256, 3), "256 instances on one node; the limit is 255"),
         (with_services(&config, 250, 60), "bytes; the limit is 65024"),
     ];
 

@@ -320,7 +320,10 @@ async fn change_services(node: &Node, change: ServiceChange) -> Response {
 
 fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
     match error {
-        ReloadError::NotRegistered(_) => (StatusCode::NOT_FOUND, "`starling status` lists the offered services"),
+        ReloadError::NotRegistered(_) => {
+            (StatusCode::NOT_FOUND, "`starling endpoints SERVICE` lists the instances; name one with --instance")
+        }
+        ReloadError::NotHealthy { .. } => (StatusCode::CONFLICT, "start or fix the new program, and register it again"),
         ReloadError::Refused(_) => (StatusCode::UNPROCESSABLE_ENTITY, ""),
         ReloadError::NoFile => (StatusCode::NOT_FOUND, ""),
         ReloadError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),

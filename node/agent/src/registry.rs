@@ -1,0 +1,254 @@
+//! The instances that this node offers. Each source states all its instances; the registry finds the differences, and
+//! applies them to the proxy's endpoints and to the catalog.
+
+mod admission;
+pub(crate) mod configured;
+mod instance;
+mod record;
+pub(crate) mod registered;
+mod saved_numbers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use admission::{Admitted, Entry};
+pub use admission::{Refusal, RefusalCause};
+use arc_swap::ArcSwap;
+pub use instance::{ExternalHost, Instance, InstancePort, Target};
+use record::PortHealth;
+use saved_numbers::SavedNumbers;
+use starling_admin::ChangeReport;
+use starling_config::Node;
+use starling_membership::Membership;
+use starling_proto::{Endpoint, Port, ServiceName};
+use starling_proxy::ProxyState;
+use starling_proxy::inbound::{EndpointChange, LocalEndpoint};
+use tokio::sync::Mutex;
+
+/// A removed or replaced endpoint serves callers with an outdated view for this long.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Where instances come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum InstanceSource {
+    /// `[[service]]` and `[[egress]]`.
+    Configuration,
+    /// `starling register`.
+    Registration,
+    /// Pods and exported Services.
+    Kubernetes,
+}
+
+/// All instances of some sources. Within one update, an instance changes its source without a gap.
+pub(crate) type Update = BTreeMap<InstanceSource, Vec<Instance>>;
+
+/// The result of an update.
+#[derive(Default)]
+pub(crate) struct Applied {
+    pub(crate) changes: Vec<ChangeReport>,
+    /// The services of these changes.
+    pub(crate) services: BTreeSet<ServiceName>,
+    pub(crate) refusals: Vec<Refusal>,
+}
+
+/// The instances of this node. Use it on the node's main thread.
+#[derive(Clone)]
+pub struct Registry {
+    proxy: Arc<ProxyState>,
+    membership: Membership,
+    node: Arc<Node>,
+    admitted: Arc<ArcSwap<Admitted>>,
+    /// Locked for a whole change, so that an outdated record never follows a newer one.
+    saved: Arc<Mutex<SavedNumbers>>,
+}
+
+impl Registry {
+    pub(crate) fn new(node: &Node, proxy: &Arc<ProxyState>, membership: &Membership) -> Self {
+        Self {
+            proxy: Arc::clone(proxy),
+            membership: membership.clone(),
+            node: node.clone().into(),
+            admitted: Arc::default(),
+            saved: Arc::new(SavedNumbers::load(&node.data_dir).into()),
+        }
+    }
+
+    /// Replaces all instances of a source, and returns those that are not offered. Open requests continue.
+    ///
+    /// A removed instance that `still_runs` serves until callers have switched. Otherwise its calls are refused at once,
+    /// because another program may get its address.
+    pub async fn update(
+        &self,
+        source: InstanceSource,
+        instances: Vec<Instance>,
+        still_runs: impl Fn(&Instance) -> bool,
+    ) -> Vec<Refusal> {
+        self.apply(&[(source, instances)].into(), still_runs).await.refusals
+    }
+
+    /// The first refusal that an update would cause.
+    pub(crate) async fn check(&self, update: &Update) -> Result<(), Refusal> {
+        let saved = self.saved.lock().await;
+        let next = self.admitted.load().updated(update, &saved.numbers, &self.node);
+        next.refusals_of(update).into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// [`Self::update`] for several sources at once.
+    pub(crate) async fn apply(&self, update: &Update, still_runs: impl Fn(&Instance) -> bool) -> Applied {
+        let mut saved = self.saved.lock().await;
+        let before = self.admitted.load_full();
+        let after = Arc::new(before.updated(update, &saved.numbers, &self.node));
+        self.admitted.store(Arc::clone(&after));
+        self.forget_later(self.proxy.local_services.apply(endpoint_changes(&before, &after, still_runs)));
+        saved.save(&after);
+
+        let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };
+        for old in before.entries.values() {
+            if after.counterpart(old).is_some() {
+                continue;
+            }
+
+            if after.is_free(&old.instance.service, old.number) {
+                // The membership fails only if the node is stopping.
+                let _ = self.membership.withdraw(&old.instance.service, old.number).await;
+            }
+            applied.changes.push(ChangeReport::new("removed", self.describe(&old.instance)));
+            applied.services.insert(old.instance.service.clone());
+        }
+
+        for new in after.entries.values() {
+            let old = before.counterpart(new).map(|old| &old.instance);
+            if old == Some(&new.instance) {
+                applied.changes.extend(self.renew_roots(new));
+                continue;
+            }
+
+            self.register(new).await;
+            let action = if old.is_some() { "changed" } else { "added" };
+            applied.changes.push(ChangeReport::new(action, self.describe(&new.instance)));
+            applied.services.insert(new.instance.service.clone());
+        }
+        applied
+    }
+
+    /// Publishes the current health of an endpoint, or of the one that has replaced it.
+    pub(crate) async fn publish(&self, endpoint: &LocalEndpoint) {
+        let _change = self.saved.lock().await;
+        let admitted = self.admitted.load_full();
+        let (number, _) = Port::split(endpoint.number);
+        let Some(entry) = admitted.by_number.get(&(endpoint.service.clone(), number)) else { return };
+
+        let is_healthy = self.health(&endpoint.service, endpoint.number) == PortHealth::Healthy;
+        let _ = self.membership.set_health(&endpoint.service, endpoint.number, is_healthy).await;
+
+        // That notice is faster than a record, but says less, and peers drop it if they have no record yet.
+        self.register(entry).await;
+    }
+
+    /// The instances of all sources that are not offered.
+    pub(crate) fn refusals(&self) -> Vec<Refusal> {
+        self.admitted.load().refusals.clone()
+    }
+
+    /// The offered instance that `instance` would replace, unless its program is down.
+    fn running_predecessor(&self, instance: &Instance) -> Option<Instance> {
+        let admitted = self.admitted.load();
+        let entry = admitted.entries.get(&instance.mesh_name())?;
+        (self.health(&instance.service, entry.number) != PortHealth::Down).then(|| entry.instance.clone())
+    }
+
+    /// Waits until local callers see this node's current endpoints of these services.
+    pub(crate) async fn wait_until_visible(&self, changed: &BTreeSet<ServiceName>) {
+        let mut services = self.proxy.services.subscribe();
+        let visible = services.wait_for(|services| {
+            changed
+                .iter()
+                .all(|service| self.is_visible(service, services.get(service).map_or(&[][..], |known| &known[..])))
+        });
+        let _ = visible.await;
+    }
+
+    fn is_visible(&self, service: &ServiceName, known: &[Endpoint]) -> bool {
+        let own =
+            known.iter().filter(|endpoint| endpoint.key.node == self.membership.id()).flat_map(Endpoint::all_ports);
+        let visible: BTreeSet<_> = own.map(|own| (own.key.instance, &own.instance, own.port, own.target)).collect();
+
+        let admitted = self.admitted.load();
+        let mut offered = BTreeSet::new();
+        for entry in admitted.entries.values().filter(|entry| entry.instance.service == *service) {
+            for (number, port) in entry.instance.ports(entry.number) {
+                offered.insert((number, &entry.instance.name, port.number, port.address()));
+            }
+        }
+        visible == offered
+    }
+
+    async fn register(&self, entry: &Entry) {
+        let health = |number| self.health(&entry.instance.service, number);
+        let _ = self.membership.register(record::build(&entry.instance, entry.number, &self.node, health)).await;
+    }
+
+    fn health(&self, service: &ServiceName, number: u32) -> PortHealth {
+        match self.proxy.local_services.find(service, number) {
+            Some(endpoint) if endpoint.is_healthy() => PortHealth::Healthy,
+            Some(endpoint) if endpoint.fails_but_responds() => PortHealth::CheckFails,
+            _ => PortHealth::Down,
+        }
+    }
+
+    fn forget_later(&self, removed: Vec<Arc<LocalEndpoint>>) {
+        for endpoint in removed {
+            let proxy = Arc::clone(&self.proxy);
+            tokio::spawn(async move {
+                tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+                proxy.local_services.forget(&endpoint);
+            });
+        }
+    }
+
+    /// Gives an unchanged egress the TLS roots that were read last.
+    fn renew_roots(&self, entry: &Entry) -> Option<ChangeReport> {
+        let read = entry.instance.default_port.tls()?;
+        let endpoint = self.proxy.local_services.find(&entry.instance.service, entry.number)?;
+        let has_changed = endpoint.application.tls()?.adopt(read);
+        has_changed.then(|| ChangeReport::new("renewed", format!("roots of {}", self.describe(&entry.instance))))
+    }
+
+    fn describe(&self, instance: &Instance) -> String {
+        let Instance { service, name, .. } = instance;
+        match instance.default_port.target {
+            Target::External(_) => format!("egress {service}"),
+            Target::Program { .. } if instance.has_default_name(&self.node.name) => format!("service {service}"),
+            Target::Program { .. } => format!("instance {name} of service {service}"),
+        }
+    }
+}
+
+/// Unchanged ports keep their endpoints, with their connections and concurrency limits.
+fn endpoint_changes(
+    before: &Admitted,
+    after: &Admitted,
+    still_runs: impl Fn(&Instance) -> bool,
+) -> Vec<EndpointChange> {
+    let mut changes = Vec::new();
+    for old in before.entries.values().filter(|old| after.counterpart(old).is_none()) {
+        let change = if still_runs(&old.instance) { EndpointChange::Remove } else { EndpointChange::Forget };
+        changes.extend(old.instance.ports(old.number).map(|(number, _)| change(old.instance.service.clone(), number)));
+    }
+
+    for new in after.entries.values() {
+        let old = before.counterpart(new).map(|old| &old.instance);
+        let may_keep = old.is_some_and(|old| old.differs_only_in_ports(&new.instance));
+        let mut old_ports: BTreeMap<_, _> = old.into_iter().flat_map(|old| old.ports(new.number)).collect();
+
+        for (number, port) in new.instance.ports(new.number) {
+            if old_ports.remove(&number) != Some(port) || !may_keep {
+                changes.push(EndpointChange::Offer(new.instance.endpoint(number, port).into()));
+            }
+        }
+        changes
+            .extend(old_ports.into_keys().map(|number| EndpointChange::Remove(new.instance.service.clone(), number)));
+    }
+    changes
+}

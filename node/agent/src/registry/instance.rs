@@ -1,0 +1,228 @@
+//! An instance as its source describes it.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use starling_balancing::ConcurrencyLimit;
+use starling_config::{Egress, Health, HostPort, Service, ServicePort};
+use starling_connection::edge::EdgeClient;
+use starling_proto::{InstanceName, MeshName, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName};
+use starling_proxy::inbound::{Application, EndpointSettings, LocalEndpoint, Readiness};
+
+/// One running program under one service name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Instance {
+    /// The service.
+    pub service: ServiceName,
+    /// Unique within the service.
+    pub name: InstanceName,
+    /// Its number within the service on this node; `None`: the registry chooses one.
+    pub number: Option<u32>,
+    /// A second name for one port of another instance. On a full node, it gives its place to any other instance.
+    pub is_alias: bool,
+    /// Labels for endpoint selection.
+    pub labels: BTreeMap<String, String>,
+    /// Whether it takes requests, apart from its health checks.
+    pub readiness: Readiness,
+    /// Capacity relative to other instances; 0: the default.
+    pub weight: u32,
+    /// Failover priority: lower tiers are used first.
+    pub tier: u8,
+    /// The port for calls that name no other.
+    pub default_port: InstancePort,
+    /// The ports that calls must name.
+    pub further_ports: Vec<InstancePort>,
+}
+
+/// A port of an [`Instance`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstancePort {
+    /// May be empty.
+    pub name: String,
+    /// The number that clients use.
+    pub number: u16,
+    /// Protocol of the program.
+    pub protocol: Protocol,
+    /// Where the agent connects to.
+    pub target: Target,
+    /// Active health check; `None`: the health follows from the requests.
+    pub health: Option<Health>,
+    /// Limit of concurrent requests.
+    pub limit: ConcurrencyLimit,
+    /// Timeouts, retries and load balancing for callers.
+    pub route: RouteSettings,
+}
+
+/// The server behind a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// A program on or near this host.
+    Program {
+        /// Where it listens.
+        address: SocketAddr,
+        /// The address to connect from; `None` leaves the choice to the kernel.
+        source: Option<IpAddr>,
+    },
+    /// A host outside the mesh.
+    External(Box<ExternalHost>),
+}
+
+/// The host of an `[[egress]]`.
+#[derive(Debug, Clone)]
+pub struct ExternalHost {
+    address: HostPort,
+    authority: String,
+    ca: Option<PathBuf>,
+    tls: Option<EdgeClient>,
+}
+
+/// The content of the roots does not count: they are renewed in place, which keeps connections open.
+impl PartialEq for ExternalHost {
+    fn eq(&self, other: &Self) -> bool {
+        self.address == other.address && self.ca == other.ca && self.tls.is_some() == other.tls.is_some()
+    }
+}
+
+impl Eq for ExternalHost {}
+
+impl Instance {
+    /// A ready instance with one port.
+    #[must_use]
+    pub const fn new(service: ServiceName, name: InstanceName, default_port: InstancePort) -> Self {
+        Self {
+            service,
+            name,
+            number: None,
+            is_alias: false,
+            labels: BTreeMap::new(),
+            readiness: Readiness::Ready,
+            weight: 0,
+            tier: 0,
+            default_port,
+            further_ports: Vec::new(),
+        }
+    }
+
+    /// The instance of a `[[service]]` on this node.
+    pub(crate) fn of_service(service: &Service, node: &str) -> Self {
+        let mut labels = service.labels.clone();
+        if let Some(split_by) = &service.split_by {
+            labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
+        }
+
+        let name = service.instance.clone().unwrap_or_else(|| InstanceName::default_for(node, &labels));
+        let default_port =
+            InstancePort::configured(service.port_name.clone().unwrap_or_default(), service.default_port());
+        let further_ports = service.ports.iter().cloned().map(|(name, port)| InstancePort::configured(name, port));
+        Self {
+            labels,
+            weight: service.weight,
+            tier: service.tier,
+            further_ports: further_ports.collect(),
+            ..Self::new(service.name.clone(), name, default_port)
+        }
+    }
+
+    /// The instance of an `[[egress]]` on this node.
+    pub(crate) fn of_egress(egress: &Egress, tls: Option<EdgeClient>, node: &str) -> Self {
+        let host =
+            ExternalHost { address: egress.address.clone(), authority: egress.authority(), ca: egress.ca.clone(), tls };
+        let port = InstancePort {
+            name: String::new(),
+            number: egress.port,
+            protocol: egress.protocol,
+            target: Target::External(host.into()),
+            health: None,
+            limit: egress.limit,
+            route: egress.route.clone(),
+        };
+
+        let name = InstanceName::default_for(node, &BTreeMap::new());
+        Self { weight: egress.weight, tier: egress.tier, ..Self::new(egress.name.clone(), name, port) }
+    }
+
+    pub(super) fn mesh_name(&self) -> MeshName {
+        MeshName { service: self.service.clone(), instance: Some(self.name.clone()) }
+    }
+
+    pub(super) fn has_default_name(&self, node: &str) -> bool {
+        self.name == InstanceName::default_for(node, &self.labels)
+    }
+
+    /// Its ports with their endpoint numbers, if the instance has this number.
+    pub(crate) fn ports(&self, number: u32) -> impl Iterator<Item = (u32, &InstancePort)> {
+        let further = self.further_ports.iter().map(move |port| (port.key().endpoint_number(number), port));
+        further.chain([(number, &self.default_port)])
+    }
+
+    /// Whether a port that both have needs no new endpoint.
+    pub(super) fn differs_only_in_ports(&self, other: &Self) -> bool {
+        self.labels == other.labels
+            && self.readiness == other.readiness
+            && self.weight == other.weight
+            && self.tier == other.tier
+    }
+
+    /// A new endpoint for one of [`Self::ports`].
+    pub(crate) fn endpoint(&self, number: u32, port: &InstancePort) -> LocalEndpoint {
+        let application = match &port.target {
+            Target::Program { address, source } => Application::local(*address).with_source(*source),
+            Target::External(host) => {
+                Application::external(&host.address.host, host.address.port, host.tls.clone(), &host.authority)
+            }
+        };
+
+        let mut endpoint = LocalEndpoint::new(self.service.clone(), application, port.protocol, port.number);
+        endpoint.instance = self.name.clone();
+        endpoint.number = number;
+        endpoint.port_name = port.name.as_str().into();
+        endpoint.readiness = self.readiness;
+        endpoint.labels.clone_from(&self.labels);
+        endpoint.health.clone_from(&port.health);
+        endpoint.settings = EndpointSettings { weight: self.weight, tier: self.tier, route: port.route.clone() };
+        endpoint.with_limit(port.limit)
+    }
+}
+
+impl InstancePort {
+    /// An unnamed port with the defaults of `[[service]]`.
+    #[must_use]
+    pub fn new(number: u16, protocol: Protocol, address: SocketAddr) -> Self {
+        Self {
+            name: String::new(),
+            number,
+            protocol,
+            target: Target::Program { address, source: None },
+            health: None,
+            limit: ConcurrencyLimit::default(),
+            route: RouteSettings::default(),
+        }
+    }
+
+    fn configured(name: String, keys: ServicePort) -> Self {
+        let ServicePort { address, source_address, protocol, port, health, limit, route } = keys;
+        let target = Target::Program { address, source: source_address };
+        Self { name, number: port, protocol, target, health, limit, route }
+    }
+
+    /// Where its program listens; `None` for an external host.
+    #[must_use]
+    pub const fn address(&self) -> Option<SocketAddr> {
+        match self.target {
+            Target::Program { address, .. } => Some(address),
+            Target::External(_) => None,
+        }
+    }
+
+    pub(super) const fn key(&self) -> Port {
+        Port::new(self.number, self.protocol)
+    }
+
+    pub(super) fn tls(&self) -> Option<&EdgeClient> {
+        match &self.target {
+            Target::Program { .. } => None,
+            Target::External(host) => host.tls.as_ref(),
+        }
+    }
+}

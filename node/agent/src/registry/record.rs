@@ -1,0 +1,74 @@
+//! The catalog record of an instance.
+
+use prost::Message as _;
+use starling_config::Node;
+use starling_gossip::catalog::{Key, signed_size};
+use starling_proto::CHECK_FAILS_LABEL;
+use starling_proto::mesh::v1;
+use starling_proxy::inbound::Readiness;
+
+use super::instance::{Instance, InstancePort};
+
+/// The current health of an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PortHealth {
+    Healthy,
+    /// The program responds, and says that it is unhealthy.
+    CheckFails,
+    Down,
+}
+
+/// `health` gets the number of an endpoint.
+pub(super) fn build(
+    instance: &Instance,
+    number: u32,
+    node: &Node,
+    health: impl Fn(u32) -> PortHealth,
+) -> v1::ServiceRecord {
+    let default = port_record(&instance.default_port, health(number));
+    let further =
+        instance.further_ports.iter().map(|port| port_record(port, health(port.key().endpoint_number(number))));
+
+    let mut labels = instance.labels.clone();
+    if default.check_fails {
+        labels.insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned());
+    }
+
+    v1::ServiceRecord {
+        service: instance.service.path().to_owned(),
+        instance: number,
+        name: if instance.has_default_name(&node.name) { String::new() } else { instance.name.to_string() },
+        labels,
+        zone: node.zone.clone(),
+        draining: instance.readiness == Readiness::Terminating,
+        weight: instance.weight,
+        tier: instance.tier.into(),
+        port: default.port,
+        port_name: default.name,
+        protocol: default.protocol,
+        target: default.target,
+        healthy: default.healthy,
+        strict: default.strict,
+        route: default.route,
+        ports: further.collect(),
+    }
+}
+
+fn port_record(port: &InstancePort, health: PortHealth) -> v1::PortRecord {
+    v1::PortRecord {
+        name: port.name.clone(),
+        port: port.number.into(),
+        protocol: v1::Protocol::from(port.protocol).into(),
+        target: port.address().map(Into::into),
+        healthy: health == PortHealth::Healthy,
+        strict: port.health.as_ref().is_some_and(|check| check.strict),
+        check_fails: health == PortHealth::CheckFails,
+        route: (!port.route.is_empty()).then(|| (&port.route).into()),
+    }
+}
+
+/// Bytes of the signed record while the instance is healthy and drains.
+pub(super) fn size(instance: &Instance, number: u32, node: &Node) -> usize {
+    let record = v1::ServiceRecord { draining: true, ..build(instance, number, node, |_| PortHealth::Healthy) };
+    signed_size(&Key::service(&instance.service, number), record.encode_to_vec().into())
+}

@@ -1,0 +1,192 @@
+//! `starling register` as a source of instances.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use starling_admin::{Registration, ReloadError};
+use starling_config::Config;
+use starling_proto::{InstanceName, MeshName, atomic_file};
+use tokio::time::Instant;
+
+use super::{Applied, Instance, InstancePort, InstanceSource, Refusal, Registry, Update};
+use crate::health;
+
+const FILE: &str = "registered.json";
+/// Time for which one request waits for a check, unless the check needs longer. The command repeats its request.
+const CHECK_WAIT: Duration = Duration::from_secs(3);
+
+/// The registered instances, kept in `node.data_dir` over restarts.
+pub(crate) struct Registrations {
+    path: PathBuf,
+    /// The key of an instance with the default name is its service, as in the files of released versions.
+    all: BTreeMap<MeshName, Registration>,
+    registry: Registry,
+}
+
+impl Registrations {
+    /// Reads the instances that were registered before this start.
+    pub(crate) fn load(registry: &Registry) -> Self {
+        let path = registry.node.data_dir.join(FILE);
+        let stored = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let all = stored.unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                tracing::error!(path = %path.display(), %error, "registered services are lost: register them again");
+            }
+            BTreeMap::new()
+        });
+        Self { path, all, registry: registry.clone() }
+    }
+
+    /// The configured instances, and the registered ones with the defaults of this configuration.
+    pub(crate) fn with_configured(&self, config: &Config, configured: Vec<Instance>) -> Update {
+        let mut update = self.update(config, &self.all);
+        update.insert(InstanceSource::Configuration, configured);
+        update
+    }
+
+    /// Offers [`Self::with_configured`]. Forgets the registrations that the configuration replaces, so that they never return.
+    pub(crate) async fn apply_configuration(&mut self, config: &Config, configured: Vec<Instance>) -> Applied {
+        let count = self.all.len();
+        self.all.retain(|name, _| !is_configured(config, name));
+        if self.all.len() < count
+            && let Err(error) = self.store(self.all.clone())
+        {
+            tracing::warn!("{error}");
+        }
+
+        for (name, keys) in &self.all {
+            if let Err(error) = read(&self.registry, config, name, keys) {
+                tracing::error!(service = %name, %error, "a registered service is not offered");
+            }
+        }
+
+        let applied = self.registry.apply(&self.with_configured(config, configured), |_| true).await;
+        for refusal in &applied.refusals {
+            tracing::error!(%refusal, "an instance is not offered");
+        }
+        applied
+    }
+
+    pub(crate) async fn register(
+        &mut self,
+        config: &Config,
+        name: MeshName,
+        keys: Registration,
+    ) -> Result<Applied, ReloadError> {
+        let name = without_default_instance(config, name);
+        read(&self.registry, config, &name, &keys)?;
+
+        let mut all = self.all.clone();
+        all.insert(name, keys);
+        let update = self.update(config, &all);
+        self.registry.check(&update).await?;
+
+        if all != self.all {
+            self.store(all)?;
+        }
+        let applied = self.registry.apply(&update, |_| true).await;
+        match applied.refusals.first() {
+            Some(refusal) => Err(refusal.clone().into()),
+            None => Ok(applied),
+        }
+    }
+
+    pub(crate) async fn deregister(&mut self, config: &Config, name: MeshName) -> Result<Applied, ReloadError> {
+        let name = without_default_instance(config, name);
+        refuse_configured(config, &name)?;
+
+        let mut all = self.all.clone();
+        all.remove(&name).ok_or(ReloadError::NotRegistered(name))?;
+        self.store(all)?;
+        Ok(self.registry.apply(&self.update(config, &self.all), |_| true).await)
+    }
+
+    fn update(&self, config: &Config, all: &BTreeMap<MeshName, Registration>) -> Update {
+        let valid = all.iter().filter_map(|(name, keys)| read(&self.registry, config, name, keys).ok());
+        [(InstanceSource::Registration, valid.collect())].into()
+    }
+
+    fn store(&mut self, all: BTreeMap<MeshName, Registration>) -> Result<(), ReloadError> {
+        let text = serde_json::to_vec_pretty(&all).unwrap_or_default();
+        let failed = |error| ReloadError::Refused(format!("{} cannot be written: {error}", self.path.display()));
+
+        // The headers of a health check may hold a token.
+        atomic_file::replace(&self.path, &text, atomic_file::PRIVATE).map_err(failed)?;
+        self.all = all;
+        Ok(())
+    }
+}
+
+impl From<Refusal> for ReloadError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(format!("{refusal}: {}", refusal.cause.hint()))
+    }
+}
+
+/// If a registration would replace a running instance, waits until its new or changed health checks pass.
+pub(crate) async fn check_replacement(
+    registry: &Registry,
+    config: &Config,
+    name: &MeshName,
+    keys: &Registration,
+) -> Result<(), ReloadError> {
+    let new = read(registry, config, name, keys)?;
+    let Some(old) = registry.running_predecessor(&new) else { return Ok(()) };
+    let is_unchanged =
+        |port: &InstancePort| old.ports(0).any(|(_, known)| known.target == port.target && known.health == port.health);
+    let changed: Vec<_> = new.ports(0).filter(|(_, port)| !is_unchanged(port)).collect();
+
+    let started = Instant::now();
+    for (number, port) in changed {
+        // A standby never passes a strict check.
+        let Some(check) = port.health.as_ref().filter(|check| !check.strict) else { continue };
+        let remaining = Registration::MAX_CHECK_WAIT.saturating_sub(started.elapsed());
+        let limit = (check.timeout * check.healthy).max(CHECK_WAIT).min(remaining);
+
+        let endpoint = new.endpoint(number, port);
+        if let Err(reason) = health::wait_until_passing(&endpoint, limit).await {
+            return Err(ReloadError::NotHealthy { address: endpoint.application.to_string(), reason });
+        }
+    }
+    Ok(())
+}
+
+/// Applies the rules of `[[service]]`.
+fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registration) -> Result<Instance, ReloadError> {
+    refuse_configured(config, name)?;
+    let MeshName { service, instance } = name;
+    if !registry.proxy.identity.load().services().matches(service) {
+        return Err(ReloadError::Refused(format!(
+            "the certificate does not let this node run '{service}'; `starling identity` lists its services"
+        )));
+    }
+
+    let mut keys = serde_json::to_value(keys).unwrap_or_default();
+    keys["name"] = service.to_string().into();
+    let mut service = starling_config::read_service(&keys, config).map_err(ReloadError::Refused)?;
+    service.instance.clone_from(instance);
+    Ok(Instance::of_service(&service, &config.node.name))
+}
+
+fn without_default_instance(config: &Config, mut name: MeshName) -> MeshName {
+    name.instance.take_if(|instance| *instance == InstanceName::default_for(&config.node.name, &BTreeMap::new()));
+    name
+}
+
+/// Only an instance with a name of its own may be registered beside configured ones.
+fn is_configured(config: &Config, name: &MeshName) -> bool {
+    let mut copies = config.services.iter().filter(|service| service.name == name.service);
+    copies.any(|copy| name.instance.is_none() || copy.instance == name.instance)
+        || config.egresses.iter().any(|egress| egress.name == name.service)
+}
+
+fn refuse_configured(config: &Config, name: &MeshName) -> Result<(), ReloadError> {
+    if is_configured(config, name) {
+        let reason = format!("'{name}' is a service of the configuration: change it there, and run `starling reload`");
+        return Err(ReloadError::Refused(reason));
+    }
+    Ok(())
+}
