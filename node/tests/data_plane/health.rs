@@ -101,6 +101,19 @@ async fn health_check_marks_an_endpoint_without_any_request() {
 }
 
 #[tokio::test]
+async fn health_check_sends_its_host_and_headers() {
+    let backend = Backend::fixed("").await;
+    let check = "health = { http = '/', host = 'shop.mesh', headers = { User-Agent = 'probe', x-key = '7' } }\n";
+    let mesh = TestMesh::new();
+    let _shop = mesh.node("shop-1").offers("shop", backend.address).with(check).start();
+
+    eventually("a check", || !backend.requests().is_empty()).await;
+    for (name, value) in [("host", "shop.mesh"), ("user-agent", "probe"), ("x-key", "7")] {
+        assert_eq!(backend.last().header(name), Some(value));
+    }
+}
+
+#[tokio::test]
 async fn service_without_a_usable_endpoint_is_reported_by_check_and_metrics() {
     let (_mesh, _serving, web) = pair(closed_port().await).await;
     // The first failed request marks the endpoint.

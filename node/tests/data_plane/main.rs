@@ -41,6 +41,7 @@ mod routing;
 mod shared_connections;
 mod shutdown;
 mod source_address;
+mod strict_health;
 mod tcp;
 mod telemetry;
 mod udp;
