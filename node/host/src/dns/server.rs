@@ -291,7 +291,7 @@ impl QueryHandler {
     fn fit(&self, reply: Vec<u8>, query: &[u8], client: SocketAddr) -> Vec<u8> {
         let length = reply.len();
         let reply = Zone::fit(reply, query);
-        if reply.len() < length && !self.serves_others {
+        if reply.len() < length && self.upstreams.are_redirected() {
             capture::expect_tcp_query(client.is_ipv4());
         }
         reply

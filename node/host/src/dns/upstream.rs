@@ -110,6 +110,11 @@ impl Upstreams {
         self
     }
 
+    /// Whether queries for these servers are redirected here.
+    pub(super) fn are_redirected(&self) -> bool {
+        matches!(self, Self::System(system) if system.stands_in.load(Ordering::Relaxed))
+    }
+
     /// Search domains of this host.
     pub(super) fn search(&self) -> Vec<String> {
         if let Self::System(system) = self { system.current().search.clone() } else { Vec::new() }

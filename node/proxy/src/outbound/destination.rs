@@ -67,7 +67,7 @@ fn endpoint_at(context: &Context, address: SocketAddr) -> Option<Destination> {
     let policies = context.state.local_services.policies();
     let endpoint = matching.iter().min_by_key(|endpoint| {
         let listens_there = endpoint.target.is_some_and(|target| target.port() == address.port());
-        (policies.for_parent(&endpoint.key.service).is_none(), endpoint.draining, !listens_there)
+        (policies.for_parent(&endpoint.key.service).is_none(), endpoint.draining, !listens_there, !endpoint.responds())
     })?;
 
     let is_pinned = !endpoint.protocol.is_http() || is_pod_at(endpoint, address);

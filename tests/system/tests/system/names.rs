@@ -39,6 +39,10 @@ const TABLE: &[(&str, &[&str])] = &[
     ("orders.mesh SRV", &["ANSWER: 1", "SRV\t0 1 80 orders.mesh.", "ADDITIONAL: 2", "A\tVIP"]),
     ("_http._tcp.orders.mesh SRV", &["_http._tcp.orders.mesh.\t5\tIN\tSRV\t0 1 80 orders.mesh."]),
     ("_postgresql._tcp.db.shop.mesh SRV", &["SRV\t0 1 5432 db.shop.mesh."]),
+    // Instances.
+    ("node-0.orders.default.mesh AAAA", &["status: NOERROR", "ANSWER: 0"]),
+    ("node-1.orders.default.mesh A", &["status: NXDOMAIN", "mesh.\t\t\t0\tIN\tSOA", " 86400 0"]),
+    ("_5432._tcp._instances.db.shop.mesh SRV", &["0 1 5432 node-0.db.shop.mesh."]),
     // Reverse lookups.
     ("-x VIP", &["status: NOERROR", "PTR\torders.mesh."]),
     ("-x 127.77.0.1", &["status: NXDOMAIN", "77.127.in-addr.arpa.\t0\tIN\tSOA"]),
