@@ -29,6 +29,7 @@ mod kubernetes;
 mod log;
 mod members;
 mod observe;
+mod offered_ports;
 mod output;
 mod plan;
 mod policy;

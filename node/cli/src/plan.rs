@@ -17,7 +17,7 @@ use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::output::{Format, Listing, ago, column};
-use crate::policy::DefaultName;
+use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
 use crate::quota;
 use crate::routes::{Rerouted, rerouted, review};
@@ -31,6 +31,9 @@ pub(super) struct Arguments {
     /// Another default for services that no document selects
     #[arg(long, value_name = "ACTION")]
     default: Option<DefaultName>,
+    /// Another mode for the other names of further ports
+    #[arg(long, value_name = "MODE")]
+    ports: Option<PortsMode>,
 }
 
 /// A call whose decision would change.
@@ -50,6 +53,7 @@ const LISTING: Listing<Change> = Listing {
         column("THEN", |one| one.after.clone()),
         column("FROM", |one| source(&one.call)),
         column("TO", |one| one.call.dst.to_string()),
+        column("PORT", |one| one.call.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
         column("REQUEST", |one| request(&one.call)),
         column("LAST", |one| ago(one.call.last)),
         column("BECAUSE", |one| one.reason.clone()),
@@ -70,16 +74,21 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
     let store = store_with_trials(&global.client().signed_documents().await?)?;
 
-    let mut proposal = Proposal::load(global, Some(&store), &manifests).await;
+    let mut proposal = Proposal::try_load(global, Some(&store), &manifests).await?;
     // The tests of a policy are written for the present default.
     let tests = proposal.test();
     if let Some(default) = arguments.default {
-        proposal = proposal.with_default(default.into());
+        proposal = proposal.with_setting(|policies| policies.with_default(default.into()));
+    }
+    if let Some(mode) = arguments.ports {
+        proposal = proposal.with_setting(|policies| policies.with_all_ports(mode == PortsMode::Enforce));
     }
     proposal.warn_of_gaps(global).await;
 
     let has_quotas = manifests.iter().any(|manifest| manifest.quota().is_some());
-    let has_others = arguments.default.is_some() || manifests.iter().any(|manifest| manifest.quota().is_none());
+    let has_others = arguments.default.is_some()
+        || arguments.ports.is_some()
+        || manifests.iter().any(|manifest| manifest.quota().is_none());
     let mut missing = if has_others { plan_decisions(global, &store, &proposal).await? } else { Vec::new() };
     tests?;
 
@@ -98,10 +107,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
 /// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.
 async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>) -> Result<Vec<String>, Failure> {
-    let client = global.client();
     let Proposal { manifests, before, after, .. } = proposal;
 
-    let services: BTreeMap<_, _> = client.services().await?.into_iter().map(|one| (one.name.clone(), one)).collect();
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
     review(global, store, manifests, &routes).await?;
     if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
@@ -114,7 +121,7 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len());
     if !routes.is_empty() {
-        let moved = rerouted([before.routes(), after.routes()], &services, &calls);
+        let moved = rerouted([before, after], &calls);
         summary = format!("{summary}, {} would go elsewhere", moved.len());
         if routes.iter().flat_map(|(_, route)| &route.rules).any(Rule::needs_more_than_path) {
             summary.push_str("\nrules that match headers or the query were not tried: nodes record neither");
@@ -174,7 +181,8 @@ fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
             eprintln!("warning: {node} had more kinds of calls than it can store");
         }
         for call in report.calls {
-            let key = (call.dst.clone(), call.src.clone(), call.method.clone(), call.path.clone());
+            let key =
+                (call.dst.clone(), call.src.clone(), call.method.clone(), call.path.clone(), call.port, call.pinned);
             let known = all.entry(key).or_insert_with(|| call.clone());
             known.last = known.last.max(call.last);
         }
@@ -198,13 +206,15 @@ fn compare(before: &Authorizer, after: &Authorizer, calls: &[CallReport]) -> Vec
 
 /// The result and its reason. A denial at any backend counts.
 fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) {
-    let arrivals = authorizer.decide(&Call {
+    let replayed = Call {
         from: call.src.as_ref(),
         to: &call.dst,
         method: call.method.as_deref().unwrap_or_default(),
         target: call.path.as_bytes(),
-        port: authorizer.port(&call.dst),
-    });
+        port: authorizer.port(&call.dst, call.port.unwrap_or(0)),
+    };
+    let arrivals = if call.pinned { authorizer.decide_by_rule(&replayed, None) } else { authorizer.decide(&replayed) };
+
     let Some(decision) = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and) else {
         return ("allowed", "no policy concerns the service".to_owned());
     };
@@ -221,7 +231,7 @@ fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) 
 mod tests {
     use starling_documents::DefaultAction;
     use starling_policy::Policies;
-    use starling_routes::RouteTable;
+    use starling_routes::{OfferedPorts, RouteTable};
 
     use super::*;
 
@@ -231,6 +241,8 @@ mod tests {
             src: src.map(|src| src.parse().unwrap()),
             method: request.map(|(method, _)| method.to_owned()),
             path: request.map(|(_, path)| path.to_owned()).unwrap_or_default(),
+            port: None,
+            pinned: false,
             last: Timestamp::UNIX_EPOCH,
         }
     }
@@ -250,7 +262,7 @@ mod tests {
             call(Some("web"), "db", None),
         ];
         let authorizer =
-            |policies: &Policies| Authorizer::new(policies.clone(), RouteTable::default(), BTreeMap::new());
+            |policies: &Policies| Authorizer::new(policies.clone(), RouteTable::default(), OfferedPorts::default());
         let denied = |after: &Policies| {
             let changes = compare(&authorizer(&before), &authorizer(after), &calls);
             assert!(changes.iter().all(|change| (&*change.before, &*change.after) == ("allowed", "denied")));

@@ -1,4 +1,4 @@
-//! `starling policy`: tests authorization policies, and sets their default.
+//! `starling policy`: tests authorization policies, and sets their default and their reach.
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
@@ -29,6 +29,21 @@ pub(super) enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Set whether policies guard further ports under other names and at the addresses of pods
+    Ports {
+        /// New meshes enforce; meshes from earlier versions audit
+        mode: PortsMode,
+        #[command(flatten)]
+        owner: OwnerArguments,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum PortsMode {
+    /// Count and log the calls to other names, and leave the ports of pods open
+    Audit,
+    /// Refuse those calls, and shut the ports of pods
+    Enforce,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -54,6 +69,7 @@ impl From<DefaultName> for DefaultAction {
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Test(arguments) => test(global, &arguments).await,
+        Verb::Ports { mode, owner } => set_ports(global, &owner, mode).await,
         Verb::Default { action, owner, trial, force } => {
             set_default(global, &owner, action.into(), (&trial, force)).await
         }
@@ -91,4 +107,16 @@ async fn set_default(
     }
     let name = format!("{default:?}");
     published.report(global, &name, "default", json!({ "default": name }), vec![("default", name.clone())])
+}
+
+/// `starling policy ports`.
+async fn set_ports(global: &Global, owner: &OwnerArguments, mode: PortsMode) -> Result<(), Failure> {
+    let change = owner.change(global, |spec| {
+        spec.all_ports = mode == PortsMode::Enforce;
+        Ok(())
+    });
+    let published = owner.out.publish_change(global, &change.await?).await?;
+
+    let name = format!("{mode:?}");
+    published.report(global, &name, "ports", json!({ "ports": name }), vec![("ports", name.clone())])
 }

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use starling_admin::{ClientError, MemberReport, ServiceReport};
-use starling_documents::{DefaultAction, Problem, Store};
+use starling_admin::{ClientError, MemberReport};
+use starling_documents::{Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::Policies;
 use starling_proto::ServiceName;
 use starling_quota::{QUOTA_KIND, Quota};
-use starling_routes::{Authorizer, Gap, RouteTable};
+use starling_routes::{Authorizer, Gap, OfferedPorts, RouteTable};
 
 use crate::args::Global;
 use crate::documents::file::warn;
 use crate::failure::Failure;
+use crate::offered_ports;
 use crate::output::{joined, sanitize};
 use crate::routes::table_of;
 
@@ -21,15 +22,14 @@ pub(crate) struct Proposal<'p> {
     /// `None` without an agent.
     store: Option<&'p Store>,
     pub(crate) manifests: &'p [Manifest],
-    changes_default: bool,
-    services: Vec<ServiceReport>,
+    changes_mesh: bool,
     members: Vec<MemberReport>,
     pub(crate) before: Authorizer,
     pub(crate) after: Authorizer,
 }
 
 /// The decisions of the mesh with these documents added.
-pub(crate) fn authorizer(store: Option<&Store>, manifests: &[Manifest], services: &[ServiceReport]) -> Authorizer {
+pub(crate) fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: OfferedPorts) -> Authorizer {
     let mut policies = store.map(Policies::of_store).unwrap_or_default();
     for policy in manifests.iter().filter_map(Manifest::policy) {
         policies = policies.with(policy.clone());
@@ -39,31 +39,45 @@ pub(crate) fn authorizer(store: Option<&Store>, manifests: &[Manifest], services
         table_of(store).with(manifests.iter().filter_map(|manifest| manifest.route(store, None)))
     });
 
-    let services = services.iter().map(|service| (service.name.clone(), (service.port, service.protocol)));
-    Authorizer::new(policies, routes, services.collect())
+    Authorizer::new(policies, routes, offered)
 }
 
 impl<'p> Proposal<'p> {
     /// Asks the agent for services and members, if one runs here.
     pub(crate) async fn load(global: &Global, store: Option<&'p Store>, manifests: &'p [Manifest]) -> Self {
-        let client = global.client();
-        let catalog = async { Ok::<_, ClientError>((client.services().await?, client.members().await?)) };
-        let (services, members) = catalog.await.unwrap_or_else(|error| {
+        Self::try_load(global, store, manifests).await.unwrap_or_else(|error| {
             if !matches!(error, ClientError::Unreachable { .. }) {
                 eprintln!("warning: names and backends are not checked: {}", sanitize(&error.to_string()));
             }
-            Default::default()
-        });
-
-        let before = authorizer(store, &[], &services);
-        let after = authorizer(store, manifests, &services);
-        Self { store, manifests, changes_default: false, services, members, before, after }
+            Self::new(store, manifests, OfferedPorts::default(), Vec::new())
+        })
     }
 
-    /// Also changes the default of the mesh.
-    pub(crate) fn with_default(self, default: DefaultAction) -> Self {
-        let policies = self.after.policies().clone().with_default(default);
-        Self { changes_default: true, after: self.after.with_policies(policies), ..self }
+    /// Fails without an agent.
+    pub(crate) async fn try_load(
+        global: &Global,
+        store: Option<&'p Store>,
+        manifests: &'p [Manifest],
+    ) -> Result<Self, ClientError> {
+        let client = global.client();
+        Ok(Self::new(store, manifests, offered_ports::load(&client).await?, client.members().await?))
+    }
+
+    fn new(
+        store: Option<&'p Store>,
+        manifests: &'p [Manifest],
+        offered: OfferedPorts,
+        members: Vec<MemberReport>,
+    ) -> Self {
+        let before = authorizer(store, &[], offered.clone());
+        let after = authorizer(store, manifests, offered);
+        Self { store, manifests, changes_mesh: false, members, before, after }
+    }
+
+    /// Also changes a setting of the whole mesh.
+    pub(crate) fn with_setting(self, change: impl FnOnce(Policies) -> Policies) -> Self {
+        let policies = change(self.after.policies().clone());
+        Self { changes_mesh: true, after: self.after.with_policies(policies), ..self }
     }
 
     /// Runs the tests of the policies. Returns their number.
@@ -74,8 +88,9 @@ impl<'p> Proposal<'p> {
     /// Warns of callers, services and ports that the mesh does not have: such a rule never matches. Needs an agent.
     pub(crate) fn warn_of_unknown_names(&self) {
         let certificates = self.members.iter().filter_map(|member| member.certificate.clone());
+        let offered = self.after.offered();
         let mut known = KnownNames {
-            offered: self.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
+            offered: offered.services().map(|service| (service.clone(), offered.numbers(service))).collect(),
             named: certificates.flat_map(|certificate| certificate.services).collect(),
         };
         // Older agents do not report the services of certificates.
@@ -84,8 +99,9 @@ impl<'p> Proposal<'p> {
         }
 
         // A service that only a route defines can have policies too.
-        let routed = &self.after;
-        known.offered.extend(routed.routes().names().map(|service| (service.clone(), routed.port(service))));
+        for (service, routes) in self.after.routes().services().filter(|(_, routes)| routes.has_own_routes()) {
+            known.offered.entry(service.clone()).or_insert_with(|| routes.ports());
+        }
 
         for manifest in self.manifests {
             for Problem { key, cause, hint } in known.unknown(manifest) {
@@ -94,17 +110,26 @@ impl<'p> Proposal<'p> {
         }
     }
 
-    /// Warns of backends that escape the policies or the quota of their parent, in the namespaces of the change.
+    /// Warns of backends, names and ports that escape a policy or a quota, in the namespaces of the change.
     pub(crate) async fn warn_of_gaps(&self, global: &Global) {
         let changed = self.manifests.iter().filter(|manifest| manifest.fault().is_none());
         let namespaces: BTreeSet<_> = changed.map(|manifest| manifest.document_name().namespace).collect();
-        let is_changed = |service: &ServiceName| self.changes_default || namespaces.contains(service.namespace());
+        let is_changed = |service: &ServiceName| self.changes_mesh || namespaces.contains(service.namespace());
 
         let mut gaps = self.after.open_backends();
+        gaps.extend(self.after.open_siblings());
         gaps.extend(self.uncounted_backends(global).await);
 
-        for gap in gaps.iter().filter(|gap| is_changed(&gap.parent) || is_changed(&gap.backend)) {
+        for gap in gaps.iter().filter(|gap| is_changed(&gap.protected) || is_changed(&gap.bypass)) {
             eprintln!("warning: {}\n  hint: {}", sanitize(&gap.cause), gap.hint);
+        }
+
+        let audited = joined(self.after.audited_ports().into_iter().filter(|service| is_changed(service)));
+        if !audited.is_empty() {
+            eprintln!(
+                "warning: the further ports of {audited} stay open under other names and at the addresses of pods"
+            );
+            eprintln!("  hint: `starling policy ports enforce` closes them");
         }
     }
 

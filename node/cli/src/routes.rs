@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use serde::Serialize;
-use starling_admin::{
-    CallReport, EndpointReport, EndpointState, MemberReport, MemberState, ServiceReport, SettingReport,
-};
+use starling_admin::{CallReport, EndpointReport, EndpointState, MemberReport, MemberState, SettingReport};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
 use starling_proto::{Protocol, RouteSettings, ServiceName, VERSION_LABEL, clock, duration, nearest};
 use starling_routes::{
-    Backend, Fault, Filter, Links, Parent, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
+    Authorizer, Backend, Fault, Filter, Links, OfferedPorts, Parent, Request, Route, RouteTable, Rule, Selection,
+    ServiceRoutes, Side,
 };
 
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};
 use crate::failure::{Exit, Failure};
+use crate::offered_ports;
 use crate::output::{Listing, column, counted, joined, sanitize};
 
 /// `apply` warns of a backend whose load would grow by this factor if the others fail.
@@ -68,7 +68,7 @@ pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) 
 
 /// The services of the mesh, with the endpoints of those that some routes name.
 pub(super) struct Instances {
-    services: BTreeMap<ServiceName, ServiceReport>,
+    offered: OfferedPorts,
     endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
 }
 
@@ -115,12 +115,11 @@ impl Instances {
     /// Asks the agent; `None` if none runs here.
     pub(super) async fn load<'r>(global: &Global, routes: impl Iterator<Item = &'r Route>) -> Option<Self> {
         let client = global.client();
-        let services = client.services().await.ok()?.into_iter().map(|service| (service.name.clone(), service));
-        let mut this = Self { services: services.collect(), endpoints: BTreeMap::new() };
+        let mut this = Self { offered: offered_ports::load(&client).await.ok()?, endpoints: BTreeMap::new() };
         for route in routes {
             let backends = route.rules.iter().flat_map(Rule::destinations).map(|backend| &backend.service);
             for service in route.parents.iter().map(|parent| &parent.service).chain(backends) {
-                if this.services.contains_key(service) && !this.endpoints.contains_key(service) {
+                if this.offered.contains(service) && !this.endpoints.contains_key(service) {
                     this.endpoints.insert(service.clone(), client.endpoints(service).await.unwrap_or_default());
                 }
             }
@@ -128,14 +127,47 @@ impl Instances {
         Some(this)
     }
 
-    pub(super) fn service(&self, service: &ServiceName) -> Option<&ServiceReport> {
-        self.services.get(service)
+    pub(super) fn is_offered(&self, service: &ServiceName) -> bool {
+        self.offered.contains(service)
+    }
+
+    /// The ports of an offered service, if `port` is none of them.
+    fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
+        let declared = self.offered.numbers(service);
+        let is_missing = !declared.is_empty() && !declared.contains(&port?);
+        is_missing.then(|| declared.iter().map(u16::to_string).collect::<Vec<_>>().join(" or "))
+    }
+
+    /// Refuses a route or a fault for a port without HTTP.
+    fn check_protocol(
+        &self,
+        manifest: &Manifest,
+        key: &str,
+        service: &ServiceName,
+        port: Option<u16>,
+    ) -> Result<(), Failure> {
+        let Some(protocol) =
+            self.offered.protocol(service, port.unwrap_or(0)).filter(|protocol| !protocol.may_be_http())
+        else {
+            return Ok(());
+        };
+
+        let problem = if self.offered.may_serve_http(service) {
+            Problem::new(
+                key,
+                format!("this port of {service} is a {protocol} port"),
+                "set port to an HTTP or gRPC port",
+            )
+        } else {
+            Problem::new(key, format!("{service} is a {protocol} service"), "routes and faults apply to HTTP and gRPC")
+        };
+        Err(refusal(manifest, Exit::Failed, &problem))
     }
 
     /// A hint for a service that no node offers.
     pub(super) fn nearest(&self, service: &ServiceName) -> String {
-        let names: Vec<String> = self.services.keys().map(ToString::to_string).collect();
-        let namesake = self.services.keys().find(|one| one.name() == service.name()).map(ToString::to_string);
+        let names: Vec<String> = self.offered.services().map(ToString::to_string).collect();
+        let namesake = self.offered.services().find(|one| one.name() == service.name()).map(ToString::to_string);
         let meant =
             namesake.or_else(|| nearest(&service.to_string(), names.iter().map(|name| &**name)).map(str::to_owned));
         meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
@@ -147,19 +179,24 @@ impl Instances {
         self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
     }
 
-    /// As [`Backend::cluster`] decides on each node. The share is that of the document.
-    pub(super) fn backend(&self, parent: &ServiceName, backend: &Backend, share: f64) -> BackendReport {
-        let service = backend.serving_service(parent, |service| self.services.contains_key(service));
+    /// As [`Backend::cluster`] decides on each node, for a call to the port `called`. The share is that of the document.
+    pub(super) fn backend(&self, parent: &ServiceName, called: u16, backend: &Backend, share: f64) -> BackendReport {
+        let service = backend.serving_service(parent, |service| self.offered.contains(service));
         let version = if service == parent { backend.version_label(parent) } else { None };
-        let port = self
-            .services
-            .get(service)
-            .map(|known| known.port)
-            .filter(|port| backend.port.is_some_and(|own| own != *port));
-        let endpoints =
-            if port.is_none() && backend.is_service { self.of_version(service, version) } else { Vec::new() };
+        let port = self.offered.backend_port(backend, parent, called);
+        let other_ports = self.other_ports(service, port);
+
+        let mut endpoints =
+            if other_ports.is_none() && backend.is_service { self.of_version(service, version) } else { Vec::new() };
+        if let Some(port) = port.filter(|port| self.offered.is_further(service, *port)) {
+            endpoints = endpoints
+                .into_iter()
+                .filter_map(|default| default.all_ports().find(|endpoint| endpoint.port == port))
+                .collect();
+        }
+
         let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
-        let left_out = match (port, endpoints.first()) {
+        let left_out = match (other_ports, endpoints.first()) {
             _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
             (Some(port), _) => Some(format!("the port of {service} is {port}")),
             (None, None) => Some("it has no instance".to_owned()),
@@ -171,9 +208,15 @@ impl Instances {
     }
 
     /// The backends of a rule, each with the share that it gets now from this caller.
-    fn shares(&self, parent: &ServiceName, rule: &Rule, caller: Option<&ServiceName>) -> Vec<BackendReport> {
+    fn shares(
+        &self,
+        parent: &ServiceName,
+        called: u16,
+        rule: &Rule,
+        caller: Option<&ServiceName>,
+    ) -> Vec<BackendReport> {
         let report = |backend: &Backend| {
-            let report = self.backend(parent, backend, rule.share(backend));
+            let report = self.backend(parent, called, backend, rule.share(backend));
             let foreign = || format!("the signer has no rights in {}", backend.service.namespace());
             if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
         };
@@ -194,31 +237,31 @@ impl Instances {
     /// Warnings of a route for one of its parents.
     fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
         let (mut found, service) = (Vec::new(), &parent.service);
-        match (self.services.get(service), parent.port) {
-            (Some(known), Some(port)) if known.port != port => {
-                let cause = format!("{service} has the port {}, so the route has no effect", known.port);
-                found.push(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"));
-            }
-            (None, _) if route.name.namespace != service.namespace() => {
-                found.push(Problem::new(&parent.key, format!("no node offers {service}"), self.nearest(service)));
-            }
-            _ => {}
+        let called = parent.port.unwrap_or(0);
+
+        if let Some(ports) = self.other_ports(service, parent.port) {
+            let cause = format!("{service} has the port {ports}, so the route has no effect");
+            found.push(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"));
+        } else if !self.is_offered(service) && route.name.namespace != service.namespace() {
+            found.push(Problem::new(&parent.key, format!("no node offers {service}"), self.nearest(service)));
         }
+
         for rule in &route.rules {
-            let versions = || rule.backends.iter().filter(|one| self.backend(service, one, 0.0).version.is_some());
+            let versions =
+                || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
             for backend in rule.destinations() {
-                let (report, name) = (self.backend(service, backend, rule.share(backend)), &backend.service);
+                let (report, name) = (self.backend(service, called, backend, rule.share(backend)), &backend.service);
                 let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
                 let label = backend.version_label(service);
                 if report.instances == 0 && backend.weight > 0 && backend.is_service {
                     let hint = match label {
-                        _ if self.services.contains_key(name) => "correct the port".to_owned(),
+                        _ if self.offered.contains(name) => "correct the port".to_owned(),
                         Some(label) => format!("instances of {service} need labels = {{ version = \"{label}\" }}"),
                         None => self.nearest(name),
                     };
                     warn(format!("{name} gets no requests: {}", report.left_out.unwrap_or_default()), &hint);
                 }
-                if self.services.contains_key(name) && label.is_some() && !self.of_version(service, label).is_empty() {
+                if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
                     warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
                 }
                 if let Some(other) = versions().next().filter(|_| name == service && backend.weight > 0) {
@@ -264,8 +307,10 @@ pub(super) async fn review(
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
-            check_protocol(manifest, "spec.services", instances.service(service))?;
-            if instances.service(service).is_none() && !table.names().any(|name| name == service) {
+            if !instances.offered.may_serve_http(service) {
+                instances.check_protocol(manifest, "spec.services", service, None)?;
+            }
+            if !instances.is_offered(service) && !table.names().any(|name| name == service) {
                 let problem =
                     Problem::new("spec.services", format!("no node offers {service}"), instances.nearest(service));
                 return Err(refusal(manifest, Exit::NotFound, &problem));
@@ -281,11 +326,13 @@ pub(super) async fn review(
             };
             warnings.extend(others.iter().filter(is_merged).flat_map(|other| route.overlaps(other)));
             let Some(instances) = &instances else { continue };
-            check_protocol(manifest, &parent.key, instances.service(&parent.service))?;
+            instances.check_protocol(manifest, &parent.key, &parent.service, parent.port)?;
+            let called = parent.port.unwrap_or(0);
             let mut meanings = BTreeMap::new();
             for backend in route.rules.iter().flat_map(Rule::destinations) {
-                let report = instances.backend(&parent.service, backend, 0.0);
-                check_protocol(manifest, &backend.key, instances.service(&report.service))?;
+                let report = instances.backend(&parent.service, called, backend, 0.0);
+                let port = instances.offered.backend_port(backend, &parent.service, called);
+                instances.check_protocol(manifest, &backend.key, &report.service, port)?;
                 meanings.insert(&backend.service, report.meaning());
             }
             for (name, meaning) in meanings {
@@ -333,14 +380,6 @@ fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Pro
         }
     }
     Ok(())
-}
-
-fn check_protocol(manifest: &Manifest, key: &str, service: Option<&ServiceReport>) -> Result<(), Failure> {
-    let Some(service) = service.filter(|one| matches!(one.protocol, Protocol::Tcp | Protocol::Udp)) else {
-        return Ok(());
-    };
-    let cause = format!("{} is a {} service", service.name, service.protocol);
-    Err(refusal(manifest, Exit::Failed, &Problem::new(key, cause, "routes and faults apply to HTTP and gRPC")))
 }
 
 fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> Vec<Problem> {
@@ -403,12 +442,12 @@ impl RouteReport {
     pub(super) async fn new(
         global: &Global,
         service: &ServiceName,
+        port: u16,
         routes: &ServiceRoutes,
         request: &Request<'_>,
     ) -> Option<Self> {
         let instances = Instances::load(global, routes.routes().iter().map(|route| &**route)).await?;
-        let has_port = |port| instances.service(service).is_none_or(|known| known.port == port);
-        let (route, index) = match routes.select(request, has_port) {
+        let (route, index) = match instances.offered.select(routes, service, port, request) {
             Selection::Service => return None,
             Selection::NoMatch => return Some(Self::default()),
             Selection::Rule(route, index) => (route, index),
@@ -417,7 +456,7 @@ impl RouteReport {
         let rewritten = rule
             .all_filters()
             .find_map(|one| if let Filter::Rewrite(one) = one { one.target(request.target) } else { None });
-        let backends = instances.shares(service, rule, request.caller);
+        let backends = instances.shares(service, port, rule, request.caller);
         let most = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
         Some(Self {
             route: Some(route.name.to_string()),
@@ -533,11 +572,10 @@ pub(super) struct Rerouted {
 }
 
 /// Compares two tables on recorded calls. Those have no headers and no query, and were recorded at the backend.
-pub(super) fn rerouted(
-    [before, after]: [&RouteTable; 2],
-    services: &BTreeMap<ServiceName, ServiceReport>,
-    calls: &[CallReport],
-) -> Vec<Rerouted> {
+pub(super) fn rerouted(authorizers: [&Authorizer; 2], calls: &[CallReport]) -> Vec<Rerouted> {
+    let [before, after] = authorizers.map(Authorizer::routes);
+    let offered = authorizers[0].offered();
+
     let mut parents: BTreeMap<&ServiceName, BTreeSet<&ServiceName>> = BTreeMap::new();
     for (parent, routes) in before.services() {
         for backend in routes.rules().flat_map(|(_, _, rule)| &rule.backends) {
@@ -545,15 +583,16 @@ pub(super) fn rerouted(
         }
     }
     let (mut found, headers) = (BTreeMap::new(), HeaderMap::new());
-    for call in calls {
+    for call in calls.iter().filter(|call| !call.pinned) {
         let Some(method) = &call.method else { continue };
-        let is_grpc = services.get(&call.dst).is_some_and(|service| service.protocol == Protocol::Grpc);
+        let is_grpc = offered.protocol(&call.dst, call.port.unwrap_or(0)) == Some(Protocol::Grpc);
         let (caller, target) = (call.src.as_ref(), call.path.as_bytes());
         let request = Request { caller, method, target, authority: None, headers: &headers, is_grpc };
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
-            let has_port = |port| services.get(service).is_none_or(|known| known.port == port);
-            let [old, new] = [before, after]
-                .map(|table| table.service(service).map_or(Selection::Service, |one| one.select(&request, has_port)));
+            let port = authorizers[0].port(service, call.port.unwrap_or(0));
+            let [old, new] = [before, after].map(|table| {
+                table.service(service).map_or(Selection::Service, |one| offered.select(one, service, port, &request))
+            });
             let leads_there = matches!(old, Selection::Rule(route, index) if route.rules[index].backends.iter().any(|one| one.service == call.dst));
             let [(before, _), (after, reason)] = [old, new].map(|selection| match selection {
                 Selection::Service => ("any instance".to_owned(), "no route applies".to_owned()),
@@ -563,10 +602,15 @@ pub(super) fn rerouted(
                 }
             });
             if before != after && (leads_there || *service == call.dst) {
-                let key = (service, caller, method, &call.path);
+                let key = (service, caller, method, &call.path, port);
                 found.insert(
                     key,
-                    Rerouted { call: CallReport { dst: service.clone(), ..call.clone() }, before, after, reason },
+                    Rerouted {
+                        call: CallReport { dst: service.clone(), port: (port != 0).then_some(port), ..call.clone() },
+                        before,
+                        after,
+                        reason,
+                    },
                 );
             }
         }

@@ -221,12 +221,14 @@ async fn check_instances(
         ));
     }
     let Some(instances) = Instances::load(global, [&**route].into_iter()).await else { return Ok(()) };
-    if used.clone().any(|backend| instances.backend(service, backend, 0.0).instances > 0) {
+    let port = route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port);
+    if used.clone().any(|backend| instances.backend(service, port.unwrap_or(0), backend, 0.0).instances > 0) {
         return Ok(());
     }
-    let hint = match instances.service(service) {
-        Some(_) => format!("`starling endpoints {service} -o wide` shows the label version of each instance"),
-        None => instances.nearest(service),
+    let hint = if instances.is_offered(service) {
+        format!("`starling endpoints {service} -o wide` shows the label version of each instance")
+    } else {
+        instances.nearest(service)
     };
     let message = format!("all requests would fail: there is no instance of {}; --force applies it", joined(used));
     Err(Failure::new(Exit::NotFound, message, hint))

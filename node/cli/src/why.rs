@@ -9,14 +9,15 @@ use starling_admin::{ClientError, SettingReport, WhyReport};
 use starling_config::default;
 use starling_documents::Store;
 use starling_policy::{Call, Decision};
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{MeshName, Protocol, ServiceName};
 use starling_quota::{QUOTA_KIND, Quota};
-use starling_routes::{Arrival, Authorizer, Request, RouteTable, ServiceRoutes};
+use starling_routes::{Arrival, Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
-use crate::failure::Failure;
-use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
+use crate::failure::{Exit, Failure};
+use crate::offered_ports;
+use crate::output::{Format, Listing, column, joined, print_document, print_pairs, print_result, write_stdout};
 use crate::protection::authorizer;
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{look_up, print_endpoints};
@@ -24,9 +25,12 @@ use crate::trial::print_trials;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Service, such as orders, or orders.shop for the namespace shop
-    #[arg(value_parser = service)]
-    service: ServiceName,
+    /// Service, such as orders, or orders.shop for the namespace shop; INSTANCE.SERVICE.NAMESPACE names one instance
+    #[arg(value_name = "SERVICE", value_parser = mesh_name)]
+    name: MeshName,
+    /// Port of the call; without it, the default port
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
     /// Show whether this service may call it, and which policy decides
     #[arg(long, value_name = "SERVICE", value_parser = service)]
     from: Option<ServiceName>,
@@ -38,6 +42,11 @@ pub(super) struct Arguments {
     /// A header of the request, for the routes of the service
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = header, requires = "method")]
     headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+fn mesh_name(text: &str) -> Result<MeshName, String> {
+    let name = text.strip_suffix(&format!(".{}", default::DNS_SUFFIX)).unwrap_or(text);
+    service(text).map(MeshName::from).or_else(|error| name.parse().map_err(|_| error))
 }
 
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
@@ -57,7 +66,10 @@ const SETTINGS: Listing<SettingReport> = Listing {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let (client, documents) = (global.client(), agent_documents(global).await);
-    let is_request = arguments.from.is_some() || arguments.method.is_some();
+    let is_request = arguments.from.is_some()
+        || arguments.method.is_some()
+        || arguments.port.is_some()
+        || arguments.name.instance.is_some();
     // The settings can be read with fewer rights than the documents.
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
     let store = documents.as_ref().map(store_with_trials).transpose()?;
@@ -66,7 +78,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
         report => report.map(|report| (service.clone(), Some(report))),
     };
-    let (service, report) = look_up(&arguments.service, find).await?;
+    let (service, report) = look_up(&arguments.name.service, find).await?;
     if is_request {
         let trials = documents.as_ref().map_or(&[][..], |documents| &documents.trials);
         print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
@@ -109,29 +121,42 @@ async fn explain_request(
     table: &RouteTable,
 ) -> Result<(), Failure> {
     let http = arguments.method.as_deref().zip(arguments.path.as_deref());
-    let (services, caller) = (global.client().services().await?, arguments.from.as_ref());
-    let find = |name: &ServiceName| services.iter().find(|service| service.name == *name);
+    let caller = arguments.from.as_ref();
+    let instance = arguments.name.instance.as_ref();
     let routes = table.service(to);
-    let authorizer = authorizer(store, &[], &services);
+    let authorizer = authorizer(store, &[], offered_ports::load(&global.client()).await?);
+    let port = authorizer.port(to, arguments.port.unwrap_or(0));
+
     let mut rule = None;
     let mut route = None;
-    if let Some(((method, path), routes)) = http.zip(routes) {
+    if let Some(((method, path), routes)) = http.zip(routes)
+        && instance.is_none()
+    {
         let (headers, name): (HeaderMap, _) =
             (arguments.headers.iter().cloned().collect(), format!("{to}.{}", default::DNS_SUFFIX));
         let is_grpc = headers.get(header::CONTENT_TYPE).map_or_else(
-            || method == "POST" && find(to).is_some_and(|service| service.protocol == Protocol::Grpc),
+            || method == "POST" && authorizer.offered().protocol(to, port) == Some(Protocol::Grpc),
             |kind| kind.as_bytes().starts_with(b"application/grpc"),
         );
         let authority = (!headers.contains_key(header::HOST)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
-        rule = authorizer.rule(to, &request);
-        route = RouteReport::new(global, to, routes, &request).await;
+        rule = authorizer.rule(to, port, &request);
+        route = RouteReport::new(global, to, port, routes, &request).await;
     }
 
     let (method, path) = http.unwrap_or_default();
-    let call = Call { from: caller, to, method, target: path.as_bytes(), port: authorizer.port(to) };
-    let arrivals = authorizer.decide_by_rule(&call, rule);
-    let quotas = store.map(|store| limits(store, &authorizer, &call, &arrivals)).unwrap_or_default();
+    let call = Call { from: caller, to, method, target: path.as_bytes(), port };
+    let arrivals = match instance {
+        Some(instance) => authorizer.decide_pinned(&call, instance),
+        None => authorizer.decide_by_rule(&call, rule),
+    };
+    if arrivals.is_empty() {
+        let message = format!("no node offers port {port} of {}", arguments.name);
+        return Err(Failure::new(Exit::NotFound, message, format!("`starling endpoints {to}` lists the instances")));
+    }
+
+    let inherited: BTreeSet<_> = arrivals.iter().flat_map(|arrival| arrival.inherited.clone()).collect();
+    let quotas = store.map(|store| limits(store, &call, &arrivals)).unwrap_or_default();
 
     // A denial at any backend counts.
     let decision = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and);
@@ -159,6 +184,14 @@ async fn explain_request(
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
+    if arguments.port.is_some_and(|called| called != port) && port != 0 {
+        value["port"] = json!(port);
+        rows.push(("port", format!("{port}, the default: no instance declares the called port")));
+    }
+    if !inherited.is_empty() {
+        value["inherited"] = json!(inherited);
+        rows.push(("inherits", format!("the policies of {}: same instance and port", joined(&inherited))));
+    }
     rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
     rows.extend(quotas.into_iter().map(|limit| ("quota", limit)));
     print_result(global.output, verdict, &value, &rows)?;
@@ -168,15 +201,10 @@ async fn explain_request(
 }
 
 /// The limits that select a call: those of the called service, and those of its backends.
-fn limits(store: &Store, authorizer: &Authorizer, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
+fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
     let mut calls: Vec<_> = arrivals
         .iter()
-        .map(|arrival| Call {
-            to: &arrival.service,
-            target: &arrival.target,
-            port: authorizer.port(&arrival.service),
-            ..*call
-        })
+        .map(|arrival| Call { to: &arrival.service, target: &arrival.target, port: arrival.port, ..*call })
         .collect();
     if calls.iter().any(|served| served.to != call.to) {
         calls.push(*call);

@@ -1,6 +1,6 @@
 //! Finds the callers, services and ports of a policy that the mesh does not have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_documents::Problem;
 use starling_proto::{ServiceName, ServicePattern, nearest};
@@ -10,8 +10,8 @@ use crate::manifest::Manifest;
 /// The service names that the agent knows.
 #[derive(Debug, Default)]
 pub struct KnownNames {
-    /// Services with the port that callers use.
-    pub offered: BTreeMap<ServiceName, u16>,
+    /// Services with the ports that callers use.
+    pub offered: BTreeMap<ServiceName, BTreeSet<u16>>,
     /// Services in the certificates of the members.
     pub named: Vec<ServicePattern>,
 }
@@ -26,8 +26,10 @@ impl KnownNames {
         let selected =
             self.offered.iter().filter(|(service, _)| policy.services().any(|(_, one)| one.matches(service)));
         let selected: Vec<_> = selected.collect();
-        let ports = policy.ports().into_iter().filter(|(_, port)| selected.iter().all(|(_, known)| *known != port));
+        let ports =
+            policy.ports().into_iter().filter(|(_, port)| selected.iter().all(|(_, known)| !known.contains(port)));
         if let Some((service, known)) = selected.first() {
+            let known = known.iter().map(u16::to_string).collect::<Vec<_>>().join(" or ");
             found.extend(ports.map(|(key, port)| {
                 let cause = format!("no selected service has port {port}");
                 Problem::new(
@@ -70,7 +72,9 @@ mod tests {
     #[test]
     fn unknown_names_get_the_nearest_known_one() {
         let known = |named: &[&str]| KnownNames {
-            offered: [("cart.shop", 80), ("orders.shop", 80)].map(|(name, port)| (name.parse().unwrap(), port)).into(),
+            offered: [("cart.shop", 80), ("orders.shop", 80)]
+                .map(|(name, port)| (name.parse().unwrap(), BTreeSet::from([port])))
+                .into(),
             named: named.iter().map(|name| name.parse().unwrap()).collect(),
         };
         let hint = |known: &KnownNames, name: &str| Some(known.name(String::new(), &name.parse().unwrap())?.hint);

@@ -1,30 +1,80 @@
 //! Traffic that gets around policies, quotas or a program's own authentication.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use starling_admin::CheckReport;
 use starling_config::{SOURCE_ADDRESS_HINT, appears_local};
 use starling_gossip::{Member, View};
-use starling_proto::ServiceName;
+use starling_policy::{PolicyIndex, ServedPort};
+use starling_proto::{Endpoint, ServiceName};
 use starling_proxy::ProxyState;
-use starling_routes::{Authorizer, Gap};
+use starling_routes::{Authorizer, Gap, OfferedEndpoint};
 
 use super::rules::list;
 use crate::quotas::{may_run, nodes_of};
 
 pub(super) fn check(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {
-    let mut reports = routes(proxy, view);
+    let offered = instances(view).flat_map(Endpoint::all_ports).map(offered_endpoint).collect();
+    let authorizer = Authorizer::new(proxy.local_services.policies(), proxy.routes.load().with([]), offered);
+
+    let mut reports = routes(proxy, view, &authorizer);
+    reports.extend(authorizer.open_siblings().into_iter().map(|gap| warning("policies", gap)));
+    reports.extend(audited_ports(&authorizer));
+    reports.extend(older_nodes(proxy, view));
     reports.extend(tunnels(proxy));
     reports.extend(local_sources(proxy));
     reports
 }
 
-fn routes(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {
-    let endpoints = view.services.values().filter_map(|endpoints| endpoints.first());
-    let services = endpoints.map(|endpoint| (endpoint.key.service.clone(), (endpoint.port, endpoint.protocol)));
-    let authorizer = Authorizer::new(proxy.local_services.policies(), proxy.routes.load().with([]), services.collect());
+fn instances(view: &View) -> impl Iterator<Item = &Endpoint> {
+    view.services.values().flat_map(|endpoints| endpoints.iter())
+}
 
-    let warning = |check, gap: Gap| CheckReport::warning(check, gap.cause, gap.hint);
+fn offered_endpoint(endpoint: &Endpoint) -> OfferedEndpoint {
+    let port = ServedPort {
+        service: endpoint.key.service.clone(),
+        number: endpoint.port,
+        protocol: endpoint.protocol,
+        further_name: (!endpoint.is_default_port()).then(|| Arc::clone(&endpoint.port_name)),
+    };
+    OfferedEndpoint { port, node: endpoint.key.node.to_string(), instance: None, target: endpoint.target }
+}
+
+fn warning(check: &'static str, gap: Gap) -> CheckReport {
+    CheckReport::warning(check, gap.cause, gap.hint)
+}
+
+fn audited_ports(authorizer: &Authorizer) -> Option<CheckReport> {
+    let services: Vec<_> = authorizer.audited_ports().into_iter().map(ToString::to_string).collect();
+
+    let found =
+        format!("the further ports of {} stay open under other names and at the addresses of pods", list(&services));
+    let hint = "review `starling plan --ports enforce`, then run `starling policy ports enforce`";
+    (!services.is_empty()).then(|| CheckReport::warning("policies", found, hint))
+}
+
+/// Released nodes publish no targets, so any two services of one host or pod may be siblings.
+fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
+    let mut programs: BTreeMap<_, Vec<&ServiceName>> = BTreeMap::new();
+    for Endpoint { key, instance, .. } in instances(view) {
+        if view.members.get(&key.node).is_some_and(|member| !member.knows_instances()) {
+            programs.entry((key.node, instance, key.service.namespace())).or_default().push(&key.service);
+        }
+    }
+
+    let index = PolicyIndex::new(proxy.local_services.policies());
+    programs.retain(|_, services| {
+        let mut heirs = services.iter().filter(|service| index.inherits(service));
+        heirs.any(|heir| services.iter().any(|other| other != heir && index.is_enforced(other)))
+    });
+
+    let older = names(programs.keys().filter_map(|(node, ..)| view.members.get(node)))?;
+    let found = format!("policies do not cover the other names and ports of a program on {older}");
+    Some(CheckReport::warning("policies", found, "upgrade those nodes, or give each of their services an Allow policy"))
+}
+
+fn routes(proxy: &ProxyState, view: &View, authorizer: &Authorizer) -> Vec<CheckReport> {
     let mut reports: Vec<_> = authorizer.open_backends().into_iter().map(|gap| warning("policies", gap)).collect();
 
     let has_quota = |parent: &ServiceName| proxy.local_services.quotas().limited(parent).is_some();

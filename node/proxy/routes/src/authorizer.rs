@@ -1,31 +1,27 @@
 //! Policies and routes together, for `why`, `plan`, `check` and policy tests. The proxy calls the same functions for each step.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use http::HeaderMap;
-use starling_policy::{Call, Decision, Policies, ServicePolicy};
-use starling_proto::{Protocol, ServiceName};
+use starling_policy::{Call, Decision, Policies, PolicyIndex, PortPolicy, ServedPort};
+use starling_proto::{InstanceName, Protocol, ServiceName};
 
 use crate::filter::Filter;
 use crate::matching::Request;
+use crate::offered_ports::{OfferedPorts, PortGroup, resolve_port};
 use crate::rule::Rule;
 use crate::table::{RouteTable, Selection, ServiceRoutes};
 
 /// Decides on calls as the nodes on their way would.
 #[derive(Debug)]
 pub struct Authorizer {
-    policies: Policies,
+    index: PolicyIndex,
     routes: RouteTable,
-    /// Port and protocol of each offered service.
-    services: BTreeMap<ServiceName, (u16, Protocol)>,
-    indexed: RefCell<BTreeMap<(ServiceName, Role), Option<ServicePolicy>>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
-    Parent,
-    Serving,
+    offered: OfferedPorts,
+    parents: RefCell<BTreeMap<ServiceName, PortPolicy>>,
+    ports: RefCell<BTreeMap<PortGroup, Arc<PortPolicy>>>,
 }
 
 /// A call at a service that it may reach.
@@ -33,19 +29,23 @@ enum Role {
 pub struct Arrival {
     /// The serving service.
     pub service: ServiceName,
+    /// Its port; 0 if unknown.
+    pub port: u16,
+    /// Its siblings whose policies apply there.
+    pub inherited: BTreeSet<ServiceName>,
     /// Path and query, after the filters.
     pub target: Vec<u8>,
     /// The decision of all policies on its way; `None` if none concerns it.
     pub decision: Option<Decision>,
 }
 
-/// Traffic that escapes the policies or the quota of a route's parent.
+/// Traffic that escapes the policies or the quota of a service by another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
-    /// The parent.
-    pub parent: ServiceName,
-    /// The backend.
-    pub backend: ServiceName,
+    /// The parent of a route, or a sibling.
+    pub protected: ServiceName,
+    /// The service that leads around it.
+    pub bypass: ServiceName,
     /// What escapes.
     pub cause: String,
     /// How to close the gap.
@@ -57,8 +57,8 @@ impl Gap {
     #[must_use]
     pub fn uncounted(parent: &ServiceName, backend: &ServiceName, nodes: &str) -> Self {
         Self {
-            parent: parent.clone(),
-            backend: backend.clone(),
+            protected: parent.clone(),
+            bypass: backend.clone(),
             cause: format!(
                 "the quota of {parent} does not count the requests that its route sends to {backend} on {nodes}"
             ),
@@ -68,21 +68,32 @@ impl Gap {
 }
 
 impl Authorizer {
-    /// `services`: port and protocol of each service that a node offers.
+    /// Combines the documents of a mesh with its catalog.
     #[must_use]
-    pub fn new(policies: Policies, routes: RouteTable, services: BTreeMap<ServiceName, (u16, Protocol)>) -> Self {
-        Self { policies, routes, services, indexed: RefCell::default() }
+    pub fn new(policies: Policies, routes: RouteTable, offered: OfferedPorts) -> Self {
+        Self {
+            index: PolicyIndex::new(policies),
+            routes,
+            offered,
+            parents: RefCell::default(),
+            ports: RefCell::default(),
+        }
     }
 
     /// The same routes and services under other policies.
     #[must_use]
     pub fn with_policies(self, policies: Policies) -> Self {
-        Self::new(policies, self.routes, self.services)
+        Self::new(policies, self.routes, self.offered)
     }
 
     /// The policies.
     pub const fn policies(&self) -> &Policies {
-        &self.policies
+        self.index.policies()
+    }
+
+    /// The ports that nodes offer.
+    pub const fn offered(&self) -> &OfferedPorts {
+        &self.offered
     }
 
     /// The routes.
@@ -90,18 +101,17 @@ impl Authorizer {
         &self.routes
     }
 
-    /// The port that the policies of a service see; 0 if unknown.
-    pub fn port(&self, service: &ServiceName) -> u16 {
-        match self.services.get(service) {
-            Some((port, _)) => *port,
-            None => self.routes.service(service).map_or(0, ServiceRoutes::only_port),
+    /// The port that the policies of a service see if a client names `called`, or none (0). Returns 0 if it is unknown.
+    pub fn port(&self, service: &ServiceName, called: u16) -> u16 {
+        if self.offered.contains(service) {
+            return resolve_port(called, self.offered.pool(service, called).iter().map(|group| group.port.number));
         }
+        self.routes.service(service).map_or(called, |routes| routes.routed_ports().resolve(called))
     }
 
-    /// The rule of a service's routes for a request.
-    pub fn rule(&self, service: &ServiceName, request: &Request<'_>) -> Option<&Rule> {
-        let has_port = |port| self.services.get(service).is_none_or(|(known, _)| *known == port);
-        match self.routes.service(service)?.select(request, has_port) {
+    /// The rule of a service's routes for a request to a port.
+    pub fn rule(&self, service: &ServiceName, port: u16, request: &Request<'_>) -> Option<&Rule> {
+        match self.offered.select(self.routes.service(service)?, service, port, request) {
             Selection::Rule(route, index) => Some(&route.rules[index]),
             Selection::Service | Selection::NoMatch => None,
         }
@@ -109,7 +119,7 @@ impl Authorizer {
 
     /// Decides on a call without headers, whose path is the one that the policies of its service see: a recorded call, or a test.
     pub fn decide(&self, call: &Call<'_>) -> Vec<Arrival> {
-        let is_grpc = |service: &ServiceName| matches!(self.services.get(service), Some((_, Protocol::Grpc)));
+        let is_grpc = |service: &ServiceName| self.offered.protocol(service, call.port) == Some(Protocol::Grpc);
         let has_grpc_backend = |routes: &ServiceRoutes| routes.other_backends(call.to).into_iter().any(is_grpc);
         let request = Request {
             caller: call.from,
@@ -120,7 +130,7 @@ impl Authorizer {
             is_grpc: is_grpc(call.to) || self.routes.service(call.to).is_some_and(has_grpc_backend),
         };
 
-        let rule = if call.method.is_empty() { None } else { self.rule(call.to, &request) };
+        let rule = if call.method.is_empty() { None } else { self.rule(call.to, call.port, &request) };
         self.decide_by_rule(call, rule.filter(|rule| self.leaves(rule, call.to)))
     }
 
@@ -129,12 +139,16 @@ impl Authorizer {
         let mut arrivals = Vec::new();
 
         if let Some(rule) = rule {
-            let of_parent = if self.leaves(rule, call.to) { self.apply(Role::Parent, call) } else { None };
+            let of_parent = if self.leaves(rule, call.to) { self.parent_decision(call) } else { None };
 
             for backend in rule.backends.iter().filter(|backend| rule.share(backend) > 0.0 && backend.is_for(call.from))
             {
-                let to = backend.serving_service(call.to, |service| self.services.contains_key(service));
-                let Some(&(port, _)) = self.services.get(to) else { continue };
+                let to = backend.serving_service(call.to, |service| self.offered.contains(service));
+                let port = self.offered.backend_port(backend, call.to, call.port);
+                let pool = self.offered.pool(to, port.unwrap_or(0));
+                if port.is_some_and(|port| pool.iter().all(|group| group.port.number != port)) {
+                    continue;
+                }
 
                 let rewritten = rule.filters.iter().chain(&backend.filters).find_map(|filter| match filter {
                     Filter::Rewrite(rewrite) => rewrite.target(call.target),
@@ -142,17 +156,44 @@ impl Authorizer {
                 });
                 let target = rewritten.as_deref().unwrap_or(call.target);
 
-                let of_backend = self.apply(Role::Serving, &Call { to, target, port, ..*call });
-                let decision = of_parent.clone().into_iter().chain(of_backend).reduce(Decision::and);
-                arrivals.push(Arrival { service: to.clone(), target: target.to_vec(), decision });
+                for group in pool {
+                    let mut arrival = self.arrive(&Call { to, target, port: group.port.number, ..*call }, group);
+                    arrival.decision = of_parent.clone().into_iter().chain(arrival.decision).reduce(Decision::and);
+                    arrivals.push(arrival);
+                }
             }
         }
 
-        if arrivals.is_empty() {
-            let decision = self.apply(Role::Serving, call);
-            arrivals.push(Arrival { service: call.to.clone(), target: call.target.to_vec(), decision });
+        if arrivals.is_empty() { self.decide_unrouted(call) } else { arrivals }
+    }
+
+    /// Decides on a call to one instance, which no route applies to. Empty unless the instance has the port.
+    pub fn decide_pinned(&self, call: &Call<'_>, instance: &InstanceName) -> Vec<Arrival> {
+        let mut pool = self.offered.pool(call.to, call.port);
+        pool.retain(|group| self.offered.has_instance(group, instance));
+
+        pool.into_iter().map(|group| self.arrive(&Call { port: group.port.number, ..*call }, group)).collect()
+    }
+
+    fn decide_unrouted(&self, call: &Call<'_>) -> Vec<Arrival> {
+        let pool = self.offered.pool(call.to, call.port);
+        if pool.is_empty() {
+            let port = ServedPort {
+                service: call.to.clone(),
+                number: call.port,
+                protocol: Protocol::Detect,
+                further_name: None,
+            };
+            return vec![self.arrive(call, &PortGroup { port, siblings: Vec::new() })];
         }
-        arrivals
+
+        // A test may name no port, or one that no instance has yet.
+        let is_declared = pool.iter().any(|group| group.port.number == call.port);
+        let arrive = |group: &PortGroup| {
+            let port = if is_declared { group.port.number } else { call.port };
+            self.arrive(&Call { port, ..*call }, group)
+        };
+        pool.into_iter().map(arrive).collect()
     }
 
     /// Each parent of a route with each other offered service that the route leads to.
@@ -162,15 +203,17 @@ impl Authorizer {
             .flat_map(|(parent, routes)| {
                 routes.other_backends(parent).into_iter().map(move |backend| (parent, backend))
             })
-            .filter(|(_, backend)| self.services.contains_key(*backend))
+            .filter(|(_, backend)| self.offered.contains(backend))
     }
 
     /// The backends that are more open than their parents.
     pub fn open_backends(&self) -> Vec<Gap> {
-        let open = self.backends().filter(|(parent, backend)| self.policies.is_more_open(backend, parent));
+        let open = self.backends().filter(|(parent, backend)| {
+            self.policies().is_more_open(backend, parent) && !self.inherits(backend, parent)
+        });
         open.map(|(parent, backend)| Gap {
-            parent: parent.clone(),
-            backend: backend.clone(),
+            protected: parent.clone(),
+            bypass: backend.clone(),
             cause: format!(
                 "{backend} is a backend of {parent}, and admits direct calls that the policies of {parent} deny"
             ),
@@ -179,29 +222,73 @@ impl Authorizer {
         .collect()
     }
 
-    fn leaves(&self, rule: &Rule, parent: &ServiceName) -> bool {
-        rule.leaves(parent, |service| self.services.contains_key(service))
+    /// The names that do not inherit the Deny rules of a sibling, although no policy was written for them.
+    pub fn open_siblings(&self) -> Vec<Gap> {
+        let mut pairs = BTreeSet::new();
+        for PortGroup { port, siblings } in self.offered.all_groups() {
+            let escaped = siblings.iter().filter(|sibling| self.index.escapes_by_pattern(port, sibling));
+            pairs.extend(escaped.map(|sibling| (&sibling.service, &port.service)));
+        }
+
+        let gap = |(protected, name): (&ServiceName, &ServiceName)| Gap {
+            protected: protected.clone(),
+            bypass: name.clone(),
+            cause: format!(
+                "{name} leads to a port of {protected}, and admits calls that the policies of {protected} deny"
+            ),
+            hint: format!("add {name} to spec.services of those policies: with an Allow policy, it inherits none"),
+        };
+        pairs.into_iter().map(gap).collect()
     }
 
-    fn apply(&self, role: Role, call: &Call<'_>) -> Option<Decision> {
-        let mut indexed = self.indexed.borrow_mut();
-        let policy = indexed.entry((call.to.clone(), role)).or_insert_with(|| match role {
-            Role::Parent => self.policies.for_parent(call.to),
-            Role::Serving => self.policies.for_service(call.to),
-        });
-        Some(policy.as_ref()?.decide(&call.request()))
+    /// The protected services with a further port that only `starling policy ports enforce` closes completely.
+    pub fn audited_ports(&self) -> BTreeSet<&ServiceName> {
+        let audited =
+            self.offered.all_groups().filter(|group| self.index.is_only_audited(&group.port, &group.siblings));
+        audited.map(|group| &group.port.service).collect()
+    }
+
+    /// Whether the policies of `sibling` guard each endpoint of `service`.
+    fn inherits(&self, service: &ServiceName, sibling: &ServiceName) -> bool {
+        self.offered.groups(service).into_iter().all(|group| self.policy(group).guards().any(|guard| guard == sibling))
+    }
+
+    fn leaves(&self, rule: &Rule, parent: &ServiceName) -> bool {
+        rule.leaves(parent, |service| self.offered.contains(service))
+    }
+
+    fn parent_decision(&self, call: &Call<'_>) -> Option<Decision> {
+        let mut parents = self.parents.borrow_mut();
+        parents.entry(call.to.clone()).or_insert_with(|| self.index.for_parent(call.to)).decide(|| call.request())
+    }
+
+    fn arrive(&self, call: &Call<'_>, group: &PortGroup) -> Arrival {
+        let policy = self.policy(group);
+        Arrival {
+            service: call.to.clone(),
+            port: call.port,
+            inherited: policy.guards().filter(|guard| *guard != call.to).cloned().collect(),
+            target: call.target.to_vec(),
+            decision: policy.decide(|| call.request()),
+        }
+    }
+
+    fn policy(&self, group: &PortGroup) -> Arc<PortPolicy> {
+        let mut ports = self.ports.borrow_mut();
+        Arc::clone(
+            ports.entry(group.clone()).or_insert_with(|| Arc::new(self.index.for_port(&group.port, &group.siblings))),
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::{Value, json};
     use starling_documents::DefaultAction;
     use starling_policy::AuthorizationPolicy;
 
     use super::*;
+    use crate::OfferedEndpoint;
     use crate::testing::{body, read, service};
 
     /// A mesh in which a route leads from `orders` to the service `blue`.
@@ -215,8 +302,18 @@ mod tests {
         Authorizer::new(
             policies,
             RouteTable::default().with([Arc::new(route)]),
-            [(service("blue"), (80, Protocol::Http))].into(),
+            [endpoint("blue", "a")].into_iter().collect(),
         )
+    }
+
+    fn endpoint(name: &str, node: &str) -> OfferedEndpoint {
+        let port = ServedPort { service: service(name), number: 80, protocol: Protocol::Http, further_name: None };
+        OfferedEndpoint {
+            port,
+            node: node.to_owned(),
+            instance: node.parse().ok(),
+            target: "127.0.0.1:8080".parse().ok(),
+        }
     }
 
     fn policy(services: &[&str], action: &str, path: &str) -> Value {
@@ -264,5 +361,22 @@ mod tests {
         assert!(!is_open(&[&deny, &policy(&["blue"], "Deny", "/a/*")]));
         assert!(!is_open(&[&policy(&["orders", "blue"], "Allow", "/a")]));
         assert!(authorizer(DefaultAction::Deny, &[&allow, &deny]).open_backends().is_empty());
+    }
+
+    #[test]
+    fn backend_inherits_only_on_the_nodes_that_also_offer_its_parent() {
+        let mut authorizer = authorizer(DefaultAction::Allow, &[&policy(&["orders"], "Deny", "/a")]);
+        let endpoints = [endpoint("orders", "a"), endpoint("blue", "a"), endpoint("blue", "b")];
+
+        authorizer.offered = endpoints[..2].iter().cloned().collect();
+        assert!(authorizer.open_backends().is_empty());
+
+        authorizer.offered = endpoints.into_iter().collect();
+        assert_eq!(authorizer.open_backends().len(), 1);
+
+        let call = Call { from: None, to: &service("blue"), method: "GET", target: b"/a", port: 80 };
+        let at = |instance: &str| authorizer.decide_pinned(&call, &instance.parse().unwrap()).remove(0).decision;
+        assert!(!at("a").unwrap().allowed);
+        assert_eq!(at("b"), None);
     }
 }

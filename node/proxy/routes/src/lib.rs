@@ -13,6 +13,7 @@ pub mod baggage;
 mod fault;
 mod filter;
 mod matching;
+mod offered_ports;
 mod rights;
 mod route;
 mod rule;
@@ -25,6 +26,7 @@ pub use authorizer::{Arrival, Authorizer, Gap};
 pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
 pub use matching::Request;
+pub use offered_ports::{OfferedEndpoint, OfferedPorts, resolve_port};
 pub use rights::Rights;
 pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,

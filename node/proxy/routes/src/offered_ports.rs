@@ -1,0 +1,149 @@
+//! The ports of all services of a mesh, for commands that predict what the nodes do with a call.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use starling_policy::{ServedPort, Siblings};
+use starling_proto::{InstanceName, Protocol, ServiceName};
+
+use crate::matching::Request;
+use crate::rule::Backend;
+use crate::table::{Selection, ServiceRoutes};
+
+/// One port of one instance.
+#[derive(Debug, Clone)]
+pub struct OfferedEndpoint {
+    /// Service and port.
+    pub port: ServedPort,
+    /// Name of its node.
+    pub node: String,
+    /// `None` if unknown.
+    pub instance: Option<InstanceName>,
+    /// Address of its program; `None` if unknown.
+    pub target: Option<SocketAddr>,
+}
+
+impl From<ServedPort> for OfferedEndpoint {
+    fn from(port: ServedPort) -> Self {
+        Self { port, node: String::new(), instance: None, target: None }
+    }
+}
+
+/// The ports of each service that a node offers.
+#[derive(Debug, Clone, Default)]
+pub struct OfferedPorts(BTreeMap<ServiceName, BTreeMap<PortGroup, BTreeSet<InstanceName>>>);
+
+/// Endpoints that have the same policies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PortGroup {
+    pub(crate) port: ServedPort,
+    pub(crate) siblings: Vec<ServedPort>,
+}
+
+/// The port that the policies of a route's parent see: the called one if an endpoint of the pool has it, or else the lowest.
+pub fn resolve_port(called: u16, pool: impl Iterator<Item = u16>) -> u16 {
+    pool.min_by_key(|port| (*port != called, *port)).unwrap_or(0)
+}
+
+impl FromIterator<OfferedEndpoint> for OfferedPorts {
+    fn from_iter<I: IntoIterator<Item = OfferedEndpoint>>(endpoints: I) -> Self {
+        let endpoints: Vec<_> = endpoints.into_iter().collect();
+        let mut nodes: BTreeMap<String, Siblings> = BTreeMap::new();
+        for endpoint in &endpoints {
+            nodes.entry(endpoint.node.clone()).or_default().insert(endpoint.port.clone(), endpoint.target);
+        }
+
+        let mut offered = Self::default();
+        for OfferedEndpoint { port, node, instance, target } in endpoints {
+            let siblings = nodes[&node].of(&port, target);
+            let groups = offered.0.entry(port.service.clone()).or_default();
+            groups.entry(PortGroup { port, siblings }).or_default().extend(instance);
+        }
+        offered
+    }
+}
+
+impl OfferedPorts {
+    /// The offered services.
+    pub fn services(&self) -> impl Iterator<Item = &ServiceName> + Clone {
+        self.0.keys()
+    }
+
+    /// Whether a node offers the service.
+    pub fn contains(&self, service: &ServiceName) -> bool {
+        self.0.contains_key(service)
+    }
+
+    /// The declared ports of a service.
+    pub fn numbers(&self, service: &ServiceName) -> BTreeSet<u16> {
+        self.groups(service).iter().map(|group| group.port.number).collect()
+    }
+
+    /// The protocol of the port that a call reaches. `called`: 0 for the default port.
+    pub fn protocol(&self, service: &ServiceName, called: u16) -> Option<Protocol> {
+        self.pool(service, called).first().map(|group| group.port.protocol)
+    }
+
+    /// Whether any port of a service can carry HTTP.
+    pub fn may_serve_http(&self, service: &ServiceName) -> bool {
+        self.groups(service).iter().any(|group| group.port.protocol.may_be_http())
+    }
+
+    /// Whether a call to this number leaves the pool of the default ports. If TCP and UDP both have the number, TCP counts.
+    pub fn is_further(&self, service: &ServiceName, called: u16) -> bool {
+        self.declaring(service, called).iter().any(|group| !group.port.is_default())
+    }
+
+    /// The port that a backend must have for a call to its parent; `None`: its default port, whatever the number.
+    pub fn backend_port(&self, backend: &Backend, parent: &ServiceName, called: u16) -> Option<u16> {
+        backend.port.or_else(|| self.is_further(parent, called).then_some(called))
+    }
+
+    /// The decision of the routes of a service on a request to one of its ports.
+    pub fn select<'r>(
+        &self,
+        routes: &'r ServiceRoutes,
+        service: &ServiceName,
+        called: u16,
+        request: &Request<'_>,
+    ) -> Selection<'r> {
+        let pool = self.pool(service, called);
+        if pool.is_empty() {
+            routes.select_unoffered(request, called)
+        } else if self.is_further(service, called) {
+            routes.select_at(request, called)
+        } else {
+            routes.select(request, |port| pool.iter().any(|group| group.port.number == port))
+        }
+    }
+
+    pub(crate) fn all_groups(&self) -> impl Iterator<Item = &PortGroup> {
+        self.0.values().flat_map(BTreeMap::keys)
+    }
+
+    pub(crate) fn groups(&self, service: &ServiceName) -> Vec<&PortGroup> {
+        self.0.get(service).into_iter().flat_map(BTreeMap::keys).collect()
+    }
+
+    /// The endpoints for a call to a port: those that declare it, or else the default ones.
+    pub(crate) fn pool(&self, service: &ServiceName, called: u16) -> Vec<&PortGroup> {
+        if self.is_further(service, called) {
+            return self.declaring(service, called);
+        }
+        self.groups(service).into_iter().filter(|group| group.port.is_default()).collect()
+    }
+
+    pub(crate) fn has_instance(&self, group: &PortGroup, instance: &InstanceName) -> bool {
+        self.0[&group.port.service][group].contains(instance)
+    }
+
+    fn declaring(&self, service: &ServiceName, number: u16) -> Vec<&PortGroup> {
+        let mut groups = self.groups(service);
+        groups.retain(|group| group.port.number == number);
+
+        if groups.iter().any(|group| group.port.protocol != Protocol::Udp) {
+            groups.retain(|group| group.port.protocol != Protocol::Udp);
+        }
+        groups
+    }
+}
