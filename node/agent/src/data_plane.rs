@@ -19,7 +19,7 @@ use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
-use starling_proxy::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes};
+use starling_proxy::{DownEndpoints, DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes};
 use starling_telemetry::Telemetry;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::watch;
@@ -69,7 +69,11 @@ impl Shards {
                 max_connections,
                 state: Arc::clone(proxy),
                 tls: tls.clone(),
-                limits: Limits { mode: config.mesh.carriers, ..Limits::default() },
+                limits: Limits {
+                    mode: config.mesh.carriers,
+                    outage_grace: config.mesh.outage_grace,
+                    ..Limits::default()
+                },
                 quic: sockets.quic,
                 local: config.mesh.bind,
                 listeners: sockets.listeners,
@@ -157,6 +161,7 @@ pub(crate) fn proxy_state(
         limits: ArcSwap::from_pointee(config.limits.clone()),
         local_services: LocalServices::new([], crate::quotas::open(&config.node.data_dir, membership.id())),
         start_gate: Arc::default(),
+        down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
         gone: parking_lot::Mutex::default(),
         context_propagation: Arc::default(),
         expected: ArcSwap::from_pointee(expected_services(config)),

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use starling_balancing as routing;
 use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
-use starling_gossip::{BreakerEvent, Services, View};
+use starling_gossip::{BreakerEvent, Services, State, View};
 use starling_history::EventKind;
 use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, NodeId, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, Liveness, NodeId, ServiceName, clock};
 use starling_proxy::{PolicyTrial, ProxyState};
 use starling_quota::{QUOTA_KIND, Quota};
 use tokio::sync::broadcast::error::RecvError;
@@ -75,6 +75,8 @@ pub(crate) async fn follow_services(
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let services = previous.merge(&view, Instant::now());
+        proxy.down_endpoints.update(&services, |node| liveness(&view, node), Instant::now());
+
         // Most views only change the load of members.
         if std::mem::take(&mut has_new_routes) || !Arc::ptr_eq(&services, &proxy.services.borrow()) {
             apply_services(&proxy, services);
@@ -90,6 +92,18 @@ pub(crate) async fn follow_services(
             Ok(()) = documents.changed() => has_new_routes = true,
             () = recheck => {}
         }
+    }
+}
+
+/// The liveness of a member; `None` if it has left, or if its certificate is expired or revoked.
+fn liveness(view: &View, node: NodeId) -> Option<Liveness> {
+    let member = view.members.get(&node)?;
+    let is_valid = member.certificate.as_ref()?.not_after > clock::since_epoch(SystemTime::now()).as_secs();
+
+    match member.state {
+        State::Alive | State::Suspect => Some(Liveness::Up),
+        State::Down if is_valid => Some(Liveness::Down),
+        State::Down | State::Left => None,
     }
 }
 

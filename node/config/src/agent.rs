@@ -68,6 +68,8 @@ keys! {
             "is not a carrier",
             "write \"auto\" (QUIC, and TCP where UDP is blocked), \"quic\" or \"tcp\"",
         ).default("auto").key("carrier").restart();
+        /// Time for which TCP connections wait for an unreachable node, at most `10m`. Set it on both nodes.
+        outage_grace: Duration = Type::new("duration or `\"off\"`", read_outage_grace).default("30s").restart();
     }
 }
 
@@ -431,6 +433,19 @@ fn read_renew_grace(raw: &Raw) -> Read<Duration> {
         Some(duration) if duration <= MAX => Ok(duration),
         _ => {
             Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30d\", at most \"365d\", or \"off\""))
+        }
+    }
+}
+
+fn read_outage_grace(raw: &Raw) -> Read<Duration> {
+    const MAX: Duration = Duration::from_mins(10);
+
+    let text = text(raw)?;
+    match duration::parse(text) {
+        _ if text == "off" => Ok(Duration::ZERO),
+        Some(duration) if duration <= MAX => Ok(duration),
+        _ => {
+            Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30s\", at most \"10m\", or \"off\""))
         }
     }
 }

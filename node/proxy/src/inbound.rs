@@ -274,6 +274,10 @@ fn admit(
 
 /// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
 async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, recv: RecvHalf) {
+    if send.is_abandoned() {
+        return;
+    }
+
     let mut observer = inbound.observe();
     let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()) {
         Ok(limit_permit) => limit_permit,

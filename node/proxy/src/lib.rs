@@ -6,6 +6,7 @@
 //! - [`ProxyState`]: what all shards share
 
 mod destination;
+mod down_endpoints;
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
@@ -19,6 +20,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
+pub use down_endpoints::DownEndpoints;
 pub use protection::PolicyTrial;
 pub use relay::Handovers;
 pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};

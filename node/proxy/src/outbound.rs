@@ -12,7 +12,9 @@ mod http1;
 mod http2;
 pub(crate) mod listener;
 mod listener_config;
+mod outage;
 mod passthrough;
+mod primary_watch;
 mod request_body;
 mod request_head;
 mod response;
@@ -57,6 +59,8 @@ pub(crate) struct Context {
     slow_readers: SlowReaders,
     /// One permit for each copy of a request that is on its way to a mirror.
     mirrors: Arc<Semaphore>,
+    /// One permit for each new connection that waits out an outage, so that slots remain for other services.
+    outage_waits: Semaphore,
     rng: Mutex<SmallRng>,
 }
 
@@ -70,6 +74,7 @@ impl Context {
             external_clients: Admission::new((max_connections / 2).max(1)),
             slow_readers: SlowReaders::default(),
             mirrors: Arc::new(Semaphore::new(MAX_MIRRORED)),
+            outage_waits: Semaphore::new((max_connections / 4).max(1)),
             rng: Mutex::new(SmallRng::from_rng(&mut rand::rng())),
         }
     }

@@ -277,8 +277,8 @@ async fn relay_from_hop(
     }
 }
 
-/// Counts an active tunnel as a request of its connection. The connection then probes a silent path, so that a tunnel
-/// over a lost path breaks after about 1 s, not after the idle timeout of the connection. An idle tunnel costs nothing.
+/// Counts an active tunnel as a request of its connection. The connection then probes a silent path, so that the tunnel
+/// resumes as soon as the path works again. An idle tunnel costs nothing.
 #[derive(Debug)]
 struct ActivityTracker {
     connection: Mutex<Connection>,

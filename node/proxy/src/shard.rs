@@ -169,7 +169,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     tokio::spawn(report_links(pool.connected_peers(), config.directory, events.on_link));
     let _ = ready.send(Ok(pool));
     tokio::select! {
-        () = serve_peers(&inbound, &mut peers, &events.on_connection) => {}
+        () = serve_peers(&inbound, &mut peers, &dialer, &events.on_connection) => {}
         () = stop.cancelled() => tokio::time::sleep(FLUSH_TIME).await,
     }
     // Peers that know of the end do not send further requests on connections that no longer respond.
@@ -183,6 +183,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
 async fn serve_peers(
     context: &Arc<inbound::Context>,
     listener: &mut Listener,
+    dialer: &Dialer,
     on_connection: &(dyn Fn(Incoming) + Send + Sync),
 ) {
     let mut drain = context.state.drain.clone();
@@ -190,7 +191,9 @@ async fn serve_peers(
     loop {
         tokio::select! {
             incoming = listener.accept() => match incoming {
-                Some(Incoming::Data(connection)) => drop(tokio::spawn(inbound::serve(Arc::clone(context), connection))),
+                Some(Incoming::Data(connection)) => {
+                    tokio::spawn(inbound::serve(Arc::clone(context), dialer.monitor(connection)));
+                }
                 Some(incoming) => on_connection(incoming),
                 None => return,
             },
@@ -395,11 +398,16 @@ fn down(directory: &ServiceDirectory) -> BTreeSet<SpiffeId> {
 fn dial_restarted(
     context: &outbound::Context,
     directory: &ServiceDirectory,
-    generations: &mut BTreeMap<NodeId, Generation>,
+    generations: &mut BTreeMap<SpiffeId, (NodeId, Generation)>,
 ) {
-    generations.retain(|node, _| directory.nodes.contains_key(node));
-    for (id, node) in directory.nodes.iter().filter(|(_, node)| node.liveness.is_up()) {
-        if generations.insert(*id, node.generation).is_some_and(|before| before != node.generation) {
+    // By name, since a node may return with a new key.
+    let names = directory.by_name();
+    generations.retain(|name, _| names.contains_key(name));
+
+    for (name, id) in names {
+        let node = &directory.nodes[&id];
+        let process = (id, node.generation);
+        if node.liveness.is_up() && generations.insert(name.clone(), process).is_some_and(|before| before != process) {
             context.pool.on_restarted(&node.spiffe);
         }
     }

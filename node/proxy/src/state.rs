@@ -24,6 +24,7 @@ use starling_telemetry::{ContextPropagation, Telemetry};
 use tokio::sync::{Notify, watch};
 
 use crate::destination::Destination;
+use crate::down_endpoints::DownEndpoints;
 use crate::inbound::LocalServices;
 use crate::outbound::Attestor;
 use crate::withdrawn::Withdrawn;
@@ -71,6 +72,8 @@ pub struct ProxyState {
     pub started: Instant,
     /// Services and instances that were withdrawn. Their host may just restart.
     pub gone: Mutex<Withdrawn>,
+    /// Endpoints that TCP connections still wait for.
+    pub down_endpoints: DownEndpoints,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
     /// Metrics, access log and traces.

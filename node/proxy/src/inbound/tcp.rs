@@ -25,6 +25,8 @@ struct FirstBytes {
 
 /// Relays a TCP connection to an application, within its quota and its connection limit.
 pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
+    recv.mark_as_tunnel();
+
     if inbound.head.takes_over {
         return assign_to_relay(inbound, send, recv).await;
     }

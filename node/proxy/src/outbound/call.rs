@@ -24,6 +24,7 @@ use starling_telemetry::{Hop, InheritedContext, RequestObserver};
 
 use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
 use crate::outbound::failover::Failover;
+use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
@@ -398,6 +399,7 @@ fn into_proxy_response(
             let mut response = Response::new(());
             (*response.status_mut(), *response.headers_mut()) = (status, headers);
             let drain_hold = context.state.drain.hold();
+            let primary = PrimaryWatch::new(context, to, pick.endpoint());
             let tunnel = Tunnel {
                 send,
                 recv,
@@ -406,6 +408,7 @@ fn into_proxy_response(
                 observer,
                 drain_hold,
                 handover: None,
+                primary,
                 opener: None,
             };
             return ProxyResponse::Tunnel(response, Box::new(tunnel));

@@ -1,11 +1,15 @@
 //! Opaque TCP of local programs, and the streams for their UDP flows.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::relay::{Handover, HandoverClient, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends};
+use crate::relay::{
+    Handover, HandoverClient, MAX_REPLAY_BYTES, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends,
+};
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use http::HeaderMap;
 use rand::Rng;
 use starling_balancing::{
@@ -19,6 +23,8 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, RouteSettings, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 
+use crate::outbound::outage::{self, OutageWait};
+use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::select::ReconnectWait;
 use crate::outbound::{Caller, Context, Destination, select, session, switchover};
 
@@ -44,7 +50,13 @@ pub(super) async fn open_with(
     let drain_hold = context.state.drain.hold();
     let (started, telemetry) = (Instant::now(), &context.state.telemetry);
     let record = caller.record(&to.service, protocol);
-    let cluster = match context.state.cluster(to, protocol).await {
+
+    let mut outage_wait = OutageWait::new(context, protocol, started);
+    let cluster = async {
+        outage_wait.wait(context, to).await?;
+        context.state.cluster(to, protocol).await
+    };
+    let cluster = match cluster.await {
         Ok(cluster) => cluster,
         Err(failure) => {
             let record = RequestRecord { error: Some(failure.code), ..record };
@@ -53,11 +65,11 @@ pub(super) async fn open_with(
     };
     let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
     let mut observer = observe(telemetry, record, started);
-    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol) };
+    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, outage_wait) };
     match opener.open(cluster, &mut observer).await {
-        Ok(OpenStream { send, recv, pick, handover }) => {
+        Ok(OpenStream { send, recv, pick, handover, primary }) => {
             let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
-            Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover, opener })
+            Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover, primary, opener })
         }
         Err(failure) => Err((observer, failure)),
     }
@@ -68,6 +80,7 @@ struct OpenStream {
     recv: RecvHalf,
     pick: Pick,
     handover: Option<Handover>,
+    primary: Option<Box<PrimaryWatch>>,
 }
 
 /// The attempts to open the stream of one connection. They share a deadline and the retries of the route.
@@ -81,15 +94,20 @@ pub(super) struct Opener {
     deadline: Deadline,
     retry_state: RetryState,
     reconnect_wait: ReconnectWait,
+    outage_wait: OutageWait,
 }
 
 impl Opener {
-    fn new(context: &Arc<Context>, caller: &Caller, to: &Destination, cluster: &Cluster, protocol: Protocol) -> Self {
-        let now = Instant::now();
-        cluster.budget().on_request(now);
-        // Opening a connection is always limited in time, even if requests are not.
-        let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
-        let timeout = if timeout == RouteSettings::NO_TIMEOUT { DEFAULT_DEADLINE } else { timeout };
+    fn new(
+        context: &Arc<Context>,
+        caller: &Caller,
+        to: &Destination,
+        cluster: &Cluster,
+        protocol: Protocol,
+        outage_wait: OutageWait,
+    ) -> Self {
+        cluster.budget().on_request(Instant::now());
+
         Self {
             context: Arc::clone(context),
             caller: caller.clone(),
@@ -97,9 +115,10 @@ impl Opener {
             protocol,
             is_speculative: false,
             session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
-            deadline: Deadline::undeclared(timeout, now),
+            deadline: opening_deadline(context, cluster, outage_wait.started()),
             retry_state: RetryState::new(cluster.policy().retry),
             reconnect_wait: ReconnectWait::default(),
+            outage_wait,
         }
     }
 
@@ -116,7 +135,8 @@ impl Opener {
             match self.attempt(&cluster, pick.endpoint(), observer).await {
                 Ok(((send, recv), handover)) => {
                     pick.on_outcome(Outcome::Success, Instant::now());
-                    return Ok(OpenStream { send, recv, pick, handover });
+                    let primary = PrimaryWatch::new(&self.context, &self.to, pick.endpoint());
+                    return Ok(OpenStream { send, recv, pick, handover, primary });
                 }
                 Err(failure) => self.prepare_retry(&mut cluster, pick, failure, observer).await?,
             }
@@ -137,22 +157,29 @@ impl Opener {
     }
 
     async fn attempt(
-        &self,
+        &mut self,
         cluster: &Cluster,
         endpoint: &Endpoint,
         observer: &mut RequestObserver,
     ) -> Result<((SendHalf, RecvHalf), Option<Handover>), Failure> {
-        let Self { context, session, deadline, retry_state, .. } = self;
+        let head = self.stream_head(endpoint);
+        let Self { context, to, session, deadline, retry_state, outage_wait, .. } = self;
+
         let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
         let mut connection = select::connect(context, connect_timeout, endpoint).await?;
         observer.on_attempt(endpoint);
         let try_timeout = context.state.defaults.load().try_timeout;
         let until = retry_state.attempt_deadline(&endpoint.key, cluster, *deadline, try_timeout, Instant::now());
-        let head = self.stream_head(endpoint);
         let stream = select::open(context, &mut connection, endpoint, connect_timeout).await?;
-        let stream =
-            open_stream(&head, &connection, stream, endpoint, until.or(deadline.at()), session.is_some()).await?;
+
+        let leave = async {
+            match session {
+                Some(_) => pending().await,
+                None => outage_wait.leave(context, to, &connection).await,
+            }
+        };
+        let stream = open_stream(&head, &connection, stream, endpoint, until.or(deadline.at()), leave).await?;
         Ok((stream, handover(context, &connection, endpoint, head)))
     }
 
@@ -168,6 +195,22 @@ impl Opener {
         let outcome = pick.outcome_of(failure.code);
         pick.finish(outcome, Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
+
+        if is_caused_by_network(failure.code) {
+            // Attempts that failed in an outage do not count.
+            if Box::pin(self.outage_wait.wait(context, &self.to)).await? {
+                *cluster = context.state.cluster(&self.to, self.protocol).await?;
+                self.deadline = opening_deadline(context, cluster, self.outage_wait.started());
+                self.retry_state = RetryState::new(*self.retry_state.policy());
+                return Ok(());
+            }
+
+            // Another endpoint may have become the primary during the attempt.
+            if let Some(current) = context.state.clusters.load().successor(cluster, Instant::now()) {
+                *cluster = Arc::clone(current);
+            }
+        }
+
         // The application has received no data, or the route allows it to be processed twice.
         let failed = FailedAttempt {
             endpoint: &endpoint.key,
@@ -193,6 +236,30 @@ impl Opener {
         Ok(())
     }
 
+    /// Returns when the requests of `connection` have failed, if the stream can start again elsewhere.
+    async fn replay_due(&self, connection: Connection, counts: &ByteCounts) {
+        let can_replay = || {
+            counts.received.load(Ordering::Relaxed) == 0
+                && counts.sent.load(Ordering::Relaxed) <= MAX_REPLAY_BYTES as u64
+                && self.retry_state.attempt_number() < self.retry_state.policy().retries
+                && !self.deadline.is_expired(Instant::now())
+        };
+
+        while can_replay() {
+            if connection.is_suspended() && outage::is_reachable(&self.context, &self.to) {
+                return;
+            }
+
+            tokio::select! {
+                () = connection.silent() => tokio::time::sleep(outage::CHECK_INTERVAL).await,
+                () = select::sleep_until(self.deadline.at()) => break,
+            }
+        }
+
+        drop(connection);
+        pending::<()>().await;
+    }
+
     fn stream_head(&self, endpoint: &Endpoint) -> v1::StreamHeader {
         v1::StreamHeader {
             protocol: v1::Protocol::from(self.protocol).into(),
@@ -207,6 +274,39 @@ impl Opener {
             ..Default::default()
         }
     }
+}
+
+/// Opening a connection is always limited in time, even if requests are not. The default limit excludes waits in an outage.
+fn opening_deadline(context: &Context, cluster: &Cluster, started: Instant) -> Deadline {
+    let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
+    if timeout == RouteSettings::NO_TIMEOUT {
+        Deadline::undeclared(DEFAULT_DEADLINE, Instant::now())
+    } else {
+        Deadline::undeclared(timeout, started)
+    }
+}
+
+const fn is_caused_by_network(code: ErrorCode) -> bool {
+    use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent, TryTimeout};
+    matches!(code, ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent | TryTimeout)
+}
+
+/// Returns when an open stream should not wait for its unreachable node, because another endpoint can take over.
+async fn takeover(
+    primary: Option<&mut PrimaryWatch>,
+    replay: Option<(&Opener, Connection)>,
+    counts: &ByteCounts,
+) -> Failure {
+    let superseded = OptionFuture::from(primary.map(|primary| Box::pin(primary.superseded())));
+    let replay_due =
+        OptionFuture::from(replay.map(|(opener, connection)| Box::pin(opener.replay_due(connection, counts))));
+
+    let detail = tokio::select! {
+        Some(()) = superseded => "the node is unreachable, and another endpoint passes the strict health check",
+        Some(()) = replay_due => "the node is unreachable",
+        else => pending().await,
+    };
+    Failure::new(ErrorCode::ConnectionLost, detail)
 }
 
 /// How a stream moves to a TCP connection of its own; `None`: it uses TCP already, or carries datagrams.
@@ -234,7 +334,7 @@ async fn open_stream(
     (mut send, mut recv): (SendHalf, RecvHalf),
     endpoint: &Endpoint,
     attempt_deadline: Option<Instant>,
-    has_session: bool,
+    leave: impl Future<Output = ()>,
 ) -> Result<(SendHalf, RecvHalf), Failure> {
     // Only the opening counts as an outstanding request, since a connection may be idle for hours.
     let _outstanding = connection.begin_request();
@@ -246,7 +346,7 @@ async fn open_stream(
     tokio::select! {
         biased;
         opened = exchange => opened,
-        () = connection.silent(), if !has_session => {
+        () = leave => {
             Err(Failure::new(ErrorCode::ConnectionSilent, format!("{} fell silent", endpoint.address)))
         }
         () = select::sleep_until(attempt_deadline) => {
@@ -273,6 +373,7 @@ pub(super) struct Tunnel {
     pub(super) drain_hold: DrainHold,
     /// `None`: the stream stays on its connection.
     pub(super) handover: Option<Handover>,
+    pub(super) primary: Option<Box<PrimaryWatch>>,
     /// Opens another stream if the node is lost before the service has responded. `None`: the route is not repeatable.
     pub(super) opener: Option<Box<Opener>>,
 }
@@ -281,7 +382,17 @@ impl Tunnel {
     /// Waits for the first bytes of the application; false if it closed the connection instead.
     pub(super) async fn wait_for_data(&mut self) -> Result<bool, Failure> {
         let _idle = self.drain_hold.release();
-        let Some(bytes) = self.recv.read_raw(MAX_READ_SIZE).await? else { return Ok(false) };
+        self.recv.mark_as_tunnel();
+
+        let replay = self.opener.as_deref().map(|opener| (opener, self.recv.connection().clone()));
+        let counts = ByteCounts::default();
+        let read = tokio::select! {
+            biased;
+            read = self.recv.read_raw(MAX_READ_SIZE) => read?,
+            failure = takeover(self.primary.as_deref_mut(), replay, &counts) => return Err(failure),
+        };
+
+        let Some(bytes) = read else { return Ok(false) };
         self.first_data = bytes;
         Ok(true)
     }
@@ -294,7 +405,9 @@ impl Tunnel {
         };
 
         match opener.reopen(self.pick, failure, &mut self.observer).await {
-            Ok(OpenStream { send, recv, pick, handover }) => Ok(Self { send, recv, pick, handover, ..self }),
+            Ok(OpenStream { send, recv, pick, handover, primary }) => {
+                Ok(Self { send, recv, pick, handover, primary, ..self })
+            }
             Err(failure) => Err((self.observer, failure)),
         }
     }
@@ -324,7 +437,7 @@ impl Tunnel {
     }
 
     pub(super) async fn relay_between(self, ends: (impl Source, impl Sink), mut buffered: Bytes) {
-        let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, mut opener } = self;
+        let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, primary, mut opener } = self;
         let counts = Arc::new(ByteCounts::default());
         observer.on_switched(&counts);
         let (source, mut sink) = ends;
@@ -334,11 +447,20 @@ impl Tunnel {
         }
         let is_repeatable = opener.is_some() && counts.total() == 0;
         let mut client = Replay::new((source, sink), is_repeatable.then_some(&buffered));
-        let mut stream = OpenStream { send, recv, pick, handover };
+        let mut stream = OpenStream { send, recv, pick, handover, primary };
         loop {
-            let OpenStream { send, recv, pick, handover } = stream;
-            let relayed = relay(Side::Client, client.ends(), buffered, (send, recv), handover, &counts, &drain_hold);
-            let Err(failure) = relayed.await.map_err(Failure::from) else { return observer.on_done() };
+            let OpenStream { send, recv, pick, handover, mut primary } = stream;
+            let replay = opener.as_deref().map(|opener| (opener, recv.connection().clone()));
+            let hop = (send, recv);
+            let relayed = tokio::select! {
+                biased;
+                relayed = relay(Side::Client, client.ends(), buffered, hop, handover, &counts, &drain_hold) => {
+                    relayed.map_err(Failure::from)
+                }
+                failure = takeover(primary.as_deref_mut(), replay, &counts) => Err(failure),
+            };
+            let Err(failure) = relayed else { return observer.on_done() };
+
             // A reset by the program is its response, and reaches the client.
             let is_lost = failure.code == ErrorCode::ConnectionLost && counts.received.load(Ordering::Relaxed) == 0;
             let recorded = client.recorded().filter(|_| is_lost);

@@ -96,6 +96,7 @@ async fn run_client(client: HandoverClient, successors: Successors, activity: &A
     // Boxed: most relays never need it.
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request_handover(&pool, &target, head))).await;
     let Ok(Some((connection, send, mut recv))) = response else { return };
+    recv.mark_as_tunnel();
     telemetry.on_handed_over();
     activity.move_to(&connection);
     // The relay cannot return from here on. Only the new stream determines how it ends.
@@ -226,7 +227,8 @@ pub(super) struct HopSource {
 
 impl HopSource {
     /// `received` is the number of bytes that were read from `recv` before.
-    pub(super) fn new(recv: RecvHalf, received: u64) -> Self {
+    pub(super) fn new(mut recv: RecvHalf, received: u64) -> Self {
+        recv.mark_as_tunnel();
         Self { recv, received, successor_channel: None, successor: None }
     }
 

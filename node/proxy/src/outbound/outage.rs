@@ -1,0 +1,114 @@
+//! A new TCP connection waits while all endpoints that could serve it are unreachable.
+
+use std::time::{Duration, Instant};
+
+use starling_balancing::{Cluster, Entry};
+use starling_connection::{Connection, PoolTarget};
+use starling_http::Failure;
+use starling_proto::{Endpoint, ErrorCode, Protocol};
+
+use crate::outbound::{Context, Destination};
+
+/// Interval at which a waiting connection looks for a reachable endpoint.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The waits of one connection. Together they take at most `mesh.outage_grace`, or the timeout of the route.
+#[derive(Debug)]
+pub(super) struct OutageWait {
+    started: Instant,
+    grace: Duration,
+    has_waited: bool,
+}
+
+impl OutageWait {
+    /// UDP flows do not wait: their datagrams would be stale.
+    pub(super) fn new(context: &Context, protocol: Protocol, started: Instant) -> Self {
+        let grace = if protocol == Protocol::Udp { Duration::ZERO } else { context.state.down_endpoints.grace() };
+        Self { started, grace, has_waited: false }
+    }
+
+    pub(super) const fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// Waits for the end of an outage. Returns whether there was one since the last call.
+    pub(super) async fn wait(&mut self, context: &Context, to: &Destination) -> Result<bool, Failure> {
+        self.wait_while_cut_off(context, to).await?;
+        Ok(std::mem::take(&mut self.has_waited))
+    }
+
+    /// Returns when an attempt should leave `connection`: it is silent, and there is no reason to wait for it.
+    pub(super) async fn leave(&mut self, context: &Context, to: &Destination, connection: &Connection) {
+        loop {
+            connection.silent().await;
+            if self.wait_while_cut_off(context, to).await.is_err() || connection.is_silent() {
+                return;
+            }
+        }
+    }
+
+    async fn wait_while_cut_off(&mut self, context: &Context, to: &Destination) -> Result<(), Failure> {
+        if self.grace.is_zero() {
+            return Ok(());
+        }
+
+        let mut permit = None;
+        while let Some(endpoint) = awaited_endpoint(context, to) {
+            permit = permit.or_else(|| context.outage_waits.try_acquire().ok());
+            let is_over = self.started.elapsed() >= self.grace.min(route_timeout(context, &endpoint));
+            if is_over || permit.is_none() || context.state.drain.is_closing() {
+                return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
+            }
+
+            self.has_waited = true;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+}
+
+/// Whether a connection to `to` could be opened now.
+pub(super) fn is_reachable(context: &Context, to: &Destination) -> bool {
+    let cluster = to.cluster(&context.state.clusters.load(), Protocol::Tcp);
+    cluster.is_ok_and(|cluster| candidates(&cluster, to).any(|endpoint| try_connect(context, endpoint)))
+}
+
+/// One of the endpoints that could serve `to`, if all of them are cut off.
+fn awaited_endpoint(context: &Context, to: &Destination) -> Option<Endpoint> {
+    if let Ok(cluster) = to.cluster(&context.state.clusters.load(), Protocol::Tcp) {
+        let mut awaited = None;
+        for endpoint in candidates(&cluster, to) {
+            if !context.pool.is_cut_off(&endpoint.spiffe) || try_connect(context, endpoint) {
+                return None;
+            }
+            awaited = Some(endpoint);
+        }
+
+        if awaited.is_some() {
+            return awaited.cloned();
+        }
+    }
+
+    context.state.down_endpoints.find(to, |endpoint| can_serve(endpoint, to), Instant::now())
+}
+
+fn candidates<'c>(cluster: &'c Cluster, to: &Destination) -> impl Iterator<Item = &'c Endpoint> {
+    cluster.entries().iter().map(Entry::endpoint).map(|endpoint| &**endpoint).filter(|endpoint| can_serve(endpoint, to))
+}
+
+fn can_serve(endpoint: &Endpoint, to: &Destination) -> bool {
+    to.pin.is_some() || endpoint.healthy || (!endpoint.strict && endpoint.responds())
+}
+
+/// Whether the endpoint's node is connected. If not, it is dialed.
+fn try_connect(context: &Context, endpoint: &Endpoint) -> bool {
+    let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
+    matches!(context.pool.try_connection(&target), Some(Ok(_)))
+}
+
+/// Read from the endpoint, since a service whose nodes are all down has no cluster.
+fn route_timeout(context: &Context, endpoint: &Endpoint) -> Duration {
+    let local = context.state.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);
+    local.or(endpoint.route.timeout).unwrap_or_else(|| context.state.defaults.load().timeout)
+}

@@ -1,0 +1,81 @@
+//! Ends a tunnel to an unreachable primary once another endpoint passes its strict health check. A reachable node closes such
+//! tunnels itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_balancing::Entry;
+use starling_connection::{ConnectionPool, PoolTarget};
+use starling_proto::Endpoint;
+
+use crate::outbound::{Context, Destination};
+use crate::state::ProxyState;
+
+/// Time without a response after which a node counts as unreachable, although it is not declared down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct PrimaryWatch {
+    state: Arc<ProxyState>,
+    pool: ConnectionPool,
+    endpoint: Arc<Endpoint>,
+    /// No other endpoint passed when this one was last known to be reachable.
+    was_alone: bool,
+}
+
+impl PrimaryWatch {
+    /// `None` if no other endpoint can take the place of this one.
+    pub(super) fn new(context: &Context, to: &Destination, endpoint: &Arc<Endpoint>) -> Option<Box<Self>> {
+        if !endpoint.strict || to.pin.is_some() {
+            return None;
+        }
+
+        Some(Box::new(Self {
+            state: Arc::clone(&context.state),
+            pool: context.pool.clone(),
+            endpoint: Arc::clone(endpoint),
+            was_alone: is_alone(&context.state, endpoint),
+        }))
+    }
+
+    /// Returns when the endpoint is superseded. Cancel-safe.
+    ///
+    /// A change of the other endpoints proves nothing by itself: a second replica may have started, or this node may be the
+    /// one that is cut off.
+    pub(super) async fn superseded(&mut self) {
+        let mut services = self.state.services.subscribe();
+
+        loop {
+            if is_alone(&self.state, &self.endpoint) == self.was_alone {
+                // The sender lives as long as `self.state`.
+                let _ = services.changed().await;
+            } else if Box::pin(self.is_reachable()).await {
+                self.was_alone = !self.was_alone;
+            } else if self.was_alone {
+                return;
+            } else {
+                tokio::time::sleep(PROBE_TIMEOUT).await;
+            }
+        }
+    }
+
+    async fn is_reachable(&self) -> bool {
+        let is_listed = self.state.clusters.load().endpoint(&self.endpoint.key).is_some();
+        if !is_listed && self.pool.is_cut_off(&self.endpoint.spiffe) {
+            return false;
+        }
+
+        let target = PoolTarget { spiffe: self.endpoint.spiffe.clone(), address: self.endpoint.address };
+        match tokio::time::timeout(PROBE_TIMEOUT, self.pool.connection(&target)).await {
+            Ok(Ok(connection)) => connection.responds_within(PROBE_TIMEOUT).await,
+            Ok(Err(_)) => !self.pool.is_cut_off(&target.spiffe),
+            Err(_) => false,
+        }
+    }
+}
+
+/// Whether no other endpoint of its port is healthy.
+fn is_alone(state: &ProxyState, endpoint: &Endpoint) -> bool {
+    state.clusters.load().cluster_of(&endpoint.key).is_none_or(|cluster| {
+        cluster.entries().iter().map(Entry::endpoint).all(|other| other.key == endpoint.key || !other.healthy)
+    })
+}
