@@ -30,6 +30,7 @@ mod hostile_clients;
 mod http2;
 mod instances;
 mod invalid_requests;
+mod outages;
 mod peers;
 mod pipeline;
 mod propagation;

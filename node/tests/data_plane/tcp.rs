@@ -112,6 +112,8 @@ async fn connection_is_retried_at_the_running_program() {
     }
 }
 
+/// Longer than any wait of a test.
+pub(crate) const LONG_GRACE: &str = "[mesh]\noutage_grace = \"10m\"\n";
 const REPEATABLE: &str = "[[route]]\nservice = \"db\"\nrepeatable = true\n";
 
 /// Sends `request` to a program that sends `greeting` and reads the request. Its node is then killed. Another node has a
@@ -150,7 +152,8 @@ async fn lose_node(
 
 #[tokio::test]
 async fn repeatable_connection_is_replayed_with_its_half_close_when_the_node_is_lost() {
-    let (mut client, _web, _nodes) = lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), b"ping", "", true).await;
+    let (mut client, _web, _nodes) =
+        lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n{LONG_GRACE}"), b"ping", "", true).await;
     assert_eq!(read_rest(&mut client).await, "ping");
 }
 
@@ -158,7 +161,7 @@ async fn repeatable_connection_is_replayed_with_its_half_close_when_the_node_is_
 async fn replayed_connection_continues_with_a_bulk_transfer() {
     let request = "x".repeat(64 << 10);
     let (mut client, web, _nodes) =
-        lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n"), request.as_bytes(), "", false).await;
+        lose_node(&format!("{REPEATABLE}timeout = \"2m\"\n{LONG_GRACE}"), request.as_bytes(), "", false).await;
     expect(&mut client, &request).await;
     assert_eq!(wait_for("the echo", transfer(client, 30 * MIB)).await, 30 * MIB);
     eventually("the handover is counted", || handovers(&web) == 1).await;
@@ -168,7 +171,8 @@ async fn replayed_connection_continues_with_a_bulk_transfer() {
 async fn connection_is_not_replayed_by_default_nor_after_a_response_nor_beyond_the_limit() {
     let cases = [("", 4, ""), (REPEATABLE, 4, "hello"), (REPEATABLE, (64 << 10) + 1, "")];
     join_all(cases.map(|(route, size, greeting)| async move {
-        let (mut client, _web, _nodes) = lose_node(route, &vec![0; size], greeting, false).await;
+        let route = format!("{route}[mesh]\noutage_grace = \"off\"\n");
+        let (mut client, _web, _nodes) = lose_node(&route, &vec![0; size], greeting, false).await;
         let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
         assert_eq!(read, Err(ErrorKind::ConnectionReset), "{route:?}, {size} bytes, {greeting:?}");
     }))
@@ -254,7 +258,7 @@ async fn bulk_service(
     (db, web, results)
 }
 
-fn handovers(web: &TestNode) -> u64 {
+pub(crate) fn handovers(web: &TestNode) -> u64 {
     web.metric("starling_tcp_handovers_total", &[])
 }
 
