@@ -31,6 +31,12 @@ impl OutageWait {
         self.started
     }
 
+    /// Allows no further waits.
+    pub(super) const fn end(&mut self) {
+        self.grace = Duration::ZERO;
+        self.has_waited = false;
+    }
+
     /// Waits for the end of an outage. Returns whether there was one since the last call.
     pub(super) async fn wait(&mut self, context: &Context, to: &Destination) -> Result<bool, Failure> {
         self.wait_while_cut_off(context, to).await?;
@@ -56,7 +62,7 @@ impl OutageWait {
         while let Some(endpoint) = awaited_endpoint(context, to) {
             permit = permit.or_else(|| context.outage_waits.try_acquire().ok());
             let is_over = self.started.elapsed() >= self.grace.min(route_timeout(context, &endpoint));
-            if is_over || permit.is_none() || context.state.drain.is_closing() {
+            if is_over || permit.is_none() || context.state.drain.is_started() {
                 return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
             }
 

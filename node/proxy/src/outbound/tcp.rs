@@ -135,6 +135,9 @@ impl Opener {
             match self.attempt(&cluster, pick.endpoint(), observer).await {
                 Ok(((send, recv), handover)) => {
                     pick.on_outcome(Outcome::Success, Instant::now());
+                    // A wait would renew the deadline and the retries, which limit replays.
+                    self.outage_wait.end();
+
                     let primary = PrimaryWatch::new(&self.context, &self.to, pick.endpoint());
                     return Ok(OpenStream { send, recv, pick, handover, primary });
                 }
