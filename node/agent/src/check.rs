@@ -50,7 +50,13 @@ pub(crate) struct Checker {
 impl Checker {
     pub(crate) fn new(state: &Arc<State>, registry: &Registry, identity: &Arc<IdentityManager>) -> Self {
         let (state, identity) = (Arc::clone(state), Arc::clone(identity));
-        Self { state, identity, published: parking_lot::Mutex::default(), running: tokio::sync::Mutex::default() }
+        Self {
+            registry: registry.clone(),
+            state,
+            identity,
+            published: parking_lot::Mutex::default(),
+            running: tokio::sync::Mutex::default(),
+        }
     }
 
     pub(crate) async fn check(&self) -> Vec<CheckReport> {
@@ -131,16 +137,20 @@ impl Checker {
         services.peek()?;
         let open_tcp = open_ports(Transport::Tcp);
         let open_udp = open_ports(Transport::Udp);
-        let exposed = |service: &&starling_config::Service| {
-            let port = service.address.port();
-            let open = if service.protocol == Protocol::Udp { &open_udp } else { &open_tcp };
-            open.contains(&port) && !capture::is_shut(port)
-        };
-        let exposed: Vec<_> = services.filter(exposed).collect();
-        let named = exposed.iter().map(|service| format!("{} (port {})", service.name, service.address.port()));
+        let mut exposed = Vec::new();
+        for service in services {
+            for port in service.all_ports() {
+                let open = if port.protocol == Protocol::Udp { &open_udp } else { &open_tcp };
+                let number = port.address.port();
+                if open.contains(&number) && !capture::is_shut(number) {
+                    exposed.push((&service.name, number));
+                }
+            }
+        }
+
+        let named = exposed.iter().map(|(service, port)| format!("{service} (port {port})"));
         let found = format!("other hosts may reach {} around its policies", rules::list(&named.collect::<Vec<_>>()));
-        let ports =
-            exposed.iter().fold(String::new(), |all, service| format!("{all} --shut {}", service.address.port()));
+        let ports = exposed.iter().fold(String::new(), |all, (_, port)| format!("{all} --shut {port}"));
         let command = self.state.capture.install_command();
         let hint = format!("let the program listen on 127.0.0.1, or close the port: `{command}{ports}`");
         (!exposed.is_empty()).then(|| CheckReport::new("policies", CheckState::Ok, found, hint))

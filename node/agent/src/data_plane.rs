@@ -159,7 +159,7 @@ pub(crate) fn proxy_state(
         suffix: config.dns.suffix.clone(),
         defaults: ArcSwap::from_pointee(config.defaults.clone()),
         limits: ArcSwap::from_pointee(config.limits.clone()),
-        local_services: LocalServices::new([], crate::quotas::open(&config.node.data_dir, membership.id())),
+        local_services: LocalServices::new(crate::quotas::open(&config.node.data_dir, membership.id())),
         start_gate: Arc::default(),
         down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
         gone: parking_lot::Mutex::default(),

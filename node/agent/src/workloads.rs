@@ -7,7 +7,7 @@ use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsCounts, DnsServer, Zone};
 use starling_host::netns::Netns;
-use starling_proto::ServiceName;
+use starling_proto::{Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
@@ -36,9 +36,10 @@ impl Workloads {
         self.state.proxy.identity.load().services().matches(service)
     }
 
-    /// Returns true if an authorization policy, or the default of the mesh, can deny calls of the service.
-    pub fn is_protected(&self, service: &ServiceName) -> bool {
-        self.state.proxy.local_services.policies().for_service(service).is_some_and(|policy| policy.is_enforced())
+    /// Returns true if an authorization policy, or the default of the mesh, can deny calls of the service's default port,
+    /// or of a further port with this protocol.
+    pub fn is_protected(&self, service: &ServiceName, further_port: Option<Protocol>) -> bool {
+        self.state.proxy.local_services.policies().protects(service, further_port)
     }
 
     /// Notifies when [`Workloads::is_protected`] may have changed.

@@ -42,7 +42,7 @@ pub use application::{Application, Resolver};
 pub(crate) use context::Context;
 pub use health_status::{CurrentCheck, HealthState, HealthStatus};
 pub use local_endpoint::{EndpointSettings, LocalEndpoint, Readiness, Tunnels};
-pub use local_services::LocalServices;
+pub use local_services::{EndpointChange, LocalServices};
 
 /// Time within which a peer must send the head of a stream that it opened.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);

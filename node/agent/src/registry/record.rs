@@ -1,7 +1,7 @@
 //! The catalog record of an instance.
 
 use prost::Message as _;
-use starling_config::Node;
+use starling_config::{Health, Node};
 use starling_gossip::catalog::{Key, signed_size};
 use starling_proto::CHECK_FAILS_LABEL;
 use starling_proto::mesh::v1;
@@ -49,6 +49,7 @@ pub(super) fn build(
         target: default.target,
         healthy: default.healthy,
         strict: default.strict,
+        check: default.check,
         route: default.route,
         ports: further.collect(),
     }
@@ -62,6 +63,7 @@ fn port_record(port: &InstancePort, health: PortHealth) -> v1::PortRecord {
         target: port.address().map(Into::into),
         healthy: health == PortHealth::Healthy,
         strict: port.health.as_ref().is_some_and(|check| check.strict),
+        check: port.health.as_ref().map_or(0, Health::fingerprint),
         check_fails: health == PortHealth::CheckFails,
         route: (!port.route.is_empty()).then(|| (&port.route).into()),
     }

@@ -144,7 +144,7 @@ pub(crate) async fn check_replacement(
         // A standby never passes a strict check.
         let Some(check) = port.health.as_ref().filter(|check| !check.strict) else { continue };
         let remaining = Registration::MAX_CHECK_WAIT.saturating_sub(started.elapsed());
-        let limit = (check.timeout * check.healthy).max(CHECK_WAIT).min(remaining);
+        let limit = check.timeout.max(CHECK_WAIT).min(remaining);
 
         let endpoint = new.endpoint(number, port);
         if let Err(reason) = health::wait_until_passing(&endpoint, limit).await {

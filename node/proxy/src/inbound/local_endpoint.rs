@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
-use starling_policy::Policies;
 use starling_proto::mesh::v1;
 use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SpiffeId};
 use starling_quota::{Quotas, ServiceQuota};
 
 use crate::inbound::application::Application;
-use crate::protection::{LivePolicy, PolicyTrial};
+use crate::protection::LivePolicy;
 
 /// A local endpoint of a service.
 #[derive(Debug)]
@@ -150,10 +149,6 @@ impl LocalEndpoint {
     /// The quota of its service, if that has limits.
     pub(crate) fn quota(&self) -> Option<&ServiceQuota> {
         self.quota.as_deref().filter(|quota| quota.has_limits())
-    }
-
-    pub(super) fn set_policy(&self, policies: &Policies, trials: &[PolicyTrial]) {
-        self.policy.set(&self.service, policies.for_service(&self.service), trials);
     }
 
     /// Remembers that an endpoint of protocol `detect` gets HTTP.

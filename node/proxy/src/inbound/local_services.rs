@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use starling_policy::Policies;
 use starling_proto::ServiceName;
 use starling_quota::Quotas;
 use starling_routes::RouteTable;
 use tokio::sync::watch;
 
+use super::endpoint_policies::EndpointPolicies;
 use super::local_endpoint::LocalEndpoint;
 use crate::protection::{Parents, PolicyTrial};
 
@@ -18,28 +20,35 @@ use crate::protection::{Parents, PolicyTrial};
 #[derive(Debug)]
 pub struct LocalServices {
     current: ArcSwap<Endpoints>,
-    /// The authorization policies in effect, and those of them that are on trial.
-    policies: ArcSwap<(Policies, Vec<PolicyTrial>)>,
+    /// Held from reading the table until its successor is stored.
+    writing: Mutex<()>,
+    policies: EndpointPolicies,
     pub(crate) parents: Parents,
     quotas: Arc<Quotas>,
-    policy_changes: watch::Sender<()>,
     changes: watch::Sender<()>,
 }
 
+/// A change of the endpoint with one service and number. Open requests continue.
+#[derive(Debug)]
+pub enum EndpointChange {
+    /// Adds or replaces it.
+    Offer(Box<LocalEndpoint>),
+    /// Stops offering it. It still serves clients that do not know of the change.
+    Remove(ServiceName, u32),
+    /// Refuses its new requests at once.
+    Forget(ServiceName, u32),
+}
+
 impl LocalServices {
-    /// Creates the initial table.
+    /// Creates an empty table.
     #[must_use]
-    pub fn new(endpoints: impl IntoIterator<Item = LocalEndpoint>, quotas: Arc<Quotas>) -> Self {
-        let offered = endpoints
-            .into_iter()
-            .map(|endpoint| ((endpoint.service.clone(), endpoint.number), Arc::new(endpoint.with_quota(&quotas))))
-            .collect();
+    pub fn new(quotas: Arc<Quotas>) -> Self {
         Self {
-            current: ArcSwap::from_pointee(Endpoints { offered, former: Vec::new() }),
-            policies: ArcSwap::default(),
+            current: ArcSwap::default(),
+            writing: Mutex::default(),
+            policies: EndpointPolicies::default(),
             parents: Parents::default(),
             quotas,
-            policy_changes: watch::Sender::default(),
             changes: watch::Sender::default(),
         }
     }
@@ -47,10 +56,7 @@ impl LocalServices {
     /// Finds an endpoint of a service, including a former one.
     #[must_use]
     pub fn find(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalEndpoint>> {
-        let endpoints = self.current.load();
-        let former =
-            || endpoints.former.iter().rfind(|endpoint| endpoint.service == *service && endpoint.number == number);
-        endpoints.offered.get(&(service.clone(), number)).or_else(former).map(Arc::clone)
+        self.current.load().find(service, number).cloned()
     }
 
     /// The endpoints that are currently offered.
@@ -65,50 +71,59 @@ impl LocalServices {
         self.current.load().iter().map(|endpoint| endpoint.meter.in_flight()).sum()
     }
 
-    /// Adds an endpoint. Returns the one that it replaces, of the same service and number. Requests of that one
-    /// continue; call [`forget`](Self::forget) for it later.
-    pub fn add(&self, endpoint: LocalEndpoint) -> Option<Arc<LocalEndpoint>> {
-        let endpoint = Arc::new(endpoint.with_quota(&self.quotas));
-        let set_policy = |(policies, trials): &(Policies, Vec<PolicyTrial>)| endpoint.set_policy(policies, trials);
-        set_policy(&self.policies.load());
-        let replaced = self.replace(&(endpoint.service.clone(), endpoint.number), Some(&endpoint));
-        // The policies may have changed meanwhile.
-        set_policy(&self.policies.load());
-        self.changes.send_replace(());
-        replaced
-    }
+    /// Applies all changes at once, so that no name of a port serves without its protected siblings. Returns the replaced and
+    /// removed endpoints: call [`forget`](Self::forget) for them later.
+    pub fn apply(&self, changes: Vec<EndpointChange>) -> Vec<Arc<LocalEndpoint>> {
+        if changes.is_empty() {
+            return Vec::new();
+        }
 
-    /// Stops offering an endpoint. It still serves clients that do not know of the change, until
-    /// [`forget`](Self::forget).
-    pub fn remove(&self, service: &ServiceName, number: u32) -> Option<Arc<LocalEndpoint>> {
-        let removed = self.replace(&(service.clone(), number), None)?;
+        let _writing = self.writing.lock();
+        let mut next = Endpoints::clone(&self.current.load());
+        let mut all_removed = Vec::new();
+        for change in changes {
+            let removed = match change {
+                EndpointChange::Offer(endpoint) => {
+                    let previous = next.find(&endpoint.service, endpoint.number).map(Arc::as_ref);
+                    let endpoint = endpoint.with_quota(&self.quotas).with_health_of(previous);
+                    next.offered.insert((endpoint.service.clone(), endpoint.number), Arc::new(endpoint))
+                }
+                EndpointChange::Remove(service, number) => next.offered.remove(&(service, number)),
+                EndpointChange::Forget(service, number) => {
+                    next.former.retain(|endpoint| endpoint.service != service || endpoint.number != number);
+                    next.offered.remove(&(service, number));
+                    None
+                }
+            };
+            next.former.extend(removed.clone());
+            all_removed.extend(removed);
+        }
+
+        self.policies.set_endpoints(next.offered.values());
+        self.current.store(Arc::new(next));
         self.changes.send_replace(());
-        Some(removed)
+        all_removed
     }
 
     /// Refuses new requests for a removed endpoint.
     pub fn forget(&self, removed: &Arc<LocalEndpoint>) {
-        self.current.rcu(|endpoints| {
-            let mut endpoints = Endpoints::clone(endpoints);
-            endpoints.former.retain(|endpoint| !Arc::ptr_eq(endpoint, removed));
-            endpoints
-        });
+        let _writing = self.writing.lock();
+        let mut next = Endpoints::clone(&self.current.load());
+        next.former.retain(|endpoint| !Arc::ptr_eq(endpoint, removed));
+        self.current.store(Arc::new(next));
     }
 
     /// Applies authorization policies to all endpoints, also to removed ones that still serve, and to the parents of `routes`.
     /// `trials`: those of their changes that are on trial.
     pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>, routes: &RouteTable) {
         self.parents.update(routes, &policies, &trials, &self.quotas);
-        self.policies.store(Arc::new((policies, trials)));
-        let all = self.policies.load();
-        self.current.load().iter().for_each(|endpoint| endpoint.set_policy(&all.0, &all.1));
-        self.policy_changes.send_replace(());
+        self.policies.set_policies(policies, trials);
     }
 
     /// The authorization policies in effect.
     #[must_use]
     pub fn policies(&self) -> Policies {
-        self.policies.load().0.clone()
+        self.policies.policies()
     }
 
     /// The quotas of all services.
@@ -118,23 +133,12 @@ impl LocalServices {
 
     /// Notifies of each change of the policies.
     pub fn policy_changes(&self) -> watch::Receiver<()> {
-        self.policy_changes.subscribe()
+        self.policies.changes()
     }
 
     /// Notifies of each change.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
-    }
-
-    /// Offers `next` under a key. The endpoint that was offered becomes a former one, and is returned.
-    fn replace(&self, key: &LocalKey, next: Option<&Arc<LocalEndpoint>>) -> Option<Arc<LocalEndpoint>> {
-        let before = self.current.rcu(|endpoints| {
-            let mut endpoints = Endpoints::clone(endpoints);
-            endpoints.former.extend(endpoints.offered.remove(key));
-            endpoints.offered.extend(next.map(|next| (key.clone(), Arc::clone(next))));
-            endpoints
-        });
-        before.offered.get(key).map(Arc::clone)
     }
 }
 
@@ -151,6 +155,11 @@ struct Endpoints {
 }
 
 impl Endpoints {
+    fn find(&self, service: &ServiceName, number: u32) -> Option<&Arc<LocalEndpoint>> {
+        let former = || self.former.iter().rfind(|endpoint| endpoint.service == *service && endpoint.number == number);
+        self.offered.get(&(service.clone(), number)).or_else(former)
+    }
+
     /// The offered endpoints, and former ones that still serve.
     fn iter(&self) -> impl Iterator<Item = &Arc<LocalEndpoint>> {
         self.offered.values().chain(&self.former)
@@ -175,7 +184,13 @@ mod tests {
 
     fn table(endpoints: impl IntoIterator<Item = LocalEndpoint>) -> LocalServices {
         let (this, saved) = (starling_proto::NodeId::from_bytes([0; 16]), v1::SavedQuotas::default());
-        LocalServices::new(endpoints, Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)))
+        let services = LocalServices::new(Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)));
+        services.apply(endpoints.into_iter().map(offer).collect());
+        services
+    }
+
+    fn offer(endpoint: LocalEndpoint) -> EndpointChange {
+        EndpointChange::Offer(endpoint.into())
     }
 
     #[test]
@@ -183,7 +198,7 @@ mod tests {
         let (services, orders) = (table([endpoint("orders", 1), endpoint("web", 1)]), "orders".parse().unwrap());
         let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
         let in_flight = before.begin_request();
-        assert!(Arc::ptr_eq(&services.add(endpoint("orders", 2)).unwrap(), &before));
+        assert!(Arc::ptr_eq(&services.apply(vec![offer(endpoint("orders", 2))]).pop().unwrap(), &before));
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
         assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap(), 0).unwrap(), &web), "others are not touched");
         assert_eq!(services.in_flight(), 1, "the request of the one before is still served");
@@ -194,13 +209,14 @@ mod tests {
     #[test]
     fn removed_endpoint_serves_until_it_is_forgotten() {
         let (services, orders) = (table([endpoint("orders", 1)]), "orders".parse().unwrap());
-        let removed = services.remove(&orders, 0).unwrap();
+        let remove = || services.apply(vec![EndpointChange::Remove(ServiceName::clone(&orders), 0)]).pop();
+        let removed = remove().unwrap();
         assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
-        assert!(services.remove(&orders, 0).is_none(), "it was removed already");
-        assert!(services.add(endpoint("orders", 2)).is_none());
+        assert!(remove().is_none(), "it was removed already");
+        assert!(services.apply(vec![offer(endpoint("orders", 2))]).pop().is_none());
         services.forget(&removed);
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &removed), "what was offered again stays");
-        services.forget(&services.remove(&orders, 0).unwrap());
+        services.apply(vec![offer(endpoint("orders", 3)), EndpointChange::Forget(ServiceName::clone(&orders), 0)]);
         assert!(services.find(&orders, 0).is_none());
     }
 

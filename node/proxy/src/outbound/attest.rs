@@ -221,6 +221,12 @@ mod tests {
     }
 
     #[test]
+    fn caller_matching_two_copies_is_their_service() {
+        let attestor = attestor(vec![("web", Some(1000), None), ("web", Some(1000), None)]);
+        assert_eq!(service_of(&attestor, owner(1000, None)).as_deref(), Some("web"));
+    }
+
+    #[test]
     fn orphaned_socket_does_not_match_root() {
         let attestor = attestor(vec![("admin", Some(0), None)]);
         assert_eq!(service_of(&attestor, owner(0, None)).as_deref(), Some("admin"));
