@@ -35,6 +35,7 @@ mod peers;
 mod pipeline;
 mod propagation;
 mod quotas;
+mod registry;
 mod retries;
 mod routed_protection;
 mod routes;
