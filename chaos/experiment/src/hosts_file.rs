@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_documents::{Problem, shown};
 use starling_launcher::{MAX_HOSTS, NodeConfig};
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{InstanceName, Protocol, ServiceName};
 use toml::Table;
 
 use crate::{read_duration, unknown};
@@ -39,11 +39,14 @@ pub struct HostsFile {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ServiceSpec {
     pub(crate) name: ServiceName,
+    pub(crate) instance: Option<InstanceName>,
     pub(crate) run: String,
     /// `None`: the program only calls others.
     pub(crate) address: Option<SocketAddr>,
     port: Option<u16>,
     protocol: Option<Protocol>,
+    ports: Option<Table>,
+    health: Option<Table>,
     /// Names of hosts or zones; `None`: all.
     hosts: Option<Vec<String>>,
     /// Texts, whole numbers and booleans.
@@ -108,9 +111,11 @@ impl HostsFile {
             let entry = config.service(&own, &address.to_string());
             let port = service.port.map(|port| ("port", toml::Value::from(i64::from(port))));
             let protocol = service.protocol.map(|protocol| ("protocol", protocol.to_string().into()));
-            for (key, value) in
-                service.config.iter().map(|(key, value)| (&**key, value.clone())).chain(port).chain(protocol)
-            {
+            let instance = service.instance.as_ref().map(|instance| ("instance", instance.as_str().into()));
+            let ports = service.ports.clone().map(|ports| ("ports", ports.into()));
+            let health = service.health.clone().map(|health| ("health", health.into()));
+            let further = service.config.iter().map(|(key, value)| (&**key, value.clone()));
+            for (key, value) in further.chain([port, protocol, instance, ports, health].into_iter().flatten()) {
                 entry.set(key, value);
             }
         }
@@ -136,13 +141,17 @@ impl HostsFile {
             let own_ports = || service.address.iter().map(SocketAddr::port).chain(service.calls.values().copied());
             let (at, cause) = if service.hosts.as_ref().is_some_and(Vec::is_empty) {
                 ("hosts", "the list is empty".to_owned())
+            } else if service.instance.is_some() && own_hosts.clone().count() > 1 {
+                ("instance", "an instance runs on one host: name it in hosts".to_owned())
             } else if service.name.to_string() == AGENT {
                 ("name", format!("the name '{AGENT}' is reserved for the agent"))
             } else if let Some(name) =
                 service.env.iter().find(|(_, value)| text_of(value).is_none()).map(|(name, _)| name)
             {
                 ("env", format!("put the value of {} in quotes", shown(name)))
-            } else if let Some(host) = own_hosts.clone().find(|host| !names.insert((*host, &service.name))) {
+            } else if let Some(host) =
+                own_hosts.clone().find(|host| !names.insert((*host, &service.name, &service.instance)))
+            {
                 ("name", format!("{host} has this service twice"))
             } else if let Some((host, port)) =
                 own_hosts.find_map(|host| Some((host, own_ports().find(|port| !ports.insert((host, *port)))?)))
@@ -191,6 +200,23 @@ mod tests {
         let written: Table = config.to_toml().parse().unwrap();
         assert_eq!(written["listener"][0]["protocol"].as_str(), Some("udp"));
         assert_eq!(written["service"][0]["address"].as_str(), Some("127.0.0.1:5353"));
+    }
+
+    #[test]
+    fn copies_on_one_host_get_their_names_ports_and_checks() {
+        let blue = json!({"name": "web", "run": "web", "address": "127.0.0.1:80"});
+        let mut green = json!({"name": "web", "run": "web", "address": "127.0.0.1:81", "instance": "green"});
+        green["ports"] = json!({"metrics": {"address": "127.0.0.1:82"}});
+        green["health"] = json!({"http": "/"});
+        let read = |hosts: u8| HostsFile::read(&json!({"zones": {"a": hosts}, "services": [blue, green]}));
+        assert!(read(2).unwrap_err()[0].to_string().starts_with("services[1].instance"));
+
+        let mut config = NodeConfig::new("a-1", "/".as_ref(), Ipv4Addr::LOCALHOST, &[]);
+        read(1).unwrap().configure(("a-1", "a"), &mut config).unwrap();
+        let written = json!(config.to_toml().parse::<Table>().unwrap());
+        for key in ["instance", "ports", "health"] {
+            assert_eq!(written["service"][1][key], green[key]);
+        }
     }
 
     #[test]

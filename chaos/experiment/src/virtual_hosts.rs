@@ -286,7 +286,7 @@ impl VirtualHosts {
 
     /// The names of the services of a host.
     pub fn services_of(&self, host: &VirtualHost) -> Vec<String> {
-        self.programs(host, None).flatten().map(|service| service.name.to_string()).collect()
+        self.programs(host, None).filter(Option::is_some).map(name_of).collect()
     }
 
     /// Admin socket of an agent that responds: `preferred`, or else the first.
@@ -491,9 +491,12 @@ impl VirtualHosts {
                     "{name} is not alive"
                 );
             }
-            for ServiceSpec { name, .. } in services.iter().filter(|service| service.address.is_some()) {
-                let endpoints = client.endpoints(name).await.unwrap_or_default();
-                for host in running.iter().filter(|host| host.process(&name.to_string()).is_some()) {
+            for service @ ServiceSpec { name, instance, .. } in
+                services.iter().filter(|service| service.address.is_some())
+            {
+                let mut endpoints = client.endpoints(name).await.unwrap_or_default();
+                endpoints.retain(|one| instance.as_ref().is_none_or(|instance| one.instance == instance.as_str()));
+                for host in running.iter().filter(|host| host.process(&name_of(Some(service))).is_some()) {
                     let is_ready =
                         endpoints.iter().any(|one| one.node == host.name && one.state != EndpointState::Unhealthy);
                     ensure!(is_ready, "{name} on {} is not healthy", host.name);
@@ -584,7 +587,11 @@ impl VirtualHost {
 }
 
 fn name_of(service: Option<&ServiceSpec>) -> String {
-    service.map_or_else(|| AGENT.to_owned(), |service| service.name.to_string())
+    match service {
+        Some(ServiceSpec { name, instance: Some(instance), .. }) => format!("{name}@{instance}"),
+        Some(service) => service.name.to_string(),
+        None => AGENT.to_owned(),
+    }
 }
 
 /// The process that keeps the hosts of a directory, if there is one.
