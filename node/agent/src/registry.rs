@@ -151,11 +151,13 @@ impl Registry {
         self.admitted.load().refusals.clone()
     }
 
-    /// The offered instance that `instance` would replace, unless its program is down.
-    fn running_predecessor(&self, instance: &Instance) -> Option<Instance> {
+    /// The offered instances of a service whose programs are not down.
+    fn running(&self, service: &ServiceName) -> Vec<Instance> {
         let admitted = self.admitted.load();
-        let entry = admitted.entries.get(&instance.mesh_name())?;
-        (self.health(&instance.service, entry.number) != PortHealth::Down).then(|| entry.instance.clone())
+        let own = admitted.entries.values().filter(|entry| entry.instance.service == *service);
+        own.filter(|entry| self.health(service, entry.number) != PortHealth::Down)
+            .map(|entry| entry.instance.clone())
+            .collect()
     }
 
     /// Waits until local callers see this node's current endpoints of these services.

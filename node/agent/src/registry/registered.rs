@@ -126,7 +126,7 @@ impl From<Refusal> for ReloadError {
     }
 }
 
-/// If a registration would replace a running instance, waits until its new or changed health checks pass.
+/// If a registration would take calls from a running instance, waits until its new or changed health checks pass.
 pub(crate) async fn check_replacement(
     registry: &Registry,
     config: &Config,
@@ -134,9 +134,14 @@ pub(crate) async fn check_replacement(
     keys: &Registration,
 ) -> Result<(), ReloadError> {
     let new = read(registry, config, name, keys)?;
-    let Some(old) = registry.running_predecessor(&new) else { return Ok(()) };
+    let running = registry.running(&new.service);
+    if running.is_empty() {
+        return Ok(());
+    }
+
+    let old_ports: Vec<_> = running.iter().filter(|old| old.name == new.name).flat_map(|old| old.ports(0)).collect();
     let is_unchanged =
-        |port: &InstancePort| old.ports(0).any(|(_, known)| known.target == port.target && known.health == port.health);
+        |port: &InstancePort| old_ports.iter().any(|(_, old)| old.target == port.target && old.health == port.health);
     let changed: Vec<_> = new.ports(0).filter(|(_, port)| !is_unchanged(port)).collect();
 
     let started = Instant::now();
