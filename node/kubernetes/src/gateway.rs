@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_host::accept::next_connection;
 use starling_host::capture::agent_name;
-use starling_proto::{NodeId, ServiceName};
+use starling_proto::{MeshName, NodeId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
@@ -125,16 +125,22 @@ fn imports(services: &Objects<Service>, suffix: &str) -> BTreeMap<u16, Import> {
     let mut imports = BTreeMap::new();
     for (key, service) in services {
         let Some(text) = service.metadata.annotation(IMPORT) else { continue };
-        let name = text.strip_suffix(&format!(".{suffix}")).unwrap_or(text).parse::<ServiceName>();
+        let name = text.strip_suffix(&format!(".{suffix}")).unwrap_or(text).parse::<MeshName>();
         let Some(name) = name.ok().filter(|_| service.spec.selector.is_empty()) else {
-            tracing::warn!(namespace = key.0, service = key.1, "{IMPORT} needs a service name, and no selector");
+            tracing::warn!(namespace = key.0, service = key.1, "{IMPORT} needs a mesh name, and no selector");
             continue;
         };
+        let host = if name.instance.is_some() {
+            format!("{name}.{suffix}.")
+        } else {
+            format!("{}.{}.{suffix}.", name.service.name(), name.service.namespace())
+        };
+
         for port in service.spec.ports.iter().filter(|port| port.protocol == "TCP") {
             let hash = NodeId::from_public_key(format!("{}/{}/{}", key.0, key.1, port.name).as_bytes());
             let start = usize::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) % PORTS.len();
             let free = PORTS.cycle().skip(start).take(PORTS.len()).find(|port| !imports.contains_key(port));
-            let target = (format!("{}.{}.{suffix}.", name.name(), name.namespace()), port.port);
+            let target = (host.clone(), port.port);
             imports
                 .extend(free.map(|free| (free, Import { service: key.clone(), port_name: port.name.clone(), target })));
         }
@@ -236,6 +242,17 @@ mod tests {
         let service =
             json!({"metadata": {"annotations": {IMPORT: "web.mesh"}}, "spec": {"ports": ports, "selector": selector}});
         names.iter().map(|name| (("old".to_owned(), (*name).to_owned()), from_manifest(&service).unwrap())).collect()
+    }
+
+    #[test]
+    fn each_port_of_an_imported_instance_leads_to_that_port() {
+        let ports =
+            json!([{"name": "a", "port": 80, "protocol": "TCP"}, {"name": "b", "port": 5432, "protocol": "TCP"}]);
+        let service = json!({"metadata": {"annotations": {IMPORT: "db-0.db.shop"}}, "spec": {"ports": ports}});
+        let services = Objects::from([(("old".to_owned(), "db".to_owned()), from_manifest(&service).unwrap())]);
+
+        let targets: BTreeSet<_> = imports(&services, "mesh").into_values().map(|import| import.target).collect();
+        assert_eq!(targets, BTreeSet::from([80, 5432].map(|port| ("db-0.db.shop.mesh.".to_owned(), port))));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The node agent: one node of the mesh for all labelled pods of a Kubernetes node. Watches the API server, serves the
 //! CNI plugin, and passes its pods to the next agent.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -44,8 +44,8 @@ const MAX_REWRITES: usize = 4;
 const REWRITE_WINDOW: Duration = Duration::from_mins(1);
 /// Time for which `starling check` reports that the rules of a pod were repaired.
 const REPAIR_WINDOW: Duration = Duration::from_mins(10);
-/// Maximum number of pods with problems that `starling check` lists.
-const MAX_REPORTED_PODS: usize = 20;
+/// Maximum number of pods, and of Services, with problems that `starling check` lists.
+const MAX_REPORTED_OBJECTS: usize = 20;
 
 /// A node agent before its node of the mesh has started.
 pub(crate) struct NodeAgent {
@@ -111,7 +111,7 @@ impl NodeAgent {
         let mut watches = Watches::start(&cluster, &node_name);
         let mut agent = Running {
             plan: Plan { zone, ..Plan::load(&dirs.state_dir) },
-            pods: Pods::new(workloads.clone(), dirs.clone(), inherited),
+            pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited),
             cni: CniEntry::default(),
             waiting: Vec::new(),
             repaired: BTreeMap::new(),
@@ -128,7 +128,10 @@ impl NodeAgent {
             agent.report(watches.error());
             tokio::select! {
                 () = &mut terminated => break ending_of(&cluster, &watches).await,
-                () = watches.changed() => agent.set_plan(watches.next_plan(&agent.plan, cluster.namespace())).await,
+                () = watches.changed() => {
+                    let plan = watches.next_plan(&agent.plan, cluster.namespace(), &agent.workloads);
+                    agent.set_plan(plan).await;
+                }
                 Ok(()) = policies.changed() => {}
                 _ = ticks.tick() => agent.on_tick().await,
                 Some((request, client)) = requests.recv() => if agent.on_request(request, client) {
@@ -206,11 +209,18 @@ impl Watches {
     }
 
     /// `None` until all objects are known.
-    fn next_plan(&self, plan: &Plan, own_namespace: &str) -> Option<Plan> {
-        let (pods, services, namespaces) = (self.pods.borrow(), self.services.borrow(), self.namespaces.borrow());
-        let (pods, services, namespaces) =
-            (pods.objects.as_ref()?, services.objects.as_ref()?, namespaces.objects.as_ref()?);
-        Some(plan.updated(Sources { pods, services, namespaces, own_namespace }))
+    fn next_plan(&self, plan: &Plan, own_namespace: &str, workloads: &Workloads) -> Option<Plan> {
+        let pods = self.pods.borrow();
+        let services = self.services.borrow();
+        let namespaces = self.namespaces.borrow();
+
+        Some(plan.updated(Sources {
+            pods: pods.objects.as_ref()?,
+            services: services.objects.as_ref()?,
+            namespaces: namespaces.objects.as_ref()?,
+            own_namespace,
+            published_ports: &|service| workloads.default_ports_of_pods(service),
+        }))
     }
 
     /// True if this node has pods of the agent, and all are in their grace period. An open watch outlives its token.
@@ -316,7 +326,8 @@ impl Running {
             self.repaired.get(uid).map(|_| CheckReport::warning("pods", found("its rules were repaired"), hint))
         });
         let mut checks = vec![CheckReport::ok("pods", format!("{} captured", self.pods.sockets().len()))];
-        checks.extend(problems.take(MAX_REPORTED_PODS));
+        checks.extend(problems.take(MAX_REPORTED_OBJECTS));
+        checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
         checks.extend(api_error.map(|error| {
             CheckReport::warning(
                 "kubernetes",
@@ -334,6 +345,20 @@ impl Running {
         }
         let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
         self.workloads.set_status(self.reported.clone(), self.cni.problem.clone().or_else(starting));
+    }
+
+    /// Reports each Service once, however many pods it has.
+    fn service_warnings(&self) -> impl Iterator<Item = CheckReport> {
+        let mut settings = BTreeSet::new();
+        for pod in self.plan.workloads.values() {
+            settings.extend(pod.warnings.iter().map(|warning| format!("namespace {}, {warning}", pod.namespace)));
+        }
+
+        let aliases = self.pods.refused_aliases().iter().map(|(alias, cause)| {
+            let hint = "call the Service by its own name and the port number";
+            CheckReport::warning("pods", format!("the alias {alias} is not offered: {cause}"), hint)
+        });
+        settings.into_iter().map(|found| CheckReport::warning("pods", found, "")).chain(aliases)
     }
 
     async fn stop(mut self, node: Node, ending: Ending) {

@@ -1,11 +1,17 @@
-//! The fields of Kubernetes objects that the mesh reads, its labels and annotations, and the services that a pod offers.
+//! The fields of Kubernetes objects that the mesh reads, and its labels and annotations.
+
+mod default_ports;
+mod offers;
 
 use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use starling_proto::{Protocol, ServiceName, serde_error};
+use starling_proto::serde_error;
+
+pub(crate) use self::default_ports::DefaultPorts;
+pub(crate) use self::offers::{NamespaceServices, Offer, OfferedPort, Offers};
 
 const PREFIX: &str = "starling.mesh/";
 /// Label of pods and namespaces: `enabled` for the node agent, `sidecar` for the webhook. That of a pod comes first.
@@ -20,11 +26,10 @@ const PROTOCOL: &str = "starling.mesh/protocol";
 const OPEN_PORTS: &str = "starling.mesh/open-ports";
 /// Annotation or label of a Service whose pods are outside the mesh.
 const EXPORT: &str = "starling.mesh/export";
+/// Annotation of a Service: the name or number of its default port.
+const DEFAULT_PORT: &str = "starling.mesh/default-port";
 /// Annotation of a Service without a selector: the service of the mesh that it leads to.
 pub(crate) const IMPORT: &str = "starling.mesh/import";
-
-/// Ports of protocols in which the server speaks first, or that are not HTTP: SMTP, `MySQL`, `PostgreSQL`, Redis, Memcached.
-const OPAQUE_PORTS: [u16; 6] = [25, 587, 3306, 5432, 6379, 11211];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -153,20 +158,6 @@ enum Port {
     Name(String),
 }
 
-/// A port of a pod that is a service of the mesh.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Offer {
-    /// Name of the service in the pod's namespace.
-    pub(crate) name: String,
-    /// Port that callers use.
-    pub(crate) port: u16,
-    /// Port of the pod.
-    pub(crate) target: u16,
-    pub(crate) protocol: Protocol,
-    /// The Service also leads to pods that are not ready.
-    pub(crate) ignores_readiness: bool,
-}
-
 impl Pod {
     pub(crate) fn account(&self) -> &str {
         Some(self.spec.service_account_name.as_str()).filter(|name| !name.is_empty()).unwrap_or("default")
@@ -210,48 +201,6 @@ impl Pod {
         let list = self.metadata.annotation(OPEN_PORTS).unwrap_or_default();
         list.split(',').filter_map(|port| port.trim().parse().ok()).collect()
     }
-
-    /// The service of its annotations, else the ports of the Services that select it.
-    pub(crate) fn offers<'s>(&self, services: impl Iterator<Item = &'s Service>) -> Result<Vec<Offer>, String> {
-        if [SERVICE, PORT].iter().any(|key| self.metadata.annotations.contains_key(*key)) {
-            return self.annotated_offer().map(|offer| vec![offer]);
-        }
-        let mut offers: Vec<Offer> = services.flat_map(|service| service.offers_of(self)).collect();
-        if let (Some(protocol), Some(first)) = (self.annotated_protocol()?, offers.first_mut()) {
-            first.protocol = protocol;
-        }
-        Ok(offers)
-    }
-
-    /// The name defaults to the service account, and the port to the first one of the containers.
-    pub(crate) fn annotated_offer(&self) -> Result<Offer, String> {
-        let text = self.metadata.annotation(SERVICE).unwrap_or_else(|| self.account());
-        // Manifests often get their namespace later.
-        let is_own = |namespace: &str| self.metadata.namespace.is_empty() || self.metadata.namespace == namespace;
-        let name = match text.split_once('.') {
-            Some((name, namespace)) if is_own(namespace) => name,
-            Some(_) => return Err(format!("{SERVICE}: '{text}' is not a service of the pod's namespace")),
-            None => text,
-        };
-        ServiceName::try_new("default", name).map_err(|error| format!("{SERVICE}: {error}"))?;
-        let (port, target) = if let Some(text) = self.metadata.annotation(PORT) {
-            let (port, target) = text.split_once(':').unwrap_or((text, text));
-            let number = |part: &str| part.parse().ok().or_else(|| self.resolve(&Port::Name(part.to_owned())));
-            let ports = number(port).zip(number(target)).filter(|(port, target)| *port > 0 && *target > 0);
-            ports.ok_or_else(|| format!("{PORT}: '{text}' is not a port; write \"8080\" or \"80:8080\""))?
-        } else {
-            let first = self.ports().next().map(|port| (port.container_port, port.container_port));
-            first.ok_or_else(|| format!("no container declares a port; write the annotation {PORT}"))?
-        };
-        let port_name = self.ports().find(|port| port.container_port == target).map_or("", |port| &port.name);
-        let protocol = self.annotated_protocol()?.unwrap_or_else(|| protocol_of(port_name, target));
-        Ok(Offer { name: name.to_owned(), port, target, protocol, ignores_readiness: false })
-    }
-
-    fn annotated_protocol(&self) -> Result<Option<Protocol>, String> {
-        let parsed = self.metadata.annotation(PROTOCOL).map(str::parse::<Protocol>).transpose();
-        parsed.map_err(|error| format!("{PROTOCOL}: {error}"))
-    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -269,6 +218,8 @@ pub(crate) struct ServiceSpec {
     #[serde(rename = "clusterIP")]
     pub(crate) cluster_ip: String,
     publish_not_ready_addresses: bool,
+    session_affinity: String,
+    internal_traffic_policy: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -282,53 +233,25 @@ pub(crate) struct ServicePort {
 }
 
 impl Service {
-    /// The ports that it leads to at a pod; none unless it selects the pod.
-    pub(crate) fn offers_of(&self, pod: &Pod) -> Vec<Offer> {
+    fn selects(&self, pod: &Pod) -> bool {
         let selector = &self.spec.selector;
-        let selects = selector.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value));
-        if selects && !selector.is_empty() { self.offers(Some(pod)) } else { Vec::new() }
+        !selector.is_empty() && selector.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
+    }
+
+    /// Whether it can become a service of the mesh.
+    fn has_backends(&self) -> bool {
+        !self.spec.selector.is_empty() || self.is_exported()
+    }
+
+    /// The ports that the mesh can carry.
+    fn ports(&self) -> impl DoubleEndedIterator<Item = &ServicePort> {
+        self.spec.ports.iter().filter(|port| port.protocol != "SCTP")
     }
 
     /// An imported Service leads into the mesh, so exporting it would be a loop.
     pub(crate) fn is_exported(&self) -> bool {
         let value = self.metadata.annotation(EXPORT).or_else(|| self.metadata.label(EXPORT));
         value == Some("enabled") && self.metadata.annotation(IMPORT).is_none()
-    }
-
-    /// A service of the mesh has one port: the first is `NAME`, each other one `NAME-PORTNAME`. Without `pod`, the
-    /// target is the Service itself.
-    pub(crate) fn offers(&self, pod: Option<&Pod>) -> Vec<Offer> {
-        let offer = |(index, port): (usize, &ServicePort)| {
-            let target = match (pod, &port.target_port) {
-                (Some(pod), Some(target)) => pod.resolve(target)?,
-                _ => port.port,
-            };
-            let protocol = match &*port.protocol {
-                "UDP" => Protocol::Udp,
-                "SCTP" => return None,
-                _ => protocol_of(port.app_protocol.as_ref().unwrap_or(&port.name), port.port),
-            };
-            let name = &self.metadata.name;
-            let name = if index == 0 { name.clone() } else { format!("{name}-{}", port.name) };
-            let ignores_readiness = self.spec.publish_not_ready_addresses;
-            Some(Offer { name, port: port.port, target, protocol, ignores_readiness })
-        };
-        self.spec.ports.iter().enumerate().filter_map(offer).collect()
-    }
-}
-
-/// The protocol of an `appProtocol` or of a port name such as `grpc-api`, as Istio reads them.
-fn protocol_of(name: &str, port: u16) -> Protocol {
-    let name = name.trim_start_matches("kubernetes.io/").to_ascii_lowercase();
-    match name.split('-').next().unwrap_or_default() {
-        // gRPC-Web is HTTP/1.1.
-        "grpc" if name.starts_with("grpc-web") => Protocol::Http,
-        "http" | "ws" => Protocol::Http,
-        "http2" | "h2c" => Protocol::Http2,
-        "grpc" => Protocol::Grpc,
-        "tcp" | "tls" | "https" | "wss" | "mongo" | "mysql" | "redis" | "postgres" | "postgresql" => Protocol::Tcp,
-        _ if OPAQUE_PORTS.contains(&port) => Protocol::Tcp,
-        _ => Protocol::Detect,
     }
 }
 
@@ -337,54 +260,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    fn pod(annotations: &Value) -> Pod {
-        let metadata = json!({"namespace": "shop", "labels": {"app": "orders"}, "annotations": annotations});
-        let ports = json!([{"name": "web", "containerPort": 8080}, {"name": "grpc", "containerPort": 9000}]);
-        from_manifest(&json!({"metadata": metadata, "spec": {"containers": [{"ports": ports}]}})).unwrap()
-    }
-
-    fn summary(offers: Result<Vec<Offer>, String>) -> Vec<String> {
-        let line = |one: Offer| format!("{} {}:{} {}", one.name, one.port, one.target, one.protocol);
-        offers.unwrap().into_iter().map(line).collect()
-    }
-
-    #[test]
-    fn each_port_of_a_selecting_service_is_offered() {
-        let service = |name: &str, selector: Value| -> Service {
-            let ports = json!([
-                {"name": "http", "port": 80, "targetPort": "web"},
-                {"name": "api", "port": 90, "targetPort": 9000, "appProtocol": "kubernetes.io/h2c"},
-                {"name": "db", "port": 5432},
-                {"name": "logs", "port": 514, "protocol": "UDP"},
-                {"name": "other", "port": 81, "targetPort": "of-another-version"},
-            ]);
-            from_manifest(&json!({"metadata": {"name": name}, "spec": {"selector": selector, "ports": ports}})).unwrap()
-        };
-        let services =
-            [service("orders", json!({"app": "orders"})), service("a", json!({"app": "a"})), service("b", Value::Null)];
-        assert_eq!(
-            summary(pod(&Value::Null).offers(services.iter())),
-            ["orders 80:8080 http", "orders-api 90:9000 http2", "orders-db 5432:5432 tcp", "orders-logs 514:514 udp"]
-        );
-    }
-
-    #[test]
-    fn annotations_name_a_service() {
-        let offers = |annotations: Value| pod(&annotations).offers([].iter());
-        assert_eq!(summary(offers(json!({SERVICE: "api"}))), ["api 8080:8080 detect"]);
-        assert_eq!(summary(offers(json!({SERVICE: "api.shop", PORT: "80:grpc"}))), ["api 80:9000 grpc"]);
-        assert_eq!(summary(offers(json!({PORT: "7", PROTOCOL: "tcp"}))), ["default 7:7 tcp"]);
-        for wrong in [json!({PORT: "0"}), json!({PORT: "x"}), json!({SERVICE: "A\""}), json!({PROTOCOL: "ftp"})] {
-            assert!(offers(wrong.clone()).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn pod_cannot_offer_a_service_of_another_namespace() {
-        let refused = pod(&json!({SERVICE: "payments.bank"})).offers([].iter()).unwrap_err();
-        assert!(refused.contains("not a service of the pod's namespace"), "{refused}");
-    }
 
     #[test]
     fn pod_of_an_unreachable_node_stays_ready() {

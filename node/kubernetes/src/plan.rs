@@ -7,9 +7,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use starling_proto::{Port, ServiceName};
 
 use crate::api::{Objects, in_namespace};
-use crate::objects::{INJECT, Namespace, Offer, Pod, SIDECAR, Service};
+use crate::objects::{DefaultPorts, INJECT, Namespace, NamespaceServices, Offer, Offers, Pod, SIDECAR, Service};
 
 const FILE: &str = "pods.json";
 
@@ -23,6 +24,7 @@ pub(crate) struct Plan {
     pub(crate) waiting_namespaces: BTreeSet<String>,
     /// Zone of the node.
     pub(crate) zone: Option<String>,
+    pub(crate) default_ports: DefaultPorts,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +33,8 @@ pub(crate) struct Plan {
 pub(crate) struct Workload {
     pub(crate) namespace: String,
     pub(crate) name: String,
+    /// It is an exported Service without a selector, which every node offers.
+    pub(crate) is_cluster_ip: bool,
     /// Service account of a pod that is captured.
     pub(crate) account: Option<String>,
     /// Number of its instances. Numbers are reused, because the catalog remembers each withdrawn one.
@@ -45,6 +49,8 @@ pub(crate) struct Workload {
     pub(crate) open_ports: Vec<u16>,
     /// Why it is not in the mesh as its labels and annotations ask.
     pub(crate) problem: Option<String>,
+    /// Settings of its Services that the mesh does not follow.
+    pub(crate) warnings: Vec<String>,
     /// Its label asks for a sidecar, and it has none.
     pub(crate) lacks_sidecar: bool,
 }
@@ -57,6 +63,8 @@ pub(crate) struct Sources<'s> {
     pub(crate) namespaces: &'s Objects<Namespace>,
     /// Namespace of the agent.
     pub(crate) own_namespace: &'s str,
+    /// The default ports that node agents publish for a service.
+    pub(crate) published_ports: &'s dyn Fn(&ServiceName) -> Vec<Port>,
 }
 
 impl Plan {
@@ -76,39 +84,48 @@ impl Plan {
 
     /// The plan that follows this one. Workloads keep their numbers.
     pub(crate) fn updated(&self, sources: Sources<'_>) -> Self {
+        let default_ports = self.default_ports.updated(sources.services.values(), sources.published_ports);
+
         let running = sources.pods.values().filter(|pod| !pod.has_finished());
-        let pods = running.map(|pod| (pod.metadata.uid.clone(), Workload::of_pod(pod, sources)));
+        let pods = running.map(|pod| (pod.metadata.uid.clone(), Workload::of_pod(pod, sources, &default_ports)));
         let external = sources.services.values().filter(|one| one.is_exported() && one.spec.selector.is_empty());
-        let external = external.map(|service| (service.metadata.uid.clone(), Workload::of_service(service)));
+        let external = external
+            .map(|service| (service.metadata.uid.clone(), Workload::of_service(service, sources, &default_ports)));
         let mut workloads: BTreeMap<_, _> = pods.chain(external).collect();
+
         // A number rests for one plan, so that no caller mistakes a new pod for the previous one.
         let taken: BTreeSet<u32> = self.workloads.values().map(|workload| workload.number).collect();
         let mut free = (1..=u32::MAX).filter(|number| !taken.contains(number));
         for (uid, workload) in &mut workloads {
             workload.number = self.workloads.get(uid).map(|known| known.number).or_else(|| free.next()).unwrap_or(0);
         }
+
         let labelled = sources.namespaces.values().filter(|one| one.metadata.label(INJECT) == Some("enabled"));
         let captured = workloads.values().filter(|pod| pod.account.is_some()).map(|pod| &pod.namespace);
         // After a power failure, the agent may need the pods of these two namespaces to start.
         let may_wait = |name: &&String| *name != "kube-system" && *name != sources.own_namespace;
         let waiting = labelled.map(|one| &one.metadata.name).chain(captured).filter(may_wait).cloned().collect();
-        Self { workloads, waiting_namespaces: waiting, zone: self.zone.clone() }
+        Self { workloads, waiting_namespaces: waiting, zone: self.zone.clone(), default_ports }
     }
 }
 
 impl Workload {
-    fn of_pod(pod: &Pod, sources: Sources<'_>) -> Self {
+    fn of_pod(pod: &Pod, sources: Sources<'_>, default_ports: &DefaultPorts) -> Self {
         let metadata = &pod.metadata;
         let namespace = sources.namespaces.get(&(String::new(), metadata.namespace.clone()));
         let mode = metadata.label(INJECT).or_else(|| namespace?.metadata.label(INJECT));
-        let (has_sidecar, has_sandbox) = (metadata.label(SIDECAR).is_some(), !pod.spec.host_network);
-        let (is_member, services) =
-            (mode == Some("enabled") && !has_sidecar, in_namespace(sources.services, &metadata.namespace));
+        let has_sidecar = metadata.label(SIDECAR).is_some();
+        let has_sandbox = !pod.spec.host_network;
+        let is_member = mode == Some("enabled") && !has_sidecar;
+
+        let services =
+            NamespaceServices::new(in_namespace(sources.services, &metadata.namespace).collect(), default_ports);
         let offers = match (is_member, has_sidecar) {
-            (true, _) => pod.offers(services),
-            (false, true) => Ok(Vec::new()),
-            (false, false) => Ok(services.filter(|one| one.is_exported()).flat_map(|one| one.offers_of(pod)).collect()),
+            (true, _) => services.offers_of(pod),
+            (false, true) => Ok(Offers::default()),
+            (false, false) => Ok(services.exports_of(pod)),
         };
+
         let mut workload = Self {
             namespace: metadata.namespace.clone(),
             name: metadata.name.clone(),
@@ -119,8 +136,11 @@ impl Workload {
         };
         match offers {
             // The status of other pods would only cause writes.
-            Ok(offers) if offers.is_empty() && !is_member => return workload,
-            Ok(offers) => workload.offers = offers,
+            Ok(offers) if offers.services.is_empty() && !is_member => return workload,
+            Ok(offers) => {
+                workload.offers = offers.services;
+                workload.warnings = offers.warnings;
+            }
             Err(problem) => workload.problem = Some(problem),
         }
         Self {
@@ -134,14 +154,19 @@ impl Workload {
     }
 
     /// Each node reaches a Service without a selector at its cluster IP.
-    fn of_service(service: &Service) -> Self {
+    fn of_service(service: &Service, sources: Sources<'_>, default_ports: &DefaultPorts) -> Self {
+        let neighbours = in_namespace(sources.services, &service.metadata.namespace).collect();
+        let offers = NamespaceServices::new(neighbours, default_ports).offers_at_cluster_ip(service);
+
         let ip = service.spec.cluster_ip.parse().ok();
         Self {
             namespace: service.metadata.namespace.clone(),
             name: service.metadata.name.clone(),
             ip,
             is_ready: true,
-            offers: service.offers(None),
+            is_cluster_ip: true,
+            offers: offers.services,
+            warnings: offers.warnings,
             problem: ip.is_none().then(|| "an exported Service needs a selector or a cluster IP".to_owned()),
             ..Self::default()
         }
@@ -178,7 +203,28 @@ mod tests {
             services: &objects(&[exported]),
             namespaces,
             own_namespace: "own",
+            published_ports: &|_| Vec::new(),
         })
+    }
+
+    #[test]
+    fn stored_plan_is_compatible_with_released_agents() {
+        let dir = tempfile::tempdir().unwrap();
+        let offer = json!({"name": "db", "port": 5432, "target": 5432, "protocol": "tcp", "ignores_readiness": false});
+        let released =
+            json!({"workloads": {"db-0": {"namespace": "old", "name": "db-0", "number": 7, "offers": [offer]}}});
+        fs::write(dir.path().join(FILE), released.to_string()).unwrap();
+
+        let loaded = Plan::load(dir.path());
+        let plan = updated(&loaded, &[pod("old", "db-0", &json!({"app": "db"}))]);
+        assert_eq!(plan.workloads["db-0"].number, 7);
+        assert_eq!(plan.workloads["db-0"].offers, loaded.workloads["db-0"].offers);
+
+        plan.store(dir.path()).unwrap();
+        assert_eq!(Plan::load(dir.path()), plan);
+        for (key, value) in offer.as_object().unwrap() {
+            assert_eq!(json!(plan)["workloads"]["db-0"]["offers"][0][key], *value, "a rollback needs {key}");
+        }
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
-use std::collections::BTreeMap;
+mod instances;
+
+use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use starling_agent::{Application, LocalEndpoint, MAX_INSTANCES, Readiness, Workloads};
+use starling_agent::{Instance, InstanceSource, Workloads};
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
@@ -25,25 +27,26 @@ const NETNS_DIR: &str = "/run/netns";
 const MAX_CONCURRENT_NFT: usize = 4;
 /// Minimum time between two comparisons of the rules of one pod.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum length of a label's value. A record of the catalog allows 200 bytes with the key.
-const MAX_LABEL: usize = 128;
 
 /// The pods of this node.
 pub(crate) struct Pods {
     workloads: Workloads,
     dirs: NodeDirs,
+    node_name: String,
     /// By UID.
     sandboxes: BTreeMap<String, Sandbox>,
     /// By UID.
     captures: BTreeMap<String, Capture>,
-    /// By service and number.
-    instances: BTreeMap<(ServiceName, u32), Instance>,
+    /// UID of each offered pod, by the number of its instances.
+    offered: BTreeMap<u32, String>,
     /// Sockets of the previous agent, by the name of their network namespace.
     inherited: BTreeMap<String, PodSockets>,
     /// Why a pod cannot be captured, by UID.
     failures: BTreeMap<String, String>,
     /// Why a service of a pod is not offered, by UID.
     refusals: BTreeMap<String, String>,
+    /// Why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
+    refused_aliases: BTreeMap<String, String>,
 }
 
 /// A pod whose traffic this agent serves.
@@ -58,20 +61,33 @@ struct Capture {
     _serving: DropGuard,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Instance {
-    uid: String,
-    address: SocketAddr,
-    port: u16,
-    protocol: Protocol,
-    readiness: Readiness,
-    labels: BTreeMap<String, String>,
+/// The part of the plan that an instance comes from.
+#[derive(Clone, Copy)]
+struct Origin<'p> {
+    uid: &'p str,
+    pod: &'p Workload,
+    offer: &'p Offer,
 }
 
 impl Pods {
-    pub(crate) fn new(workloads: Workloads, dirs: NodeDirs, inherited: BTreeMap<String, PodSockets>) -> Self {
-        let (sandboxes, captures, instances, failures, refusals) = Default::default();
-        Self { workloads, dirs, sandboxes, captures, instances, inherited, failures, refusals }
+    pub(crate) const fn new(
+        workloads: Workloads,
+        dirs: NodeDirs,
+        node_name: String,
+        inherited: BTreeMap<String, PodSockets>,
+    ) -> Self {
+        Self {
+            workloads,
+            dirs,
+            node_name,
+            sandboxes: BTreeMap::new(),
+            captures: BTreeMap::new(),
+            offered: BTreeMap::new(),
+            inherited,
+            failures: BTreeMap::new(),
+            refusals: BTreeMap::new(),
+            refused_aliases: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn on_added(&mut self, uid: String, sandbox: Sandbox) {
@@ -126,39 +142,47 @@ impl Pods {
 
     /// The first step of [`Pods::apply`]: offers and withdraws services.
     pub(crate) async fn update_instances(&mut self, plan: &Plan) {
-        let mut wanted = BTreeMap::new();
-        self.refusals.clear();
+        let mut wanted = Vec::new();
+        let mut origins = Vec::new();
+        let mut refused = Vec::new();
         for (uid, pod) in &plan.workloads {
-            let is_current = |ip: &IpAddr| self.sandboxes.get(uid).is_some_and(|sandbox| sandbox.ips.contains(ip));
-            let Some(ip) = pod.ip.filter(|ip| !pod.has_sandbox || is_current(ip)) else { continue };
+            let Some(ip) = pod.ip.filter(|ip| !pod.has_sandbox || self.has_address(uid, *ip)) else { continue };
             for offer in &pod.offers {
+                let origin = Origin { uid, pod, offer };
                 match self.allowed(&pod.namespace, &offer.name) {
-                    Ok(_) if wanted.len() >= MAX_INSTANCES => {
-                        self.refusals.insert(uid.clone(), format!("the node has {MAX_INSTANCES} endpoints, the limit"));
+                    Ok(service) => {
+                        wanted.push(instances::instance(service, pod, ip, offer, &self.node_name));
+                        origins.push(origin);
                     }
-                    Ok(service) => drop(wanted.insert((service, pod.number), Instance::new(uid, pod, ip, offer))),
-                    Err(cause) => drop(self.refusals.insert(uid.clone(), cause)),
+                    Err(cause) => refused.push((origin, cause)),
                 }
             }
         }
-        // An error of the membership means that the node is stopping.
-        for (key, old) in &self.instances {
-            if wanted.get(key).is_none_or(|new| new.uid != old.uid) {
-                let is_running = self.sandboxes.get(&old.uid).is_some_and(|one| one.ips.contains(&old.address.ip()));
-                let _ = if is_running {
-                    self.workloads.withdraw(&key.0, key.1).await
-                } else {
-                    self.workloads.withdraw_now(&key.0, key.1).await
-                };
+
+        let registry = self.workloads.registry();
+        let refusals = registry.update(InstanceSource::Kubernetes, wanted, |former| self.still_runs(former)).await;
+        refused.extend(refusals.iter().map(|refusal| (origins[refusal.index], refusal.cause.to_string())));
+        self.offered = origins.iter().map(|origin| (origin.pod.number, origin.uid.to_owned())).collect();
+
+        self.refusals.clear();
+        self.refused_aliases.clear();
+        for (Origin { uid, pod, offer }, cause) in refused {
+            if offer.is_alias {
+                self.refused_aliases.insert(format!("{}.{}", offer.name, pod.namespace), cause);
+            } else {
+                self.refusals.insert(uid.to_owned(), format!("{} is not offered: {cause}", offer.name));
             }
         }
-        for (key, new) in wanted.iter().filter(|(key, new)| self.instances.get(key) != Some(new)) {
-            let mut instance =
-                LocalEndpoint::new(key.0.clone(), Application::local(new.address), new.protocol, new.port);
-            (instance.number, instance.readiness, instance.labels) = (key.1, new.readiness, new.labels.clone());
-            let _ = self.workloads.offer(instance.with_default_limit()).await;
-        }
-        self.instances = wanted;
+    }
+
+    fn has_address(&self, uid: &str, ip: IpAddr) -> bool {
+        self.sandboxes.get(uid).is_some_and(|sandbox| sandbox.ips.contains(&ip))
+    }
+
+    /// False if another pod may get the address of the instance.
+    fn still_runs(&self, instance: &Instance) -> bool {
+        let uid = instance.number.and_then(|number| self.offered.get(&number));
+        uid.zip(instance.default_port.address()).is_some_and(|(uid, address)| self.has_address(uid, address.ip()))
     }
 
     /// The name of a service, if the certificate of this node has it.
@@ -201,20 +225,17 @@ impl Pods {
     }
 
     async fn update_rules(&mut self, plan: &Plan) {
-        let mut protected = BTreeMap::new();
-        let mut is_protected = |service: ServiceName| {
-            *protected.entry(service).or_insert_with_key(|service| self.workloads.is_protected(service))
+        let mut protected = HashMap::new();
+        let mut is_protected = |service: &ServiceName, further_port: Option<Protocol>| {
+            let entry = protected.entry((service.clone(), further_port));
+            *entry.or_insert_with(|| self.workloads.is_protected(service, further_port))
         };
+
         let mut outdated = Vec::new();
         for (uid, capture) in &mut self.captures {
             let (Some(pod), Some(sandbox)) = (plan.workloads.get(uid), self.sandboxes.get(uid)) else { continue };
             let mut rules = self.workloads.pod_rules();
-            for Offer { name, target, .. } in pod.offers.iter().filter(|offer| !pod.open_ports.contains(&offer.target))
-            {
-                if ServiceName::try_new(&pod.namespace, name).is_ok_and(&mut is_protected) {
-                    rules.shut_ports.insert(*target);
-                }
-            }
+            rules.shut_ports = instances::shut_ports(pod, &mut is_protected);
             if !rules.shut_ports.is_empty() {
                 rules.node = sandbox.ips.iter().filter(|ip| !ip.is_loopback()).filter_map(source_address).collect();
             }
@@ -246,6 +267,11 @@ impl Pods {
         self.failure(uid).or_else(|| self.refusals.get(uid))
     }
 
+    /// The aliases that some pod does not offer, with the cause.
+    pub(crate) const fn refused_aliases(&self) -> &BTreeMap<String, String> {
+        &self.refused_aliases
+    }
+
     /// The sockets of each captured pod, with the name of its network namespace.
     pub(crate) fn sockets(&self) -> impl ExactSizeIterator<Item = (&str, &PodSockets)> {
         self.captures.values().map(|capture| (capture.netns_name.as_str(), &capture.sockets))
@@ -265,20 +291,6 @@ impl Capture {
         let installed = self.run(move || rules.install().map(|listing| (rules, listing))).await?;
         (self.rules, self.verified) = (Some(installed), Instant::now());
         Ok(())
-    }
-}
-
-impl Instance {
-    fn new(uid: &str, pod: &Workload, ip: IpAddr, offer: &Offer) -> Self {
-        let readiness = match (pod.is_ready || offer.ignores_readiness, pod.is_terminating) {
-            (true, false) => Readiness::Ready,
-            (true, true) => Readiness::Terminating,
-            (false, _) => Readiness::NotReady,
-        };
-        let labels = [("pod", Some(&pod.name)), ("version", pod.version.as_ref())].into_iter();
-        let labels = labels.filter_map(|(key, value)| Some((key.to_owned(), value?.chars().take(MAX_LABEL).collect())));
-        let Offer { port, target, protocol, .. } = *offer;
-        Self { uid: uid.to_owned(), address: (ip, target).into(), port, protocol, readiness, labels: labels.collect() }
     }
 }
 

@@ -3,12 +3,13 @@
 //! Without privileges there are no redirects. The other containers get a `resolv.conf` that names the agent, which
 //! listens on the virtual IP of each service that they look up.
 
-use std::fmt::Write;
+mod services;
 
 use serde_json::{Value, json};
-use starling_proto::{Protocol, Seed};
+use starling_proto::Seed;
 
-use crate::objects::{INJECT, Offer, Pod, SERVICE, SIDECAR, Service, from_manifest};
+use self::services::{offers, service_config};
+use crate::objects::{INJECT, Offer, Pod, SIDECAR, Service, from_manifest};
 
 const CONTAINER: &str = "starling";
 /// Annotation of a pod: `nftables` adds an init container with `NET_ADMIN` that redirects virtual IPs.
@@ -94,8 +95,8 @@ impl Sidecar {
         if is_taken("containers") || (is_taken("initContainers") && pod.metadata.label(SIDECAR).is_none()) {
             return Err(format!("the pod has another container called {CONTAINER}"));
         }
-        let (offers, warnings) = offers(&pod, services)?;
-        let mut added = vec![self.container(&pod, &offers)];
+        let offers = offers(&pod, services.collect())?;
+        let mut added = vec![self.container(&pod, &offers.services)];
         match pod.metadata.annotation(CAPTURE) {
             None => {}
             Some("nftables") => added.push(self.capture_container()),
@@ -117,7 +118,7 @@ impl Sidecar {
         let (volumes, own) = (list(spec, "volumes")?, self.volumes());
         volumes.retain(|volume| own.iter().all(|one| one["name"] != volume["name"]));
         volumes.extend(own);
-        Ok(warnings)
+        Ok(offers.warnings)
     }
 
     fn container(&self, pod: &Pod, offers: &[Offer]) -> Value {
@@ -193,45 +194,6 @@ fn resources() -> Value {
     json!({"requests": {"cpu": "10m", "memory": "48Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}})
 }
 
-/// The services of a pod, and warnings. By default, enrollers grant only the name of the service account, and an agent
-/// does not start with a service that its certificate lacks.
-fn offers<'s>(pod: &Pod, services: impl Iterator<Item = &'s Service>) -> Result<(Vec<Offer>, Vec<String>), String> {
-    let (mut offers, account) = (pod.offers(services)?, pod.account());
-    if offers.is_empty() && account != "default" {
-        offers.extend(pod.annotated_offer());
-    }
-    let is_annotated = pod.metadata.annotation(SERVICE).is_some();
-    let warning = |Offer { name, .. }: &Offer| {
-        if is_annotated {
-            format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]")
-        } else {
-            format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}")
-        }
-    };
-    let warnings = offers.iter().filter(|offer| offer.name != account).map(warning).collect();
-    offers.retain(|offer| is_annotated || offer.name == account);
-    Ok((offers, warnings))
-}
-
-/// `[[service]]` for a port. The kubelet replaces `$(NAME)` with a variable, and `$$` with `$`.
-fn service_config(pod: &Pod, offer: &Offer) -> String {
-    let quoted = |text: &str| json!(text.replace('$', "$$"));
-    let Offer { name, port, target, protocol, .. } = offer;
-    let mut text = format!(
-        "\n[[service]]\nname = \"{name}.$(POD_NAMESPACE)\"\naddress = \"127.0.0.1:{target}\"\nport = {port}\nprotocol = \"{protocol}\"\n"
-    );
-    text.push_str("source_address = \"127.0.0.6\"\n");
-    let _ = match pod.probe_path(*target) {
-        _ if *protocol == Protocol::Udp => Ok(()),
-        Some(path) => writeln!(text, "health = {{ http = {} }}", quoted(path)),
-        None => writeln!(text, "health = {{ tcp = true }}"),
-    };
-    if let Some(version) = pod.version().filter(|version| !version.is_empty()) {
-        let _ = writeln!(text, "labels = {{ version = {} }}", quoted(version));
-    }
-    text
-}
-
 fn describe(object: &Value, what: &impl std::fmt::Display) -> String {
     let text = |value: &Value| value.as_str().unwrap_or("?").to_owned();
     format!("{} {}: {what}", text(&object["kind"]), text(&object["metadata"]["name"]))
@@ -292,6 +254,20 @@ mod tests {
         assert!(config.contains("address = \"127.0.0.1:8080\"\nport = 80\nprotocol = \"http\"\n"), "{config}");
         assert!(config.contains(r#"health = { http = "/up?\"$$(A)" }"#), "{config}");
         assert_eq!(containers[1]["volumeMounts"][0]["mountPath"], "/etc/resolv.conf");
+    }
+
+    #[test]
+    fn sidecar_offers_all_ports_with_the_readiness_of_the_pod() {
+        let mut manifests = manifests("orders");
+        manifests[1]["spec"]["sessionAffinity"] = "ClientIP".into();
+        manifests[1]["spec"]["ports"].as_array_mut().unwrap().push(json!({"name": "sql", "port": 5432}));
+        assert_eq!(sidecar().inject_all(&mut manifests).unwrap().warnings, [""; 0]);
+
+        let config = manifests[0]["spec"]["template"]["spec"]["initContainers"][0]["args"][2].as_str().unwrap();
+        let (default, further) = config.split_once("[service.ports.\"sql\"]\n").unwrap();
+        assert!(default.contains("port_name = \"http\"\nsplit_by = \"caller\"\n"), "{config}");
+        assert!(further.starts_with("address = \"127.0.0.1:5432\"\nport = 5432\nprotocol = \"tcp\"\n"), "{config}");
+        assert!(further.ends_with(", port = 8080 }\n"), "{config}");
     }
 
     #[test]

@@ -1,0 +1,388 @@
+//! The services that a pod offers: each Service that selects it, with all its ports, and the aliases `NAME-PORTNAME`.
+
+use serde::{Deserialize, Serialize};
+use starling_proto::{MAX_FURTHER_PORTS, Protocol, ServiceName};
+
+use super::{DefaultPorts, PORT, PROTOCOL, Pod, Port, SERVICE, Service, ServicePort};
+
+/// Ports of protocols in which the server speaks first, or that are not HTTP: SMTP, `MySQL`, `PostgreSQL`, Redis, Memcached.
+const OPAQUE_PORTS: [u16; 6] = [25, 587, 3306, 5432, 6379, 11211];
+
+/// A pod as an instance of one service. Part of the stored plan, so fields are only ever added.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    /// Name of the service in the pod's namespace.
+    pub(crate) name: String,
+    #[serde(flatten)]
+    pub(crate) default_port: OfferedPort,
+    #[serde(default)]
+    pub(crate) further_ports: Vec<OfferedPort>,
+    /// The Service also leads to pods that are not ready.
+    pub(crate) ignores_readiness: bool,
+    /// Each caller stays with one pod.
+    #[serde(default)]
+    pub(crate) has_affinity: bool,
+    /// It is `NAME-PORTNAME`.
+    #[serde(default)]
+    pub(crate) is_alias: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OfferedPort {
+    /// May be empty if it is the only port.
+    #[serde(default)]
+    pub(crate) port_name: String,
+    /// Port that callers use.
+    pub(crate) port: u16,
+    /// Port of the pod.
+    pub(crate) target: u16,
+    pub(crate) protocol: Protocol,
+}
+
+impl Offer {
+    const fn new(name: String, default_port: OfferedPort) -> Self {
+        Self {
+            name,
+            default_port,
+            further_ports: Vec::new(),
+            ignores_readiness: false,
+            has_affinity: false,
+            is_alias: false,
+        }
+    }
+}
+
+/// The services of one pod.
+#[derive(Debug, Default)]
+pub(crate) struct Offers {
+    pub(crate) services: Vec<Offer>,
+    /// Settings of its Services that the mesh does not follow.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Offers {
+    fn warn(&mut self, service: &Service, text: &str) {
+        self.warnings.push(format!("Service {}: {text}", service.metadata.name));
+    }
+}
+
+/// The Services of one namespace.
+pub(crate) struct NamespaceServices<'s> {
+    services: Vec<&'s Service>,
+    default_ports: &'s DefaultPorts,
+}
+
+impl<'s> NamespaceServices<'s> {
+    pub(crate) const fn new(services: Vec<&'s Service>, default_ports: &'s DefaultPorts) -> Self {
+        Self { services, default_ports }
+    }
+
+    /// For a pod of the mesh: the service of its annotations, or else the Services that select it.
+    pub(crate) fn offers_of(&self, pod: &Pod) -> Result<Offers, String> {
+        let mut offers = Offers::default();
+        if [SERVICE, PORT].iter().any(|key| pod.metadata.annotations.contains_key(*key)) {
+            offers.services.push(pod.annotated_offer()?);
+            return Ok(offers);
+        }
+
+        for service in self.services.iter().filter(|service| service.selects(pod)) {
+            self.add(service, Some(pod), &mut offers);
+        }
+        if let (Some(protocol), Some(first)) = (pod.annotated_protocol()?, offers.services.first_mut()) {
+            first.default_port.protocol = protocol;
+        }
+        Ok(offers)
+    }
+
+    /// For a pod outside the mesh: the exported Services that select it.
+    pub(crate) fn exports_of(&self, pod: &Pod) -> Offers {
+        let mut offers = Offers::default();
+        for service in self.services.iter().filter(|service| service.is_exported() && service.selects(pod)) {
+            self.add(service, Some(pod), &mut offers);
+        }
+        offers
+    }
+
+    /// For a Service that is reached at its cluster IP.
+    pub(crate) fn offers_at_cluster_ip(&self, service: &Service) -> Offers {
+        let mut offers = Offers::default();
+        self.add(service, None, &mut offers);
+        offers
+    }
+
+    fn add(&self, service: &Service, pod: Option<&Pod>, offers: &mut Offers) {
+        let Some(default) = self.default_ports.of(service) else { return };
+        if let Some(warning) = self.default_ports.warning(service) {
+            offers.warn(service, &warning);
+        }
+        if service.spec.internal_traffic_policy == "Local" {
+            offers.warn(
+                service,
+                "the mesh ignores internalTrafficPolicy: Local; call its cluster IP to stay on the node",
+            );
+        }
+
+        let further = service.ports().filter(|port| *port != default);
+        let mut further_ports: Vec<_> = further.filter_map(|port| port.at(pod)).collect();
+        if further_ports.len() > MAX_FURTHER_PORTS {
+            further_ports.truncate(MAX_FURTHER_PORTS);
+            let limit = MAX_FURTHER_PORTS + 1;
+            offers
+                .warn(service, &format!("its mesh name and its policies cover only {limit} ports; split the Service"));
+        }
+
+        match default.at(pod) {
+            Some(port) => {
+                offers.services.push(Offer { further_ports, ..service.offer(service.metadata.name.clone(), port) })
+            }
+            None if further_ports.is_empty() => {}
+            // No other port may stand in: it would get the calls to the default port.
+            None => offers.warn(
+                service,
+                "its mesh name and its policies do not cover pods that lack the targetPort of its default port; \
+                 give them a Service of their own",
+            ),
+        }
+
+        for port in service.ports().filter(|port| self.has_alias(service, port)) {
+            if let Some(port) = port.at(pod) {
+                self.add_alias(service, pod, port, offers);
+            }
+        }
+    }
+
+    fn add_alias(&self, service: &Service, pod: Option<&Pod>, port: OfferedPort, offers: &mut Offers) {
+        let name = format!("{}-{}", service.metadata.name, port.port_name);
+        if ServiceName::try_new("default", &name).is_err() {
+            return;
+        }
+
+        let Some(owner) = self.owner_of(&name).filter(|owner| owner.metadata.name != service.metadata.name) else {
+            offers.services.push(Offer { is_alias: true, ..service.offer(name, port) });
+            return;
+        };
+
+        // Many charts have a Service `NAME-metrics` for that very port.
+        let target = self.default_ports.of(owner).and_then(|default| default.at(pod)).map(|default| default.target);
+        let is_equivalent = pod.is_some_and(|pod| owner.selects(pod)) && target == Some(port.target);
+        if !is_equivalent {
+            let warning = format!(
+                "port {} has no alias {name}, because that name belongs to the Service {}; call the port by its number, or rename it",
+                port.port, owner.metadata.name
+            );
+            offers.warn(service, &warning);
+        }
+    }
+
+    fn has_alias(&self, service: &Service, port: &ServicePort) -> bool {
+        service.spec.ports.first() != Some(port) || self.default_ports.of(service) != Some(port)
+    }
+
+    /// The Service with this name, or else the first one with this alias.
+    fn owner_of(&self, name: &str) -> Option<&'s Service> {
+        let has_this_alias = |service: &&Service| {
+            let port_name = name.strip_prefix(service.metadata.name.as_str()).and_then(|rest| rest.strip_prefix('-'));
+            service.ports().any(|port| Some(port.name.as_str()) == port_name && self.has_alias(service, port))
+        };
+
+        let candidates = || self.services.iter().copied().filter(|service| service.has_backends());
+        candidates().find(|service| service.metadata.name == name).or_else(|| candidates().find(has_this_alias))
+    }
+}
+
+impl Service {
+    fn offer(&self, name: String, port: OfferedPort) -> Offer {
+        Offer {
+            ignores_readiness: self.spec.publish_not_ready_addresses,
+            has_affinity: self.spec.session_affinity == "ClientIP",
+            ..Offer::new(name, port)
+        }
+    }
+}
+
+impl ServicePort {
+    /// `None` if the pod lacks the named target port. Without a pod, the target is the Service itself.
+    fn at(&self, pod: Option<&Pod>) -> Option<OfferedPort> {
+        let target = match (pod, &self.target_port) {
+            (Some(pod), Some(target)) => pod.resolve(target)?,
+            _ => self.port,
+        };
+        let protocol = match &*self.protocol {
+            "UDP" => Protocol::Udp,
+            _ => protocol_of(self.app_protocol.as_ref().unwrap_or(&self.name), self.port),
+        };
+        Some(OfferedPort { port_name: self.name.clone(), port: self.port, target, protocol })
+    }
+}
+
+impl Pod {
+    /// The name defaults to the service account, and the port to the first one of the containers.
+    pub(crate) fn annotated_offer(&self) -> Result<Offer, String> {
+        let text = self.metadata.annotation(SERVICE).unwrap_or_else(|| self.account());
+        // Manifests often get their namespace later.
+        let is_own = |namespace: &str| self.metadata.namespace.is_empty() || self.metadata.namespace == namespace;
+        let name = match text.split_once('.') {
+            Some((name, namespace)) if is_own(namespace) => name,
+            Some(_) => return Err(format!("{SERVICE}: '{text}' is not a service of the pod's namespace")),
+            None => text,
+        };
+        ServiceName::try_new("default", name).map_err(|error| format!("{SERVICE}: {error}"))?;
+
+        let (port, target) = if let Some(text) = self.metadata.annotation(PORT) {
+            let (port, target) = text.split_once(':').unwrap_or((text, text));
+            let number = |part: &str| part.parse().ok().or_else(|| self.resolve(&Port::Name(part.to_owned())));
+            let ports = number(port).zip(number(target)).filter(|(port, target)| *port > 0 && *target > 0);
+            ports.ok_or_else(|| format!("{PORT}: '{text}' is not a port; write \"8080\" or \"80:8080\""))?
+        } else {
+            let first = self.ports().next().map(|port| (port.container_port, port.container_port));
+            first.ok_or_else(|| format!("no container declares a port; write the annotation {PORT}"))?
+        };
+
+        let port_name = self.ports().find(|port| port.container_port == target).map_or("", |port| &port.name);
+        let protocol = self.annotated_protocol()?.unwrap_or_else(|| protocol_of(port_name, target));
+        Ok(Offer::new(name.to_owned(), OfferedPort { port_name: port_name.to_owned(), port, target, protocol }))
+    }
+
+    fn annotated_protocol(&self) -> Result<Option<Protocol>, String> {
+        let parsed = self.metadata.annotation(PROTOCOL).map(str::parse::<Protocol>).transpose();
+        parsed.map_err(|error| format!("{PROTOCOL}: {error}"))
+    }
+}
+
+/// The protocol of an `appProtocol` or of a port name such as `grpc-api`, as Istio reads them.
+fn protocol_of(name: &str, port: u16) -> Protocol {
+    let name = name.trim_start_matches("kubernetes.io/").to_ascii_lowercase();
+    match name.split('-').next().unwrap_or_default() {
+        // gRPC-Web is HTTP/1.1.
+        "grpc" if name.starts_with("grpc-web") => Protocol::Http,
+        "http" | "ws" => Protocol::Http,
+        "http2" | "h2c" => Protocol::Http2,
+        "grpc" => Protocol::Grpc,
+        "tcp" | "tls" | "https" | "wss" | "mongo" | "mysql" | "redis" | "postgres" | "postgresql" => Protocol::Tcp,
+        _ if OPAQUE_PORTS.contains(&port) => Protocol::Tcp,
+        _ => Protocol::Detect,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::objects::from_manifest;
+
+    fn pod(annotations: &Value) -> Pod {
+        let metadata = json!({"namespace": "shop", "labels": {"app": "orders"}, "annotations": annotations});
+        let ports = json!([{"name": "web", "containerPort": 8080}, {"name": "grpc", "containerPort": 9000}]);
+        from_manifest(&json!({"metadata": metadata, "spec": {"containers": [{"ports": ports}]}})).unwrap()
+    }
+
+    fn service(name: &str, app: Option<&str>, ports: &Value) -> Service {
+        from_manifest(&json!({"metadata": {"name": name}, "spec": {"selector": {"app": app}, "ports": ports}})).unwrap()
+    }
+
+    fn offers_of(pod: &Pod, services: &[Service]) -> Result<Offers, String> {
+        NamespaceServices::new(services.iter().collect(), &DefaultPorts::default()).offers_of(pod)
+    }
+
+    fn offered_by(services: &[Service]) -> Offers {
+        offers_of(&pod(&Value::Null), services).unwrap()
+    }
+
+    fn summary(offers: &Offers) -> Vec<String> {
+        let line = |offer: &Offer| {
+            let ports = std::iter::once(&offer.default_port).chain(&offer.further_ports);
+            let ports: Vec<_> = ports.map(|port| format!("{}:{} {}", port.port, port.target, port.protocol)).collect();
+            format!("{} {}", offer.name, ports.join(", "))
+        };
+        offers.services.iter().map(line).collect()
+    }
+
+    #[test]
+    fn selecting_service_is_offered_with_all_ports_and_their_aliases() {
+        let ports = json!([
+            {"name": "http", "port": 80, "targetPort": "web"},
+            {"name": "api", "port": 90, "targetPort": 9000, "appProtocol": "kubernetes.io/h2c"},
+            {"name": "db", "port": 5432},
+            {"name": "logs", "port": 514, "protocol": "UDP"},
+            {"name": "other", "port": 81, "targetPort": "of-another-version"},
+        ]);
+        let offers = offered_by(&[
+            service("orders", Some("orders"), &ports),
+            service("a", Some("a"), &ports),
+            service("b", None, &ports),
+        ]);
+
+        assert_eq!(
+            summary(&offers),
+            [
+                "orders 80:8080 http, 90:9000 http2, 5432:5432 tcp, 514:514 udp",
+                "orders-api 90:9000 http2",
+                "orders-db 5432:5432 tcp",
+                "orders-logs 514:514 udp"
+            ]
+        );
+        assert_eq!(offers.warnings, [""; 0]);
+    }
+
+    #[test]
+    fn alias_never_merges_with_another_service() {
+        let ports = |name: &str| json!([{"name": "http", "port": 80}, {"name": name, "port": 7}]);
+        let beside = |other: Service| {
+            let offers = offered_by(&[other, service("so-lo", Some("orders"), &ports("tcp"))]);
+            (offers.services.iter().any(|offer| offer.is_alias), offers.warnings.len())
+        };
+        let single = json!([{"port": 7}]);
+
+        assert_eq!(beside(service("so-lo-tcp", Some("other"), &single)), (false, 1));
+        assert_eq!(beside(service("so", Some("other"), &ports("lo-tcp"))), (false, 1));
+        assert_eq!(beside(service("so-lo-tcp", Some("orders"), &single)), (false, 0), "the same port of the same pod");
+        assert_eq!(beside(service("so-lo-tcp", None, &single)), (true, 0), "an import of the alias");
+    }
+
+    #[test]
+    fn further_port_does_not_replace_a_missing_default_port() {
+        let ports = json!([{"name": "http", "port": 80, "targetPort": "missing"}, {"name": "tcp", "port": 7}]);
+        let offers = offered_by(&[service("orders", Some("orders"), &ports)]);
+
+        assert_eq!(summary(&offers), ["orders-tcp 7:7 tcp"]);
+        assert!(offers.warnings[0].contains("lack the targetPort"), "{offers:?}");
+    }
+
+    #[test]
+    fn ports_over_the_limit_keep_their_aliases_and_are_reported() {
+        let ports: Value = (1..=40).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+        let offers = offered_by(&[service("orders", Some("orders"), &ports)]);
+
+        assert_eq!(offers.services[0].further_ports.len(), MAX_FURTHER_PORTS);
+        assert_eq!(offers.services.len(), 40);
+        assert!(offers.warnings[0].contains("only 32 ports"), "{offers:?}");
+    }
+
+    #[test]
+    fn session_affinity_is_followed_and_local_traffic_policy_is_reported() {
+        let spec = json!({"selector": {"app": "orders"}, "ports": [{"port": 80}],
+            "sessionAffinity": "ClientIP", "internalTrafficPolicy": "Local"});
+        let offers = offered_by(&[from_manifest(&json!({"metadata": {"name": "orders"}, "spec": spec})).unwrap()]);
+
+        assert!(offers.services[0].has_affinity);
+        assert!(offers.warnings[0].starts_with("Service orders: the mesh ignores internalTrafficPolicy"), "{offers:?}");
+    }
+
+    #[test]
+    fn annotations_name_a_service() {
+        let offers = |annotations: Value| offers_of(&pod(&annotations), &[]);
+        assert_eq!(summary(&offers(json!({SERVICE: "api"})).unwrap()), ["api 8080:8080 detect"]);
+        assert_eq!(summary(&offers(json!({SERVICE: "api.shop", PORT: "80:grpc"})).unwrap()), ["api 80:9000 grpc"]);
+        assert_eq!(summary(&offers(json!({PORT: "7", PROTOCOL: "tcp"})).unwrap()), ["default 7:7 tcp"]);
+        for wrong in [json!({PORT: "0"}), json!({PORT: "x"}), json!({SERVICE: "A\""}), json!({PROTOCOL: "ftp"})] {
+            assert!(offers(wrong.clone()).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn pod_cannot_offer_a_service_of_another_namespace() {
+        let refused = offers_of(&pod(&json!({SERVICE: "payments.bank"})), &[]).unwrap_err();
+        assert!(refused.contains("not a service of the pod's namespace"), "{refused}");
+    }
+}

@@ -1,0 +1,114 @@
+//! Translates the offers of a pod into instances for the registry, and into the ports that policies shut.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use starling_agent::{Instance, InstancePort, Readiness};
+use starling_proto::{InstanceName, POD_LABEL, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL};
+
+use crate::objects::{Offer, OfferedPort};
+use crate::plan::Workload;
+
+/// Maximum length of a label's value. A record of the catalog allows 200 bytes with the key.
+const MAX_LABEL: usize = 128;
+
+pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: &Offer, node_name: &str) -> Instance {
+    let name = InstanceName::from_lossy(if pod.is_cluster_ip { node_name } else { &pod.name });
+    let readiness = match (pod.is_ready || offer.ignores_readiness, pod.is_terminating) {
+        (true, false) => Readiness::Ready,
+        (true, true) => Readiness::Terminating,
+        (false, _) => Readiness::NotReady,
+    };
+    let port = |port: &OfferedPort| InstancePort {
+        name: port.port_name.clone(),
+        ..InstancePort::new(port.port, port.protocol, (ip, port.target).into())
+    };
+
+    Instance {
+        number: Some(pod.number),
+        labels: labels(pod, offer),
+        readiness,
+        further_ports: offer.further_ports.iter().map(port).collect(),
+        is_alias: offer.is_alias,
+        ..Instance::new(service, name, port(&offer.default_port))
+    }
+}
+
+fn labels(pod: &Workload, offer: &Offer) -> BTreeMap<String, String> {
+    let labels = [
+        (POD_LABEL, Some(pod.name.as_str())),
+        (VERSION_LABEL, pod.version.as_deref()),
+        (SPLIT_BY_LABEL, offer.has_affinity.then_some("caller")),
+    ];
+    labels
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?.chars().take(MAX_LABEL).collect())))
+        .collect()
+}
+
+/// The ports of the pod that are protected under any of its names. `is_protected` gets the protocol of a further port.
+pub(super) fn shut_ports(
+    pod: &Workload,
+    mut is_protected: impl FnMut(&ServiceName, Option<Protocol>) -> bool,
+) -> BTreeSet<u16> {
+    let mut shut = BTreeSet::new();
+    for offer in &pod.offers {
+        let Ok(service) = ServiceName::try_new(&pod.namespace, &offer.name) else { continue };
+        if is_protected(&service, None) {
+            shut.insert(offer.default_port.target);
+        }
+
+        let further = offer.further_ports.iter().filter(|port| is_protected(&service, Some(port.protocol)));
+        shut.extend(further.map(|port| port.target));
+    }
+
+    shut.retain(|port| !pod.open_ports.contains(port));
+    shut
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::objects::{DefaultPorts, NamespaceServices, Service, from_manifest};
+
+    fn db() -> Workload {
+        let ports = json!([{"name": "http", "port": 80, "targetPort": 8080}, {"name": "sql", "port": 5432}]);
+        let spec = json!({"selector": {"app": "db"}, "ports": ports, "sessionAffinity": "ClientIP"});
+        let service: Service = from_manifest(&json!({"metadata": {"name": "db"}, "spec": spec})).unwrap();
+        let pod = from_manifest(&json!({"metadata": {"labels": {"app": "db"}}})).unwrap();
+
+        let offers = NamespaceServices::new(vec![&service], &DefaultPorts::default()).offers_of(&pod).unwrap();
+        Workload { namespace: "shop".into(), name: "db-0".into(), offers: offers.services, ..Workload::default() }
+    }
+
+    fn first_instance(pod: &Workload) -> Instance {
+        instance("db.shop".parse().unwrap(), pod, [10, 244, 1, 2].into(), &pod.offers[0], "node1")
+    }
+
+    #[test]
+    fn unready_pod_is_a_named_instance_with_all_ports() {
+        let instance = first_instance(&db());
+
+        assert_eq!(instance.name.as_str(), "db-0");
+        assert_eq!(instance.readiness, Readiness::NotReady);
+        assert_eq!(instance.labels[SPLIT_BY_LABEL], "caller");
+        assert_eq!(instance.default_port.address(), "10.244.1.2:8080".parse().ok());
+        assert_eq!(instance.further_ports[0].name, "sql");
+    }
+
+    #[test]
+    fn exported_cluster_ip_is_named_after_each_node() {
+        assert_eq!(first_instance(&Workload { is_cluster_ip: true, ..db() }).name.as_str(), "node1");
+    }
+
+    #[test]
+    fn policy_of_a_service_shuts_all_its_ports() {
+        let shut = |pod: &Workload, name: &str| shut_ports(pod, |service, _| service.name() == name);
+
+        assert_eq!(shut(&db(), "db"), BTreeSet::from([5432, 8080]));
+        assert_eq!(shut(&db(), "db-sql"), BTreeSet::from([5432]));
+        assert_eq!(shut(&Workload { open_ports: vec![5432], ..db() }, "db"), BTreeSet::from([8080]));
+    }
+}

@@ -1,0 +1,80 @@
+//! The services of a sidecar, and their part of its configuration.
+
+use serde_json::{Value, json};
+use starling_proto::Protocol;
+
+use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferedPort, Offers, Pod, SERVICE, Service};
+
+/// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its
+/// certificate lacks.
+pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, String> {
+    let account = pod.account();
+    let mut offers = NamespaceServices::new(services, &DefaultPorts::default()).offers_of(pod)?;
+    if offers.services.is_empty() && account != "default" {
+        offers.services.extend(pod.annotated_offer());
+    }
+
+    let is_annotated = pod.metadata.annotation(SERVICE).is_some();
+    let warning = |Offer { name, .. }: &Offer| {
+        if is_annotated {
+            format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]")
+        } else {
+            format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}")
+        }
+    };
+    let not_granted = offers.services.iter().filter(|offer| offer.name != account && !offer.is_alias);
+    offers.warnings.extend(not_granted.map(warning));
+
+    offers.services.retain(|offer| is_annotated || offer.name == account);
+    Ok(offers)
+}
+
+/// `[[service]]` with all its ports. The instance gets the name of the pod by default.
+pub(super) fn service_config(pod: &Pod, offer: &Offer) -> String {
+    let mut lines = vec!["[[service]]".to_owned(), format!("name = \"{}.$(POD_NAMESPACE)\"", offer.name)];
+    if !offer.default_port.port_name.is_empty() {
+        lines.push(format!("port_name = {}", quoted(&offer.default_port.port_name)));
+    }
+    if offer.has_affinity {
+        lines.push("split_by = \"caller\"".to_owned());
+    }
+    if let Some(version) = pod.version().filter(|version| !version.is_empty()) {
+        lines.push(format!("labels = {{ version = {} }}", quoted(version)));
+    }
+    lines.extend(port_config(pod, offer, &offer.default_port));
+
+    for port in &offer.further_ports {
+        lines.push(format!("[service.ports.{}]", quoted(&port.port_name)));
+        lines.extend(port_config(pod, offer, port));
+    }
+    format!("\n{}\n", lines.join("\n"))
+}
+
+fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
+    let mut lines = vec![
+        format!("address = \"127.0.0.1:{}\"", port.target),
+        format!("port = {}", port.port),
+        format!("protocol = \"{}\"", port.protocol),
+        "source_address = \"127.0.0.6\"".to_owned(),
+    ];
+    if port.protocol != Protocol::Udp {
+        lines.push(format!("health = {{ {} }}", health_check(pod, offer, port)));
+    }
+    lines
+}
+
+/// Readiness applies to the whole pod, so a port without a probe uses that of the default port.
+fn health_check(pod: &Pod, offer: &Offer, port: &OfferedPort) -> String {
+    let default_target = offer.default_port.target;
+
+    match (pod.probe_path(port.target), pod.probe_path(default_target)) {
+        (Some(path), _) => format!("http = {}", quoted(path)),
+        (None, Some(path)) => format!("http = {}, port = {default_target}", quoted(path)),
+        (None, None) => "tcp = true".to_owned(),
+    }
+}
+
+/// A TOML string. The kubelet replaces `$(NAME)` with a variable, and `$$` with `$`.
+fn quoted(text: &str) -> Value {
+    json!(text.replace('$', "$$"))
+}
