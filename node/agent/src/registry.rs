@@ -151,13 +151,17 @@ impl Registry {
         self.admitted.load().refusals.clone()
     }
 
-    /// The offered instances of a service whose programs are not down.
-    fn running(&self, service: &ServiceName) -> Vec<Instance> {
+    /// The instances from which a new one would take calls. An unhealthy copy does not count: it may need the new one for a quorum.
+    fn serving_before(&self, new: &Instance) -> Vec<Instance> {
+        let serves = |entry: &&Arc<Entry>| match self.health(&new.service, entry.number) {
+            PortHealth::Healthy => true,
+            PortHealth::CheckFails => entry.instance.name == new.name,
+            PortHealth::Down => false,
+        };
+
         let admitted = self.admitted.load();
-        let own = admitted.entries.values().filter(|entry| entry.instance.service == *service);
-        own.filter(|entry| self.health(service, entry.number) != PortHealth::Down)
-            .map(|entry| entry.instance.clone())
-            .collect()
+        let copies = admitted.entries.values().filter(|entry| entry.instance.service == new.service);
+        copies.filter(serves).map(|entry| entry.instance.clone()).collect()
     }
 
     /// Waits until local callers see this node's current endpoints of these services.

@@ -24,10 +24,11 @@ pub(super) struct ValidateArguments {
 pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<(), Failure> {
     let loaded = config::load(&arguments.configuration.sources(), &Host::detect());
     let checked = loaded.and_then(|mut loaded| {
-        starling_agent::check_catalog_limits(&loaded)?;
         if !arguments.no_files {
             check_host(&mut loaded)?;
         }
+        // Instances are named after the node, whose name may come from the certificate.
+        starling_agent::check_catalog_limits(&loaded)?;
         Ok(loaded)
     });
     let is_structured = matches!(global.output, Format::Json | Format::Yaml);

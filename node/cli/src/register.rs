@@ -13,7 +13,7 @@ use crate::configuration::print_changes;
 use crate::failure::{Exit, Failure};
 
 /// Status of the agent's response while a replacement does not pass its health check.
-const NOT_HEALTHY: u16 = 409;
+const NOT_HEALTHY: u16 = 424;
 
 #[derive(Debug, Args)]
 pub(super) struct Name {

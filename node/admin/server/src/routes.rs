@@ -323,7 +323,9 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
         ReloadError::NotRegistered(_) => {
             (StatusCode::NOT_FOUND, "`starling endpoints SERVICE` lists the instances; name one with --instance")
         }
-        ReloadError::NotHealthy { .. } => (StatusCode::CONFLICT, "start or fix the new program, and register it again"),
+        ReloadError::NotHealthy { .. } => {
+            (StatusCode::FAILED_DEPENDENCY, "start or fix the new program, and register it again")
+        }
         ReloadError::Refused(_) => (StatusCode::UNPROCESSABLE_ENTITY, ""),
         ReloadError::NoFile => (StatusCode::NOT_FOUND, ""),
         ReloadError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),

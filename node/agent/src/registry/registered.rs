@@ -134,7 +134,7 @@ pub(crate) async fn check_replacement(
     keys: &Registration,
 ) -> Result<(), ReloadError> {
     let new = read(registry, config, name, keys)?;
-    let running = registry.running(&new.service);
+    let running = registry.serving_before(&new);
     if running.is_empty() {
         return Ok(());
     }
