@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use starling_config::Health;
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use tokio::sync::watch;
@@ -136,11 +135,6 @@ impl LocalEndpoint {
     /// Its check, which can run before the endpoint is offered.
     pub fn health_check(&self) -> HealthCheck {
         HealthCheck { application: self.application.clone(), protocol: self.protocol, settings: self.health.clone() }
-    }
-
-    /// See [`Health::fingerprint`]; 0 without an active check.
-    pub fn check_fingerprint(&self) -> u32 {
-        self.health.as_ref().map_or(0, Health::fingerprint)
     }
 
     /// Whether this node enforces its health check.

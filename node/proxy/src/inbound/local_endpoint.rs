@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SpiffeI
 use starling_quota::{Quotas, ServiceQuota};
 
 use crate::inbound::application::Application;
+use crate::inbound::health_status::HealthStatus;
 use crate::protection::LivePolicy;
 
 /// A local endpoint of a service.
@@ -49,8 +50,8 @@ pub struct LocalEndpoint {
     /// Shared by all endpoints of the service. Set when the endpoint is offered.
     quota: Option<Arc<ServiceQuota>>,
     pub(super) meter: LoadMeter,
-    /// Number of consecutive connections that the application refused.
-    refused_connections: AtomicU32,
+    /// The results of its health checks.
+    pub status: Arc<HealthStatus>,
     /// For an application with protocol `detect`: it accepted a connection, but does not support HTTP/2.
     is_http1: AtomicBool,
 }
@@ -131,7 +132,7 @@ impl LocalEndpoint {
             has_served_http: AtomicBool::new(false),
             quota: None,
             meter: LoadMeter::new(timeline()),
-            refused_connections: AtomicU32::new(0),
+            status: Arc::default(),
             is_http1: AtomicBool::new(false),
         }
     }
@@ -178,15 +179,6 @@ impl LocalEndpoint {
         InFlight { concurrent: self.meter.begin(), endpoint: Arc::clone(self) }
     }
 
-    /// Reports whether the application accepted a connection or a request.
-    pub fn on_connect_result(&self, accepted: bool) {
-        if !accepted {
-            self.refused_connections.fetch_add(1, Ordering::Relaxed);
-        } else if self.refused_connections.load(Ordering::Relaxed) > 0 {
-            self.refused_connections.store(0, Ordering::Relaxed);
-        }
-    }
-
     /// Whether an application with protocol `detect` is known not to support HTTP/2.
     pub fn is_http1_only(&self) -> bool {
         self.is_http1.load(Ordering::Relaxed)
@@ -196,12 +188,6 @@ impl LocalEndpoint {
     /// application.
     pub fn set_http1_only(&self, is_http1: bool) {
         self.is_http1.store(is_http1, Ordering::Relaxed);
-    }
-
-    /// Number of consecutive connections that the application refused.
-    #[must_use]
-    pub fn refused_connections(&self) -> u32 {
-        self.refused_connections.load(Ordering::Relaxed)
     }
 
     /// Load report for clients, which is part of each response.

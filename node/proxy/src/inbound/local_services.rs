@@ -26,6 +26,7 @@ pub struct LocalServices {
     pub(crate) parents: Parents,
     quotas: Arc<Quotas>,
     changes: watch::Sender<()>,
+    pub(super) failed_checks: watch::Sender<()>,
 }
 
 /// A change of the endpoint with one service and number. Open requests continue.
@@ -50,6 +51,7 @@ impl LocalServices {
             parents: Parents::default(),
             quotas,
             changes: watch::Sender::default(),
+            failed_checks: watch::Sender::default(),
         }
     }
 
@@ -134,6 +136,11 @@ impl LocalServices {
     /// Notifies of each change of the policies.
     pub fn policy_changes(&self) -> watch::Receiver<()> {
         self.policies.changes()
+    }
+
+    /// Lets all shards end the calls to endpoints that fail a strict health check.
+    pub fn end_unhealthy_calls(&self) {
+        self.failed_checks.send_replace(());
     }
 
     /// Notifies of each change.

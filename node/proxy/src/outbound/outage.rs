@@ -100,7 +100,7 @@ fn awaited_endpoint(context: &Context, to: &Destination) -> Option<Endpoint> {
 }
 
 fn candidates<'c>(cluster: &'c Cluster, to: &Destination) -> impl Iterator<Item = &'c Endpoint> {
-    cluster.entries().iter().map(Entry::endpoint).map(|endpoint| &**endpoint).filter(|endpoint| can_serve(endpoint, to))
+    cluster.candidates().map(Entry::endpoint).map(|endpoint| &**endpoint).filter(|endpoint| can_serve(endpoint, to))
 }
 
 fn can_serve(endpoint: &Endpoint, to: &Destination) -> bool {

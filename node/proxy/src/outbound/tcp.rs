@@ -124,12 +124,12 @@ impl Opener {
 
     /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
     async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
-        if switchover::is_pending(&cluster) {
-            let until = switchover::end_of_wait(self.deadline.at());
-            cluster = Box::pin(switchover::wait_for_healthy(&self.context.state, &cluster, until)).await?;
-        }
-
         loop {
+            if switchover::is_pending(&cluster) {
+                let until = switchover::end_of_wait(self.deadline.at());
+                cluster = Box::pin(switchover::wait_for_healthy(&self.context.state, &cluster, until)).await?;
+            }
+
             let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
             let mut pick = select::pick(&self.context, &cluster, session, excluded, true)?;
             match self.attempt(&cluster, pick.endpoint(), observer).await {
