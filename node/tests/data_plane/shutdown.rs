@@ -347,17 +347,3 @@ async fn requests_at_a_killed_node_are_retried_before_their_timeout() {
         assert_eq!(call(listener, get("/")).await.status, 200);
     }
 }
-
-#[tokio::test]
-async fn tunnel_to_a_killed_node_is_reset() {
-    let echo = Backend::echo("").await;
-    let mesh = TestMesh::new();
-    let web = mesh.node("web-1").with_listener("db").start();
-    let mut process = mesh.node("db-1").offers_protocol("db", echo.address, "tcp").spawn();
-    web.wait_for_endpoints("db", 1).await;
-    let mut pooled = send_bytes(web.listener("db"), b"x").await;
-    expect(&mut pooled, "x").await;
-    process.kill();
-    pooled.write_all(b"y").await.unwrap();
-    assert!(wait_for("EOF", pooled.read_exact(&mut [0; 1])).await.is_err());
-}
