@@ -497,8 +497,9 @@ impl VirtualHosts {
                 let mut endpoints = client.endpoints(name).await.unwrap_or_default();
                 endpoints.retain(|one| instance.as_ref().is_none_or(|instance| one.instance == instance.as_str()));
                 for host in running.iter().filter(|host| host.process(&name_of(Some(service))).is_some()) {
-                    let is_ready =
-                        endpoints.iter().any(|one| one.node == host.name && one.state != EndpointState::Unhealthy);
+                    let is_ready = endpoints
+                        .iter()
+                        .any(|one| one.node == host.name && (one.standby || one.state != EndpointState::Unhealthy));
                     ensure!(is_ready, "{name} on {} is not healthy", host.name);
                 }
             }

@@ -132,7 +132,6 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
     let is_silent = state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe));
     let (state, chosen, why) = match stats.breaker {
-        _ if endpoint.is_standby() => (EndpointState::Standby, chosen, why),
         _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
         _ if endpoint.draining => (EndpointState::Draining, chosen, why),
         CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
@@ -168,6 +167,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         protocol: Some(endpoint.protocol),
         target: endpoint.target,
         strict: endpoint.strict,
+        standby: endpoint.is_standby(),
         further_ports: Vec::new(),
     }
 }

@@ -78,7 +78,7 @@ const ENDPOINTS: Listing<EndpointReport> = Listing {
         column("NODE", |endpoint| endpoint.node.clone()),
         column("ZONE", |endpoint| endpoint.zone.clone()),
         column("ADDRESS", |endpoint| endpoint.address.to_string()),
-        column("STATE", |endpoint| endpoint.state.to_string()),
+        column("STATE", |endpoint| endpoint.state_text().to_owned()),
         column("LOAD", |endpoint| endpoint.load.to_string()),
         column("CHOSEN", |endpoint| yes_no(endpoint.chosen)),
         column("INSTANCE", |endpoint| endpoint.instance_name().to_string()),

@@ -113,6 +113,9 @@ pub struct EndpointReport {
     /// Whether its node enforces the health check.
     #[serde(default)]
     pub strict: bool,
+    /// Its program responds, but does not pass a strict health check. `state` is then `unhealthy`.
+    #[serde(default)]
+    pub standby: bool,
     /// The other endpoints of the instance, if this is its default port.
     #[serde(default)]
     pub further_ports: Vec<Self>,
@@ -122,6 +125,11 @@ impl EndpointReport {
     /// This endpoint and its further ports.
     pub fn all_ports(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.further_ports)
+    }
+
+    /// Its state in tables and messages.
+    pub fn state_text(&self) -> &str {
+        if self.standby { "standby" } else { self.state.as_str() }
     }
 
     /// The name of its instance, also if the agent has sent none.

@@ -10,8 +10,6 @@ states! {
         Ready = "ready",
         /// Fails its health check, or accepts no connections.
         Unhealthy = "unhealthy",
-        /// Responds, but does not pass its strict health check. Gets only pinned calls.
-        Standby = "standby",
         /// Finishes its requests, and takes no new ones.
         Draining = "draining",
         /// Its circuit breaker is open.
