@@ -278,10 +278,10 @@ impl Timeline<'_> {
     }
 
     fn write_events(self, f: &mut Formatter<'_>) -> fmt::Result {
-        use EventKind::{Breaker, Healthy, Policy, Start, Stop, Unhealthy};
+        use EventKind::{Breaker, Healthy, Policy, Standby, Start, Stop, Unhealthy};
         let rows = [
             ("circuit breakers", &[Breaker][..]),
-            ("agents, programs", &[Start, Stop, Unhealthy, Healthy]),
+            ("agents, programs", &[Start, Stop, Unhealthy, Standby, Healthy]),
             ("documents", &[Policy]),
         ];
         for (label, kinds) in rows {

@@ -12,13 +12,13 @@ use jiff::Timestamp;
 use prost::Message as _;
 use starling_admin::{ErrorResponse, Found, LogKind, LogLine, LogsQuery, RequestsQuery, search_bounds};
 use starling_admin_server::Members;
-use starling_balancing::{CircuitBreakerState, Entry};
+use starling_balancing::{CircuitBreakerState, Cluster};
 use starling_config::Config;
 use starling_dashboard::RuleView;
 use starling_gossip::Certificate;
 use starling_history::{
-    Catalog, Endpoint, Instance, Member, MissingReason, Query, Report, RouteReport, Service, Span, SpanFilter,
-    SpanKind, SpanRef, UNKNOWN,
+    Catalog, Endpoint, Member, MissingReason, Query, Report, RouteReport, Service, Span, SpanFilter, SpanKind, SpanRef,
+    UNKNOWN,
 };
 use starling_logs::Level;
 use starling_membership::{HistoryReader, RemoteReadError};
@@ -30,7 +30,7 @@ use tokio::task::spawn_blocking;
 use crate::identity::IdentityManager;
 use crate::reports::member_state;
 use crate::state::State;
-use crate::{quotas, routes};
+use crate::{quotas, routes, service_reports};
 
 /// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
 const MAX_QUERIES: usize = 6;
@@ -88,13 +88,10 @@ impl MeshHistory {
             return report;
         }
         report.routes.iter_mut().for_each(|route| mark_edges(route, &config));
-        let instances = proxy.local_services.all().into_iter().map(|instance| Instance {
-            service: instance.service.to_string(),
-            address: instance.application.to_string(),
-            in_flight: instance.limiter.in_flight(),
-            limit: instance.limiter.limit(),
-            check_failure: self.state.recorder.check_failure(&instance.service),
-        });
+
+        // Older nodes keep only the last entry of each service, which should be a default port.
+        let endpoints = proxy.local_services.all();
+        let instances = endpoints.iter().rev().map(|endpoint| self.state.recorder.report_endpoint(endpoint, query));
         Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
     }
 
@@ -129,6 +126,32 @@ fn mark_edges(route: &mut RouteReport, config: &Config) {
     }
 }
 
+fn service(instances: &[starling_proto::Endpoint], cluster: &Arc<Cluster>) -> Option<Service> {
+    let now = Instant::now();
+    let ejected: BTreeSet<_> = service_reports::entries(cluster)
+        .filter(|(port, entry)| matches!(port.snapshot(entry, now).breaker, CircuitBreakerState::Open(_)))
+        .map(|(_, entry)| &entry.endpoint().key)
+        .collect();
+
+    let first = instances.first()?;
+    let mut service = Service { protocol: first.protocol.to_string(), port: first.port, ..Service::default() };
+    for endpoint in instances.iter().flat_map(starling_proto::Endpoint::all_ports) {
+        let state = match endpoint {
+            _ if endpoint.is_standby() => Endpoint::Standby,
+            _ if !endpoint.healthy => Endpoint::Unhealthy,
+            _ if endpoint.draining => Endpoint::Draining,
+            _ if ejected.contains(&endpoint.key) => Endpoint::Ejected,
+            _ => Endpoint::Ready,
+        };
+
+        service.endpoints.insert(endpoint.into(), state);
+        if let Some(version) = endpoint.labels.get(VERSION_LABEL) {
+            service.versions.insert(endpoint.into(), version.clone());
+        }
+    }
+    Some(service)
+}
+
 #[async_trait]
 impl Members for MeshHistory {
     fn now(&self) -> u64 {
@@ -154,31 +177,11 @@ impl Members for MeshHistory {
             };
             (member.name.clone(), report)
         });
-        let (clusters, instant) = (proxy.clusters.load(), Instant::now());
-        let services = view.services.iter().filter_map(|(name, endpoints)| {
-            let cluster = clusters.cluster(name)?;
-            let is_open =
-                |entry: &&Entry| matches!(cluster.snapshot(entry, instant).breaker, CircuitBreakerState::Open(_));
-            let ejected: Vec<_> =
-                cluster.entries().iter().filter(is_open).map(|entry| entry.endpoint().key.node).collect();
-            let states = endpoints.iter().map(|endpoint| {
-                let state = match endpoint {
-                    _ if !endpoint.healthy => Endpoint::Unhealthy,
-                    _ if endpoint.draining => Endpoint::Draining,
-                    _ if ejected.contains(&endpoint.key.node) => Endpoint::Ejected,
-                    _ => Endpoint::Ready,
-                };
-                (endpoint.spiffe.node().to_owned(), state)
-            });
-            let (protocol, port) = endpoints.first().map(|first| (first.protocol.to_string(), first.port))?;
-            let versions = endpoints
-                .iter()
-                .filter_map(|one| Some((one.spiffe.node().to_owned(), one.labels.get(VERSION_LABEL)?.clone())));
-            Some((
-                name.to_string(),
-                Service { protocol, port, endpoints: states.collect(), versions: versions.collect() },
-            ))
-        });
+        let clusters = proxy.clusters.load();
+        let services = view
+            .services
+            .iter()
+            .filter_map(|(name, instances)| Some((name.to_string(), service(instances, clusters.cluster(name)?)?)));
         Catalog {
             mesh: proxy.identity.load().trust_domain().to_string(),
             node: self.state.config.load().node.name.clone(),

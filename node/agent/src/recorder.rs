@@ -1,7 +1,9 @@
 //! Records the last hour of this node: advances the history once a second, notes events, and keeps both on disk, with the
 //! kept traces and the logs of programs.
 
-use std::collections::BTreeMap;
+mod endpoints;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,16 +15,19 @@ use starling_admin::{CheckReport, CheckState};
 use starling_config::Config;
 use starling_documents::{DocumentName, Hash, MESH_KIND};
 use starling_gossip::{Member, State as GossipState, View};
-use starling_history::{Event, EventKind, Frame, HOUR};
+use starling_history::{EndpointId, Event, EventKind, Frame, HOUR};
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
-use starling_proto::{ServiceName, clock};
+use starling_proto::{MeshName, ServiceName, clock};
 use starling_proxy::ProxyState;
 use starling_routes::{FAULT_KIND, Fault, RouteTable};
 use starling_store::{Order, Store};
 use starling_telemetry::Telemetry;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
+
+use self::endpoints::EndpointWatcher;
+pub(crate) use self::endpoints::HealthChange;
 
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
@@ -43,8 +48,8 @@ pub(crate) struct Recorder {
     history: Store,
     pub(crate) traces: Store,
     pub(crate) logs: Logs,
-    /// Why the health check of a service fails.
-    check_failures: Mutex<BTreeMap<ServiceName, String>>,
+    /// Why the health check of a local endpoint fails.
+    check_failures: Mutex<BTreeMap<(ServiceName, EndpointId), String>>,
 }
 
 /// Unix time that starts with the wall clock, and does not follow its jumps.
@@ -106,6 +111,7 @@ impl Recorder {
         each_tick: impl Fn(),
     ) {
         let mut watcher = MeshWatcher::new(&membership);
+        let mut endpoints = EndpointWatcher::default();
         // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
         let _ = spawn_blocking(move || this.restore()).await;
@@ -117,6 +123,7 @@ impl Recorder {
             watcher.record_changes(&membership, &self);
             watcher.record_faults(&proxy.routes.load(), &self);
             self.telemetry.tick(second);
+            endpoints.tick(&proxy.local_services.all(), second, &self);
             each_tick();
             let this = Arc::clone(&self);
             if is_last {
@@ -142,22 +149,24 @@ impl Recorder {
         self.telemetry.history().add_event(Event::new(self.clock.now_ms(), kind, node, services, text));
     }
 
-    /// A local program serves again (`None`), or no longer; an empty reason means that it accepts no connections.
-    pub(crate) fn on_health(&self, service: &ServiceName, failure: Option<&str>) {
-        let (kind, state) = match failure {
-            None => (EventKind::Healthy, "serves again".to_owned()),
-            Some("") => (EventKind::Unhealthy, "accepts no connections".to_owned()),
-            Some(reason) => (EventKind::Unhealthy, format!("fails its health check ({reason})")),
-        };
-        match failure {
-            Some(reason) => self.check_failures.lock().insert(service.clone(), reason.to_owned()),
-            None => self.check_failures.lock().remove(service),
-        };
-        self.add_event(kind, &self.node, &service.to_string(), format!("{service} on host {} {state}", self.node));
+    pub(crate) fn add_endpoint_event(&self, kind: EventKind, service: &ServiceName, id: &EndpointId, text: String) {
+        self.telemetry.history().add_event(Event::of_endpoint(self.clock.now_ms(), kind, service, id, text));
     }
 
-    pub(crate) fn check_failure(&self, service: &ServiceName) -> String {
-        self.check_failures.lock().get(service).cloned().unwrap_or_default()
+    /// `view`: the last one before the change, which still has the instances of the member.
+    fn add_member_event(&self, kind: EventKind, member: &Member, view: &View, text: String) {
+        let mut services = BTreeSet::new();
+        let mut instances = Vec::new();
+        for (service, endpoints) in view.services.iter() {
+            for endpoint in endpoints.iter().filter(|endpoint| endpoint.key.node == member.id) {
+                let name = MeshName { service: service.clone(), instance: Some(endpoint.instance.clone()) };
+                services.insert(service.to_string());
+                instances.push(name.to_string());
+            }
+        }
+
+        let event = Event::new(self.clock.now_ms(), kind, &member.name, &Vec::from_iter(services).join(" "), text);
+        self.telemetry.history().add_event(Event { instances: instances.join(" "), ..event });
     }
 
     /// Follows the logs that a new configuration names. `changes`: what else it has changed.
@@ -285,7 +294,7 @@ impl MeshWatcher {
                 state if state.is_up() && !was.is_up() => (EventKind::MemberUp, "is back"),
                 _ => continue,
             };
-            recorder.add_event(kind, name, &services_of(&before, member), format!("host {name} {text}"));
+            recorder.add_member_event(kind, member, &before, format!("host {name} {text}"));
         }
         match self.changed_documents(membership) {
             texts if texts.len() > MAX_DOCUMENT_EVENTS => {
@@ -327,9 +336,4 @@ impl MeshWatcher {
         texts.extend(deleted.map(|name| format!("{name} is deleted")));
         texts
     }
-}
-
-fn services_of(view: &View, member: &Member) -> String {
-    let offered = view.services.iter().filter(|(_, endpoints)| endpoints.iter().any(|one| one.key.node == member.id));
-    offered.map(|(service, _)| service.to_string()).collect::<Vec<_>>().join(" ")
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use starling_balancing as routing;
 use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
 use starling_gossip::{BreakerEvent, Services, State, View};
-use starling_history::EventKind;
+use starling_history::{EndpointId, EventKind};
 use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
@@ -155,17 +155,20 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                for (endpoint, routing::Trip { failed, observed }) in proxy.clusters.load().take_trips() {
-                    if let Some(left_out) = log.take(endpoint, Instant::now()) {
-                        let view = membership.view().load_full();
-                        let node = view.members.get(&endpoint.node).map_or("", |member| &member.name);
+                let clusters = proxy.clusters.load();
+                for (endpoint, routing::Trip { failed, observed }) in clusters.take_trips() {
+                    if let Some(tripped) = clusters.endpoint(endpoint)
+                        && let Some(left_out) = log.take(endpoint, Instant::now())
+                    {
+                        let id = EndpointId::from(&**tripped);
                         tracing::warn!(
-                            service = %endpoint.service, node, failed, observed, left_out,
+                            service = %endpoint.service, node = id.node.as_str(), instance = %id.instance,
+                            port = tripped.port, failed, observed, left_out,
                             "a circuit breaker opened: this node sends that endpoint no requests for a while"
                         );
-                        let service = endpoint.service.to_string();
-                        let text = format!("a circuit breaker opens for {service} on host {node}");
-                        recorder.add_event(EventKind::Breaker, node, &service, text);
+
+                        let text = format!("a circuit breaker opens for {} on host {id}", endpoint.service);
+                        recorder.add_endpoint_event(EventKind::Breaker, &endpoint.service, &id, text);
                     }
                     membership.on_breaker_opened(BreakerEvent { endpoint: endpoint.clone(), failed, observed });
                 }

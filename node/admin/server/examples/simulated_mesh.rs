@@ -19,8 +19,8 @@ use starling_admin_server::{LIVE_SECONDS, Members, MeshView, dashboard_files, me
 use starling_dashboard::{BackendView, PageQuery, RuleView, View};
 use starling_history::counts::{BUCKETS, upper_edge};
 use starling_history::{
-    Catalog, Counts, Endpoint, Event, EventKind, History, Instance, Member, MemberState, Pair, Query, Report, RouteId,
-    Sample, UNKNOWN,
+    Catalog, Counts, Endpoint, EndpointId, Event, EventKind, History, Instance, Member, MemberState, Pair, Query,
+    Report, RouteId, Sample, UNKNOWN,
 };
 use starling_proto::mesh::v1::{CounterUsage, LimitUsage, QuotaUsage};
 use starling_proto::{ErrorCode, Protocol};
@@ -172,7 +172,7 @@ impl SimulatedMesh {
             let pair = Pair::new(&caller.map_or_else(|| UNKNOWN.to_owned(), service_name), &name);
             for (client, server) in hosts(caller.unwrap_or(0)).into_iter().zip(hosts(service)) {
                 if crashed != Some(server) {
-                    entry.endpoints.insert(node_name(server), Endpoint::Ready);
+                    entry.endpoints.insert(EndpointId::of_node(&node_name(server)), Endpoint::Ready);
                 }
                 let address = format!("127.0.0.1:{}", 8000 + service);
                 let instance =

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use starling_history::{
-    ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EventKind, EventReport, HOUR, LimitView, Member,
-    MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
+    ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EndpointId, EventKind, EventReport, HOUR, LimitView,
+    Member, MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
 };
 
 use crate::charts::{Axis, Chart, Charts};
@@ -206,7 +206,9 @@ impl<'m> Selection<'m> {
         let failing: HashSet<&str> = headlines.map(|one| &*one.subject).collect();
         let is_hit = |name: &str| match (text.strip_prefix("host:"), text.strip_prefix('.')) {
             _ if text == "failing" => failing.contains(name),
-            (Some(node), _) => services.get(name).is_some_and(|service| service.endpoints.contains_key(node)),
+            (Some(node), _) => {
+                services.get(name).is_some_and(|service| service.endpoints.keys().any(|id| id.node == node))
+            }
             (_, Some(wanted)) => namespace(name) == wanted,
             _ => name.contains(text),
         };
@@ -314,8 +316,11 @@ impl<'m> Selection<'m> {
     fn members(&self) -> Vec<PageMember> {
         let mut offered: BTreeMap<&str, Vec<String>> = self.members.iter().map(|name| (*name, Vec::new())).collect();
         for (name, service) in self.mesh.catalog.services.iter().filter(|_| !self.members.is_empty()) {
-            for node in service.endpoints.keys() {
-                if let Some(services) = offered.get_mut(&**node).filter(|one| one.len() < MAX_SERVICES_PER_MEMBER) {
+            for id in service.endpoints.keys() {
+                if let Some(services) = offered.get_mut(&*id.node)
+                    && services.len() < MAX_SERVICES_PER_MEMBER
+                    && !services.contains(name)
+                {
                     services.push(name.clone());
                 }
             }
@@ -337,22 +342,26 @@ impl<'m> Selection<'m> {
         let mesh = self.mesh;
         let service = &mesh.catalog.services[name];
 
-        let endpoint = |(node, endpoint): (&String, &Endpoint)| {
-            let fault = diagnosis.of_endpoint(name, node, *endpoint);
+        let endpoint = |(id, endpoint): (&EndpointId, &Endpoint)| {
+            let fault = diagnosis.of_endpoint(name, id, *endpoint);
             let (state, reason) = match (&fault, endpoint) {
                 (Some(fault), _) if fault.kind.is_loss() => (EndpointHealth::Down, fault.text.clone()),
                 (Some(fault), _) if fault.kind == Cause::Overload => (EndpointHealth::Limit, fault.text.clone()),
                 (Some(fault), _) => (EndpointHealth::Degraded, fault.text.clone()),
                 (None, Endpoint::Ready) => (EndpointHealth::Ready, String::new()),
+                (None, Endpoint::Standby) => (EndpointHealth::Standby, String::new()),
                 (None, Endpoint::Unhealthy | Endpoint::Down) => (EndpointHealth::Down, "it is unhealthy".to_owned()),
-                (None, Endpoint::Draining) => (EndpointHealth::Degraded, "its host drains".to_owned()),
+                (None, Endpoint::Draining) => (EndpointHealth::Degraded, "it drains".to_owned()),
                 (None, Endpoint::Ejected) => (EndpointHealth::Degraded, "its circuit breaker is open".to_owned()),
             };
-            let instance = mesh.program(name, node).map(|program| program.instance.clone()).unwrap_or_default();
+            let instance = mesh.program(name, id).map(|program| program.instance.clone()).unwrap_or_default();
 
             PageEndpoint {
-                node: node.clone(),
-                version: service.versions.get(node).cloned().unwrap_or_default(),
+                node: id.node.clone(),
+                instance: id.own_name().map(ToString::to_string).unwrap_or_default(),
+                port: id.port.clone(),
+                name: id.to_string(),
+                version: service.versions.get(id).cloned().unwrap_or_default(),
                 address: instance.address,
                 state,
                 since: fault.map(|fault| fault.at),
@@ -362,10 +371,11 @@ impl<'m> Selection<'m> {
             }
         };
         let mut endpoints: Vec<_> = service.endpoints.iter().map(endpoint).collect();
-        endpoints.sort_by_key(|endpoint| endpoint.state == EndpointHealth::Ready);
+        endpoints.sort_by_key(|endpoint| matches!(endpoint.state, EndpointHealth::Ready | EndpointHealth::Standby));
 
         let all = endpoints.len();
-        let up = endpoints.iter().filter(|endpoint| endpoint.state != EndpointHealth::Down).count();
+        let is_usable = |state| !matches!(state, EndpointHealth::Down | EndpointHealth::Standby);
+        let up = endpoints.iter().filter(|endpoint| is_usable(endpoint.state)).count();
         endpoints.truncate(self.max_endpoints);
         PageService {
             name: name.to_owned(),
@@ -488,6 +498,12 @@ struct PageService {
 #[derive(Debug, Serialize)]
 struct PageEndpoint {
     node: String,
+    /// Empty if it is named after its node.
+    instance: String,
+    /// Empty for the default port.
+    port: String,
+    /// Node, instance and port, as `reason` names them.
+    name: String,
     /// Empty if it has no such label.
     version: String,
     address: String,
@@ -502,6 +518,7 @@ struct PageEndpoint {
 #[serde(rename_all = "lowercase")]
 enum EndpointHealth {
     Ready,
+    Standby,
     Degraded,
     /// At its concurrency limit.
     Limit,

@@ -13,8 +13,8 @@
  *   refused_by?: string, refusals: { count: number, since: number } | null }} Call
  */
 /**
- * @typedef {{ node: string, address: string, state: 'ready' | 'degraded' | 'limit' | 'down', since: number | null, reason: string,
- *   in_flight: number, limit: number, version: string }} Endpoint
+ * @typedef {{ node: string, address: string, state: 'ready' | 'standby' | 'degraded' | 'limit' | 'down', since: number | null, reason: string,
+ *   in_flight: number, limit: number, version: string, instance: string, port: string, name: string }} Endpoint
  */
 /** @typedef {Record<'name' | 'role', string> & Record<'share' | 'endpoints' | 'usable' | 'requests' | 'failed', number>} Backend */
 /** @typedef {{ route: string, conditions: string, filters: string[], backends: Backend[] }} Rule */

@@ -4,7 +4,7 @@ import { chosenTime, figures, isStream, plot, trafficLines } from './charts.js';
 import { h, widthOf } from './dom.js';
 import { callerName, clock, count, latency, minute, number, percent, sentence, short } from './format.js';
 import { layOut } from './layout.js';
-import { endpointState, problemOf, serviceGrade } from './services.js';
+import { endpointState, isFaulty, problemOf, serviceGrade } from './services.js';
 import { go, link, linkWith, route, serviceLink, setState, state } from './state.js';
 import { SEVERITIES, callId, callTable, callTitle, glyph, missingNames, note, outcome, panel, tone, volume } from './widgets.js';
 
@@ -146,14 +146,14 @@ function graph(page, filter) {
  */
 function serviceNode(service, title, { nodeWidth, isDense }) {
   const [{ rate, bytes, p99, grade: callGrade }, grade] = [figures(service), serviceGrade(service)];
-  const faulty = service.endpoints.filter((endpoint) => endpoint.state !== 'ready' && (endpoint.since ?? 0) <= (chosenTime() ?? Infinity));
+  const faulty = service.endpoints.filter((endpoint) => isFaulty(endpoint) && (endpoint.since ?? 0) <= (chosenTime() ?? Infinity));
   const isCalled = rate > 0 || bytes > 0 || service.open > 0;
   const isSlow = callGrade === 'ok' && problemOf(service.name)?.effect.includes('slow');
   const usual = isStream(service) ? `${service.open} open` : latency(p99);
   const hasOneFigure = isDense || (nodeWidth < MIN_FULL_NODE_WIDTH && (callGrade !== 'ok' || isStream(service)));
   return [
     h('b', grade !== 'ok' && glyph(grade, grade), h('span.name', title),
-      h('em', faulty.slice(0, 3).map((endpoint) => glyph(endpoint.state, `endpoint on host ${endpoint.node}: ${endpoint.state}`)))),
+      h('em', faulty.slice(0, 3).map((endpoint) => glyph(endpoint.state, `endpoint on host ${endpoint.name}: ${endpoint.state}`)))),
     h('small', isCalled
       ? [!hasOneFigure && h('span', volume(service)), h('span', tone(isSlow ? grade : callGrade), callGrade === 'ok' ? usual : outcome(service, ' fail'))]
       : 'not called'),
@@ -269,7 +269,7 @@ function details(page) {
       plot(trafficLines(traffic), { height: 52, label: 'Traffic and share of failures' }),
       h('dl.facts', facts.map(([term, value]) => [h('dt', term), h('dd', value)])),
       service && h('ul.endpoints', service.endpoints.map((endpoint) =>
-        h('li', glyph(endpoint.state), ` host ${endpoint.node} `, h('span.muted', endpointState(endpoint))))),
+        h('li', glyph(endpoint.state), ` host ${endpoint.name} `, h('span.muted', endpointState(endpoint))))),
       h('div.actions',
         h('a.button.main', { href: serviceLink(name) }, `Open ${short(name)}`),
         h('a.button', { href: link('traces', { service: name }) }, 'Traces'),

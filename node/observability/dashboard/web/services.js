@@ -43,8 +43,14 @@ export function serviceGrade(service) {
  * The reason without the name of the host, which stands beside it.
  * @param {Endpoint} endpoint
  */
-export function endpointState({ node, reason, state: name }) {
-  return short(reason).replace(`its program on host ${node} `, 'program ').replace(new RegExp(`^host ${node.replace(/\W/g, '.')} `), '') || name;
+export function endpointState({ node, name, reason, state: health }) {
+  const host = [name, node].map((subject) => `host ${subject} `).find((prefix) => reason.startsWith(prefix)) ?? '';
+  return short(reason.slice(host.length).replace(`its program on host ${name} `, 'program ')) || health;
+}
+
+/** @param {Endpoint} endpoint */
+export function isFaulty(endpoint) {
+  return endpoint.state !== 'ready' && endpoint.state !== 'standby';
 }
 
 /**
@@ -55,12 +61,14 @@ export function servicesView(page, filter) {
   const rank = (/** @type {Service} */ service) => page.problems.findIndex((problem) => problem === problemOf(service.name)) + 1 || 1000;
   const services = page.services.toSorted((a, b) => rank(a) - rank(b) || urgency(b) - urgency(a) || a.name.localeCompare(b.name));
   const rows = services.map((service) => {
-    const [grade, hosts] = [serviceGrade(service), service.endpoints.slice(0, MAX_HOST_NAMES).map((endpoint) => endpoint.node)];
+    const grade = serviceGrade(service);
+    const hosts = [...new Set(service.endpoints.map((endpoint) => endpoint.node))];
+    const hasMoreHosts = hosts.length > MAX_HOST_NAMES || service.all_endpoints > service.endpoints.length;
     const title = [grade !== 'ok' && [glyph(grade, grade), ' '], h('span.strong', short(service.name)), h('span.muted', ` ${service.protocol}`)];
     return linkRow(serviceLink(service.name), title, trafficCells(service),
       h('td.unbroken', h('span.optional', service.endpoints.map((endpoint) => [glyph(endpoint.state), ' '])),
         h('span.muted', `${service.usable_endpoints} of ${service.all_endpoints}`)),
-      h('td.optional.muted', hosts.join(', '), service.all_endpoints > hosts.length && ', …'));
+      h('td.optional.muted', hosts.slice(0, MAX_HOST_NAMES).join(', '), hasMoreHosts && ', …'));
   });
   const summary = `${page.matches.toLocaleString('en')}${page.matches > rows.length ? `, the first ${rows.length} shown` : ''}, worst first`;
   const reason = filter ? `No service of ${page.mesh.services} has “${filter}” in its name.` : 'No agent has a [[service]] in its configuration.';
@@ -198,7 +206,8 @@ function trafficCharts(service) {
 
 /** @param {Endpoint} endpoint */
 function endpointLane(endpoint) {
-  const isReady = endpoint.state === 'ready';
+  const isReady = !isFaulty(endpoint);
+  const detail = [endpoint.instance, endpoint.port && `port ${endpoint.port}`].filter(Boolean).join(', ');
   const start = isReady ? 100 : position(endpoint.since ?? 0);
   const reason = isReady ? '' : endpointState(endpoint) + (endpoint.since ? `, since ${clock(endpoint.since)}` : '');
   const isLate = start > MAX_LABELLED_START;
@@ -207,11 +216,12 @@ function endpointLane(endpoint) {
     [glyph(endpoint.state, endpoint.state), ' ',
       h('a.link', { href: link('members', { q: endpoint.node }), title: endpoint.address }, `host ${endpoint.node}`),
       endpoint.version && [' ', h('span.chip', { title: 'version' }, endpoint.version)],
+      detail && h('span.endpoint-name.small.muted', detail),
       h('span.narrow-only.muted', ` ${reason}`)],
     h('div.lane', timePointer, marks(),
       start > 0 && h('i.before', { style: `width: calc(${start}% - 1px)` }, isLate && reason),
       !isReady && h('i', { class: endpoint.state, style: `left: ${start}%; right: 0`, title: reason }, !isLate && reason)),
-    h('span.small.muted', { title: 'requests in flight, and the concurrency limit' }, endpoint.state === 'down' ? 'down' : load));
+    h('span.small.muted', { title: 'requests in flight, and the concurrency limit' }, ['down', 'standby'].includes(endpoint.state) ? endpoint.state : load));
 }
 
 /**

@@ -18,6 +18,7 @@ export const SEVERITIES = ['ok', 'degraded', 'refused', 'failing'];
 const SHAPES = {
   ok: { stroke: 'M1 6.5 4.5 10 11 2.5' },
   ready: { fill: 'M2 2h8v8H2z' },
+  standby: { stroke: 'M2.7 2.7h6.6v6.6H2.7z' },
   failing: { fill: 'M6 .6 11.8 11H.2z', cutout: 'M6 4.4v3M6 8.4v1.2' },
   degraded: { fill: 'M6 .6a5.4 5.4 0 1 0 .01 0z', cutout: 'M6 3v3.6M6 7.9v1.3' },
   refused: { stroke: 'M6 .8a5.2 5.2 0 1 0 .01 0M2.5 9.5 9.5 2.5' },

@@ -4,17 +4,19 @@
 //! Each service has at most one problem: its effect, with the fault that fits the errors. A service that fails because one
 //! that it calls fails ranks below that one.
 
+mod endpoints;
+
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
 use starling_proto::{ErrorCode, IndexMap};
 
-use crate::Counts;
-use crate::mesh::{Call, Endpoint, Member, MemberState, Mesh, Program, Service, Traffic};
+use crate::mesh::{Call, Member, MemberState, Mesh, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
-use crate::node_history::{HOUR, RECENT};
+use crate::node_history::RECENT;
+use crate::{Counts, EndpointId};
 
 /// Share of failed calls from which a service is degraded.
 pub(crate) const DEGRADED_SHARE: f64 = 0.001;
@@ -24,10 +26,6 @@ pub const FAILING_SHARE: f64 = 0.01;
 const OUTAGE_SECONDS: u64 = 15;
 /// A fault may have caused an overload if it began at most this many seconds before.
 const OVERLOAD_DELAY: u64 = 120;
-/// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
-const PARTITION_SECONDS: u64 = 3;
-/// Changes of health within this many seconds belong to one start or failover.
-const FAILOVER_SECONDS: u64 = 30;
 /// Failures that are over stay in the list for this long, in seconds.
 const ENDED_SECONDS: u64 = 900;
 /// Maximum number of names in a sentence, and of steps of a problem.
@@ -165,8 +163,8 @@ pub struct Finding {
     pub text: String,
     evidence: Evidence,
     dependency: Option<String>,
-    /// For a fault of a program: its host, and what it does.
-    program: Option<(String, String)>,
+    /// For a fault of a program: its endpoint, and what it does.
+    program: Option<(EndpointId, String)>,
 }
 
 impl Finding {
@@ -196,8 +194,10 @@ pub struct Diagnosis<'m> {
     calls_from: OnceCell<IndexMap<&'m str, Vec<(&'m str, &'m Call)>>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
-    /// Time of the last event, by kind, service and node.
-    last_events: BTreeMap<(&'m str, &'m str, &'m str), u64>,
+    /// Time of the last change of health, by kind, service and endpoint.
+    health_events: BTreeMap<(&'m str, String, EndpointId), u64>,
+    /// Time of the last start of each agent.
+    starts: BTreeMap<&'m str, u64>,
     /// Why each member that is down does not respond.
     outages: BTreeMap<&'m str, Finding>,
 }
@@ -211,11 +211,24 @@ impl<'m> Diagnosis<'m> {
                 attempts.entry((&*failed.service, &*failed.node)).or_default().push((&**caller, failed));
             }
         }
-        let timed = mesh.events.iter().map(|event| ((&*event.kind, &*event.services, &*event.node), event.at / 1_000));
-        let last_events = timed.collect();
+
+        let mut health_events = BTreeMap::new();
+        let mut starts = BTreeMap::new();
+        for event in &mesh.events {
+            if event.is(EventKind::Start) {
+                starts.insert(&*event.node, event.at / 1_000);
+            } else if [EventKind::Healthy, EventKind::Unhealthy, EventKind::Standby]
+                .into_iter()
+                .any(|kind| event.is(kind))
+                && let Some((service, id)) = event.endpoints().next()
+            {
+                health_events.insert((&*event.kind, service, id), event.at / 1_000);
+            }
+        }
+
         let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
         let outages = down.iter().map(|(node, member)| (&***node, outage(mesh, node, member, &down))).collect();
-        Self { mesh, calls_from: OnceCell::new(), attempts, last_events, outages }
+        Self { mesh, calls_from: OnceCell::new(), attempts, health_events, starts, outages }
     }
 
     fn calls_from(&self, service: &str) -> Option<&[(&'m str, &'m Call)]> {
@@ -229,102 +242,13 @@ impl<'m> Diagnosis<'m> {
         self.calls_from.get_or_init(index).get(service).map(Vec::as_slice)
     }
 
-    /// The fault of an endpoint, if any.
-    pub fn of_endpoint(&self, service: &str, node: &str, state: Endpoint) -> Option<Finding> {
-        if let Some(outage) = self.outages.get(node) {
-            return Some(outage.clone());
-        }
-        let program = self.mesh.program(service, node);
-        let in_program = |kind, at, text: &str| {
-            let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
-            let fault = Finding::new(kind, at, format!("its program on host {node} {text}"), evidence);
-            Finding { program: Some((node.to_owned(), text.to_owned())), ..fault }
-        };
-        if let Some(since) = program.and_then(|program| program.hangs_since) {
-            return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
-        }
-        if state == Endpoint::Unhealthy {
-            let since = self.last_event(EventKind::Unhealthy, service, node);
-            return match program.map_or("", |program| &program.instance.check_failure) {
-                "" => {
-                    let since = since.unwrap_or(self.mesh.now.saturating_sub(HOUR));
-                    Some(in_program(Cause::ProgramStopped, since, "accepts no connections"))
-                }
-                _ if self.is_replica(service, node, since) => None,
-                reason => Some(in_program(Cause::HealthCheck, since?, &format!("fails its health check ({reason})"))),
-            };
-        }
-        if let Some(fault) = self.unreachable(service, node) {
-            return Some(fault);
-        }
-        let Program { instance, traffic, .. } = program?;
-        let failing = active(traffic.failing);
-        match (failing, main_error(&traffic.recent)) {
-            (Some(run), Some(ErrorCode::UpstreamConnect)) => {
-                Some(in_program(Cause::ProgramStopped, run.first, "accepts no connections"))
-            }
-            (Some(run), Some(ErrorCode::Overloaded)) => {
-                let limit = if instance.limit > 0 { format!(" of {} requests", instance.limit) } else { String::new() };
-                let text = format!("host {node} is at its limit{limit} and rejects the rest");
-                Some(Finding::new(Cause::Overload, run.first, text, Evidence::Traces(service.to_owned())))
-            }
-            (Some(run), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamProtocol)) if is_failing(traffic) => {
-                Some(in_program(Cause::ProgramErrors, run.first, "closes connections without a valid response"))
-            }
-            (Some(run), None) if is_failing(traffic) => {
-                Some(in_program(Cause::ProgramErrors, run.first, "responds with errors"))
-            }
-            _ => slow_since(traffic).map(|since| in_program(Cause::ProgramSlow, since, "responds slowly")),
-        }
-    }
-
-    fn last_event(&self, kind: EventKind, service: &str, node: &str) -> Option<u64> {
-        self.last_events.get(&(kind.as_str(), service, node)).copied()
-    }
-
-    /// Health checks may select a leader. A replica fails them from its start on, or since another endpoint passes them.
-    fn is_replica(&self, service: &str, node: &str, unhealthy_since: Option<u64>) -> bool {
-        let is_then = |at: Option<u64>| {
-            unhealthy_since.is_none_or(|since| at.is_some_and(|at| at.abs_diff(since) <= FAILOVER_SECONDS))
-        };
-        let endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|service| &service.endpoints);
-        endpoints.filter(|(_, state)| **state == Endpoint::Ready).any(|(leader, _)| {
-            is_then(self.last_event(EventKind::Start, "", node))
-                || is_then(self.last_event(EventKind::Healthy, service, leader))
-        })
-    }
-
-    /// Callers cannot connect to a node that gossip has not declared down.
-    fn unreachable(&self, service: &str, node: &str) -> Option<Finding> {
-        use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
-        let is_link = |failed: &FailedAttempts| {
-            let code = ErrorCode::from_number(failed.error.into());
-            matches!(code, Some(ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent))
-        };
-        let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
-        let at = failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now);
-        let evidence = Evidence::Member(node.to_owned());
-        if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
-            return Some(Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence));
-        }
-        let callers = hosts(failed.iter().map(|(caller, _)| *caller));
-        let text = format!("{callers} cannot reach host {node} (network partition)");
-        // Failures up to the start of its agent were those of a crash or restart.
-        let started = self.last_event(EventKind::Start, "", node).unwrap_or(0);
-        let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
-            run.hits >= PARTITION_SECONDS && run.last.saturating_sub(run.first.max(started)) >= PARTITION_SECONDS
-        });
-        lasts.then(|| Finding::new(Cause::Partition, at, text, evidence))
-    }
-
     fn of_service(&self, name: &str, service: &Service) -> Option<MeshProblem> {
-        let faults = service.endpoints.iter().filter_map(|(node, state)| self.of_endpoint(name, node, *state));
-        let mut faults: Vec<Finding> = faults.collect();
-        faults.sort_by_key(|fault| (fault.kind, fault.at));
-        name_all_hosts(name, &mut faults);
+        let ports = self.of_ports(name, service);
+        let faults: Vec<Finding> = ports.iter().flat_map(|port| port.faults.clone()).collect();
+        let worst = ports.into_iter().min_by_key(|port| (!port.is_out(), port.faults.is_empty())).unwrap_or_default();
+
         let idle = Traffic::default();
         let traffic = self.mesh.traffic.get(name).unwrap_or(&idle);
-        let (all, lost) = (service.endpoints.len(), faults.iter().filter(|fault| fault.kind.is_loss()).count());
         let calls = if traffic.window.connections > traffic.window.requests { "connections" } else { "requests" };
 
         // An endpoint has a fault, and callers do not notice it.
@@ -336,8 +260,8 @@ impl<'m> Diagnosis<'m> {
             let severity = if share >= FAILING_SHARE { Severity::Failing } else { Severity::Degraded };
             let cause = self.cause_of_failures(name, service, traffic, run.first, &faults);
             (severity, format!("fails {} of {calls}", percent(share)), run.first, cause)
-        } else if lost > 0 && lost == all {
-            (Severity::Failing, "has no endpoint left".to_owned(), faults[0].at, faults[0].clone())
+        } else if worst.is_out() {
+            (Severity::Failing, worst.remainder(), worst.faults[0].at, worst.faults[0].clone())
         } else if let Some(since) = slow_since(traffic) {
             let (now, usual) =
                 (traffic.recent.quantile(0.95).unwrap_or_default(), Duration::from_micros(traffic.usual_p95));
@@ -356,7 +280,7 @@ impl<'m> Diagnosis<'m> {
                 Cause::Overload => "has an overloaded endpoint".to_owned(),
                 Cause::ProgramErrors => "has a failing endpoint".to_owned(),
                 Cause::ProgramSlow => "has a slow endpoint".to_owned(),
-                _ => format!("has {} of {all} endpoints left", all - lost),
+                _ => worst.remainder(),
             };
             let dependency = self.dependency(name, fault.at).filter(|_| fault.kind >= Cause::ProgramErrors);
             (Severity::Degraded, effect, fault.at, dependency.unwrap_or_else(|| fault.clone()))
@@ -376,14 +300,14 @@ impl<'m> Diagnosis<'m> {
         let mut steps = vec![cause.step()];
         let mut add =
             |at: u64, text: String| steps.push(Step { at: at.max(cause.at), text, evidence: evidence.clone() });
-        if cause.kind.is_loss() && lost < all && !is_masked {
-            add(cause.at, format!("{name} has {} of {all} endpoints left", all - lost));
+        if cause.kind.is_loss() && !worst.is_out() && !is_masked {
+            add(cause.at, format!("{name} {}", worst.remainder()));
         }
         if let Some(overload) = faults.iter().find(|fault| fault.kind == Cause::Overload && cause.kind != fault.kind) {
             add(overload.at, overload.text.clone());
         }
         add(since, format!("{name} {effect}"));
-        if is_masked && lost < all && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
+        if is_masked && !worst.is_out() && traffic.recent.calls() > 0 && traffic.recent.failures() == 0 {
             add(since, format!("other endpoints serve all {calls}"));
         }
         let Finding { kind, text, dependency, .. } = cause;
@@ -404,10 +328,10 @@ impl<'m> Diagnosis<'m> {
         let plain = |kind, text: &str| Finding::new(kind, since, text.to_owned(), Evidence::Traces(name.to_owned()));
         match main_error(&traffic.recent) {
             None => self.dependency(name, since).unwrap_or_else(|| {
-                let failing = service.endpoints.keys().filter(|node| {
-                    self.mesh.program(name, node).is_some_and(|program| program.traffic.recent.program_failures() > 0)
+                let failing = service.endpoints.keys().filter(|id| {
+                    self.mesh.program(name, id).is_some_and(|program| program.traffic.recent.program_failures() > 0)
                 });
-                let place = Some(hosts(failing.map(|node| &**node))).filter(|hosts| !hosts.is_empty());
+                let place = Some(hosts(failing)).filter(|hosts| !hosts.is_empty());
                 let text = format!(
                     "its program{} responds with errors",
                     place.map_or_else(String::new, |at| format!(" on {at}"))
@@ -434,7 +358,7 @@ impl<'m> Diagnosis<'m> {
         let trouble = |(called, call): &(&str, &Call)| {
             let (traffic, endpoints) =
                 (&call.traffic, self.mesh.catalog.services.get(*called).map(|one| &one.endpoints));
-            let hangs = |node: &String| self.mesh.program(called, node)?.hangs_since.filter(|_| traffic.open > 0);
+            let hangs = |id: &EndpointId| self.mesh.program(called, id)?.hangs_since.filter(|_| traffic.open > 0);
             let (rank, at, text) = if let Some(run) = active(traffic.failing).filter(|_| is_failing(traffic)) {
                 (0, run.first, "which fails")
             } else if let Some(run) = active(traffic.refused) {
@@ -471,8 +395,8 @@ impl<'m> Diagnosis<'m> {
             dependency: None,
         };
         let mut unnamed = self.outages.clone();
-        for node in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {
-            unnamed.remove(&**node);
+        for id in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {
+            unnamed.remove(&*id.node);
         }
         let down = unnamed.into_iter().map(|(node, fault)| problem(node, "is down", fault));
         let ending = self.mesh.nodes.iter().filter(|(_, state)| !state.certificate_problem.is_empty());
@@ -490,17 +414,6 @@ impl<'m> Diagnosis<'m> {
             )
         });
         down.chain(ending).collect()
-    }
-}
-
-/// Lets the first fault name all hosts whose programs do the same.
-fn name_all_hosts(service: &str, faults: &mut [Finding]) {
-    let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
-    let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
-    let nodes: BTreeSet<&str> = same.map(|(node, _)| &**node).collect();
-    if nodes.len() > 1 {
-        faults[0].text = format!("its program on {} {text}", hosts(nodes.into_iter()));
-        faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
     }
 }
 
@@ -634,8 +547,8 @@ fn main_error(counts: &Counts) -> Option<ErrorCode> {
 }
 
 /// `host a`, `hosts a, b, c and 2 more`; empty without names.
-fn hosts<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let names: Vec<_> = names.collect();
+fn hosts(names: impl Iterator<Item = impl ToString>) -> String {
+    let names: Vec<_> = names.map(|name| name.to_string()).collect();
     match names.len() {
         0 => String::new(),
         1 => format!("host {}", names[0]),
@@ -665,6 +578,7 @@ fn duration(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Endpoint;
     use crate::testing::{Simulation, errors, requests};
 
     /// `front` on a calls `orders` on b and c, which calls `db` on d. It has run for a minute without a fault.

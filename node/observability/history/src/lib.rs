@@ -6,6 +6,7 @@
 
 pub mod counts;
 mod diagnosis;
+mod endpoint_id;
 mod faults;
 mod mesh;
 mod message;
@@ -19,6 +20,7 @@ mod waterfall;
 
 pub use counts::Counts;
 pub use diagnosis::{Cause, Diagnosis, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};
+pub use endpoint_id::EndpointId;
 pub use faults::{FaultState, FaultsReport};
 pub use mesh::{
     Call, CallStats, Catalog, Endpoint, EventReport, EventsReport, Member, MemberState, Mesh, Missing, MissingReason,
@@ -29,7 +31,7 @@ pub use message::{
     RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, TimelineQuery, TimelineRange,
     UNKNOWN,
 };
-pub use node_history::{BUCKET, HOUR, History, Sample};
+pub use node_history::{BUCKET, EndpointHistory, HOUR, History, Sample};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
 pub use span::{
     AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanDirection, SpanFilter, SpanKind, SpanRef, SpanVerdict,

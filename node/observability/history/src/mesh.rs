@@ -10,7 +10,7 @@ use starling_proto::ErrorCode;
 
 use crate::diagnosis::{DEGRADED_SHARE, FAILING_SHARE, MeshProblem, Severity, diagnose};
 use crate::message::{Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, UNKNOWN};
-use crate::{Counts, states};
+use crate::{Counts, EndpointId, states};
 
 /// Maximum number of events of the mesh: the newest.
 const MAX_EVENTS: usize = 5_000;
@@ -90,10 +90,10 @@ pub struct Service {
     pub protocol: String,
     /// Port that clients use.
     pub port: u16,
-    /// Endpoints by node name.
-    pub endpoints: BTreeMap<String, Endpoint>,
-    /// The label `version` of the endpoints that have one, by node name.
-    pub versions: BTreeMap<String, String>,
+    /// All ports of all instances.
+    pub endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// The label `version` of the endpoints that have one.
+    pub versions: BTreeMap<EndpointId, String>,
 }
 
 /// An endpoint, as this node sees it.
@@ -103,7 +103,9 @@ pub enum Endpoint {
     Ready,
     /// The program fails the health check, or accepts no connections.
     Unhealthy,
-    /// The node drains.
+    /// The program responds, but does not pass its strict health check.
+    Standby,
+    /// The instance or its node drains.
     Draining,
     /// The circuit breaker of this node is open.
     Ejected,
@@ -212,18 +214,29 @@ pub struct NodeState {
     /// Empty if the certificate is fine.
     pub certificate_problem: String,
     /// By service.
-    pub(crate) programs: BTreeMap<String, Program>,
+    pub(crate) programs: BTreeMap<String, BTreeMap<EndpointId, Program>>,
     pub(crate) attempts: Vec<FailedAttempts>,
 }
 
-/// A program, as its own node sees it.
-#[derive(Debug, Default)]
+/// An endpoint, as its own node sees it.
+#[derive(Debug, Clone, Default)]
 pub struct Program {
     /// Address, load and health.
     pub instance: Instance,
     /// All attempts that it received.
     pub(crate) traffic: Traffic,
     pub(crate) hangs_since: Option<u64>,
+    /// `traffic` includes that of other endpoints: older nodes count by service.
+    pub(crate) is_shared: bool,
+}
+
+impl Program {
+    fn add(&mut self, traffic: &Traffic, hangs_since: u64) {
+        self.traffic.add(traffic);
+        if hangs_since > 0 {
+            self.hangs_since.get_or_insert(hangs_since);
+        }
+    }
 }
 
 impl Mesh {
@@ -337,17 +350,15 @@ impl Mesh {
         self.calls.range(Pair::new("", service)..).take_while(move |(pair, _)| pair.destination == service)
     }
 
-    /// The program of a service on a node, if that node has reported it.
-    pub fn program(&self, service: &str, node: &str) -> Option<&Program> {
-        self.nodes.get(node)?.programs.get(service)
+    /// The program of an endpoint, if its node has reported it.
+    pub fn program(&self, service: &str, id: &EndpointId) -> Option<&Program> {
+        let programs = self.nodes.get(&id.node)?.programs.get(service)?;
+        programs.get(id).or_else(|| programs.values().next().filter(|program| program.instance.name.is_empty()))
     }
 
     fn add_response(&mut self, Response { node, report, elapsed }: Response, received: &mut BTreeMap<Pair, Traffic>) {
         let Report { routes, instances, events, attempts, certificate_problem, .. } = report;
-        let mut state = NodeState { elapsed, certificate_problem, attempts, ..NodeState::default() };
-        for instance in instances {
-            state.programs.insert(instance.service.clone(), Program { instance, ..Program::default() });
-        }
+        let mut by_service: BTreeMap<String, Program> = BTreeMap::new();
         for mut route in routes {
             let traffic = Traffic::take(&mut route, self.now);
             let RouteReport { id, protocol, refused_by, hangs_since, .. } = route;
@@ -366,17 +377,42 @@ impl Mesh {
                 continue;
             }
             call.servers.insert(node.clone());
-            if let Some(program) = state.programs.get_mut(&id.pair.destination) {
-                program.traffic.add(&traffic);
-                program.hangs_since =
-                    program.hangs_since.or(Some(hangs_since.min(self.now)).filter(|since| *since > 0));
-            }
+            by_service.entry(id.pair.destination.clone()).or_default().add(&traffic, hangs_since.min(self.now));
             received.entry(id.pair).or_default().add(&traffic);
         }
         // A node speaks only for itself; members and documents are taken from this node's own record.
         let is_own = node == self.catalog.node;
         self.events.extend(events.into_iter().filter(|event| is_own || !event.is_seen_by_all()));
-        self.nodes.insert(node, state);
+
+        let programs = self.programs(&node, instances, &by_service);
+        self.nodes.insert(node, NodeState { elapsed, certificate_problem, programs, attempts });
+    }
+
+    /// `by_service`: the calls that all endpoints of a service on this node have received.
+    fn programs(
+        &self,
+        node: &str,
+        instances: Vec<Instance>,
+        by_service: &BTreeMap<String, Program>,
+    ) -> BTreeMap<String, BTreeMap<EndpointId, Program>> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for instance in &instances {
+            *counts.entry(instance.service.clone()).or_default() += 1;
+        }
+
+        let mut programs: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for mut instance in instances {
+            let mut program = Program::default();
+            if let Some(mut own) = instance.traffic.take() {
+                program.add(&Traffic::take(&mut own, self.now), own.hangs_since.min(self.now));
+            } else if let Some(all) = by_service.get(&instance.service) {
+                program = Program { is_shared: counts[&instance.service] > 1, ..all.clone() };
+            }
+
+            let id = instance.id(node);
+            programs.entry(instance.service.clone()).or_default().insert(id, Program { instance, ..program });
+        }
+        programs
     }
 
     fn order_events(&mut self) {
@@ -386,7 +422,7 @@ impl Mesh {
             if !event.is(EventKind::Breaker) {
                 return true;
             }
-            let next = opened.entry((event.services.clone(), event.node.clone())).or_insert(0);
+            let next = opened.entry(event.endpoints().next()).or_insert(0);
             let is_new = event.at >= *next;
             if is_new {
                 *next = event.at.saturating_add(BREAKER_EVENT_INTERVAL);
@@ -408,10 +444,10 @@ impl Mesh {
             }
         }
         let is_down = |event: &&Event| members.get(&event.node).is_some_and(Member::is_down);
-        for event in self.events.iter().filter(|event| event.is(EventKind::MemberDown)).filter(is_down) {
-            for service in event.services.split_whitespace() {
-                services.entry(service.to_owned()).or_default().endpoints.insert(event.node.clone(), Endpoint::Down);
-            }
+        let outages = self.events.iter().filter(|event| event.is(EventKind::MemberDown)).filter(is_down);
+        let latest: BTreeMap<_, _> = outages.map(|event| (&event.node, event)).collect();
+        for (service, id) in latest.into_values().flat_map(Event::endpoints) {
+            services.entry(service).or_default().endpoints.insert(id, Endpoint::Down);
         }
     }
 }
@@ -588,6 +624,12 @@ pub struct EventReport {
     pub node: String,
     /// The services that it is about.
     pub services: Vec<String>,
+    /// The instances that it is about, as `INSTANCE.SERVICE.NAMESPACE`. Older nodes name none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub instances: Vec<String>,
+    /// The further port that it is about.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub port: String,
     /// Description.
     pub text: String,
 }
@@ -599,6 +641,8 @@ impl From<&Event> for EventReport {
             kind: event.kind.clone(),
             node: event.node.clone(),
             services: event.services.split_whitespace().map(str::to_owned).collect(),
+            instances: event.instances.split_whitespace().map(str::to_owned).collect(),
+            port: event.port.clone(),
             text: event.text.clone(),
         }
     }

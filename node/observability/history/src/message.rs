@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use prost::Message;
 use starling_proto::decode::has_more_fields;
-use starling_proto::labels;
 use starling_proto::mesh::v1::QuotaUsage;
+use starling_proto::{MeshName, ServiceName, labels};
 
-use crate::Counts;
+use crate::{Counts, EndpointId};
 
 /// Name of a caller that is not known.
 pub const UNKNOWN: &str = "unknown";
@@ -342,7 +342,7 @@ impl Run {
     }
 }
 
-/// A program that a node offers.
+/// One port of a program that a node offers.
 #[derive(Clone, PartialEq, Message)]
 pub struct Instance {
     /// Service name.
@@ -360,6 +360,30 @@ pub struct Instance {
     /// Why its health check fails; empty if it passes, or if the program accepts no connections.
     #[prost(string, tag = "5")]
     pub check_failure: String,
+    /// Name of the instance. Older nodes send neither this nor the following fields.
+    #[prost(string, tag = "6")]
+    pub name: String,
+    /// See [`EndpointId::port`].
+    #[prost(string, tag = "7")]
+    pub port: String,
+    /// Its orchestrator reports it as not ready.
+    #[prost(bool, tag = "8")]
+    pub is_unready: bool,
+    /// The calls that it has received in the last minute. Without this, the inbound routes of its service describe it.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub traffic: Option<Box<RouteReport>>,
+    /// Its node enforces the health check.
+    #[prost(bool, tag = "10")]
+    pub is_strict: bool,
+}
+
+impl Instance {
+    pub(crate) fn id(&self, node: &str) -> EndpointId {
+        match self.name.parse() {
+            Ok(instance) => EndpointId { node: node.to_owned(), instance, port: self.port.clone() },
+            Err(_) => EndpointId::of_node(node),
+        }
+    }
 }
 
 /// Attempts of a node that failed at one endpoint, whether or not a retry succeeded.
@@ -403,6 +427,8 @@ labels! {
         Unhealthy = "unhealthy",
         /// A program serves again.
         Healthy = "healthy",
+        /// A program responds, but does not pass its strict health check.
+        Standby = "standby",
         /// A circuit breaker opened.
         Breaker = "breaker",
         /// A member is down.
@@ -436,12 +462,43 @@ pub struct Event {
     /// Description.
     #[prost(string, tag = "5")]
     pub text: String,
+    /// The instances that it is about, as `INSTANCE.SERVICE.NAMESPACE`, separated by spaces. Older versions record none.
+    #[prost(string, tag = "6")]
+    pub instances: String,
+    /// See [`EndpointId::port`].
+    #[prost(string, tag = "7")]
+    pub port: String,
 }
 
 impl Event {
     /// `at`: Unix milliseconds.
     pub fn new(at: u64, kind: EventKind, node: &str, services: &str, text: String) -> Self {
-        Self { at, kind: kind.as_str().to_owned(), node: node.to_owned(), services: services.to_owned(), text }
+        Self {
+            at,
+            kind: kind.as_str().to_owned(),
+            node: node.to_owned(),
+            services: services.to_owned(),
+            text,
+            ..Self::default()
+        }
+    }
+
+    /// An event of one endpoint of a service.
+    pub fn of_endpoint(at: u64, kind: EventKind, service: &ServiceName, id: &EndpointId, text: String) -> Self {
+        let instances = MeshName { service: service.clone(), instance: Some(id.instance.clone()) }.to_string();
+        Self { instances, port: id.port.clone(), ..Self::new(at, kind, &id.node, &service.to_string(), text) }
+    }
+
+    /// The endpoints that it is about, with their services.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (String, EndpointId)> {
+        let named = self.instances.split_whitespace().filter_map(|name| {
+            let MeshName { service, instance } = name.parse().ok()?;
+            let id = EndpointId { node: self.node.clone(), instance: instance?, port: self.port.clone() };
+            Some((service.to_string(), id))
+        });
+
+        let unnamed = if self.instances.is_empty() { self.services.as_str() } else { "" };
+        named.chain(unnamed.split_whitespace().map(|service| (service.to_owned(), EndpointId::of_node(&self.node))))
     }
 
     pub(crate) fn is(&self, kind: EventKind) -> bool {

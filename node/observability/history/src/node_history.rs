@@ -1,10 +1,13 @@
 //! The last hour of one node: the last minute by second, and the hour in buckets of ten seconds.
 
+mod endpoint;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use starling_proto::{ErrorCode, Protocol};
 
+pub use self::endpoint::EndpointHistory;
 use crate::Counts;
 use crate::counts::Periods;
 use crate::message::{
@@ -198,8 +201,7 @@ impl History {
 
     /// Responds to a query. `is_own`: it comes from this node, which gets all events.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
-        let is_same_clock = query.now.abs_diff(self.second) <= MAX_CLOCK_TOLERANCE;
-        let clock = Clock { own: self.second, other: if is_same_clock { self.second } else { query.now } };
+        let clock = Clock::new(self.second, query);
         if let Some(series) = &query.series {
             return Report { series: self.series(series, clock), ..Report::default() };
         }
@@ -384,6 +386,11 @@ struct Clock {
 }
 
 impl Clock {
+    const fn new(own: u64, query: &Query) -> Self {
+        let is_same_clock = query.now.abs_diff(own) <= MAX_CLOCK_TOLERANCE;
+        Self { own, other: if is_same_clock { own } else { query.now } }
+    }
+
     const fn to_other(self, time: u64) -> u64 {
         time.saturating_add(self.other).saturating_sub(self.own)
     }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
-use starling_proto::{ErrorCode, Protocol};
+use starling_proto::{ErrorCode, MeshName, Protocol};
 
 use crate::counts::bucket;
 use crate::mesh::{Catalog, Endpoint, Member, MemberState, Mesh, Missing, Response};
 use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
-use crate::{Counts, History, Sample};
+use crate::{Counts, EndpointId, History, Sample};
 
 /// A multiple of 10.
 pub(crate) const START: u64 = 1_800_000_000;
@@ -46,6 +46,8 @@ pub struct Simulation {
     pub(crate) refusing: BTreeSet<String>,
     /// Reason of all failing health checks.
     pub(crate) check_failure: &'static str,
+    /// Reports name no instances or ports.
+    pub(crate) is_released: bool,
     /// Counts and waiting requests of the current second.
     pending: BTreeMap<String, BTreeMap<RouteId, (Counts, u64)>>,
 }
@@ -62,7 +64,7 @@ impl Simulation {
             histories.insert((*node).to_owned(), History::new(START, 32 << 20));
             for service in *services {
                 let endpoints = &mut catalog.services.entry((*service).to_owned()).or_default().endpoints;
-                endpoints.insert((*node).to_owned(), Endpoint::Ready);
+                endpoints.insert(EndpointId::of_node(node), Endpoint::Ready);
             }
         }
         Self {
@@ -72,6 +74,7 @@ impl Simulation {
             silent: BTreeSet::new(),
             refusing: BTreeSet::new(),
             check_failure: "",
+            is_released: false,
             pending: BTreeMap::new(),
         }
     }
@@ -114,21 +117,29 @@ impl Simulation {
         self.pending.entry(node.to_owned()).or_default().entry(id).or_default()
     }
 
+    #[cfg(test)]
     pub(crate) fn event(&mut self, recorder: &str, kind: EventKind, node: &str, services: &str) {
         let event = Event::new(self.now * 1_000, kind, node, services, kind.to_string());
         self.histories.get_mut(recorder).unwrap().add_event(event);
     }
 
     pub(crate) fn set_endpoint(&mut self, service: &str, node: &str, state: Endpoint) {
-        self.catalog.services.get_mut(service).unwrap().endpoints.insert(node.to_owned(), state);
+        self.catalog.services.get_mut(service).unwrap().endpoints.insert(EndpointId::of_node(node), state);
     }
 
     /// Gossip declares the node down, and the catalog loses its endpoints.
     pub fn set_down(&mut self, node: &str) {
-        let services = self.catalog.services.iter_mut();
-        let lost: Vec<_> =
-            services.filter_map(|(name, one)| one.endpoints.remove(node).map(|_| name.clone())).collect();
-        self.event(&self.catalog.node.clone(), EventKind::MemberDown, node, &lost.join(" "));
+        let mut lost = Vec::new();
+        for (name, service) in &mut self.catalog.services {
+            for id in service.endpoints.keys().filter(|id| id.node == node) {
+                lost.push(MeshName { service: name.parse().unwrap(), instance: Some(id.instance.clone()) }.to_string());
+            }
+            service.endpoints.retain(|id, _| id.node != node);
+        }
+
+        let event = Event::new(self.now * 1_000, EventKind::MemberDown, node, "", String::new());
+        self.histories.get_mut(&self.catalog.node).unwrap().add_event(Event { instances: lost.join(" "), ..event });
+
         let member = self.catalog.members.get_mut(node).unwrap();
         member.state = MemberState::Down;
         member.since = self.now;
@@ -156,14 +167,16 @@ impl Simulation {
         let responding = self.histories.iter().filter(|(node, _)| !self.silent.contains(*node));
         let respond = |(node, history): (&String, &History)| {
             let mut report = history.report(&query, *node == self.catalog.node);
-            let offered = self.catalog.services.iter().filter(|(_, service)| service.endpoints.contains_key(node));
-            let instance = |service: &String| Instance {
-                service: service.clone(),
-                limit: 24,
-                check_failure: self.check_failure.to_owned(),
-                ..Instance::default()
-            };
-            report.instances = offered.map(|(service, _)| instance(service)).collect();
+            for (name, service) in &self.catalog.services {
+                report.instances.extend(service.endpoints.keys().filter(|id| id.node == *node).map(|id| Instance {
+                    service: name.clone(),
+                    name: if self.is_released { String::new() } else { id.instance.to_string() },
+                    port: id.port.clone(),
+                    limit: 24,
+                    check_failure: self.check_failure.to_owned(),
+                    ..Instance::default()
+                }));
+            }
             if self.refusing.contains(node) {
                 report = Report::refusal("no");
             }

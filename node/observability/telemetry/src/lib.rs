@@ -7,6 +7,7 @@ mod access_log;
 mod context_propagation;
 mod counters;
 mod edge;
+mod endpoint_traffic;
 mod exposition;
 mod observer;
 mod otlp;
@@ -31,6 +32,7 @@ pub use counters::{
 };
 use counters::{ErrorCounts, occurred};
 pub use edge::{Direction, Edge, EdgeKey, Edges};
+pub use endpoint_traffic::EndpointTraffic;
 use exposition::Exposition;
 pub use exposition::MetricsFormat;
 use metrics::{counter, gauge};
@@ -201,21 +203,7 @@ impl Telemetry {
     }
 
     fn on_finished(&self, edge: &Edge, record: &RequestRecord, details: Details<'_>) {
-        let status = status(record);
-        let mut is_failed = status >= 500;
-        if let Some(method) = &record.method {
-            edge.on_request(method, status, record.endpoint.is_some(), record.duration);
-        }
-        if let Some(error) = record.error {
-            edge.on_error(error);
-            is_failed |= record.method.is_none() && edge.on_connection_error(error);
-            is_failed |= matches!(error, ErrorCode::Denied | ErrorCode::Refused);
-            edge.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
-        }
-        if details.is_stream || details.is_retry {
-            edge.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
-            edge.received_retries.fetch_add(details.is_retry.into(), Relaxed);
-        }
+        let is_failed = count_result(edge, record, &details);
         if let Some(counts) = &record.backend {
             counts.add(if is_failed { RouteResult::Failure } else { RouteResult::Success });
         }
@@ -443,6 +431,27 @@ impl Telemetry {
         }
         self.otlp.publish();
     }
+}
+
+/// Adds a finished request or connection to the counters. Returns whether it failed or was refused.
+#[inline]
+fn count_result(edge: &Edge, record: &RequestRecord, details: &Details<'_>) -> bool {
+    let status = status(record);
+    let mut is_failed = status >= 500;
+    if let Some(method) = &record.method {
+        edge.on_request(method, status, record.endpoint.is_some(), record.duration);
+    }
+    if let Some(error) = record.error {
+        edge.on_error(error);
+        is_failed |= record.method.is_none() && edge.on_connection_error(error);
+        is_failed |= matches!(error, ErrorCode::Denied | ErrorCode::Refused);
+        edge.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
+    }
+    if details.is_stream || details.is_retry {
+        edge.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
+        edge.received_retries.fetch_add(details.is_retry.into(), Relaxed);
+    }
+    is_failed
 }
 
 /// Status for metrics. gRPC errors have HTTP status 200; they count as 500 if the service failed.

@@ -12,7 +12,9 @@ use starling_routes::BackendCounts;
 
 use crate::edge::LiveBytes;
 use crate::request_log::{Details, FailedAttempt};
-use crate::{ByteCounts, BytesRead, Direction, Edge, Hop, RequestRecord, Telemetry, TraceContext};
+use crate::{
+    ByteCounts, BytesRead, Direction, Edge, EndpointTraffic, Hop, RequestRecord, Telemetry, TraceContext, count_result,
+};
 
 /// A response that lasts this long is a stream.
 const STREAM_DURATION: Duration = Duration::from_secs(30);
@@ -33,6 +35,8 @@ struct Running {
     request_body: Option<Arc<dyn BytesRead>>,
     /// The edge in which it counts as open. An outbound request has none until its service is known to exist.
     edge: Option<Arc<Edge>>,
+    /// The local endpoint for which it also counts.
+    endpoint: Option<Arc<EndpointTraffic>>,
     /// The request counts as waiting for its response.
     is_waiting: bool,
     /// The edge reads its byte counters.
@@ -66,6 +70,7 @@ impl RequestObserver {
             discarded: false,
             request_body: None,
             edge: None,
+            endpoint: None,
             is_waiting: false,
             is_followed: false,
             is_retry: false,
@@ -123,6 +128,12 @@ impl RequestObserver {
         if failed_attempts.len() < starling_history::MAX_ATTEMPTS {
             failed_attempts.push(FailedAttempt { node: endpoint.spiffe.clone(), error, ended: started.elapsed() });
         }
+    }
+
+    /// Also counts an inbound call for its endpoint. Call it directly after [`Self::new`].
+    pub fn count_for(&mut self, endpoint: &Arc<EndpointTraffic>) {
+        endpoint.counters.on_start(self.0.record.protocol);
+        self.0.endpoint = Some(Arc::clone(endpoint));
     }
 
     /// Another node sent this request, and has sent it before, here or elsewhere.
@@ -236,6 +247,9 @@ impl Running {
     fn stop_waiting(&mut self) {
         if let (true, Some(edge)) = (std::mem::take(&mut self.is_waiting), &self.edge) {
             edge.waiting.fetch_sub(1, Ordering::Relaxed);
+            if let Some(endpoint) = &self.endpoint {
+                endpoint.counters.waiting.fetch_sub(1, Ordering::Relaxed);
+            }
         }
     }
 
@@ -302,6 +316,9 @@ impl Drop for Running {
                 edge.bytes_in.fetch_add(record.bytes_in, Ordering::Relaxed);
             }
         }
+        if let Some(endpoint) = &self.endpoint {
+            endpoint.counters.on_end(record.protocol);
+        }
         if self.discarded {
             return;
         }
@@ -309,6 +326,9 @@ impl Drop for Running {
         let is_long_response = record.duration >= STREAM_DURATION && record.error.is_none() && record.status < 500;
         let is_stream = self.switched || is_cut_response || is_long_response;
         let details = Details { is_stream, is_retry: self.is_retry, failed_attempts: &self.failed_attempts };
+        if let Some(endpoint) = &self.endpoint {
+            count_result(&endpoint.counters, record, &details);
+        }
         match &self.edge {
             Some(edge) => self.telemetry.on_finished(edge, record, details),
             None => self.telemetry.on_unopened(record, details),

@@ -1,8 +1,8 @@
 //! One port of a local instance, with its policy and its load.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -11,6 +11,7 @@ use starling_config::Health;
 use starling_proto::mesh::v1;
 use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SpiffeId};
 use starling_quota::{Quotas, ServiceQuota};
+use starling_telemetry::EndpointTraffic;
 
 use crate::inbound::application::Application;
 use crate::inbound::health_status::HealthStatus;
@@ -43,6 +44,8 @@ pub struct LocalEndpoint {
     pub health: Option<Health>,
     /// Limits concurrent requests.
     pub limiter: Arc<ConcurrencyLimiter>,
+    /// Set once the node has several endpoints of the service. A single one is spared the cost of counting twice.
+    pub traffic: OnceLock<Arc<EndpointTraffic>>,
     /// Who may call it.
     pub(crate) policy: LivePolicy,
     tunnels: Mutex<Option<Tunnels>>,
@@ -127,6 +130,7 @@ impl LocalEndpoint {
             settings: EndpointSettings::default(),
             health: None,
             limiter: limiter(ConcurrencyLimit::Off),
+            traffic: OnceLock::new(),
             policy: LivePolicy::default(),
             tunnels: Mutex::default(),
             has_served_http: AtomicBool::new(false),

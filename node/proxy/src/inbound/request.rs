@@ -66,6 +66,9 @@ impl InboundRequest {
             ..RequestRecord::new(Direction::Inbound, protocol, source, destination)
         };
         let mut observer = RequestObserver::new(&self.context.state.telemetry, record, self.started);
+        if let Some(traffic) = self.endpoint.traffic.get() {
+            observer.count_for(traffic);
+        }
         if self.head.attempt > 0 {
             observer.mark_as_retry();
         }

@@ -1,0 +1,106 @@
+//! Records the health, the readiness and the traffic of each local endpoint.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use starling_history::{EndpointId, EventKind, Instance, Query};
+use starling_proto::ServiceName;
+use starling_proxy::inbound::{LocalEndpoint, Readiness};
+
+use super::Recorder;
+
+/// The new result of a health check, with the reason unless it passes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HealthChange<'a> {
+    Passes,
+    /// The check is strict, and the program responds.
+    Standby(&'a str),
+    /// An empty reason means that the program accepts no connections.
+    Fails(&'a str),
+}
+
+impl Recorder {
+    pub(crate) fn on_health(&self, endpoint: &LocalEndpoint, change: HealthChange<'_>) {
+        let key = self.key(endpoint);
+        match change {
+            HealthChange::Passes => self.check_failures.lock().remove(&key),
+            HealthChange::Standby(reason) | HealthChange::Fails(reason) => {
+                self.check_failures.lock().insert(key, reason.to_owned())
+            }
+        };
+
+        let (kind, text) = match change {
+            HealthChange::Passes if endpoint.is_strict() => {
+                (EventKind::Healthy, "passes its strict health check".to_owned())
+            }
+            HealthChange::Passes => (EventKind::Healthy, "serves again".to_owned()),
+            HealthChange::Standby(reason) => (EventKind::Standby, format!("is a standby ({reason})")),
+            HealthChange::Fails("") => (EventKind::Unhealthy, "accepts no connections".to_owned()),
+            HealthChange::Fails(reason) => (EventKind::Unhealthy, format!("fails its health check ({reason})")),
+        };
+        self.add_local_event(kind, endpoint, &text);
+    }
+
+    /// The entry of an endpoint in the response to a query.
+    pub(crate) fn report_endpoint(&self, endpoint: &LocalEndpoint, query: &Query) -> Instance {
+        let key = self.key(endpoint);
+        let check_failure = self.check_failures.lock().get(&key).cloned().unwrap_or_default();
+
+        let (service, id) = key;
+        Instance {
+            service: service.to_string(),
+            address: endpoint.application.to_string(),
+            in_flight: endpoint.limiter.in_flight(),
+            limit: endpoint.limiter.limit(),
+            check_failure,
+            name: id.instance.to_string(),
+            port: id.port,
+            is_unready: endpoint.readiness == Readiness::NotReady,
+            traffic: endpoint.traffic.get().map(|traffic| Box::new(traffic.report(query))),
+            is_strict: endpoint.is_strict(),
+        }
+    }
+
+    fn add_local_event(&self, kind: EventKind, endpoint: &LocalEndpoint, text: &str) {
+        let (service, id) = self.key(endpoint);
+        self.add_endpoint_event(kind, &service, &id, format!("{service} on host {id} {text}"));
+    }
+
+    fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {
+        let id = EndpointId::new(&self.node, &endpoint.instance, endpoint.number, &endpoint.port_name);
+        (endpoint.service.clone(), id)
+    }
+}
+
+/// Follows the local endpoints once a second.
+#[derive(Default)]
+pub(super) struct EndpointWatcher {
+    /// The default endpoints of the instances that are not ready.
+    unready: BTreeSet<(ServiceName, EndpointId)>,
+}
+
+impl EndpointWatcher {
+    /// `endpoints` are sorted by service.
+    pub(super) fn tick(&mut self, endpoints: &[Arc<LocalEndpoint>], second: u64, recorder: &Recorder) {
+        for endpoint in endpoints.chunk_by(|a, b| a.service == b.service).filter(|same| same.len() > 1).flatten() {
+            endpoint.traffic.get_or_init(Arc::default);
+        }
+        for traffic in endpoints.iter().filter_map(|endpoint| endpoint.traffic.get()) {
+            traffic.tick(second);
+        }
+
+        let mut offered = BTreeSet::new();
+        for endpoint in endpoints {
+            let key = recorder.key(endpoint);
+            if endpoint.readiness == Readiness::NotReady && key.1.port.is_empty() && self.unready.insert(key.clone()) {
+                recorder.add_local_event(EventKind::Unhealthy, endpoint, "is not ready");
+            } else if endpoint.readiness == Readiness::Ready && self.unready.remove(&key) {
+                recorder.add_local_event(EventKind::Healthy, endpoint, "is ready");
+            }
+            offered.insert(key);
+        }
+
+        self.unready.retain(|key| offered.contains(key));
+        recorder.check_failures.lock().retain(|key, _| offered.contains(key));
+    }
+}

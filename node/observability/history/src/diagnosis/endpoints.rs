@@ -1,0 +1,277 @@
+//! The faults of endpoints, and what they leave of each port of a service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_proto::ErrorCode;
+
+use super::{Cause, Diagnosis, Evidence, Finding, active, hosts, is_failing, main_error, slow_since};
+use crate::EndpointId;
+use crate::mesh::{Endpoint, Program, Service};
+use crate::message::{EventKind, FailedAttempts};
+use crate::node_history::HOUR;
+
+/// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
+const PARTITION_SECONDS: u64 = 3;
+/// Changes of health within this many seconds belong to one start or failover.
+const FAILOVER_SECONDS: u64 = 30;
+
+/// The endpoints of one port of a service. Those of another port cannot take their calls.
+#[derive(Default)]
+pub(super) struct PortHealth<'s> {
+    /// Empty for the default port.
+    name: &'s str,
+    endpoints: usize,
+    lost: usize,
+    /// When each standby became one.
+    standbys: Vec<u64>,
+    /// The best explanation comes first. Not empty if the port [is out](Self::is_out).
+    pub(super) faults: Vec<Finding>,
+}
+
+impl PortHealth<'_> {
+    pub(super) const fn is_out(&self) -> bool {
+        self.endpoints > 0 && self.lost + self.standbys.len() == self.endpoints
+    }
+
+    /// Such as `has 1 of 2 endpoints left`.
+    pub(super) fn remainder(&self) -> String {
+        let port = if self.name.is_empty() { String::new() } else { format!(" on port {}", self.name) };
+        if self.is_out() {
+            format!("has no endpoint left{port}")
+        } else {
+            format!("has {} of {} endpoints left{port}", self.endpoints - self.lost, self.endpoints)
+        }
+    }
+
+    /// If only standbys are left, the latest change has taken the primary.
+    fn explain_missing_primary(&mut self, service: &str) {
+        if self.is_out()
+            && let Some(&demoted) = self.standbys.iter().max()
+        {
+            let text = "no instance passes its strict health check".to_owned();
+            self.faults.push(Finding::new(Cause::HealthCheck, demoted, text, Evidence::Service(service.to_owned())));
+            self.faults.sort_by_key(|fault| std::cmp::Reverse(fault.at));
+        }
+    }
+}
+
+impl Diagnosis<'_> {
+    /// The default port comes first.
+    pub(super) fn of_ports<'s>(&self, name: &str, service: &'s Service) -> Vec<PortHealth<'s>> {
+        let mut ports = BTreeMap::new();
+        for (id, state) in &service.endpoints {
+            let port = ports.entry(&id.port).or_insert_with(|| PortHealth { name: &id.port, ..PortHealth::default() });
+            let fault = self.of_endpoint(name, id, *state);
+
+            port.endpoints += 1;
+            if let Some(fault) = fault {
+                port.lost += usize::from(fault.kind.is_loss());
+                port.faults.push(fault);
+            } else if *state == Endpoint::Standby {
+                port.standbys.push(self.last_event(EventKind::Standby, name, id).unwrap_or(self.start_of_history()));
+            }
+        }
+
+        for port in ports.values_mut() {
+            port.faults.sort_by_key(|fault| (fault.kind, fault.at));
+            port.explain_missing_primary(name);
+            name_all_hosts(name, &mut port.faults);
+        }
+        ports.into_values().collect()
+    }
+
+    /// The fault of an endpoint, if any.
+    pub fn of_endpoint(&self, service: &str, id: &EndpointId, state: Endpoint) -> Option<Finding> {
+        let node = id.node.as_str();
+        if let Some(outage) = self.outages.get(node) {
+            return Some(outage.clone());
+        }
+        if state == Endpoint::Standby {
+            return None;
+        }
+
+        let program = self.mesh.program(service, id);
+        let in_program = |kind, at, text: &str| {
+            let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
+            let fault = Finding::new(kind, at, format!("its program on host {id} {text}"), evidence);
+            Finding { program: Some((id.clone(), text.to_owned())), ..fault }
+        };
+        if let Some(since) = program.and_then(|program| program.hangs_since) {
+            return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
+        }
+
+        if state == Endpoint::Unhealthy && program.is_some_and(|program| program.instance.is_unready) {
+            let instance = EndpointId { port: String::new(), ..id.clone() };
+            let since = self.last_event(EventKind::Unhealthy, service, &instance);
+            return Some(in_program(Cause::HealthCheck, since.unwrap_or(self.start_of_history()), "is not ready"));
+        }
+        if state == Endpoint::Unhealthy {
+            let since = self.last_event(EventKind::Unhealthy, service, id);
+            let at = since.unwrap_or(self.start_of_history());
+            return match program.map_or("", |program| &program.instance.check_failure) {
+                "" => Some(in_program(Cause::ProgramStopped, at, "accepts no connections")),
+                _ if !program?.instance.is_strict && self.is_replica(service, id, since) => None,
+                reason => Some(in_program(Cause::HealthCheck, at, &format!("fails its health check ({reason})"))),
+            };
+        }
+        if let Some(fault) = self.unreachable(service, node) {
+            return Some(fault);
+        }
+
+        let Program { instance, traffic, is_shared, .. } = program?;
+        let failing = active(traffic.failing);
+        match (failing, main_error(&traffic.recent)) {
+            (Some(run), Some(ErrorCode::UpstreamConnect)) if !is_shared => {
+                Some(in_program(Cause::ProgramStopped, run.first, "accepts no connections"))
+            }
+            (Some(run), Some(ErrorCode::Overloaded)) => {
+                let limit = if instance.limit > 0 { format!(" of {} requests", instance.limit) } else { String::new() };
+                let text = format!("host {id} is at its limit{limit} and rejects the rest");
+                Some(Finding::new(Cause::Overload, run.first, text, Evidence::Traces(service.to_owned())))
+            }
+            (Some(run), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamProtocol)) if is_failing(traffic) => {
+                Some(in_program(Cause::ProgramErrors, run.first, "closes connections without a valid response"))
+            }
+            (Some(run), None) if is_failing(traffic) => {
+                Some(in_program(Cause::ProgramErrors, run.first, "responds with errors"))
+            }
+            _ => slow_since(traffic).map(|since| in_program(Cause::ProgramSlow, since, "responds slowly")),
+        }
+    }
+
+    const fn start_of_history(&self) -> u64 {
+        self.mesh.now.saturating_sub(HOUR)
+    }
+
+    fn last_event(&self, kind: EventKind, service: &str, id: &EndpointId) -> Option<u64> {
+        let reported_as = self.mesh.program(service, id)?.instance.id(&id.node);
+        self.health_events.get(&(kind.as_str(), service.to_owned(), reported_as)).copied()
+    }
+
+    /// Ordinary health checks may select a leader. A replica fails them from its start on, or since another endpoint passes them.
+    fn is_replica(&self, service: &str, id: &EndpointId, unhealthy_since: Option<u64>) -> bool {
+        let is_then = |at: Option<u64>| {
+            unhealthy_since.is_none_or(|since| at.is_some_and(|at| at.abs_diff(since) <= FAILOVER_SECONDS))
+        };
+        let endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|service| &service.endpoints);
+        endpoints.filter(|(other, state)| other.port == id.port && **state == Endpoint::Ready).any(|(leader, _)| {
+            is_then(self.starts.get(id.node.as_str()).copied())
+                || is_then(self.last_event(EventKind::Healthy, service, leader))
+        })
+    }
+
+    /// Callers cannot connect to a node that gossip has not declared down.
+    fn unreachable(&self, service: &str, node: &str) -> Option<Finding> {
+        use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
+        let is_link = |failed: &FailedAttempts| {
+            let code = ErrorCode::from_number(failed.error.into());
+            matches!(code, Some(ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent))
+        };
+        let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
+        let at = failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now);
+        let evidence = Evidence::Member(node.to_owned());
+        if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
+            return Some(Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence));
+        }
+        let callers = hosts(failed.iter().map(|(caller, _)| *caller));
+        let text = format!("{callers} cannot reach host {node} (network partition)");
+        // Failures up to the start of its agent were those of a crash or restart.
+        let started = self.starts.get(node).copied().unwrap_or(0);
+        let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
+            run.hits >= PARTITION_SECONDS && run.last.saturating_sub(run.first.max(started)) >= PARTITION_SECONDS
+        });
+        lasts.then(|| Finding::new(Cause::Partition, at, text, evidence))
+    }
+}
+
+/// Lets the first fault name all hosts whose programs do the same.
+fn name_all_hosts(service: &str, faults: &mut [Finding]) {
+    let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
+    let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
+    let endpoints: BTreeSet<_> = same.map(|(id, _)| id).collect();
+    if endpoints.len() > 1 {
+        faults[0].text = format!("its program on {} {text}", hosts(endpoints.into_iter()));
+        faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Simulation, errors};
+
+    fn id(node: &str, instance: &str, port: &str) -> EndpointId {
+        EndpointId { node: node.to_owned(), instance: instance.parse().unwrap(), port: port.to_owned() }
+    }
+
+    fn db(endpoints: impl IntoIterator<Item = (EndpointId, Endpoint)>) -> Simulation {
+        let mut mesh = Simulation::new(&[("a", &[]), ("b", &[]), ("c", &[])]);
+        mesh.catalog.services.entry("db".to_owned()).or_default().endpoints.extend(endpoints);
+        mesh
+    }
+
+    fn pods(unhealthy: &str) -> Simulation {
+        let state = |pod: &str| if pod == unhealthy { Endpoint::Unhealthy } else { Endpoint::Ready };
+        db(["x", "y", "z"].map(|pod| (id("b", pod, ""), state(pod))))
+    }
+
+    fn headline(mesh: &Simulation) -> String {
+        mesh.merged().stats().headline.unwrap_or_default()
+    }
+
+    #[test]
+    fn each_pod_of_a_node_counts_also_if_the_node_reports_no_instances() {
+        for (pod, is_released) in [("x", false), ("y", false), ("z", false), ("y", true)] {
+            let mut mesh = pods(pod);
+            mesh.is_released = is_released;
+            mesh.run(3, |mesh| mesh.received("b", "web", "db", errors(5, ErrorCode::UpstreamConnect)));
+
+            let cause = format!("its program on host b (instance {pod}) accepts no connections");
+            assert_eq!(headline(&mesh), format!("db has 2 of 3 endpoints left: {cause}"));
+        }
+    }
+
+    #[test]
+    fn host_that_is_down_takes_all_its_instances() {
+        let mut mesh = pods("");
+        mesh.set_endpoint("db", "c", Endpoint::Ready);
+        mesh.set_down("b");
+
+        assert_eq!(headline(&mesh), "db has 1 of 4 endpoints left: host b does not respond");
+    }
+
+    #[test]
+    fn stored_event_without_instances_counts_one_for_each_service() {
+        let mut mesh = db([(id("c", "c", ""), Endpoint::Ready)]);
+        mesh.set_down("b");
+        mesh.run(1, |mesh| mesh.event("a", EventKind::MemberDown, "b", "db"));
+
+        assert_eq!(headline(&mesh), "db has 1 of 2 endpoints left: host b does not respond");
+    }
+
+    #[test]
+    fn working_port_does_not_hide_the_outage_of_another() {
+        let with = |default, metrics| headline(&db([(id("b", "b", ""), default), (id("b", "b", "metrics"), metrics)]));
+
+        assert!(with(Endpoint::Unhealthy, Endpoint::Ready).starts_with("db has no endpoint left: "));
+        assert_eq!(
+            with(Endpoint::Ready, Endpoint::Unhealthy),
+            "db has no endpoint left on port metrics: its program on host b (port metrics) accepts no connections"
+        );
+    }
+
+    #[test]
+    fn standbys_are_a_problem_only_without_a_primary() {
+        let mut mesh = db([(id("b", "b", ""), Endpoint::Ready), (id("c", "c", ""), Endpoint::Standby)]);
+        assert_eq!(headline(&mesh), "");
+
+        mesh.set_endpoint("db", "b", Endpoint::Standby);
+        assert_eq!(headline(&mesh), "db has no endpoint left: no instance passes its strict health check");
+
+        mesh.set_down("b");
+        assert_eq!(headline(&mesh), "db has no endpoint left: host b does not respond");
+
+        mesh.set_endpoint("db", "c", Endpoint::Ready);
+        assert_eq!(headline(&mesh), "db has 1 of 2 endpoints left: host b does not respond");
+    }
+}
