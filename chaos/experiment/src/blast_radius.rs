@@ -1,11 +1,15 @@
 //! The limit on the faults of a live mesh: together with dead endpoints, they take at most half of each service.
 
+mod pool;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_admin::{Client, ClientError, EndpointState, MemberState};
-use starling_history::{EventKind, HOUR};
-use starling_proto::ServiceName;
+use starling_admin::{Client, ClientError, EndpointReport, MemberState};
+use starling_history::{EndpointId, EventKind, EventReport, HOUR};
+use starling_proto::{MeshName, Port, Protocol, ServiceName};
 use starling_routes::{Fault, Links};
+
+use self::pool::{Loss, Pool};
 
 /// The endpoints of all services, as they were before the faults hid some of them.
 #[derive(Debug, Default)]
@@ -13,8 +17,8 @@ pub struct BlastRadius {
     /// Name and zone of each member that has not left.
     hosts: BTreeMap<String, String>,
     this: String,
-    /// For each service, whether its endpoint on a host serves.
-    services: BTreeMap<ServiceName, BTreeMap<String, bool>>,
+    /// The endpoints of each service by port; `None` for the default ports.
+    services: BTreeMap<ServiceName, BTreeMap<Option<Port>, Pool>>,
     /// Hosts that a fault has separated from this one. That their endpoints vanish says nothing about them.
     hidden: BTreeSet<String>,
 }
@@ -29,18 +33,17 @@ impl BlastRadius {
         radius.this = members.iter().find(|member| member.this).map(|member| member.name.clone()).unwrap_or_default();
         let down: BTreeSet<_> =
             members.iter().filter(|member| member.state == MemberState::Down).map(|member| &member.name).collect();
-        if !down.is_empty() {
-            let events = client.mesh_events(HOUR).await?.events;
-            for event in
-                events.iter().filter(|one| one.kind == EventKind::MemberDown.as_str() && down.contains(&one.node))
-            {
-                for service in event.services.iter().filter_map(|name| name.parse().ok()) {
-                    radius.services.entry(service).or_default().insert(event.node.clone(), false);
-                }
-            }
-        }
+
         for service in client.services().await? {
             radius.read_service(client, service.name).await?;
+        }
+
+        if !down.is_empty() {
+            let events = client.mesh_events(HOUR).await?.events;
+            let outages =
+                events.iter().filter(|one| one.kind == EventKind::MemberDown.as_str() && down.contains(&one.node));
+            let latest: BTreeMap<_, _> = outages.map(|event| (&event.node, event)).collect();
+            latest.into_values().for_each(|event| radius.add_outage(event));
         }
         Ok(radius)
     }
@@ -63,26 +66,31 @@ impl BlastRadius {
     pub fn excess(&self, own: &[&Fault], running: &[&Fault]) -> Option<String> {
         let cut = self.cut_off(running);
         self.concerned(own).into_iter().find_map(|service| {
-            let endpoints = self.services.get(&service).into_iter().flatten();
-            let (all, dead) = (endpoints.clone().count(), endpoints.clone().filter(|(_, serves)| !**serves).count());
-            let apart = endpoints.filter(|(host, serves)| **serves && cut.contains(host)).count();
+            let ports = self.services.get(&service).into_iter().flatten();
+            let losses = ports.map(|(port, pool)| (*port, pool.loss(&cut)));
+            let (port, loss) =
+                losses.min_by(|(_, a), (_, b)| a.share_left().total_cmp(&b.share_left())).unwrap_or_default();
+
             let of_requests = running.iter().filter(|fault| fault.services.contains(&service));
             let passing: f64 = of_requests.map(|fault| 1.0 - fault.failing_share()).product();
-            let left = passing * (1.0 - (dead + apart) as f64 / all.max(1) as f64);
+            let left = passing * loss.share_left();
+
+            let Loss { all, dead, apart } = loss;
+            let port = port.map(|port| format!(":{}", port.number)).unwrap_or_default();
             let causes = [
                 (apart > 0).then(|| format!("{apart} of {all} endpoints cut off")),
                 (dead > 0).then(|| format!("{dead} of {all} endpoints dead")),
                 (passing < 1.0).then(|| format!("{:.0}% of the requests failing", (1.0 - passing) * 100.0)),
             ];
             let causes = causes.into_iter().flatten().collect::<Vec<_>>().join(", ");
-            (left < 0.5 - 1e-9).then(|| format!("{service} loses more than half: {causes}"))
+            (left < 0.5 - 1e-9).then(|| format!("{service}{port} loses more than half: {causes}"))
         })
     }
 
     /// The services of which these faults take something. A delay takes nothing.
     fn concerned(&self, faults: &[&Fault]) -> BTreeSet<ServiceName> {
         let cut = self.cut_off(faults);
-        let of_links = self.services.iter().filter(|(_, endpoints)| endpoints.keys().any(|host| cut.contains(host)));
+        let of_links = self.services.iter().filter(|(_, ports)| ports.values().any(|pool| pool.has_any_host(&cut)));
         let of_requests = faults.iter().filter(|fault| fault.failing_share() > 0.0).flat_map(|fault| &fault.services);
         of_links.map(|(service, _)| service).chain(of_requests).cloned().collect()
     }
@@ -101,10 +109,32 @@ impl BlastRadius {
             Err(ClientError::NotFound(_)) => Vec::new(),
             other => other?,
         };
-        let known = self.services.entry(service).or_default();
-        known.iter_mut().filter(|(host, _)| !self.hidden.contains(*host)).for_each(|(_, serves)| *serves = false);
-        known.extend(endpoints.into_iter().map(|endpoint| (endpoint.node, endpoint.state != EndpointState::Unhealthy)));
+        self.set_endpoints(service, &endpoints);
         Ok(())
+    }
+
+    fn set_endpoints(&mut self, service: ServiceName, instances: &[EndpointReport]) {
+        let pools = self.services.entry(service).or_default();
+
+        let mut by_port: BTreeMap<_, Vec<_>> = pools.keys().map(|port| (*port, Vec::new())).collect();
+        by_port.insert(None, instances.iter().collect());
+        for further in instances.iter().flat_map(|instance| &instance.further_ports) {
+            let port = Port::new(further.port, further.protocol.unwrap_or(Protocol::Tcp));
+            by_port.entry(Some(port)).or_default().push(further);
+        }
+
+        for (port, endpoints) in by_port {
+            pools.entry(port).or_default().update(&endpoints, &self.hidden);
+        }
+    }
+
+    /// Adds the instances of a member that is down. Older agents name only its services.
+    fn add_outage(&mut self, event: &EventReport) {
+        let names = if event.instances.is_empty() { &event.services } else { &event.instances };
+        for MeshName { service, instance } in names.iter().filter_map(|name| name.parse().ok()) {
+            let instance = instance.unwrap_or_else(|| EndpointId::of_node(&event.node).instance);
+            self.services.entry(service).or_default().entry(None).or_default().add_lost(&event.node, instance);
+        }
     }
 }
 
@@ -127,14 +157,84 @@ mod tests {
         fault(json!({"between": [{"nodes": nodes}], "partition": true}))
     }
 
-    /// Six hosts, four of which have `orders`.
+    /// Like an older agent, it names the instance only by its label.
+    fn pod(node: &str, name: &str, state: &str) -> EndpointReport {
+        let standby = state == "standby";
+        let report = json!({
+            "node": node, "zone": "", "address": "10.0.0.1:7947", "load": 0, "chosen": false, "why": "",
+            "state": if standby { "unhealthy" } else { state }, "standby": standby, "labels": { "pod": name },
+        });
+        serde_json::from_value(report).unwrap()
+    }
+
+    const NODE: &str = "f.starling.pod";
+
+    /// Six hosts, with these endpoints of `orders`.
+    fn mesh_of(endpoints: &[EndpointReport]) -> BlastRadius {
+        let hosts = ["a", "b", "c", "d", "e", NODE].map(|host| (host.to_owned(), String::new())).into();
+        let mut radius = BlastRadius { hosts, ..BlastRadius::default() };
+        radius.set_endpoints("orders".parse().unwrap(), endpoints);
+        radius
+    }
+
     fn mesh(dead: &[&str]) -> BlastRadius {
-        let endpoints = ["a", "b", "c", "d"].map(|host| (host.to_owned(), !dead.contains(&host)));
-        BlastRadius {
-            hosts: ["a", "b", "c", "d", "e", "f"].map(|host| (host.to_owned(), String::new())).into(),
-            services: BTreeMap::from([("orders".parse().unwrap(), endpoints.into())]),
-            ..BlastRadius::default()
-        }
+        mesh_of(
+            &["a", "b", "c", "d"].map(|host| pod(host, "", if dead.contains(&host) { "unhealthy" } else { "ready" })),
+        )
+    }
+
+    fn excess_without(radius: &BlastRadius, node: &str) -> String {
+        let fault = cut(&[node]);
+        radius.excess(&[&fault], &[&fault]).unwrap_or_default()
+    }
+
+    #[test]
+    fn each_pod_of_a_node_counts() {
+        let pods = [(NODE, "v"), (NODE, "w"), (NODE, "x"), (NODE, "y"), ("a", "z")];
+        let radius = mesh_of(&pods.map(|(node, name)| pod(node, name, "ready")));
+
+        assert_eq!(excess_without(&radius, NODE), "orders loses more than half: 4 of 5 endpoints cut off");
+        assert_eq!(excess_without(&radius, "a"), "");
+    }
+
+    #[test]
+    fn each_instance_of_a_down_host_is_dead() {
+        let mut radius = mesh(&[]);
+        let instances = "x.orders.default y.orders.default z.orders.default".to_owned();
+        let event = starling_history::Event { node: NODE.to_owned(), instances, ..Default::default() };
+        radius.add_outage(&EventReport::from(&event));
+
+        assert!(excess_without(&radius, "a").ends_with("3 of 7 endpoints dead"));
+    }
+
+    #[test]
+    fn vanished_pod_is_dead_until_it_is_replaced() {
+        let mut radius = mesh_of(&[pod("a", "", "ready"), pod(NODE, "old", "ready")]);
+
+        radius.set_endpoints("orders".parse().unwrap(), &[pod("a", "", "ready")]);
+        assert!(excess_without(&radius, "a").ends_with("1 of 2 endpoints dead"));
+
+        radius.set_endpoints("orders".parse().unwrap(), &[pod("a", "", "ready"), pod(NODE, "new", "ready")]);
+        assert_eq!(excess_without(&radius, "a"), "");
+    }
+
+    #[test]
+    fn further_port_has_its_own_limit() {
+        let further_ports = vec![EndpointReport { port: 9090, ..pod("a", "", "ready") }];
+        let radius = mesh_of(&[EndpointReport { further_ports, ..pod("a", "", "ready") }, pod("b", "", "ready")]);
+
+        assert_eq!(excess_without(&radius, "a"), "orders:9090 loses more than half: 1 of 1 endpoints cut off");
+    }
+
+    #[test]
+    fn standbys_are_alive_also_during_an_election_but_not_without_a_primary_at_the_start() {
+        let mut radius = mesh_of(&[pod("a", "", "ready"), pod("b", "", "standby"), pod("c", "", "standby")]);
+        assert_eq!(excess_without(&radius, "a"), "");
+
+        let election = ["a", "b", "c"].map(|host| pod(host, "", "standby"));
+        radius.set_endpoints("orders".parse().unwrap(), &election);
+        assert_eq!(excess_without(&radius, "a"), "");
+        assert!(excess_without(&mesh_of(&election), "a").ends_with("3 of 3 endpoints dead"));
     }
 
     #[test]

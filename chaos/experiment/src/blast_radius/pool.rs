@@ -1,0 +1,77 @@
+//! The endpoints of one port of a service during an experiment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_admin::{EndpointReport, EndpointState};
+use starling_proto::InstanceName;
+
+#[derive(Debug, Default)]
+pub(super) struct Pool {
+    /// By host and instance.
+    endpoints: BTreeMap<(String, InstanceName), Status>,
+    /// The number of endpoints at the start. Vanished ones are dead only while the pool is smaller: pods get new names.
+    initial_size: usize,
+    /// Standbys count as alive from then on, because the election that a fault causes is the point of the experiment.
+    has_served: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Alive,
+    Dead,
+    Vanished,
+}
+
+/// Numbers of endpoints.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Loss {
+    pub(super) all: usize,
+    pub(super) dead: usize,
+    /// Alive, but cut off.
+    pub(super) apart: usize,
+}
+
+impl Loss {
+    pub(super) fn share_left(self) -> f64 {
+        1.0 - (self.dead + self.apart) as f64 / self.all.max(1) as f64
+    }
+}
+
+impl Pool {
+    /// The endpoints of `hidden` hosts keep their status if they are missing.
+    pub(super) fn update(&mut self, current: &[&EndpointReport], hidden: &BTreeSet<String>) {
+        let serves = |endpoint: &EndpointReport| endpoint.state != EndpointState::Unhealthy;
+        self.has_served |= current.iter().copied().any(serves);
+
+        for (_, status) in self.endpoints.iter_mut().filter(|((host, _), _)| !hidden.contains(host)) {
+            *status = Status::Vanished;
+        }
+        for endpoint in current {
+            let is_alive = serves(endpoint) || (endpoint.standby && self.has_served);
+            let status = if is_alive { Status::Alive } else { Status::Dead };
+            self.endpoints.insert((endpoint.node.clone(), endpoint.instance_name()), status);
+        }
+
+        if self.initial_size == 0 {
+            self.initial_size = self.endpoints.len();
+        }
+    }
+
+    /// Adds an endpoint that vanished before the start.
+    pub(super) fn add_lost(&mut self, host: &str, instance: InstanceName) {
+        self.endpoints.entry((host.to_owned(), instance)).or_insert(Status::Vanished);
+        self.initial_size = self.endpoints.len();
+    }
+
+    pub(super) fn has_any_host(&self, hosts: &BTreeSet<&String>) -> bool {
+        self.endpoints.keys().any(|(host, _)| hosts.contains(host))
+    }
+
+    pub(super) fn loss(&self, cut: &BTreeSet<&String>) -> Loss {
+        let listed = self.endpoints.values().filter(|status| **status != Status::Vanished).count();
+        let all = listed.max(self.initial_size);
+
+        let alive = || self.endpoints.iter().filter(|(_, status)| **status == Status::Alive);
+        Loss { all, dead: all - alive().count(), apart: alive().filter(|((host, _), _)| cut.contains(host)).count() }
+    }
+}
