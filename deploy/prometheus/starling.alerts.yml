@@ -56,12 +56,15 @@ groups:
         annotations:
           summary: "A member loses most packets, or stops again and again."
           description: "`starling members` names it."
+      # Standbys are not lost while there is a primary.
       - alert: StarlingEndpointsLost
-        expr: max by (dst) (starling_usable_endpoints < starling_endpoints / 2)
+        expr: |
+          max by (dst) (starling_usable_endpoints < starling_endpoints / 2)
+          unless on (dst) ((starling_usable_endpoints > 0) + (starling_standby_endpoints > 0) >= starling_endpoints / 2)
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.dst }} has lost more than half of its endpoints."
+          summary: "{{ $labels.dst }} has lost its primary, or more than half of its endpoints."
           description: "Run `starling endpoints {{ $labels.dst }}`."
       - alert: StarlingCircuitBreakerOpen
         expr: max by (dst) (starling_breaker_state{state="open"}) > 0

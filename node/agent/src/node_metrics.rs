@@ -14,6 +14,7 @@ use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
 use tokio::sync::watch;
 
+use crate::service_reports;
 use crate::state::State;
 use crate::watchdog::{Watchdog, WatchdogCounts};
 
@@ -155,8 +156,8 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
     for cluster in proxy.clusters.load().iter() {
         let dst = cluster.service().to_string();
         let mut states = [("closed", 0), ("open", 0), ("half-open", 0)];
-        for entry in cluster.entries() {
-            let state = match cluster.snapshot(entry, now).breaker {
+        for (port, entry) in service_reports::entries(cluster) {
+            let state = match port.snapshot(entry, now).breaker {
                 CircuitBreakerState::Closed => 0,
                 CircuitBreakerState::Open(_) => 1,
                 CircuitBreakerState::HalfOpen(_) => 2,
@@ -169,9 +170,11 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
         gauge!("starling_retry_budget_remaining", "dst" => dst.clone()).set(cluster.budget().remaining(now) as f64);
         gauge!("starling_endpoints", "dst" => dst.clone()).set(cluster.len() as f64);
         gauge!("starling_usable_endpoints", "dst" => dst.clone()).set(cluster.usable_endpoints() as f64);
+        let standbys = cluster.entries().iter().filter(|entry| entry.endpoint().is_standby()).count();
+        gauge!("starling_standby_endpoints", "dst" => dst.clone()).set(standbys as f64);
         gauge!("starling_throttled_share", "dst" => dst).set(cluster.throttled_fraction(now));
     }
-    // Sum up the instances of a service.
+    // One series for all local endpoints of a service.
     let mut totals: BTreeMap<&ServiceName, (u64, u64)> = BTreeMap::new();
     let local_services = proxy.local_services.all();
     for instance in &local_services {
@@ -195,6 +198,7 @@ fn describe_services() {
         "starling_throttled_share",
         "Share of requests that this node throttles because the service sheds most of them; the maximum over all priorities."
     );
+    describe_gauge!("starling_standby_endpoints", "Endpoints that respond, but do not pass their strict health check.");
     describe_gauge!("starling_concurrency_limit", "Maximum concurrent requests to a local program; 0: unlimited.");
     describe_counter!("starling_shed_total", "Requests that were shed because a local program was overloaded.");
 }

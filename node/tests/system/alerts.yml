@@ -101,3 +101,23 @@ tests:
       - { expr: ALERTS, eval_time: 70m, exp_samples: [] }
       # A Prometheus that has just started does not take old counts for a burst.
       - { expr: 'ALERTS{alertname=~"StarlingRequests.*"}', eval_time: 2m, exp_samples: [] }
+  - name: standbys count while there is a primary
+    interval: 1m
+    input_series:
+      - { series: 'starling_endpoints{dst="healthy",instance="new"}', values: 3x5 }
+      - { series: 'starling_usable_endpoints{dst="healthy",instance="new"}', values: 1x5 }
+      - { series: 'starling_standby_endpoints{dst="healthy",instance="new"}', values: 2x5 }
+      - { series: 'starling_endpoints{dst="healthy",instance="released"}', values: 3x5 }
+      - { series: 'starling_usable_endpoints{dst="healthy",instance="released"}', values: 1x5 }
+      - { series: 'starling_endpoints{dst="no-primary",instance="new"}', values: 3x5 }
+      - { series: 'starling_usable_endpoints{dst="no-primary",instance="new"}', values: 0x5 }
+      - { series: 'starling_standby_endpoints{dst="no-primary",instance="new"}', values: 3x5 }
+      - { series: 'starling_endpoints{dst="no-standby",instance="new"}', values: 3x5 }
+      - { series: 'starling_usable_endpoints{dst="no-standby",instance="new"}', values: 1x5 }
+      - { series: 'starling_standby_endpoints{dst="no-standby",instance="new"}', values: 0x5 }
+    promql_expr_test:
+      - expr: group by (dst) (ALERTS{alertname="StarlingEndpointsLost"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{dst="no-primary"}', value: 1 }
+          - { labels: '{dst="no-standby"}', value: 1 }

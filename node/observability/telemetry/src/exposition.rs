@@ -17,7 +17,7 @@ use super::edge::{Edge, Exemplar, RequestCount};
 /// Time after which a time series without updates is omitted.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Maximum number of series of a node. 1,000 edges have about 30,000, and 1,500 services 10,500.
+/// Maximum number of series of a node. 1,000 edges have about 30,000, and 1,500 services 12,000.
 const MAX_SERIES: usize = 50_000;
 /// Upper bound of the series of one edge.
 const MAX_EDGE_SERIES: usize = 200;
