@@ -1,6 +1,7 @@
 //! `starling check`: collects facts about the node and the mesh. [`rules`] turns them into results.
 
 mod connectivity;
+mod instances;
 mod protection;
 mod rules;
 
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_gossip::{SnapshotMember, State as GossipState, View};
+use starling_history::EndpointId;
 use starling_host::sock_diag::{Transport, open_ports};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
@@ -121,6 +123,7 @@ impl Checker {
         reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
         reports.extend(protection::check(&self.state.proxy, &view));
+        reports.extend(instances::check(&view));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
         reports.extend(self.unpublished_services());
@@ -274,12 +277,14 @@ impl Checker {
         refusing
     }
 
-    /// Services whose endpoints are all unusable, or whose nodes are all down.
+    /// Services with a port whose endpoints are all unusable, or whose nodes are all down.
     async fn unavailable(&self) -> Vec<UnavailableService> {
         let now = Instant::now();
         let clusters = self.state.proxy.clusters.load_full();
-        let mut unavailable: Vec<UnavailableService> =
-            clusters.iter().filter_map(|cluster| self.explain(cluster, now)).collect();
+        let mut unavailable: Vec<UnavailableService> = clusters
+            .iter()
+            .filter_map(|cluster| cluster.all_ports().find_map(|port| self.explain(port, now)))
+            .collect();
 
         let mut lost: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for endpoint in self.state.membership.lost_endpoints().await.unwrap_or_default() {
@@ -314,10 +319,11 @@ impl Checker {
             .into_iter()
             .map(|one| {
                 let failures = failures(&one);
+                let id = EndpointId::from(&*one.endpoint);
                 let endpoint = service_reports::endpoint(&self.state, one);
                 match failures {
-                    Some(failures) => Some(format!("{} {failures}", endpoint.node)),
-                    None => (!endpoint.chosen).then(|| format!("{} is {}", endpoint.node, endpoint.state)),
+                    Some(failures) => Some(format!("{id} {failures}")),
+                    None => (!endpoint.chosen).then(|| format!("{id} is {}", endpoint.state_text())),
                 }
             })
             .collect();
