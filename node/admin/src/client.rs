@@ -20,7 +20,7 @@ use tokio::net::UnixStream;
 use crate::report::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
-use crate::report::service::{EndpointReport, ServiceReport};
+use crate::report::service::{EndpointReport, InstancePortReport, ServiceReport};
 use crate::report::{
     CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, Registration, ReloadReport, RemoteNonce,
     RemoteRequest, RouteStatReport, ServiceChange, StatusReport, WhyReport,
@@ -129,6 +129,11 @@ impl Client {
     /// All known services, sorted by name.
     pub async fn services(&self) -> Result<Vec<ServiceReport>, ClientError> {
         self.get("/v1/services").await
+    }
+
+    /// All ports of all instances. Older agents respond with [`ClientError::NotFound`].
+    pub async fn ports(&self) -> Result<Vec<InstancePortReport>, ClientError> {
+        self.get("/v1/ports").await
     }
 
     /// Route settings and endpoints of a service.

@@ -68,7 +68,7 @@ pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) 
 
 /// The services of the mesh, with the endpoints of those that some routes name.
 pub(super) struct Instances {
-    offered: OfferedPorts,
+    pub(super) offered: OfferedPorts,
     endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
 }
 

@@ -57,14 +57,22 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let signing = change.signer.open(global).await?;
     let table = table_of(&signing.present);
     let routes = table.service(service).map_or(&[][..], |routes| routes.routes());
-    let routes: Vec<&Route> =
+    let mut routes: Vec<&Route> =
         routes.iter().map(|route| &**route).filter(|one| one.name.namespace == service.namespace()).collect();
-    let (mut document, index) = match find_rule(&routes, arguments.rule.as_deref())? {
+
+    let instances = Instances::load(global, [].into_iter()).await;
+    // Only --rule selects the route of a further port.
+    if let (Some(instances), None) = (&instances, &arguments.rule) {
+        routes.retain(|route| !instances.offered.is_further(service, parent_port(route, service)));
+    }
+
+    let found = find_rule(&routes, arguments.rule.as_deref())?;
+    let port = found.map_or(0, |(route, _)| parent_port(route, service));
+    let (mut document, index) = match found {
         Some((route, index)) => (document_of(&signing.present, &route.name), index),
         None => (new_document(&signing.present, service)?, 0),
     };
-    let instances = Instances::load(global, [].into_iter()).await;
-    set_weights(&mut document, index, arguments, instances.as_ref());
+    set_weights(&mut document, index, port, arguments, instances.as_ref());
     for (key, value) in [(SPLIT_BY, &arguments.by), (AFFINITY, &arguments.affinity)] {
         if let Some(value) = value {
             document["metadata"]["annotations"][key] = json!(value);
@@ -129,6 +137,11 @@ fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&
     }
 }
 
+/// The port of `service` that a route applies to; 0: the default port.
+fn parent_port(route: &Route, service: &ServiceName) -> u16 {
+    route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
+}
+
 fn document_of(store: &Store, name: &DocumentName) -> Value {
     to_manifest(name, &store.ordinary(name).value().unwrap_or_default())
 }
@@ -138,7 +151,11 @@ fn new_document(store: &Store, service: &ServiceName) -> Result<Value, Failure> 
     let taken = DocumentName { kind: HTTP_ROUTE.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
     if store.ordinary(&taken).body.is_some() {
         let hint = "write a route with another name, and use `starling apply`";
-        return Err(Failure::new(Exit::Failed, format!("{taken} exists, but is no route of {service}"), hint));
+        return Err(Failure::new(
+            Exit::Failed,
+            format!("{taken} exists, but is no route of {service} at its default port"),
+            hint,
+        ));
     }
     Ok(json!({
         "apiVersion": format!("{GATEWAY_API_GROUP}/v1"),
@@ -156,12 +173,13 @@ fn list(value: &mut Value) -> &mut Vec<Value> {
     value.as_array_mut().expect("it is a list")
 }
 
-fn set_weights(document: &mut Value, index: usize, arguments: &Arguments, instances: Option<&Instances>) {
+fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Arguments, instances: Option<&Instances>) {
     let parent = &arguments.service;
     let rules = list(&mut document["spec"]["rules"]);
     rules.resize(rules.len().max(index + 1), json!({}));
     let backends = list(&mut rules[index]["backendRefs"]);
-    let offered = |name: &str| instances?.service(&ServiceName::try_new(parent.namespace(), name).ok()?);
+    let offered =
+        |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
     for (version, weight) in &arguments.weights {
         let of_version = format!("{}-{version}", parent.name());
         let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
@@ -173,7 +191,7 @@ fn set_weights(document: &mut Value, index: usize, arguments: &Arguments, instan
         let is_whole_name =
             version.strip_prefix(parent.name()).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'));
         let name = if is_whole_name { version } else { &of_version };
-        let port = offered(name).or_else(|| offered(parent.name())).map(|service| json!(service.port));
+        let port = offered(name).or_else(|| offered(parent.name())).map(|port| json!(port));
         let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
         backends.push(json!({ "name": name, "port": port, "weight": weight }));
     }
@@ -221,8 +239,8 @@ async fn check_instances(
         ));
     }
     let Some(instances) = Instances::load(global, [&**route].into_iter()).await else { return Ok(()) };
-    let port = route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port);
-    if used.clone().any(|backend| instances.backend(service, port.unwrap_or(0), backend, 0.0).instances > 0) {
+    let port = parent_port(route, service);
+    if used.clone().any(|backend| instances.backend(service, port, backend, 0.0).instances > 0) {
         return Ok(());
     }
     let hint = if instances.is_offered(service) {

@@ -15,8 +15,8 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_admin::{
-    DocumentsPart, ErrorResponse, ForceLeaveError, KeyringError, LOGS_PATH, REQUESTS_PATH, ReloadError, RemoteError,
-    RemoteRequest, RemoteResponse, ServiceChange,
+    DocumentsPart, ErrorResponse, ForceLeaveError, InstancePortReport, KeyringError, LOGS_PATH, REQUESTS_PATH,
+    ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
 };
 use starling_dashboard::{CONTENT_SECURITY_POLICY, FILES, PageQuery};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
@@ -52,6 +52,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/members", get(|State(node): State<Node>| async move { Json(node.members()) }))
         .route("/v1/members/watch", get(watch))
+        .route("/v1/ports", get(ports))
         .route("/v1/services", get(|State(node): State<Node>| async move { Json(node.services()) }))
         .route("/v1/stat", get(|State(node): State<Node>| async move { Json(node.routes()) }))
         .route("/v1/keyring", get(keyring))
@@ -204,6 +205,16 @@ async fn status(State(node): State<Node>) -> impl IntoResponse {
     Json(report)
 }
 
+async fn ports(State(node): State<Node>) -> Json<Vec<InstancePortReport>> {
+    let mut ports = Vec::new();
+    for service in node.services() {
+        for instance in node.endpoints(&service.name).unwrap_or_default() {
+            ports.extend(InstancePortReport::all_of(&service, &instance));
+        }
+    }
+    Json(ports)
+}
+
 async fn endpoints(State(node): State<Node>, Path(service): Path<String>) -> Response {
     service_response(&service, |name| node.endpoints(name))
 }
@@ -333,7 +344,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

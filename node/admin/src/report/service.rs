@@ -62,6 +62,43 @@ pub struct SiblingReport {
     pub default: bool,
 }
 
+/// One port of one instance, without its state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstancePortReport {
+    /// Its service.
+    pub service: ServiceName,
+    /// Name of the instance.
+    pub instance: InstanceName,
+    /// The node that offers it.
+    pub node: String,
+    /// The number that clients use.
+    pub port: u16,
+    /// Name of the port; may be empty.
+    pub name: String,
+    /// Application protocol.
+    pub protocol: Protocol,
+    /// Whether it is the default port of the instance.
+    pub default: bool,
+    /// Address of its program, as its node sees it.
+    pub target: Option<SocketAddr>,
+}
+
+impl InstancePortReport {
+    /// The ports of an instance of `service`.
+    pub fn all_of(service: &ServiceReport, instance: &EndpointReport) -> impl Iterator<Item = Self> {
+        instance.all_ports().enumerate().map(|(index, endpoint)| Self {
+            service: service.name.clone(),
+            instance: endpoint.instance_name(),
+            node: endpoint.node.clone(),
+            port: endpoint.port,
+            name: endpoint.port_name.clone(),
+            protocol: endpoint.protocol.unwrap_or(service.protocol),
+            default: index == 0,
+            target: endpoint.target,
+        })
+    }
+}
+
 /// One line of `starling endpoints`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EndpointReport {

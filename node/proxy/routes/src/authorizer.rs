@@ -10,7 +10,7 @@ use starling_proto::{InstanceName, Protocol, ServiceName};
 
 use crate::filter::Filter;
 use crate::matching::Request;
-use crate::offered_ports::{OfferedPorts, PortGroup, resolve_port};
+use crate::offered_ports::{OfferedPorts, PortGroup};
 use crate::rule::Rule;
 use crate::table::{RouteTable, Selection, ServiceRoutes};
 
@@ -103,10 +103,8 @@ impl Authorizer {
 
     /// The port that the policies of a service see if a client names `called`, or none (0). Returns 0 if it is unknown.
     pub fn port(&self, service: &ServiceName, called: u16) -> u16 {
-        if self.offered.contains(service) {
-            return resolve_port(called, self.offered.pool(service, called).iter().map(|group| group.port.number));
-        }
-        self.routes.service(service).map_or(called, |routes| routes.routed_ports().resolve(called))
+        let of_routes = || Some(self.routes.service(service)?.routed_ports().resolve(called));
+        self.offered.resolve(service, called).or_else(of_routes).unwrap_or(called)
     }
 
     /// The rule of a service's routes for a request to a port.

@@ -79,6 +79,12 @@ impl OfferedPorts {
         self.groups(service).iter().map(|group| group.port.number).collect()
     }
 
+    /// See [`resolve_port`]; `None` unless a node offers the service.
+    pub fn resolve(&self, service: &ServiceName, called: u16) -> Option<u16> {
+        self.contains(service)
+            .then(|| resolve_port(called, self.pool(service, called).iter().map(|group| group.port.number)))
+    }
+
     /// The protocol of the port that a call reaches. `called`: 0 for the default port.
     pub fn protocol(&self, service: &ServiceName, called: u16) -> Option<Protocol> {
         self.pool(service, called).first().map(|group| group.port.protocol)
