@@ -22,6 +22,8 @@ WAYS = {"pod": ("shop", "http://{}.mesh", "default.shop"), "gateway": ("default"
 # Options of curl. TCP has services of its own; routes, faults and headers do not apply to them.
 PROTOCOLS = {"http1": "", "http2": "--http2-prior-knowledge", "grpc": "--http2-prior-knowledge -H content-type:application/grpc"}
 SERVICES = ["plain", "guarded", "limited", "faulty", "routed", "canary", "tcp-plain", "tcp-guarded", "tcp-limited"]
+# The other services use 8101. At the same address, they would inherit the policy.
+PORTS = {"canary": 8102, "guarded": 8103, "tcp-guarded": 8103, "routed": 8103}
 DOCUMENTS = """
 apiVersion: starling/v1
 kind: AuthorizationPolicy
@@ -67,14 +69,14 @@ def curl(way: str, name: str, path: str = "/open", options: str = "") -> str:
 
 def set_up(mesh: Mesh) -> None:
     (mesh.files / "server.py").write_text(SERVER)
-    for port, program in ((8101, "stable"), (8102, "canary")):
+    for port, program in ((8101, "stable"), (8102, "canary"), (8103, "stable")):
         mesh.run(f"setsid python3 {mesh.files}/server.py {port} {program} >/dev/null 2>&1 &")
         mesh.until(f"curl -sf http://127.0.0.1:{port}/")
 
     manifests = [pod("client", namespace, "", **app(command=["sleep", "1000"])) for namespace, _, _ in WAYS.values()]
     for name in SERVICES:
         protocol = "tcp" if name.startswith("tcp") else "http"
-        mesh.run(f"starling register {name} --address 127.0.0.1:{8102 if name == 'canary' else 8101} --port 80 --protocol {protocol}")
+        mesh.run(f"starling register {name} --address 127.0.0.1:{PORTS.get(name, 8101)} --port 80 --protocol {protocol}")
         manifests.append(service(name, "default", None, http=80))
         manifests[-1]["metadata"]["annotations"] = {"starling.mesh/import": name}
     mesh.apply(*manifests)

@@ -33,6 +33,7 @@ mod invalid_requests;
 mod outages;
 mod peers;
 mod pipeline;
+mod port_protection;
 mod propagation;
 mod quotas;
 mod registry;

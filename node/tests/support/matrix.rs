@@ -122,8 +122,9 @@ pub(crate) fn offer(config: &mut NodeConfig, bind: impl Fn() -> TcpListener) {
         let canary = server::start(bind(), protocol, "canary");
         config.service(&format!("canary-{declared}"), &canary).protocol(declared).port(FIRST_PORT - 1);
 
-        let stable = server::start(bind(), protocol, "stable");
         for service in Service::all().iter().filter(|service| service.declared == declared) {
+            // Services at one address would share their policies.
+            let stable = server::start(bind(), protocol, "stable");
             config.service(&service.name, &stable).protocol(declared).port(service.port);
         }
     }
