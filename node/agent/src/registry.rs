@@ -100,7 +100,8 @@ impl Registry {
         let before = self.admitted.load_full();
         let after = Arc::new(before.updated(update, &saved.numbers, &self.node));
         self.admitted.store(Arc::clone(&after));
-        self.forget_later(self.proxy.local_services.apply(endpoint_changes(&before, &after, still_runs)));
+        let changes = endpoint_changes(&before, &after, still_runs);
+        self.forget_later(self.proxy.local_services.apply(changes, &after.refused_endpoints()));
         saved.save(&after);
 
         let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use starling_config::Node;
 use starling_gossip::catalog::{MAX_NODE, MAX_RECORDS, MAX_VALUE};
 use starling_proto::{InstanceName, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, ServiceName};
+use starling_proxy::inbound::LocalEndpoint;
 
 use super::instance::Instance;
 use super::{InstanceSource, Update, record};
@@ -90,6 +91,8 @@ pub(super) struct Admitted {
     pub(super) entries: BTreeMap<MeshName, Arc<Entry>>,
     pub(super) by_number: BTreeMap<(ServiceName, u32), Arc<Entry>>,
     pub(super) refusals: Vec<Refusal>,
+    /// The instances of these refusals.
+    refused: Vec<Arc<Entry>>,
     bytes: usize,
 }
 
@@ -98,6 +101,7 @@ impl Admitted {
     pub(super) fn updated(&self, update: &Update, saved: &BTreeMap<MeshName, u32>, node: &Node) -> Self {
         let mut next = Self::default();
         next.refusals.extend(self.refusals.iter().filter(|refusal| !update.contains_key(&refusal.source)).cloned());
+        next.refused.extend(self.refused.iter().filter(|entry| !update.contains_key(&entry.source)).cloned());
         for entry in self.entries.values().filter(|entry| !update.contains_key(&entry.source)) {
             next.insert(Arc::clone(entry));
         }
@@ -127,13 +131,16 @@ impl Admitted {
                 Entry { source, instance: instance.clone(), number, bytes: record::size(instance, number, node) };
             match check_ports(instance).and_then(|()| next.check_room(&entry)) {
                 Ok(()) => next.insert(entry.into()),
-                Err(cause) => next.refusals.push(Refusal {
-                    source,
-                    index,
-                    service: name.service,
-                    instance: instance.name.clone(),
-                    cause,
-                }),
+                Err(cause) => {
+                    next.refused.push(entry.into());
+                    next.refusals.push(Refusal {
+                        source,
+                        index,
+                        service: name.service,
+                        instance: instance.name.clone(),
+                        cause,
+                    });
+                }
             }
         }
         next
@@ -142,6 +149,12 @@ impl Admitted {
     /// The refusals for the sources of an update.
     pub(super) fn refusals_of(&self, update: &Update) -> Vec<Refusal> {
         self.refusals.iter().filter(|refusal| update.contains_key(&refusal.source)).cloned().collect()
+    }
+
+    /// The endpoints that the refused instances would have.
+    pub(super) fn refused_endpoints(&self) -> Vec<LocalEndpoint> {
+        let instances = self.refused.iter().map(|entry| &entry.instance);
+        instances.flat_map(|instance| instance.ports(0).map(|(number, port)| instance.endpoint(number, port))).collect()
     }
 
     /// The entry with the same name and number.

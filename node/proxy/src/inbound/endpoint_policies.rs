@@ -41,11 +41,15 @@ impl Guarded {
 }
 
 impl EndpointPolicies {
-    /// Call it with all offered endpoints before a request can find a new one.
-    pub(super) fn set_endpoints<'e>(&self, offered: impl IntoIterator<Item = &'e Arc<LocalEndpoint>>) {
+    /// Call it with all offered endpoints before a request can find a new one. `refused` ones count only as siblings.
+    pub(super) fn set_endpoints<'e>(
+        &self,
+        offered: impl IntoIterator<Item = &'e Arc<LocalEndpoint>>,
+        refused: &[LocalEndpoint],
+    ) {
         let offered: Vec<_> = offered.into_iter().collect();
         let mut sockets = Siblings::default();
-        for endpoint in &offered {
+        for endpoint in offered.iter().copied().map(Arc::as_ref).chain(refused) {
             sockets.insert(served_port(endpoint), endpoint.application.address());
         }
         let siblings_of = |endpoint: &LocalEndpoint| sockets.of(&served_port(endpoint), endpoint.application.address());
@@ -136,10 +140,20 @@ mod tests {
     fn withdrawn_endpoint_keeps_its_siblings_and_gets_new_policies() {
         let policies = EndpointPolicies::default();
         let headless = endpoint("headless");
-        policies.set_endpoints([&headless, &endpoint("db")]);
-        policies.set_endpoints([]);
+        policies.set_endpoints([&headless, &endpoint("db")], &[]);
+        policies.set_endpoints([], &[]);
 
         protect_db(&policies);
+        assert!(headless.policy.exists());
+    }
+
+    #[test]
+    fn name_that_the_node_cannot_offer_still_guards_its_sibling() {
+        let policies = EndpointPolicies::default();
+        protect_db(&policies);
+        let headless = endpoint("headless");
+
+        policies.set_endpoints([&headless], &[Arc::into_inner(endpoint("db")).unwrap()]);
         assert!(headless.policy.exists());
     }
 
@@ -149,12 +163,12 @@ mod tests {
         protect_db(&policies);
         let replaced = endpoint("headless");
         let successor = endpoint("headless");
-        policies.set_endpoints([&replaced]);
+        policies.set_endpoints([&replaced], &[]);
 
-        policies.set_endpoints([&successor, &endpoint("db")]);
+        policies.set_endpoints([&successor, &endpoint("db")], &[]);
         assert!(replaced.policy.exists() && successor.policy.exists());
 
-        policies.set_endpoints([&successor]);
+        policies.set_endpoints([&successor], &[]);
         assert!(!replaced.policy.exists() && !successor.policy.exists());
     }
 }

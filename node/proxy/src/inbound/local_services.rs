@@ -75,12 +75,15 @@ impl LocalServices {
 
     /// Applies all changes at once, so that no name of a port serves without its protected siblings. Returns the replaced and
     /// removed endpoints: call [`forget`](Self::forget) for them later.
-    pub fn apply(&self, changes: Vec<EndpointChange>) -> Vec<Arc<LocalEndpoint>> {
+    ///
+    /// `refused`: all endpoints that the node cannot offer. Their policies still guard their siblings.
+    pub fn apply(&self, changes: Vec<EndpointChange>, refused: &[LocalEndpoint]) -> Vec<Arc<LocalEndpoint>> {
+        let _writing = self.writing.lock();
         if changes.is_empty() {
+            self.policies.set_endpoints(self.current.load().offered.values(), refused);
             return Vec::new();
         }
 
-        let _writing = self.writing.lock();
         let mut next = Endpoints::clone(&self.current.load());
         let mut all_removed = Vec::new();
         for change in changes {
@@ -101,7 +104,7 @@ impl LocalServices {
             all_removed.extend(removed);
         }
 
-        self.policies.set_endpoints(next.offered.values());
+        self.policies.set_endpoints(next.offered.values(), refused);
         self.current.store(Arc::new(next));
         self.changes.send_replace(());
         all_removed
@@ -192,7 +195,7 @@ mod tests {
     fn table(endpoints: impl IntoIterator<Item = LocalEndpoint>) -> LocalServices {
         let (this, saved) = (starling_proto::NodeId::from_bytes([0; 16]), v1::SavedQuotas::default());
         let services = LocalServices::new(Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)));
-        services.apply(endpoints.into_iter().map(offer).collect());
+        services.apply(endpoints.into_iter().map(offer).collect(), &[]);
         services
     }
 
@@ -205,7 +208,7 @@ mod tests {
         let (services, orders) = (table([endpoint("orders", 1), endpoint("web", 1)]), "orders".parse().unwrap());
         let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
         let in_flight = before.begin_request();
-        assert!(Arc::ptr_eq(&services.apply(vec![offer(endpoint("orders", 2))]).pop().unwrap(), &before));
+        assert!(Arc::ptr_eq(&services.apply(vec![offer(endpoint("orders", 2))], &[]).pop().unwrap(), &before));
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
         assert!(Arc::ptr_eq(&services.find(&"web".parse().unwrap(), 0).unwrap(), &web), "others are not touched");
         assert_eq!(services.in_flight(), 1, "the request of the one before is still served");
@@ -216,14 +219,14 @@ mod tests {
     #[test]
     fn removed_endpoint_serves_until_it_is_forgotten() {
         let (services, orders) = (table([endpoint("orders", 1)]), "orders".parse().unwrap());
-        let remove = || services.apply(vec![EndpointChange::Remove(ServiceName::clone(&orders), 0)]).pop();
+        let remove = || services.apply(vec![EndpointChange::Remove(ServiceName::clone(&orders), 0)], &[]).pop();
         let removed = remove().unwrap();
         assert!(services.all().is_empty() && services.find(&orders, 0).is_some());
         assert!(remove().is_none(), "it was removed already");
-        assert!(services.apply(vec![offer(endpoint("orders", 2))]).pop().is_none());
+        assert!(services.apply(vec![offer(endpoint("orders", 2))], &[]).pop().is_none());
         services.forget(&removed);
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &removed), "what was offered again stays");
-        services.apply(vec![offer(endpoint("orders", 3)), EndpointChange::Forget(ServiceName::clone(&orders), 0)]);
+        services.apply(vec![offer(endpoint("orders", 3)), EndpointChange::Forget(ServiceName::clone(&orders), 0)], &[]);
         assert!(services.find(&orders, 0).is_none());
     }
 
