@@ -12,7 +12,7 @@ use crate::client::{call, get};
 use crate::nodes::{DEADLINE, TestMesh, TestNode, eventually, pair, pair_with, trio};
 
 /// The response of the admin socket, with its head.
-async fn admin_get(node: &TestNode, path: &str) -> String {
+pub(crate) async fn admin_get(node: &TestNode, path: &str) -> String {
     let mut stream = UnixStream::connect(node.setup().dir.join("admin.sock")).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

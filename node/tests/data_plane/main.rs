@@ -37,6 +37,7 @@ mod port_protection;
 mod propagation;
 mod quotas;
 mod registry;
+mod reports;
 mod retries;
 mod routed_protection;
 mod routes;

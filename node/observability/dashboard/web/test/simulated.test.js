@@ -56,6 +56,19 @@ test('service shows the versions, shares and mirrors of its routes', async (t) =
   }, assertAccessible);
 });
 
+test('service names the instance and port of an endpoint, and shows a standby without a fault', async (t) => {
+  const { context, open } = await profileFor(t);
+  const data = await (await fetch(`${medium}v1/mesh?view=service&q=orders.shop`)).json();
+  const [service] = data.services;
+  const ready = service.endpoints.find((endpoint) => endpoint.state === 'ready');
+  service.endpoints = [{ ...ready, instance: 'pg-1', port: 'metrics' }, { ...ready, instance: 'pg-2', state: 'standby' }];
+  await context.route((url) => url.searchParams.get('view') === 'service', (route) => route.fulfill({ json: data }));
+
+  const page = await open(medium);
+  await visit(page, { 'service/orders.shop': /pg-1, port metrics.*pg-2.*standby/ }, assertAccessible);
+  assert.equal(await page.locator('.lane i:not(.before)').count(), 0);
+});
+
 test('service shows who uses how much of its quotas', async (t) => {
   await visit(await (await profileFor(t)).open(medium), {
     'service/orders.shop': /Quotas.*<b>daily.*shop\/orders; resets in 7\sh.*jobs.*81\s%.*81,204.*web.*1(\.0)?\s%/,
