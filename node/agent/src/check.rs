@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
-use crate::registry::Registry;
+use crate::registry::{InstanceSource, Registry};
 use crate::state::State;
 use crate::{certificates, node_metrics, reports, service_reports};
 pub(crate) use rules::list;
@@ -168,10 +168,10 @@ impl Checker {
         (!open.is_empty()).then(|| CheckReport::warning("capture", found, self.state.capture.install_command()))
     }
 
-    /// Pods, and services that were registered before a start, can exceed the limits that a configuration is checked against.
+    /// Services that were registered before a start can exceed the limits. The node agent reports its pods itself.
     fn unpublished_services(&self) -> Option<CheckReport> {
         let refusals = self.registry.refusals();
-        let first = refusals.first()?;
+        let first = refusals.iter().find(|refusal| refusal.source != InstanceSource::Kubernetes)?;
         Some(CheckReport::failed("services", format!("not all services can be published: {first}"), first.cause.hint()))
     }
 

@@ -7,7 +7,7 @@ use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsCounts, DnsServer, Zone};
 use starling_host::netns::Netns;
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
@@ -29,6 +29,17 @@ impl Workloads {
     /// The instances of the node.
     pub const fn registry(&self) -> &Registry {
         &self.registry
+    }
+
+    /// The default port of each pod that a node agent offers with several ports under this service.
+    pub fn default_ports_of_pods(&self, service: &ServiceName) -> Vec<Port> {
+        let is_of_node_agent = |endpoint: &&Endpoint| {
+            endpoint.spiffe.node().ends_with(POD_SUFFIX) && endpoint.labels.contains_key(POD_LABEL)
+        };
+
+        let services = self.state.proxy.services.borrow();
+        let pods = services.get(service).into_iter().flat_map(|endpoints| endpoints.iter()).filter(is_of_node_agent);
+        pods.filter(|pod| !pod.further_ports.is_empty()).map(Endpoint::client_port).collect()
     }
 
     /// Returns true if the certificate of this node names the service.
