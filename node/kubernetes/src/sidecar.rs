@@ -271,6 +271,17 @@ mod tests {
     }
 
     #[test]
+    fn ports_that_the_agent_would_refuse_are_renamed_or_left_out() {
+        let mut manifests = manifests("orders");
+        manifests[1]["spec"]["ports"] = json!([{"name": "80", "port": 80}, {"name": "mesh", "port": ADMIN_PORT}]);
+        let warnings = sidecar().inject_all(&mut manifests).unwrap().warnings;
+
+        let injected = manifests[0].to_string();
+        assert!(injected.contains("port-80") && !injected.contains("service.ports"), "{injected}");
+        assert!(warnings[0].contains("port 4191 of orders is not offered"), "{warnings:?}");
+    }
+
+    #[test]
     fn second_injection_changes_nothing() {
         let mut once = manifests("orders");
         sidecar().inject_all(&mut once).unwrap();

@@ -3,7 +3,12 @@
 use serde_json::{Value, json};
 use starling_proto::Protocol;
 
+use super::ADMIN_PORT;
 use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferedPort, Offers, Pod, SERVICE, Service};
+
+/// Ports of the sidecar itself. A Service may list them, for example for metrics, but the agent refuses to offer them.
+const AGENT_PORTS: [u16; 6] = [53, 4140, 4141, 4150, ADMIN_PORT, 7947];
+const GOSSIP_PORT: u16 = 7946;
 
 /// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its
 /// certificate lacks.
@@ -26,14 +31,25 @@ pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, Strin
     offers.warnings.extend(not_granted.map(warning));
 
     offers.services.retain(|offer| is_annotated || offer.name == account);
+    for offer in &mut offers.services {
+        for port in offer.further_ports.extract_if(.., |port| belongs_to_agent(port)) {
+            offers
+                .warnings
+                .push(format!("port {} of {} is not offered: it leads to the sidecar itself", port.port, offer.name));
+        }
+    }
     Ok(offers)
+}
+
+fn belongs_to_agent(port: &OfferedPort) -> bool {
+    AGENT_PORTS.contains(&port.target) || (port.target == GOSSIP_PORT && port.protocol == Protocol::Udp)
 }
 
 /// `[[service]]` with all its ports. The instance gets the name of the pod by default.
 pub(super) fn service_config(pod: &Pod, offer: &Offer) -> String {
     let mut lines = vec!["[[service]]".to_owned(), format!("name = \"{}.$(POD_NAMESPACE)\"", offer.name)];
     if !offer.default_port.port_name.is_empty() {
-        lines.push(format!("port_name = {}", quoted(&offer.default_port.port_name)));
+        lines.push(format!("port_name = {}", port_name(&offer.default_port)));
     }
     if offer.has_affinity {
         lines.push("split_by = \"caller\"".to_owned());
@@ -44,10 +60,16 @@ pub(super) fn service_config(pod: &Pod, offer: &Offer) -> String {
     lines.extend(port_config(pod, offer, &offer.default_port));
 
     for port in &offer.further_ports {
-        lines.push(format!("[service.ports.{}]", quoted(&port.port_name)));
+        lines.push(format!("[service.ports.{}]", port_name(port)));
         lines.extend(port_config(pod, offer, port));
     }
     format!("\n{}\n", lines.join("\n"))
+}
+
+/// Kubernetes allows a number as the name of a port; the configuration does not.
+fn port_name(port: &OfferedPort) -> Value {
+    let name = &port.port_name;
+    if name.bytes().all(|byte| byte.is_ascii_digit()) { quoted(&format!("port-{name}")) } else { quoted(name) }
 }
 
 fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
