@@ -115,7 +115,7 @@ class Mesh:
     def start_vm(self, vm: str, config: str) -> None:
         script = f"""mkdir -p /etc/starling/conf.d /run/www && cat >/etc/starling/starling.toml && echo web on {vm} >/run/www/index.html
             setsid /opt/bin/busybox httpd -p 127.0.0.1:8000 -h /run/www >/dev/null 2>&1
-            setsid starling agent >>/var/log/starling.log 2>&1 &"""
+            setsid starling agent >>/var/log/starling.log 2>&1 & echo $! >/run/starling.pid"""
         self.run(script, vm, config)
         self.until("starling status && starling capture install", vm)
 
