@@ -43,7 +43,9 @@ impl BlastRadius {
             let outages =
                 events.iter().filter(|one| one.kind == EventKind::MemberDown.as_str() && down.contains(&one.node));
             let latest: BTreeMap<_, _> = outages.map(|event| (&event.node, event)).collect();
-            latest.into_values().for_each(|event| radius.add_outage(event));
+            for event in latest.into_values() {
+                radius.add_outage(event);
+            }
         }
         Ok(radius)
     }

@@ -71,7 +71,7 @@ async fn commands_and_metrics_show_two_copies_with_two_ports() {
     node.wait_for_endpoints("db-read", 1).await;
 
     let table = node.starling("endpoints db").await.succeeds().stdout;
-    let rows: Vec<_> = table.lines().map(|line| Vec::from_iter(line.split_whitespace())[6..8].join(" ")).collect();
+    let rows: Vec<_> = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()[6..8].join(" ")).collect();
     assert_eq!(rows, ["INSTANCE PORT", "blue 80", "blue metrics:9090", "green 80", "green metrics:9090"]);
     assert_eq!(node.starling("endpoints db -o json").await.json()[1]["further_ports"][0]["port"], 9090);
 
