@@ -133,7 +133,7 @@ impl<'s> NamespaceServices<'s> {
 
         match default.at(pod) {
             Some(port) => {
-                offers.services.push(Offer { further_ports, ..service.offer(service.metadata.name.clone(), port) })
+                offers.services.push(Offer { further_ports, ..service.offer(service.metadata.name.clone(), port) });
             }
             None if further_ports.is_empty() => {}
             // No other port may stand in: it would get the calls to the default port.
