@@ -75,12 +75,12 @@ impl Cluster {
     /// The endpoints for a call to a port: those that declare it, or else the default ones.
     #[inline]
     #[must_use]
-    pub fn for_port<'c>(self: &'c Arc<Self>, port: Port) -> &'c Arc<Self> {
+    pub fn for_port(self: &Arc<Self>, port: Port) -> &Arc<Self> {
         self.subsets.ports.get(&port).unwrap_or(self)
     }
 
     /// This cluster and those of the further ports.
-    pub fn all_ports<'c>(self: &'c Arc<Self>) -> impl Iterator<Item = &'c Arc<Self>> {
+    pub fn all_ports(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
         std::iter::once(self).chain(self.subsets.ports.values())
     }
 
