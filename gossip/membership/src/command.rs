@@ -61,7 +61,7 @@ pub(crate) enum Command {
     /// An input for the engine that changes nothing else.
     Input(Box<Input>),
     Read(Box<dyn FnOnce(&Engine) + Send>),
-    Register(v1::ServiceRecord),
+    Register(Box<v1::ServiceRecord>),
     Withdraw {
         service: ServiceName,
         instance: u32,

@@ -287,7 +287,7 @@ impl Driver {
         match command {
             Command::Input(input) => drop(self.handle_input(*input).await),
             Command::Read(read) => read(&self.engine),
-            Command::Register(record) => self.register(record).await,
+            Command::Register(record) => self.register(*record).await,
             Command::Withdraw { service, instance } => {
                 self.registered.remove(&(service.clone(), instance));
                 self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() }).await;

@@ -169,7 +169,7 @@ impl Membership {
 
     /// Registers or updates a service instance.
     pub async fn register(&self, record: v1::ServiceRecord) -> Result<(), MembershipError> {
-        Ok(self.shared().commands.send(Command::Register(record)).await?)
+        Ok(self.shared().commands.send(Command::Register(Box::new(record))).await?)
     }
 
     /// Withdraws a service instance.

@@ -37,6 +37,8 @@ impl Metrics {
             src: "web".parse().ok(),
             dst: "orders".parse().expect("a name"),
             endpoint: "spiffe://bench.example/node/b".parse().ok(),
+            port: 80,
+            is_pinned: false,
             peer: Peer::Unknown,
             method: Some(Method::GET),
             target: "/cart".into(),

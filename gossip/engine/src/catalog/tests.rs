@@ -66,9 +66,12 @@ fn service_record_is_decoded() {
     let entries: Vec<_> = reader.services().collect();
     let [(of, entry)] = entries[..] else { panic!("{entries:?}") };
     assert_eq!((of, entry.service.path(), entry.instance), (owner.id, "ns/shop/svc/orders", 2));
-    assert_eq!((entry.port, entry.weight, entry.healthy, entry.draining), (80, 100, true, false));
+    assert_eq!(
+        (entry.default_port.number, entry.weight, entry.default_port.healthy, entry.draining),
+        (80, 100, true, false)
+    );
     let spiffe: starling_proto::SpiffeId = "spiffe://demo.example/node/a".parse().unwrap();
-    let endpoint = entry.endpoint(of, spiffe.clone(), "10.0.0.1:7".parse().unwrap());
+    let endpoint = entry.endpoint(of, &spiffe, "10.0.0.1:7".parse().unwrap());
     assert_eq!((endpoint.spiffe, endpoint.address.port(), &*endpoint.zone), (spiffe, 7, "a"));
 }
 

@@ -198,13 +198,10 @@ mod tests {
     use starling_proto::testing::{endpoint, with_port};
 
     use super::*;
-    use crate::Clusters;
+    use crate::testing::{cluster_of, epoch};
 
     fn cluster(endpoints: &[Endpoint]) -> Arc<Cluster> {
-        let service = &endpoints[0].key.service;
-        let clusters =
-            Clusters::new(Instant::now()).rebuild(&[(service.clone(), endpoints.into())].into(), Instant::now());
-        Arc::clone(clusters.cluster(service).unwrap())
+        cluster_of(endpoints.to_vec(), epoch())
     }
 
     fn names(cluster: &Cluster) -> Vec<String> {
@@ -230,7 +227,7 @@ mod tests {
         let pin = InstancePin { instance: "n1".parse().unwrap(), node: None };
         let twin = Endpoint { instance: pin.instance.clone(), healthy: false, ..endpoint("db", 2) };
         let find = |endpoints: &[Endpoint], pin: &InstancePin| {
-            cluster(endpoints).of_instance(pin, Instant::now()).map(|one| names(one))
+            cluster(endpoints).of_instance(pin, epoch()).map(|one| names(one))
         };
 
         assert_eq!(find(&[endpoint("db", 2)], &pin), Err(PinError::Unknown));
