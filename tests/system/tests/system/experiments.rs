@@ -115,6 +115,8 @@ fn host_whose_clock_is_ahead_is_named_before_the_fault_and_one_that_is_behind_ta
     wait_until(WAIT_TIMEOUT, "both report", || {
         mesh.node(0).get("/v1/mesh/faults").is_ok_and(|report| report.contains("\"missing\":[]"))
     });
+    // Services follow their member with a delay. Without that of node-1, the blast radius would refuse the fault first.
+    wait_until(WAIT_TIMEOUT, "orders is back", || mesh.instances(0, "orders") == 2);
     assert_fails(&chaos(&mesh, "partition zone=a zone=b --for 30s"), 6, "where the clock is ahead: node-1");
     mesh.set_clock(1, "-1m");
     chaos(&mesh, "partition zone=a zone=b --for 5s --detach").expect_success("the fault starts");
