@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use starling_admin::EndpointState;
 use starling_connection::{Connection, Dialer, RecvHalf, SendHalf};
+use starling_launcher::QUIC_PORT;
 use starling_proto::frame;
 use starling_proto::mesh::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::backend::{Backend, closed_port, read_head};
 use crate::client::{expect, expect_head, get, post, send_bytes, with_headers};
-use crate::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, eventually, wait_for};
+use crate::nodes::{LONG_TIMEOUTS, NodeBuilder, Process, TestMesh, TestNode, eventually, wait_for};
 use crate::peers::{dial, header, send_stream};
 
 const PRIMARY: Option<u16> = Some(200);
@@ -23,14 +24,14 @@ const REPLICA: Option<u16> = Some(503);
 const UNDECIDED: Option<u16> = None;
 
 /// A node that offers `orders`, with a strict check on another port.
-struct Member {
-    node: TestNode,
+struct Member<N> {
+    node: N,
     role: watch::Sender<Option<u16>>,
 }
 
-impl Member {
-    async fn start(
-        mesh: &TestMesh,
+impl<'m> Member<NodeBuilder<'m>> {
+    async fn configure(
+        mesh: &'m TestMesh,
         name: &'static str,
         address: SocketAddr,
         protocol: &str,
@@ -51,17 +52,42 @@ impl Member {
             "labels.rack = 'first-rack'
              health = {{ http = '/primary', port = {port}, strict = true, interval = '50ms', timeout = '3m' }}\n"
         );
-        Self { node: mesh.node(name).offers_protocol("orders", address, protocol).with(&keys).start(), role }
+        Self { node: mesh.node(name).offers_protocol("orders", address, protocol).with(&keys), role }
+    }
+}
+
+impl Member<Process> {
+    /// Starts the primary of a TCP service as a process, which can reload.
+    async fn spawn(mesh: &TestMesh, address: SocketAddr) -> Self {
+        let Member { node, role } = Member::configure(mesh, "db", address, "tcp", PRIMARY).await;
+        let node = node.spawn();
+        node.wait_for_endpoints("orders", 1).await;
+        Self { node, role }
     }
 
     /// Replaces a text in its configuration.
     async fn reload(&self, before: &str, after: &str) {
-        let path = self.node.setup().node.config();
+        let path = self.node.setup.node.config();
         let config = std::fs::read_to_string(path).unwrap();
         assert!(config.contains(before), "{config}");
 
         std::fs::write(path, config.replace(before, after)).unwrap();
-        self.node.starling("reload").await.succeeds();
+        let mut reload = self.node.setup.node.command(&["reload"]);
+        let output = tokio::task::spawn_blocking(move || reload.output()).await.unwrap().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
+impl Member<TestNode> {
+    async fn start(
+        mesh: &TestMesh,
+        name: &'static str,
+        address: SocketAddr,
+        protocol: &str,
+        role: Option<u16>,
+    ) -> Self {
+        let Member { node, role } = Member::configure(mesh, name, address, protocol, role).await;
+        Self { node: node.start(), role }
     }
 
     /// A caller that ignores the catalog.
@@ -187,7 +213,7 @@ async fn starting_node_offers_nothing_and_holds_calls_until_the_first_result() {
 #[tokio::test]
 async fn reload_keeps_health_and_sessions_until_a_new_check_fails() {
     let mesh = TestMesh::new();
-    let member = Member::start(&mesh, "db", Backend::echo("db").await.address, "tcp", PRIMARY).await;
+    let member = Member::spawn(&mesh, Backend::echo("db").await.address).await;
     let web = caller(&mesh, 1).await;
 
     member.role.send_replace(UNDECIDED);
@@ -205,7 +231,7 @@ async fn reload_keeps_health_and_sessions_until_a_new_check_fails() {
 #[tokio::test]
 async fn check_that_becomes_strict_ends_earlier_sessions_at_a_replica() {
     let mesh = TestMesh::new();
-    let member = Member::start(&mesh, "db", Backend::echo("db").await.address, "tcp", PRIMARY).await;
+    let member = Member::spawn(&mesh, Backend::echo("db").await.address).await;
     member.reload("strict = true", "strict = false").await;
     let web = caller(&mesh, 1).await;
     let mut open = session(&web, "db").await;
@@ -222,15 +248,15 @@ async fn check_that_becomes_strict_ends_earlier_sessions_at_a_replica() {
 async fn replaced_endpoint_is_checked_as_long_as_it_serves() {
     let mesh = TestMesh::new();
     let address = Backend::echo("db").await.address;
-    let member = Member::start(&mesh, "db", address, "tcp", PRIMARY).await;
+    let member = Member::spawn(&mesh, address).await;
     let web = caller(&mesh, 1).await;
     let mut open = session(&web, "db").await;
 
     // The role check passes, but the new port is dead.
     member.reload(&address.to_string(), &closed_port().await.to_string()).await;
     web.wait_for_endpoints("orders", 0).await;
-    let (_dialer, connection) = member.peer(&mesh).await;
-    assert_eq!(send_stream(&connection, &request()).await.error, "not-served-here");
+    let (_dialer, connection) = dial(&mesh.tls("peer-1", &["web"]), (member.node.setup.ip, QUIC_PORT).into()).await;
+    assert_eq!(send_stream(&connection.unwrap(), &request()).await.error, "not-served-here");
     assert_echoes(&mut open).await;
 
     member.role.send_replace(REPLICA);
