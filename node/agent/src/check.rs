@@ -18,7 +18,7 @@ use starling_host::sock_diag::{Transport, open_ports};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
 use starling_proto::Protocol;
-use starling_proxy::inbound::{Readiness, Resolver};
+use starling_proxy::inbound::{HealthState, Readiness, Resolver};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -266,6 +266,12 @@ impl Checker {
         let resolver = Arc::<Resolver>::default();
         let instances = self.state.proxy.local_services.all().into_iter();
         for instance in instances.filter(|instance| instance.readiness == Readiness::Ready) {
+            // Its health check knows already, and databases count connections without a login as errors.
+            let responds = instance.health_state() == HealthState::Healthy || instance.fails_but_responds();
+            if instance.health.is_some() && responds {
+                continue;
+            }
+
             let resolver = Arc::clone(&resolver);
             connects.spawn(async move {
                 let connected = instance.application.connect(&resolver).await;
