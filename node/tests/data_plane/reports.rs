@@ -94,7 +94,7 @@ async fn errors_are_blamed_on_the_copy_that_sends_them() {
         for instance in ["blue", "green"] {
             call(node.proxy(), get(&format!("http://{instance}.db.default.mesh/"))).await;
         }
-        let cause = dashboard(&node).await["problems"][0]["cause"].take();
+        let cause = dashboard(&node).await["problems"][0]["cause"].clone();
         (cause == "its program on host a (instance green) responds with errors").then_some(())
     })
     .await;
