@@ -7,6 +7,7 @@ use tokio::net::TcpStream;
 use crate::backend::Backend;
 use crate::client::{call, expect, expect_head, get, send_bytes};
 use crate::nodes::{TestMesh, TestNode, wait_for};
+use crate::peers::{dial, header, send_stream};
 use crate::routes::route;
 
 const ONLY_OPEN: &str = "rules: [{ to: [{ paths: [/open] }] }]";
@@ -179,4 +180,16 @@ async fn service_without_instances_has_a_route_for_each_port() {
     assert_eq!(call(node.proxy(), get("http://front.mesh:9090/")).await.body, "metrics");
     assert_eq!(status(&node, "front", 80, "/").await, 403);
     assert_eq!(status(&node, "front", 1234, "/").await, 403);
+}
+
+#[tokio::test]
+async fn udp_name_does_not_lead_to_the_tcp_port_at_its_address() {
+    let backend = Backend::fixed("secret").await;
+    let mesh = TestMesh::new();
+    let node = mesh.node("db-1").offers("db", backend.address).offers_protocol("stats", backend.address, "udp").start();
+    let (_dialer, connection) = dial(&mesh.tls("web-1", &["web"]), node.quic()).await;
+
+    let request = header("ns/default/svc/web", "ns/default/svc/stats");
+    assert_eq!(send_stream(&connection.unwrap(), &request).await.error, "not-served-here");
+    assert!(backend.requests().is_empty());
 }

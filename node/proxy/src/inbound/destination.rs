@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_http::Failure;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, Port, ServiceName};
+use starling_proto::{ErrorCode, Port, Protocol, ServiceName};
 
 use super::local_endpoint::LocalEndpoint;
 use crate::ProxyState;
@@ -32,11 +32,27 @@ pub(super) fn find(
         }
     }
 
+    let is_udp = head.protocol() == v1::Protocol::Udp;
+    if is_udp != (endpoint.protocol == Protocol::Udp) && has_twin(state, &endpoint) {
+        return Err(not_here(format!("{service} over {}", if is_udp { "UDP" } else { "TCP" })));
+    }
+
     // Numbers are reused.
     if !head.pinned.is_empty() && head.pinned != endpoint.instance.as_str() {
         return Err(not_here(format!("that instance of {service}")));
     }
     Ok(endpoint)
+}
+
+/// Whether another endpoint has the same address on the other transport. It is no sibling, so a stream of its transport would
+/// reach its socket around its policies.
+fn has_twin(state: &ProxyState, endpoint: &LocalEndpoint) -> bool {
+    let Some(address) = endpoint.application.address() else { return false };
+
+    state.local_services.all().iter().any(|other| {
+        other.application.address() == Some(address)
+            && (other.protocol == Protocol::Udp) != (endpoint.protocol == Protocol::Udp)
+    })
 }
 
 fn is_declared_elsewhere(state: &ProxyState, service: &ServiceName, port: Port) -> bool {
