@@ -136,6 +136,7 @@ bind = "0.0.0.0"
 gossip_port = 1
 quic_port = 2
 carrier = "tcp"
+outage_grace = "1m"
 seeds = ["10.0.0.2:7947", "dns:starling-seeds:7947", "[fd00::2]:7947"]
 [identity]
 dir = "/id"
@@ -254,6 +255,21 @@ url_token_file = "token"
 [dns]
 listen = "127.0.0.1:53"
 resolv_conf = "resolv.conf"
+[[service]]
+name = "db"
+instance = "pg-1"
+address = "127.0.0.1:5432"
+port_name = "sql"
+[service.ports.admin]
+address = "127.0.0.1:8008"
+[service.ports.admin.health]
+http = "/"
+headers = { a = "b" }
+strict = true
+[service.ports.admin.route]
+timeout = "2s"
+[service.ports.admin.route.breaker]
+failures = 3
 "#;
 
     #[test]
@@ -261,6 +277,7 @@ resolv_conf = "resolv.conf"
         let files = Files::new(ALTERNATIVE_KEYS);
         let config = files.load().unwrap().config;
         assert_eq!(config.dns.resolv_conf, Some(files.path("resolv.conf")));
+        assert!(config.services[0].ports[0].1.health.as_ref().unwrap().strict);
         let pods = config.identity.pods.unwrap();
         assert_eq!((pods.keys.as_deref(), pods.url_ca.as_deref()), (Some(r#"{"keys": []}"#), Some("PEM")));
         assert_eq!((pods.url.unwrap().path(), pods.url_token_file), ("/openid/v1/jwks", Some(files.path("token"))));
@@ -269,7 +286,7 @@ resolv_conf = "resolv.conf"
     #[test]
     fn every_key_of_the_schema_is_read() {
         let files = Files::new(EVERY_KEY);
-        let every_key = format!("{EVERY_KEY}{EVERY_ROUTE_KEY}{ALTERNATIVE_KEYS}");
+        let every_key = format!("{EVERY_KEY}{EVERY_ROUTE_KEY}{ALTERNATIVE_KEYS}").replace(".ports.admin", ".ports");
         for section in sections("", &SCHEMA) {
             assert!(every_key.contains(&format!("[{}]", section.name)), "{}", section.name);
             for key in names(section.rows) {

@@ -77,7 +77,7 @@ const CASES: &[(&str, &str)] = &[
     (
         "[mesh]\nflavour = 'a'",
         "starling.toml:2: mesh.flavour: unknown key\n  hint: valid keys: seeds, advertise, bind, gossip_port, \
-         quic_port, carrier",
+         quic_port, carrier, outage_grace",
     ),
     (
         "node = 'web-1'",
