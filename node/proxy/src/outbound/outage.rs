@@ -17,14 +17,14 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct OutageWait {
     started: Instant,
     grace: Duration,
-    has_waited: bool,
+    was_interrupted: bool,
 }
 
 impl OutageWait {
     /// UDP flows do not wait: their datagrams would be stale.
     pub(super) fn new(context: &Context, protocol: Protocol, started: Instant) -> Self {
         let grace = if protocol == Protocol::Udp { Duration::ZERO } else { context.state.down_endpoints.grace() };
-        Self { started, grace, has_waited: false }
+        Self { started, grace, was_interrupted: false }
     }
 
     pub(super) const fn started(&self) -> Instant {
@@ -34,13 +34,13 @@ impl OutageWait {
     /// Allows no further waits.
     pub(super) const fn end(&mut self) {
         self.grace = Duration::ZERO;
-        self.has_waited = false;
+        self.was_interrupted = false;
     }
 
     /// Waits for the end of an outage. Returns whether there was one since the last call.
     pub(super) async fn wait(&mut self, context: &Context, to: &Destination) -> Result<bool, Failure> {
         self.wait_while_cut_off(context, to).await?;
-        Ok(std::mem::take(&mut self.has_waited))
+        Ok(std::mem::take(&mut self.was_interrupted))
     }
 
     /// Returns when an attempt should leave `connection`: it is silent, and there is no reason to wait for it.
@@ -48,8 +48,13 @@ impl OutageWait {
         loop {
             connection.silent().await;
             if self.wait_while_cut_off(context, to).await.is_err() || connection.is_silent() {
-                return;
+                break;
             }
+        }
+
+        // After an outage, a new connection to the node may work before the old one has fully recovered.
+        if self.started.elapsed() < self.grace && !context.pool.is_unusable(&connection.peer().spiffe) {
+            self.was_interrupted = true;
         }
     }
 
@@ -66,7 +71,7 @@ impl OutageWait {
                 return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
             }
 
-            self.has_waited = true;
+            self.was_interrupted = true;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
 
