@@ -90,10 +90,11 @@ impl Member<TestNode> {
         Self { node: node.start(), role }
     }
 
-    /// A caller that ignores the catalog.
-    async fn peer(&self, mesh: &TestMesh) -> (Dialer, Connection) {
+    /// A caller that ignores the catalog. A second member joins too: a lone node holds the calls of others after its start.
+    async fn peer(&self, mesh: &TestMesh) -> (TestNode, Dialer, Connection) {
+        let other = mesh.node("other-1").start();
         let (dialer, connection) = dial(&mesh.tls("peer-1", &["web"]), self.node.quic()).await;
-        (dialer, connection.unwrap())
+        (other, dialer, connection.unwrap())
     }
 }
 
@@ -199,7 +200,7 @@ async fn starting_node_offers_nothing_and_holds_calls_until_the_first_result() {
         eventually("the endpoint", || member.node.endpoint_state("orders").is_some()).await;
         assert_eq!(member.node.endpoint_state("orders").unwrap(), "unhealthy");
 
-        let (_dialer, connection) = member.peer(&mesh).await;
+        let (_other, _dialer, connection) = member.peer(&mesh).await;
         let (_send, mut held) = open(&connection, &request()).await;
         let pinned = v1::StreamHeader { pinned: "db".to_owned(), ..request() };
         assert_eq!(send_stream(&connection, &pinned).await.status, 200);
@@ -311,7 +312,7 @@ async fn demotion_ends_udp_flows_and_unused_speculative_connections() {
     ] {
         let mesh = TestMesh::new();
         let member = Member::start(&mesh, "db", address, name, PRIMARY).await;
-        let (_dialer, connection) = member.peer(&mesh).await;
+        let (_other, _dialer, connection) = member.peer(&mesh).await;
         let head = v1::StreamHeader { protocol: protocol.into(), speculative: true, ..request() };
         let (_send, mut recv) = open(&connection, &head).await;
         assert_eq!(error_of(&mut recv).await, "");
