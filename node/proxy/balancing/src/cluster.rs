@@ -1,6 +1,7 @@
 //! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
 
 mod health;
+mod healthy_count;
 mod subsets;
 
 use std::collections::BTreeMap;
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, RouteSettings, SPLIT_BY_LABEL, ServiceName, SplitBy};
 
-use self::health::HealthyCount;
-pub use self::health::MIN_HEALTHY_PERCENT;
+use self::healthy_count::HealthyCount;
+pub use self::healthy_count::MIN_HEALTHY_PERCENT;
 pub use self::subsets::PinError;
 use self::subsets::{Scope, Subsets};
 use crate::endpoint_stats::stall_timeout;

@@ -1,7 +1,7 @@
 //! The application that serves requests for a service: a process on or near this host, or, for an egress, a host
 //! outside the mesh.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -14,7 +14,7 @@ use starling_http::hop_body::HopBodyError;
 use starling_http::http1::{InvalidFraming, InvalidResponse};
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UdpSocket};
 
 /// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
 /// is full drops the SYN (Python's `http.server` has a queue of 5), and the kernel would retry only after 1 s.
@@ -115,6 +115,16 @@ impl Application {
     /// When a connection that is opened now stops taking new requests; `None`: never.
     pub fn connection_expiry(&self) -> Option<Instant> {
         matches!(self.location, Location::Host { .. }).then(|| Instant::now() + MAX_CONNECTION_AGE)
+    }
+
+    /// Opens a UDP socket that is connected to this application.
+    pub(super) async fn connect_udp(&self) -> io::Result<UdpSocket> {
+        let address = self.address().ok_or(io::ErrorKind::Unsupported)?;
+        let unspecified =
+            if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind(SocketAddr::new(self.source().unwrap_or(unspecified), 0)).await?;
+        socket.connect(address).await?;
+        Ok(socket)
     }
 
     /// Opens a connection.

@@ -18,7 +18,6 @@ use super::http1_client::{ConnectionUser, Http1Pool, RequestWriter, ResponseExpe
 use super::http2_client::Http2Pool;
 use super::http2_sharing::Sharing;
 use super::request_body::LocalBody;
-use super::udp;
 
 /// Value of `User-Agent`.
 const USER_AGENT: &str = concat!("starling/", env!("CARGO_PKG_VERSION"), " (health check)");
@@ -170,7 +169,7 @@ const UDP_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Sends an empty datagram, to find out whether the UDP port is open.
 async fn check_udp(application: &Application) -> Result<(), HealthCheckError> {
     let checking = async {
-        let socket = udp::connect(application).await?;
+        let socket = application.connect_udp().await?;
         socket.send(&[]).await?;
         socket.recv(&mut [0; 1]).await
     };

@@ -2,7 +2,6 @@
 //! apart.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -16,7 +15,6 @@ use starling_proto::mesh::v1;
 use starling_telemetry::{ByteCounts, RequestObserver};
 use tokio::net::UdpSocket;
 
-use crate::inbound::application::Application;
 use crate::inbound::quota;
 use crate::inbound::request::{InboundRequest, send_error};
 
@@ -57,17 +55,7 @@ async fn open_within_limit(
 ) -> Result<(UdpSocket, Option<ConcurrencyPermit>), Failure> {
     let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
     let failed = |error| Failure::new(ErrorCode::UpstreamConnect, format!("{}: {error}", inbound.endpoint.application));
-    Ok((connect(&inbound.endpoint.application).await.map_err(failed)?, limit_permit))
-}
-
-/// Opens a socket that is connected to this application.
-pub(crate) async fn connect(application: &Application) -> io::Result<UdpSocket> {
-    let address = application.address().ok_or(io::ErrorKind::Unsupported)?;
-    let unspecified =
-        if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(application.source().unwrap_or(unspecified), 0)).await?;
-    socket.connect(address).await?;
-    Ok(socket)
+    Ok((inbound.endpoint.application.connect_udp().await.map_err(failed)?, limit_permit))
 }
 
 /// The socket of a flow to the application.
