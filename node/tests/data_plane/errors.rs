@@ -27,7 +27,7 @@ async fn unknown_service_returns_no_such_service() {
 async fn proxy_rejects_names_outside_the_mesh() {
     let mesh = TestMesh::new();
     let web = mesh.node("web-1").start();
-    for target in ["http://example.com/", "http://127.0.0.1:1/", "http://a.b.c.mesh/", "/no-authority"] {
+    for target in ["http://example.com/", "http://127.0.0.1:1/", "http://a.b.c.d.mesh/", "/no-authority"] {
         let request = Request::get(target).header("host", "orders.mesh").body(Full::<bytes::Bytes>::default()).unwrap();
         assert_eq!(call(web.proxy(), request).await.error(), (404, "not-a-mesh-name"), "{target}");
     }
