@@ -1,9 +1,7 @@
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use starling_proto::EndpointKey;
-#[cfg(doc)]
-use starling_proto::ErrorCode;
+use starling_proto::{EndpointKey, ErrorCode};
 
 use crate::{Cluster, Deadline, FailureCause, NoRetryReason, RetryContext, RetryDecision, RetryPolicy};
 
@@ -116,7 +114,14 @@ impl RetryState {
             return RetryDecision::GiveUp(NoRetryReason::NoOtherEndpoint);
         }
 
-        let verdict = self.policy.decide(&attempt, cluster.budget(), rng, now);
+        // A demoted primary refuses all calls at once, which no budget would cover. Its program has had no work.
+        let is_demoted = cluster.is_strict() && matches!(failure.cause, FailureCause::Error(ErrorCode::NotServedHere));
+        let verdict = if is_demoted && failure.body_replayable {
+            RetryDecision::Retry { after: Duration::ZERO, elsewhere: true }
+        } else {
+            self.policy.decide(&attempt, cluster.budget(), rng, now)
+        };
+
         if let RetryDecision::Retry { after, elsewhere } = verdict {
             self.attempt_number += 1;
             self.pause = after;
@@ -134,8 +139,6 @@ impl RetryState {
 
 #[cfg(test)]
 mod tests {
-    use starling_proto::ErrorCode;
-
     use super::*;
     use crate::testing::{cluster, epoch, rng};
     use crate::{MAX_BACKOFF, MIN_BACKOFF, Outcome};

@@ -133,6 +133,21 @@ mod tests {
     }
 
     #[test]
+    fn refused_calls_reach_the_next_primary_without_a_retry_budget() {
+        let now = epoch();
+        let cluster = cluster_of(vec![strict(1, true), strict(2, true)], now);
+        let demoted = endpoint("orders", 1).key;
+        let cause = ErrorCode::NotServedHere.into();
+        let failed = FailedAttempt { endpoint: &demoted, cause, idempotent: false, body_replayable: true };
+
+        for _ in 0..10_000 {
+            let mut state = RetryState::new(RetryPolicy::default());
+            let decision = state.on_failure(failed, &cluster, Deadline::default_from(now), &mut rng(1), now);
+            assert_eq!(decision, RetryDecision::Retry { after: Duration::ZERO, elsewhere: true });
+        }
+    }
+
+    #[test]
     fn refusals_of_a_demoted_primary_open_no_breaker() {
         let now = epoch();
         let cluster = cluster_of(vec![strict(1, true), strict(2, false)], now);
