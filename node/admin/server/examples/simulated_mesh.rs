@@ -177,7 +177,9 @@ impl SimulatedMesh {
                 let address = format!("127.0.0.1:{}", 8000 + service);
                 let instance =
                     Instance { service: name.clone(), address, in_flight: 3, limit: 24, ..Instance::default() };
-                nodes[server].instances.push(instance);
+                if !nodes[server].instances.contains(&instance) {
+                    nodes[server].instances.push(instance);
+                }
                 for (node, inbound) in [(client, false), (server, true)].into_iter().filter(|_| options.has_traffic) {
                     nodes[node].routes.push((RouteId { pair: pair.clone(), inbound }, service));
                 }
