@@ -60,7 +60,7 @@ test('service names the instance and port of an endpoint, and shows a standby wi
   const { context, open } = await profileFor(t);
   const data = await (await fetch(`${medium}v1/mesh?view=service&q=orders.shop`)).json();
   const [service] = data.services;
-  const ready = service.endpoints.find((endpoint) => endpoint.state === 'ready');
+  const ready = { ...service.endpoints[0], state: 'ready', since: null, reason: '' };
   service.endpoints = [{ ...ready, instance: 'pg-1', port: 'metrics' }, { ...ready, instance: 'pg-2', state: 'standby' }];
   await context.route((url) => url.searchParams.get('view') === 'service', (route) => route.fulfill({ json: data }));
 
