@@ -104,7 +104,12 @@ impl Vips {
     pub(crate) async fn serve(mut self, mut requests: mpsc::Receiver<ListenerRequest>) {
         let mut services = self.proxy.services.subscribe();
         services.mark_changed();
+
+        // An interval's first tick can lose the race against the services, and the node would bind redirected addresses.
+        self.probe_redirects().await;
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
+        ticks.reset();
+
         let mut waiting = Vec::new();
         loop {
             tokio::select! {
