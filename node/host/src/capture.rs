@@ -14,6 +14,7 @@ mod registration;
 mod resolv_conf;
 mod resolver;
 mod ruleset;
+mod source_port;
 mod virtual_ip_listeners;
 
 use std::collections::BTreeSet;
@@ -33,6 +34,7 @@ pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datag
 pub use resolv_conf::{ResolvConf, is_stub};
 pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
 pub use ruleset::{InstalledRules, Remembered, RememberedFile, Selection, is_shut, network};
+pub use source_port::{original_source_port, save_source_ports};
 pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
 use crate::dns::VirtualIpRange;

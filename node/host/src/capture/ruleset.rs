@@ -1,6 +1,6 @@
 //! The nftables rules of `starling capture install`: redirects of virtual IPs and of selected traffic, and shut ports.
 //!
-//! They are written as libnftables-json(5), which `--dry-run` prints. Only the rules of [`registration`] are a script: the
+//! They are written as libnftables-json(5), which `--dry-run` prints. Only the optional rules are scripts: the
 //! JSON of nft 1.0.6 (Debian 12) has no statement that updates a map.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use starling_proto::atomic_file::{self, Draft};
 
 use super::nftables::{self, NftError, Table, differs, equals, meta, one_of, payload, run, run_script};
 use super::redirect::was_dropped;
-use super::{CaptureConfig, registration};
+use super::{CaptureConfig, registration, source_port};
 
 /// Table for virtual IPs and DNS, and its chain of redirects.
 const VIRTUAL_IPS: Table = Table { family: "ip", name: "starling" };
@@ -87,6 +87,14 @@ pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<Option<NftError
     if limits.is_none() {
         let _zones = run_script(nft, &registration::zones(config));
     }
+
+    // Optional: some kernels let no container change packets.
+    let ports = [config.reserved_listen(), config.listen.port()];
+    let _ipv4 = run_script(nft, &source_port::script(VIRTUAL_IPS, "ip daddr 127.0.0.1", ports));
+    if config.selection.captures() {
+        let _ipv6 = run_script(nft, &source_port::script(SELECTED, "ip6 daddr ::1", ports));
+    }
+
     Ok(limits)
 }
 

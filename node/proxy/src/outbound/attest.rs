@@ -135,7 +135,10 @@ fn stream_owner(stream: &TcpStream) -> io::Result<Option<SocketOwner>> {
     if !is_local(local, peer) {
         return Ok(None);
     }
-    sock_diag::owner_of(Tuple::new(peer, dialed_address(stream, local)))
+
+    let dialed = dialed_address(stream, local);
+    let port = if dialed == local { None } else { capture::original_source_port(stream) };
+    sock_diag::owner_of(Tuple::new(SocketAddr::new(peer.ip(), port.unwrap_or(peer.port())), dialed))
 }
 
 /// Owner of the socket that sends datagrams from `peer` to `dialed`. `None` as for [`owner`].
@@ -170,6 +173,8 @@ pub(super) async fn is_client_closed(stream: &TcpStream, netns: Option<&Netns>) 
 fn is_orphaned(peer_tuple: Tuple, local_tuple: Tuple) -> Option<bool> {
     match sock_diag::owner_of(peer_tuple).ok()? {
         Some(owner) => Some(owner.orphaned),
+        // A redirect may have changed the client's port.
+        None if peer_tuple.remote != local_tuple.local => None,
         // If the node's own socket is not found either, the connection belongs to another network namespace.
         None => sock_diag::owner_of(local_tuple).ok()?.map(|_| true),
     }

@@ -220,6 +220,18 @@ impl Drop for Cgroup {
     }
 }
 
+/// Calls three ports of `$1` from one source port, so that the connections collide after the redirect.
+const SHARED_SOURCE_PORT: &str = r"
+import socket, sys
+clients = {port: socket.socket() for port in (80, 81, 82)}
+for port, client in clients.items():
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    client.bind(('127.0.0.1', 30000))
+    client.connect((sys.argv[1], port))
+    client.sendall(b'GET / HTTP/1.0\r\n\r\n')
+    print(client.makefile().read())
+";
+
 #[test]
 fn caller_is_identified_by_listener_user_or_cgroup() {
     let inner = Cgroup::new("jobs/inner");
@@ -258,6 +270,10 @@ fn caller_is_identified_by_listener_user_or_cgroup() {
         let unknown = source(4003, &url);
         assert!(unknown.starts_with("orders") && !unknown.contains("svc/"), "{unknown}");
     }
+
+    let sharing = host
+        .run("setpriv", ["--reuid=4001", "--clear-groups", "/usr/bin/python3", "-c", SHARED_SOURCE_PORT, vip.trim()]);
+    assert_eq!(sharing.stdout.matches("svc/web").count(), 3, "{sharing:?}");
 }
 
 #[test]
