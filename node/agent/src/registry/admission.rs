@@ -255,6 +255,17 @@ mod tests {
     }
 
     #[test]
+    fn alias_gives_its_place_to_a_newcomer_on_a_full_node() {
+        let mut pods: Vec<_> = (0..MAX_INSTANCES).map(|index| web(&format!("p{index}"))).collect();
+        pods[0].is_alias = true;
+        let full = update(&Admitted::default(), Kubernetes, pods.clone());
+
+        pods.push(web("new"));
+        let next = update(&full, Kubernetes, pods);
+        assert_eq!(next.refusals.iter().map(|refusal| refusal.instance.as_str()).collect::<Vec<_>>(), ["p0"]);
+    }
+
+    #[test]
     fn full_node_refuses_the_newcomer() {
         let mut pods: Vec<_> = (0..MAX_INSTANCES).map(|index| web(&format!("p{index}"))).collect();
         let full = update(&Admitted::default(), Kubernetes, pods.clone());
