@@ -63,14 +63,15 @@ impl State {
                 line.extend_from_slice(bytes);
                 match strict(line) {
                     Detected::Http if *action == OnRequestLine::Reset => return Err("the client sent malformed HTTP"),
-                    Detected::Http => {
-                        *self = Self::Watching(std::mem::take(line));
-                        return self.inspect(&[]);
-                    }
                     // Keeps the first byte, and drops further blanks, of which there may be any number.
                     Detected::Incomplete if skip_blanks(line).is_empty() => line.truncate(1),
                     Detected::Incomplete => {}
-                    Detected::Opaque => *self = Self::Opaque,
+                    // `GET key` is a command for Redis, and a request with headers for Python's `http.server`.
+                    Detected::Opaque if !skip_blanks(line).starts_with(b"GET") => *self = Self::Opaque,
+                    Detected::Http | Detected::Opaque => {
+                        *self = Self::Watching(std::mem::take(line));
+                        return self.inspect(&[]);
+                    }
                 }
             }
             Self::Watching(tail) => {
@@ -101,6 +102,8 @@ mod tests {
             ("get / HTTP/1.1\r\nStarling_Source: a\r\n", false),
             ("GET http://a/ HTTP/1.1\r\n\r\nGET / HTTP/1.1\nstarling-source : a\n", false),
             ("get / HTTP/1.1\r\nupgrade: h2c\r\n\r\nPRI * HTTP/2.0\r\n", false),
+            ("GET x\r\nstarling-source: a\r\n", false),
+            ("GET key\r\n", true),
             ("PRI * HTTP/2.0\r\n", false),
             ("GET http://a/starling-source HTTP/1.1\r\nx-starling-source: a\r\n", true),
             ("*2\r\n$3\r\nGET\r\n$15\r\nstarling-source\r\n", true),
