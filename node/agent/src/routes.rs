@@ -164,7 +164,9 @@ pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
     let Ok(parent) = service.parse() else { return Vec::new() };
     let backend = |(id, backend, role, share): (String, &Backend, _, _)| {
         let cluster = backend.cluster(clusters.cluster(&parent), &clusters, now);
-        let (endpoints, usable) = cluster.map_or((0, 0), |cluster| (cluster.len(), cluster.usable_endpoints()));
+        let entries = cluster.iter().flat_map(|cluster| cluster.entries());
+        let endpoints = entries.filter(|entry| !entry.endpoint().is_standby()).count();
+        let usable = cluster.map_or(0, |cluster| cluster.usable_endpoints());
         BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() }
     };
     let view = |(route, index, rule): (&Route, usize, &Rule)| RuleView {
