@@ -154,7 +154,14 @@ def test_crash_of_the_primary_moves_writes(cluster, primary):
     cluster.start_patroni(primary)
 
 
-def test_cut_cable_ends_sessions_and_moves_writes(cluster, primary):
+def test_cut_cable_ends_sessions_once_there_is_a_new_primary(cluster, primary):
+    # The default grace period would end the sessions at about the same time as the failover.
+    for host in cluster.app, primary:
+        host.write("/etc/starling/conf.d/grace.toml", 'mesh.outage_grace = "10m"')
+        host.stop("agent", signal.SIGKILL)
+        host.start_agent()
+
+    assert cluster.settle() is primary
     pool = open_pool(cluster, primary)
 
     with primary.disconnected():

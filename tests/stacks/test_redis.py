@@ -85,6 +85,10 @@ def test_crashed_primary_is_replaced_and_returns_as_a_replica(mesh, sentinels):
 
     primary.start_agent()
     start_redis(primary)
+    mesh["app"].wait_for_endpoints("redis", ready=3)
     until("the cluster has formed again", lambda: has_formed(sentinels), redis.RedisError)
     for member in NAMES:
         assert redis.Redis(member, **OPTIONS).mget("early", "failover") == ["stored", "stored"]
+
+    # The agent restarted with virtual IPs in use. With the redirect, it must not try to bind them.
+    assert "is not open to callers" not in (mesh.directory / f"{primary.name}-agent.log").read_text()

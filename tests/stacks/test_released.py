@@ -28,9 +28,14 @@ def responders(host, server):
     def call(_):
         try:
             status, body = web.request(host, f"http://{server}/")
-        except web.ERRORS:
+        except web.ERRORS as error:
+            print(server, error)
             return None
-        return body if status == 200 else None
+
+        if status != 200:
+            print(server, status, body)
+            return None
+        return body
 
     with ThreadPoolExecutor(20) as executor:
         return set(executor.map(call, range(20)))
@@ -40,9 +45,11 @@ def assert_reaches_exactly(host, server, expected):
     seen = set()
 
     def has_seen_all():
-        seen.update(responders(host, server))
+        # On a busy machine, calls can time out while the nodes first connect.
+        reached = responders(host, server)
+        seen.update(reached - {None})
         assert seen <= expected
-        return seen == expected
+        return seen == expected and None not in reached
 
     until(f"{server} has reached {expected}", has_seen_all)
 
