@@ -14,6 +14,9 @@ static FORGERY: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"(?i-u)\sstarling[^a-z0-9]source[\s:]|PRI \* HTTP/2\.0").expect("a valid pattern"));
 /// Length of the longest match of [`FORGERY`].
 const MAX_MATCH: usize = "\nstarling-source:".len();
+/// First words of other protocols after which some HTTP servers read headers: `GET key` of Redis, which is also HTTP/0.9, and
+/// both versions of the PROXY protocol.
+const PRELUDES: [&[u8]; 3] = [b"GET", b"PROXY", b"QUIT"];
 
 /// What happens if the first line resembles a request line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +69,9 @@ impl State {
                     // Keeps the first byte, and drops further blanks, of which there may be any number.
                     Detected::Incomplete if skip_blanks(line).is_empty() => line.truncate(1),
                     Detected::Incomplete => {}
-                    // `GET key` is a command for Redis, and a request with headers for Python's `http.server`.
-                    Detected::Opaque if !skip_blanks(line).starts_with(b"GET") => *self = Self::Opaque,
+                    Detected::Opaque if !PRELUDES.iter().any(|prelude| skip_blanks(line).starts_with(prelude)) => {
+                        *self = Self::Opaque
+                    }
                     Detected::Http | Detected::Opaque => {
                         *self = Self::Watching(std::mem::take(line));
                         return self.inspect(&[]);
@@ -104,6 +108,8 @@ mod tests {
             ("get / HTTP/1.1\r\nupgrade: h2c\r\n\r\nPRI * HTTP/2.0\r\n", false),
             ("GET x\r\nstarling-source: a\r\n", false),
             ("GET key\r\n", true),
+            ("PROXY UNKNOWN\r\nGET / HTTP/1.1\r\nstarling-source: a\r\n", false),
+            ("\r\n\r\n\0\r\nQUIT\n \0\0\0GET / HTTP/1.1\r\nstarling-source: a\r\n", false),
             ("PRI * HTTP/2.0\r\n", false),
             ("GET http://a/starling-source HTTP/1.1\r\nx-starling-source: a\r\n", true),
             ("*2\r\n$3\r\nGET\r\n$15\r\nstarling-source\r\n", true),
