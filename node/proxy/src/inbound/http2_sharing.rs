@@ -1,7 +1,7 @@
 //! Decides whether a request may share an HTTP/2 connection to an application with the requests of other callers.
 //!
 //! Some applications end the whole connection because of one request, even a valid one: Netty if its headers exceed
-//! 8 KiB, Hypercorn if its path is not ASCII.
+//! 8 KiB, Hypercorn if its path is not ASCII or if it is a WebSocket that closes.
 
 use http::header::TRAILER;
 use http::uri::{Authority, PathAndQuery};
@@ -23,15 +23,11 @@ impl Sharing {
     pub(super) fn of(request: &Request<()>) -> Self {
         let target = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
         let authority = request.uri().authority().map_or("", Authority::as_str);
-        let protocol = request.extensions().get::<h2::ext::Protocol>().map_or("", h2::ext::Protocol::as_str);
 
-        let has_common_method = match request.method().as_str() {
-            "GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS" => true,
-            "CONNECT" => !protocol.is_empty(),
-            _ => false,
-        };
+        let has_common_method =
+            matches!(request.method().as_str(), "GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS");
         let is_ascii = target.is_ascii() && request.headers().values().all(|value| value.as_bytes().is_ascii());
-        let size = target.len() + authority.len() + protocol.len() + list_size(request.headers());
+        let size = target.len() + authority.len() + list_size(request.headers());
         let may_be_large = size > MAX_SHARED_FIELD_BYTES || request.headers().contains_key(TRAILER);
 
         if has_common_method && target.starts_with('/') && is_ascii && !may_be_large {
@@ -49,4 +45,17 @@ impl Sharing {
 
 fn list_size(fields: &HeaderMap) -> usize {
     fields.iter().map(|(name, value)| field_size(name.as_ref(), value.as_bytes())).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn websocket_has_a_connection_to_itself() {
+        let websocket = Request::connect("http://chat/").extension(h2::ext::Protocol::from("websocket"));
+
+        assert_eq!(Sharing::of(&websocket.body(()).unwrap()), Sharing::Exclusive);
+        assert_eq!(Sharing::of(&Request::get("http://chat/").body(()).unwrap()), Sharing::Shared);
+    }
 }
