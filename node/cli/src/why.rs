@@ -206,7 +206,7 @@ fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<Stri
         .iter()
         .map(|arrival| Call { to: &arrival.service, target: &arrival.target, port: arrival.port, ..*call })
         .collect();
-    if calls.iter().any(|served| served.to != call.to) {
+    if calls.iter().any(|served| served.to != call.to || served.port != call.port) {
         calls.push(*call);
     }
 

@@ -198,6 +198,7 @@ impl RateLimit {
             target: b"/",
             headers: &[],
             port: 80,
+            routed_from: None,
             is_mirrored: false,
         };
         self.quota.check(&request, self.now).is_ok_and(|admission| admission.commit().is_none())

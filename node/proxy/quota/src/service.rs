@@ -41,6 +41,8 @@ pub struct Request<'r> {
     pub headers: &'r [Header],
     /// Port of the service.
     pub port: u16,
+    /// The port that the client called, if a route has led it to another port of the same service. Limits for either apply.
+    pub routed_from: Option<u16>,
     /// The calling node has made it for a mirror.
     pub is_mirrored: bool,
 }
@@ -362,7 +364,10 @@ impl Limit {
 
 impl Request<'_> {
     fn is_selected(&self, limit: &Limit) -> bool {
-        limit.selects(self.caller, || starling_policy::Request::new(self.caller, self.method, self.target, self.port))
+        let selects = |port| {
+            limit.selects(self.caller, || starling_policy::Request::new(self.caller, self.method, self.target, port))
+        };
+        selects(self.port) || self.routed_from.is_some_and(selects)
     }
 
     /// The counter of the request in a limit. The error is the name of a repeated header.

@@ -49,7 +49,16 @@ pub(crate) fn request(caller: &ServiceName) -> Request<'_> {
     static NODE: LazyLock<SpiffeId> =
         LazyLock::new(|| SpiffeId::try_new("demo.example".parse().unwrap(), "host").unwrap());
     let caller = Caller::Service(caller);
-    Request { caller, node: &NODE, method: b"GET", target: b"/", headers: &[], port: 80, is_mirrored: false }
+    Request {
+        caller,
+        node: &NODE,
+        method: b"GET",
+        target: b"/",
+        headers: &[],
+        port: 80,
+        routed_from: None,
+        is_mirrored: false,
+    }
 }
 
 pub(crate) struct Node {

@@ -129,7 +129,7 @@ impl Authorizer {
         };
 
         let rule = if call.method.is_empty() { None } else { self.rule(call.to, call.port, &request) };
-        self.decide_by_rule(call, rule.filter(|rule| self.leaves(rule, call.to)))
+        self.decide_by_rule(call, rule.filter(|rule| self.leaves(rule, call)))
     }
 
     /// The services that a call may reach by this rule.
@@ -137,7 +137,7 @@ impl Authorizer {
         let mut arrivals = Vec::new();
 
         if let Some(rule) = rule {
-            let of_parent = if self.leaves(rule, call.to) { self.parent_decision(call) } else { None };
+            let of_parent = if self.leaves(rule, call) { self.parent_decision(call) } else { None };
 
             for backend in rule.backends.iter().filter(|backend| rule.share(backend) > 0.0 && backend.is_for(call.from))
             {
@@ -251,8 +251,10 @@ impl Authorizer {
         self.offered.groups(service).into_iter().all(|group| self.policy(group).guards().any(|guard| guard == sibling))
     }
 
-    fn leaves(&self, rule: &Rule, parent: &ServiceName) -> bool {
-        rule.leaves(parent, |service| self.offered.contains(service))
+    fn leaves(&self, rule: &Rule, call: &Call<'_>) -> bool {
+        let pool = self.offered.pool(call.to, call.port);
+        let is_called_port = |port| pool.iter().any(|group| group.port.number == port);
+        rule.leaves(call.to, |service| self.offered.contains(service), is_called_port)
     }
 
     fn parent_decision(&self, call: &Call<'_>) -> Option<Decision> {

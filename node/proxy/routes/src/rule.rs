@@ -349,10 +349,17 @@ impl Rule {
         self.backends.iter().chain(mirrors)
     }
 
-    /// Whether a request or its copy may go to another service than `parent`. The calling node then applies the policies of
-    /// `parent`.
-    pub fn leaves(&self, parent: &ServiceName, is_offered: impl Fn(&ServiceName) -> bool) -> bool {
-        self.destinations().any(|backend| backend.weight > 0 && backend.serving_service(parent, &is_offered) != parent)
+    /// Whether a request or its copy may go to another service than `parent`, or to another of its ports. The calling node
+    /// then applies the policies of `parent`.
+    pub fn leaves(
+        &self,
+        parent: &ServiceName,
+        is_offered: impl Fn(&ServiceName) -> bool,
+        is_called_port: impl Fn(u16) -> bool,
+    ) -> bool {
+        self.destinations().filter(|backend| backend.weight > 0).any(|backend| {
+            backend.serving_service(parent, &is_offered) != parent || !backend.port.is_none_or(&is_called_port)
+        })
     }
 
     fn total_weight(&self) -> u32 {

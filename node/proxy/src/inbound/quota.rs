@@ -106,6 +106,7 @@ fn check<'c>(
     let head = &inbound.head;
     // A stream of bytes contains any request, whatever its head says.
     let is_http = !matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
+    let within_service = inbound.parent_call.as_ref().filter(|call| call.parent.service == inbound.endpoint.service);
     let request = Request {
         caller: inbound.permit.source().map_or(Caller::AnyOf(&inbound.peer.services), Caller::Service),
         node: &inbound.peer.spiffe,
@@ -113,6 +114,7 @@ fn check<'c>(
         target: if is_http { charge.target } else { &[] },
         headers: if is_http { &head.headers } else { &[] },
         port: charge.port,
+        routed_from: within_service.map(|call| call.port),
         is_mirrored: is_http && head.mirrored,
     };
 

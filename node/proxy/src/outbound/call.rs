@@ -166,6 +166,12 @@ impl<'c> Call<'c> {
         Ok(options.inherit(self.inherited.as_ref(), self.started))
     }
 
+    /// Whether a route has chosen another service or port than the client.
+    fn is_diverted_to(&self, to: &Destination, cluster: &Cluster) -> bool {
+        let called_port = || self.to.pool(&self.context.state.clusters.load())?.further_port();
+        to.service != self.to.service || (to.port != self.to.port && cluster.further_port() != called_port())
+    }
+
     /// Sends the request to endpoints of the target until it has a response.
     pub(super) async fn forward(
         &self,
@@ -201,7 +207,10 @@ impl<'c> Call<'c> {
             is_mirrored,
         };
         let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
-        let head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options).called_as(self.to);
+        let mut head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options);
+        if self.is_diverted_to(to, &cluster) {
+            head = head.called_as(self.to);
+        }
         if head.is_too_large() {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));

@@ -23,7 +23,7 @@ use crate::outbound::{Caller, Context, Destination};
 pub(super) struct RequestHeadBuilder<'r> {
     source: &'r str,
     to: &'r Destination,
-    /// Path of the service that the client called, if its route leads to another one.
+    /// Path of the service that the client called, if its route leads to another service or port.
     parent: &'r str,
     parent_port: u16,
     parts: &'r Parts,
@@ -90,11 +90,7 @@ impl<'r> RequestHeadBuilder<'r> {
 
     /// Names the service that the client called, so that its policies and its quota follow the request.
     pub(super) fn called_as(self, called: &'r Destination) -> Self {
-        if called.service == self.to.service {
-            self
-        } else {
-            Self { parent: called.service.path(), parent_port: called.port, ..self }
-        }
+        Self { parent: called.service.path(), parent_port: called.port, ..self }
     }
 
     fn parent_target(&self) -> &[u8] {

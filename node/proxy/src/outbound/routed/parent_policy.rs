@@ -1,10 +1,10 @@
-//! The policies of a called service whose route leads to other services.
+//! The policies of a called service whose route leads to other services or ports.
 
 use bytes::Bytes;
 use http::request::Parts;
 use starling_balancing::Clusters;
 use starling_policy::{Caller, Decision, Request};
-use starling_proto::Protocol;
+use starling_proto::{Protocol, ServiceName};
 use starling_routes::Rule;
 use starling_telemetry::{RequestObserver, RequestRecord};
 
@@ -17,7 +17,9 @@ use crate::protection;
 pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &Parts) -> Option<Decision> {
     let state = &call.context.state;
     let parent = state.local_services.parents.find(&call.to.service)?;
-    if !parent.policy.exists() || !rule.leaves(&parent.service, |service| clusters.cluster(service).is_some()) {
+    let is_offered = |service: &ServiceName| clusters.cluster(service).is_some();
+    let is_called_port = |port| call.to.pool(clusters).is_some_and(|pool| pool.has_port(port));
+    if !parent.policy.exists() || !rule.leaves(&parent.service, is_offered, is_called_port) {
         return None;
     }
 
