@@ -131,6 +131,7 @@ impl Reloader {
         changes.extend(self.apply_routes(&current, &config));
         let offered = registrations.apply_configuration(&config, instances).await;
         changes.extend(offered.changes);
+        changes.extend(other_service_changes(&current, &config, &offered.services));
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
         self.state.set_listener_reports(reports);
@@ -219,6 +220,13 @@ impl Reloader {
             Err(_) => Ok(vec!["the change is applied, but callers do not see it yet: run `starling check`".to_owned()]),
         }
     }
+}
+
+/// Changes of keys that the registry does not see, such as `user` and `log`.
+fn other_service_changes(current: &Config, config: &Config, reported: &BTreeSet<ServiceName>) -> Vec<ChangeReport> {
+    let changed = config.services.iter().filter(|service| !current.services.contains(service));
+    let names: BTreeSet<_> = changed.map(|service| service.name.clone()).collect();
+    names.difference(reported).map(|name| ChangeReport::new("changed", format!("service {name}"))).collect()
 }
 
 /// Opens the access log if its setting has changed.

@@ -101,3 +101,16 @@ fn listener_moves_to_an_overlapping_address_by_reload_and_by_restart() {
     mesh.wait_until_converged(WAIT_TIMEOUT);
     assert!(!mesh.agent(0).log().contains("cannot listen"), "{}", mesh.agent(0).log());
 }
+
+#[test]
+fn new_user_of_a_service_is_reported_as_a_change() {
+    let mesh = MeshPlan::new("reload-user", 1).start(|_, node| {
+        node.may_run("orders");
+    });
+    mesh.wait_until_converged(WAIT_TIMEOUT);
+    offer(&mesh, 0, &[("orders", 8080)]);
+
+    let file = mesh.node(0).config().with_file_name("conf.d").join("services.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "user = 4001\n").unwrap();
+    assert_eq!(mesh.starling(0, &["reload"]).stdout, "changed service orders\n");
+}
