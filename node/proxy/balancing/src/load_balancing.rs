@@ -494,6 +494,9 @@ fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>
     if !endpoint.healthy && !entry.is_ready() {
         return (false, "its node says that it can't serve".to_owned());
     }
+    if endpoint.draining && cluster.is_strict() && cluster.ready == 0 {
+        return (true, "it drains, but no other instance passes its strict health check".to_owned());
+    }
     if endpoint.draining {
         return (false, "its node says that it drains".to_owned());
     }
