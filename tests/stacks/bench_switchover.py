@@ -1,6 +1,7 @@
 """Measures the time from a switchover request to the first write on the new primary. All clients see the same switchovers."""
 
 import contextlib
+import random
 import statistics
 import time
 
@@ -8,7 +9,7 @@ import psycopg2
 from patroni_cluster import WRITE, Cluster, connect, execute
 from waiting import Repeating, until
 
-SWITCHOVERS = 10
+SWITCHOVERS = 15
 WRITE_INTERVAL_SECONDS = 0.05
 
 
@@ -29,7 +30,7 @@ class Writer:
 
 
 def start_haproxy(cluster):
-    """Both ports have Starling's default interval, timeout and thresholds. Port 5001 also has its shorter intervals after a failure."""
+    """Both ports have Starling's default interval, timeout and thresholds. Port 5001 also reacts to failures as Starling does."""
     servers = "\n".join(f"server {host.name} {host.address}:5432 check port 8008" for host in cluster.members)
     cluster.app.write("/run/haproxy.cfg", f"""
         defaults
@@ -45,7 +46,8 @@ def start_haproxy(cluster):
             {servers}
         listen tuned
             bind 127.0.0.1:5001
-            default-server fastinter 250ms downinter 500ms
+            retries 0
+            default-server fastinter 250ms downinter 500ms observe layer4 error-limit 3 on-error mark-down
             {servers}\n""")
     cluster.app.start("haproxy", "haproxy", "-f", "/run/haproxy.cfg")
 
@@ -72,6 +74,9 @@ def test_writes_resume_no_later_than_through_haproxy(mesh):
             new = cluster.members[cluster.members.index(old) - 1]
             for client in clients.values():
                 first_write(client, old, time.monotonic())
+
+            # Otherwise each switchover would start at the same point of the slowest proxy's check interval.
+            time.sleep(random.uniform(0, 2))
 
             requested = time.monotonic()
             if cluster.switch_over(old, new):
