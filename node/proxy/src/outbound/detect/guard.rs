@@ -70,7 +70,7 @@ impl State {
                     Detected::Incomplete if skip_blanks(line).is_empty() => line.truncate(1),
                     Detected::Incomplete => {}
                     Detected::Opaque if !PRELUDES.iter().any(|prelude| skip_blanks(line).starts_with(prelude)) => {
-                        *self = Self::Opaque
+                        *self = Self::Opaque;
                     }
                     Detected::Http | Detected::Opaque => {
                         *self = Self::Watching(std::mem::take(line));
