@@ -8,7 +8,7 @@ use crate::backend::Backend;
 use crate::client::{call, expect, expect_head, get, send_bytes};
 use crate::nodes::{TestMesh, TestNode, wait_for};
 use crate::peers::{dial, header, send_stream};
-use crate::quotas::{apply, quota};
+use crate::quotas::quota;
 use crate::routes::route;
 
 const ONLY_OPEN: &str = "rules: [{ to: [{ paths: [/open] }] }]";
@@ -201,13 +201,12 @@ async fn route_between_two_ports_of_a_service_keeps_the_rules_of_the_called_one(
     let to_main =
         route("db", "", "{ backendRefs: [{ name: db, port: 80 }] }").replace("name: db }", "name: db, port: 9090 }");
     let deny = policy("db", "action: Deny, rules: [{ to: [{ ports: [9090], paths: [/secret] }] }]");
-    mesh.apply_text(&node, &[to_main, deny].join("---\n")).await.succeeds();
+    let limit = quota("{ requests: 1, per: month, to: [{ ports: [9090] }] }", "").replace("orders", "db");
+    mesh.apply_text(&node, &[to_main, deny, limit].join("---\n")).await.succeeds();
 
     assert_eq!(status(&node, "db", 9090, "/secret").await, 403);
     assert_eq!(status(&node, "db", 80, "/secret").await, 200);
 
-    let limit = quota("{ requests: 1, per: month, to: [{ ports: [9090] }] }", "").replace("orders", "db");
-    apply(&mesh, &[&node], &limit).await;
     assert_eq!(call(node.proxy(), get("http://db.mesh:9090/")).await.body, "main");
     assert_eq!(call(node.proxy(), get("http://db.mesh:9090/")).await.status, 429);
 }
