@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_gossip::{Engine, Event, Refusal, Rejection};
+use starling_proto::Port;
 
 use crate::counters::{Counters, increment};
 
@@ -115,7 +116,9 @@ impl EventLog {
                 tracing::info!(node = %node.short(), name, %generation, "member restarted");
             }
             Event::HealthChanged { node, name, service, instance, healthy } => {
-                tracing::info!(node = %node.short(), name, %service, instance, healthy, "health changed");
+                let (instance, port) = Port::split(instance);
+                let port = port.map(|port| port.number);
+                tracing::info!(node = %node.short(), name, %service, instance, port, healthy, "health changed");
             }
             Event::OverloadChanged { node, name, overload } => {
                 tracing::info!(node = %node.short(), name, overload, "overload changed");
