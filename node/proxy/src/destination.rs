@@ -19,6 +19,8 @@ pub struct Destination {
     pub port: u16,
     /// A pinned call is never balanced, routed or retried elsewhere.
     pub pin: Option<InstancePin>,
+    /// The pin is dropped if the connection turns out to carry HTTP.
+    pub(crate) balances_requests: bool,
 }
 
 /// The authority does not name a service of the mesh.
@@ -35,7 +37,13 @@ impl Destination {
     /// A port of a service, or of one of its instances.
     pub fn new(name: impl Into<MeshName>, port: u16) -> Self {
         let MeshName { service, instance } = name.into();
-        Self { service, port, pin: instance.map(|instance| InstancePin { instance, node: None }) }
+        let pin = instance.map(|instance| InstancePin { instance, node: None });
+        Self { service, port, pin, balances_requests: false }
+    }
+
+    /// Where the HTTP requests of a connection to this destination go.
+    pub(crate) fn for_requests(self) -> Self {
+        Self { pin: self.pin.filter(|_| !self.balances_requests), ..self }
     }
 
     /// Parses an authority such as `orders.mesh:80`. `suffix` is the DNS suffix of the mesh.
@@ -88,7 +96,7 @@ mod tests {
     #[test]
     fn mesh_name_is_split_into_service_and_port() {
         let parse = |text: &str| Destination::from_authority(&text.parse().unwrap(), "mesh");
-        let orders = |port| Destination { service: "orders".parse().unwrap(), port, pin: None };
+        let orders = |port| Destination::new("orders".parse::<ServiceName>().unwrap(), port);
         assert_eq!(parse("orders.mesh"), Ok(orders(0)));
         assert_eq!(parse("Orders.Mesh.:8080"), Ok(orders(8080)));
         assert_eq!(parse("orders.shop.mesh").unwrap().service, "orders.shop".parse().unwrap());

@@ -46,7 +46,7 @@ impl Target {
 
 /// The destination of a call to the address of a pod or a member; `None` if it has no endpoint, or several programs.
 ///
-/// The call is pinned, unless it is for an HTTP service of a member.
+/// The call is pinned, unless it is HTTP to a member.
 fn endpoint_at(context: &Context, address: SocketAddr) -> Option<Destination> {
     let clusters = context.state.clusters.load();
     let endpoints =
@@ -70,9 +70,15 @@ fn endpoint_at(context: &Context, address: SocketAddr) -> Option<Destination> {
         (policies.for_parent(&endpoint.key.service).is_none(), endpoint.draining, !listens_there, !endpoint.responds())
     })?;
 
-    let is_pinned = !endpoint.protocol.is_http() || is_pod_at(endpoint, address);
+    let is_pod = is_pod_at(endpoint, address);
+    let is_pinned = is_pod || !endpoint.protocol.is_http();
     let pin = is_pinned.then(|| InstancePin { instance: endpoint.instance.clone(), node: Some(endpoint.key.node) });
-    Some(Destination { service: endpoint.key.service.clone(), port: endpoint.port, pin })
+    Some(Destination {
+        service: endpoint.key.service.clone(),
+        port: endpoint.port,
+        pin,
+        balances_requests: !is_pod && endpoint.protocol == Protocol::Detect,
+    })
 }
 
 fn is_pod_at(endpoint: &Endpoint, address: SocketAddr) -> bool {

@@ -39,7 +39,7 @@ pub(super) struct Undetected {
 impl Undetected {
     /// A connection of a local program.
     pub(super) fn local(context: Arc<Context>, caller: Caller, to: Destination, protocol: Protocol) -> Self {
-        let route = ListenerRoute::Service { destination: to.clone(), protocol: None };
+        let route = ListenerRoute::Service { destination: to.clone().for_requests(), protocol: None };
         Self { context, caller, route, to, protocol }
     }
 

@@ -60,6 +60,7 @@ pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Parts)
     let host = authority.host().trim_matches(['[', ']']);
     match destination::resolve_host(context, host, port).await {
         Some(ProxyTarget::Service(to)) => {
+            let to = if parts.method == Method::CONNECT { to } else { to.for_requests() };
             let service = format!("{}.{}", to.service.name(), to.service.namespace());
             let name = if to.pin.is_some() { to.name().to_string() } else { service };
             parts.uri = to_service(&parts.uri, &format!("{name}.{}:{}", state.suffix, to.port));
