@@ -6,7 +6,7 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::request::Parts;
 use http::uri::{Authority, Uri};
-use http::{StatusCode, Version, header};
+use http::{Method, StatusCode, Version, header};
 use http_body_util::BodyExt;
 use starling_config::UnknownDestination;
 use starling_host::capture;
