@@ -391,7 +391,8 @@ impl VirtualHosts {
         let seeds: Vec<_> = seeds.map(|one| SocketAddr::from((one.address, QUIC_PORT))).collect();
         let mut config = NodeConfig::new(&host.name, &host.directory, host.address, &seeds);
         config.set("node.zone", &*host.zone).set("node.shards", 1).set("dns.listen", "127.0.0.1:53");
-        config.set("defaults.source_address", "127.0.0.6");
+        // Existing files run databases that admit only localhost.
+        config.set("defaults.source_address", "127.0.0.1");
         file.configure((&host.name, &host.zone), &mut config)?;
         mesh.add(&config)?;
         fs::write(made.resolv_conf(), "nameserver 127.0.0.1\n")?;
