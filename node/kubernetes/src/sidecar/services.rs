@@ -9,6 +9,8 @@ use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferedPort, Offers
 /// Ports of the sidecar itself. A Service may list them, for example for metrics, but the agent refuses to offer them.
 const AGENT_PORTS: [u16; 6] = [53, 4140, 4141, 4150, ADMIN_PORT, 7947];
 const GOSSIP_PORT: u16 = 7946;
+/// Annotation for programs that admit only 127.0.0.1.
+const SOURCE_ADDRESS: &str = "starling.mesh/source-address";
 
 /// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its
 /// certificate lacks.
@@ -77,7 +79,7 @@ fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
         format!("address = \"127.0.0.1:{}\"", port.target),
         format!("port = {}", port.port),
         format!("protocol = \"{}\"", port.protocol),
-        "source_address = \"127.0.0.6\"".to_owned(),
+        format!("source_address = {}", quoted(pod.metadata.annotation(SOURCE_ADDRESS).unwrap_or("127.0.0.6"))),
     ];
     if port.protocol != Protocol::Udp {
         lines.push(format!("health = {{ {} }}", health_check(pod, offer, port)));
@@ -99,4 +101,21 @@ fn health_check(pod: &Pod, offer: &Offer, port: &OfferedPort) -> String {
 /// A TOML string. The kubelet replaces `$(NAME)` with a variable, and `$$` with `$`.
 fn quoted(text: &str) -> Value {
     json!(text.replace('$', "$$"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::from_manifest;
+
+    #[test]
+    fn annotation_chooses_the_source_address() {
+        for (annotations, address) in [(json!({}), "127.0.0.6"), (json!({SOURCE_ADDRESS: "127.0.0.1"}), "127.0.0.1")] {
+            let spec = json!({"containers": [{"ports": [{"containerPort": 6379}]}]});
+            let pod: Pod = from_manifest(&json!({"metadata": {"annotations": annotations}, "spec": spec})).unwrap();
+
+            let config = service_config(&pod, &pod.annotated_offer().unwrap());
+            assert!(config.contains(&format!("source_address = \"{address}\"")), "{config}");
+        }
+    }
 }
