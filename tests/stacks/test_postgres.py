@@ -6,7 +6,8 @@ import time
 import psycopg2
 import pytest
 import web
-from etcd_cluster import start_etcd
+from etcd_cluster import etcdctl, start_etcd
+from hosts import CommandFailed
 from patroni_cluster import HOST_NAME, WRITE, Cluster, connect, execute, query
 from waiting import Repeating, until
 
@@ -167,6 +168,12 @@ def test_cut_cable_ends_sessions_once_there_is_a_new_primary(cluster, primary):
     with primary.disconnected():
         wait_for_failover(cluster, primary)
         assert_closed(pool)
+
+        # With its stale view, Patroni 3.0.2 may overwrite the new leader's lock (patroni/patroni#2689).
+        primary.stop("patroni", signal.SIGKILL)
+
+    until("its etcd member has caught up", lambda: etcdctl(primary, "127.0.0.1", "put", "back", "yes"), CommandFailed)
+    cluster.start_patroni(primary)
 
 
 def test_primary_without_patroni_loses_its_sessions(cluster, primary):
