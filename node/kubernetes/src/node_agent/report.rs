@@ -1,0 +1,62 @@
+//! What a node agent reports to `starling check` and to its readiness probe.
+
+use std::collections::BTreeSet;
+
+use starling_agent::CheckReport;
+
+use super::Running;
+
+/// Maximum number of pods, and of Services, with problems that `starling check` lists.
+const MAX_REPORTED_OBJECTS: usize = 20;
+
+impl Running {
+    pub(super) fn report(&mut self, api_error: Option<String>) {
+        let problems = self.plan.workloads.iter().filter_map(|(uid, pod)| {
+            let found = |text: &str| format!("{}/{}: {text}", pod.namespace, pod.name);
+            if let Some(problem) = pod.problem.as_ref().or_else(|| self.pods.problem(uid)) {
+                return Some(CheckReport::failed("pods", found(problem), ""));
+            }
+            if pod.lacks_sidecar {
+                let hint =
+                    "replace the pod; if the new one has none, let the API server reach the chart's webhook.port";
+                return Some(CheckReport::warning("pods", found("it is labelled for a sidecar, and has none"), hint));
+            }
+            let hint = "a program with NET_ADMIN in the pod changes nftables";
+            self.repaired.get(uid).map(|_| CheckReport::warning("pods", found("its rules were repaired"), hint))
+        });
+        let mut checks = vec![CheckReport::ok("pods", format!("{} captured", self.pods.sockets().len()))];
+        checks.extend(problems.take(MAX_REPORTED_OBJECTS));
+        checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
+        checks.extend(api_error.map(|error| {
+            CheckReport::warning(
+                "kubernetes",
+                format!("changes of pods are not seen: {error}"),
+                "known pods keep working",
+            )
+        }));
+        let hint = "until then, new pods are captured some seconds after their start";
+        checks.extend(self.cni.problem.clone().map(|problem| CheckReport::failed("cni", problem, hint)));
+        if checks != self.reported {
+            for new in checks[1..].iter().filter(|check| !self.reported.contains(check)) {
+                tracing::warn!("{}", new.found);
+            }
+            self.reported = checks;
+        }
+        let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
+        self.workloads.set_status(self.reported.clone(), self.cni.problem.clone().or_else(starting));
+    }
+
+    /// Reports each Service once, however many pods it has.
+    fn service_warnings(&self) -> impl Iterator<Item = CheckReport> {
+        let mut settings = BTreeSet::new();
+        for pod in self.plan.workloads.values() {
+            settings.extend(pod.warnings.iter().map(|warning| format!("namespace {}, {warning}", pod.namespace)));
+        }
+
+        let aliases = self.pods.refused_aliases().iter().map(|(alias, cause)| {
+            let hint = "call the Service by its own name and the port number";
+            CheckReport::warning("pods", format!("the alias {alias} is not offered: {cause}"), hint)
+        });
+        settings.into_iter().map(|found| CheckReport::warning("pods", found, "")).chain(aliases)
+    }
+}

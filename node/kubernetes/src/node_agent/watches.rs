@@ -1,0 +1,62 @@
+//! The objects that a node agent watches at the API server.
+
+use starling_agent::Workloads;
+use tokio::sync::watch;
+
+use crate::api::{self, Cluster, Mirror};
+use crate::objects::{Namespace, Pod, Service};
+use crate::plan::{Plan, Sources};
+
+const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
+
+pub(super) struct Watches {
+    pods: watch::Receiver<Mirror<Pod>>,
+    services: watch::Receiver<Mirror<Service>>,
+    namespaces: watch::Receiver<Mirror<Namespace>>,
+}
+
+impl Watches {
+    pub(super) fn start(cluster: &Cluster, node_name: &str) -> Self {
+        Self {
+            pods: api::mirror(cluster.api(api::POD, None), &format!("spec.nodeName={node_name}"), ""),
+            services: api::mirror(cluster.api(api::SERVICE, None), "", ""),
+            namespaces: api::mirror(cluster.api(api::NAMESPACE, None), "", ""),
+        }
+    }
+
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.pods.changed() => {}
+            Ok(()) = self.services.changed() => {}
+            Ok(()) = self.namespaces.changed() => {}
+        }
+    }
+
+    /// `None` until all objects are known.
+    pub(super) fn next_plan(&self, plan: &Plan, own_namespace: &str, workloads: &Workloads) -> Option<Plan> {
+        let pods = self.pods.borrow();
+        let services = self.services.borrow();
+        let namespaces = self.namespaces.borrow();
+
+        Some(plan.updated(Sources {
+            pods: pods.objects.as_ref()?,
+            services: services.objects.as_ref()?,
+            namespaces: namespaces.objects.as_ref()?,
+            own_namespace,
+            published_ports: &|service| workloads.default_ports_of_pods(service),
+        }))
+    }
+
+    /// True if this node has pods of the agent, and all are in their grace period. An open watch outlives its token.
+    pub(super) fn agents_terminate(&self, own_namespace: &str) -> bool {
+        let pods = self.pods.borrow();
+        let own = pods.objects.iter().flat_map(|pods| api::in_namespace(pods, own_namespace));
+        let mut agents = own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node")).peekable();
+        agents.peek().is_some() && agents.all(|pod| pod.metadata.deletion_timestamp.is_some())
+    }
+
+    pub(super) fn error(&self) -> Option<String> {
+        let error = self.pods.borrow().error.clone();
+        error.or_else(|| self.services.borrow().error.clone()).or_else(|| self.namespaces.borrow().error.clone())
+    }
+}
