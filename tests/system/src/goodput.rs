@@ -19,7 +19,7 @@ pub use testbed::{Fault, Peer, Programs, Settings, Step, TimedStep};
 use testbed::{PROXY_ADDRESS, Testbed, TestbedConfig};
 
 use crate::backend::Capacity;
-use crate::offer::{OfferReport, Record, RequestResult, micros, start_offer};
+use crate::offer::{OfferReport, Record, RequestResult, Timing, micros, start_offer};
 use crate::usage::{Lock, Machine};
 
 /// Time for the load generator to start.
@@ -160,7 +160,8 @@ pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Fi
     let [before, lasts, after] = plan.times;
     let lasts = lasts.max(fault.min_duration());
     let phases = fault.phases(plan.rate, plan.capacity(), [before, lasts, after]);
-    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &phases, DEADLINE, plan.seed, Some(begin));
+    let timing = Timing { begin: Some(begin), keep_alive: None };
+    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &phases, DEADLINE, plan.seed, timing);
     let fault_at = started + START_DELAY + before;
     sleep_until(fault_at);
     let reached = testbed.reached();

@@ -1,5 +1,6 @@
-//! An open-loop load at a fixed rate, its report, and its HTTP client. In an open loop, a stall shows as latency instead of fewer
-//! requests.
+//! An open-loop load at a fixed rate, and its report. In an open loop, a stall shows as latency instead of fewer requests.
+
+mod client;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,19 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
-use bytes::Bytes;
-use http::{Request, Response, Uri, header, request};
-use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http1;
-use hyper::client::conn::http1::SendRequest;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
+use http::{Request, Uri, header, request};
+use http_body_util::Empty;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub(crate) use self::client::Client;
 use crate::{Host, Process, Program, binary};
 use starling_sim::percentile;
 
@@ -278,56 +274,6 @@ impl fmt::Display for Report {
 
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
-}
-
-/// An HTTP/1.1 client of one server, with a connection pool.
-pub(crate) struct Client {
-    /// `HOST:PORT`; a name is resolved for each connection.
-    server: String,
-    idle: Mutex<Vec<SendRequest<Empty<Bytes>>>>,
-}
-
-impl Client {
-    pub(crate) const fn new(server: String) -> Self {
-        Self { server, idle: Mutex::new(Vec::new()) }
-    }
-
-    pub(crate) fn of(url: &Uri) -> Self {
-        Self::new(format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80)))
-    }
-
-    /// Sends a request and reads the whole response. With `keep`, the connection returns to the pool.
-    pub(crate) async fn send(&self, request: Request<Empty<Bytes>>, keep: bool) -> anyhow::Result<Response<Bytes>> {
-        let mut sender = match self.take_idle().await {
-            Some(sender) => sender,
-            None => self.connect().await?,
-        };
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = body.collect().await?.to_bytes();
-        if keep {
-            self.idle.lock().push(sender);
-        }
-        Ok(Response::from_parts(head, body))
-    }
-
-    /// An idle connection that the server has not closed.
-    async fn take_idle(&self) -> Option<SendRequest<Empty<Bytes>>> {
-        loop {
-            let mut sender = self.idle.lock().pop()?;
-            if sender.ready().await.is_ok() {
-                return Some(sender);
-            }
-        }
-    }
-
-    async fn connect(&self) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
-        let stream = TcpStream::connect(&self.server).await?;
-        stream.set_nodelay(true)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // The task ends with the sender, which also reports its errors.
-        tokio::spawn(connection);
-        Ok(sender)
-    }
 }
 
 pub(crate) fn get(url: &Uri) -> request::Builder {

@@ -25,6 +25,10 @@ use crate::{Host, Program};
 /// Further failures are recorded without a reason.
 const MAX_REPORTED_FAILURES: usize = 5_000;
 
+/// A released agent that stops closes all idle connections after 250 ms, and a request that crosses the close is lost
+/// (RFC 9112, section 9.5). Its clients stay below that time, as with the keep-alive timeout of any server.
+pub(crate) const RELEASED_KEEP_ALIVE: Duration = Duration::from_millis(125);
+
 /// Options of `starling-testbed offer`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct OfferOptions {
@@ -40,6 +44,9 @@ pub struct OfferOptions {
     /// Deadline from the scheduled time of a request, in milliseconds.
     #[arg(long, default_value_t = 1_000)]
     pub deadline_ms: u64,
+    /// Reuse a connection only within this many milliseconds of its last request.
+    #[arg(long)]
+    pub keep_alive_ms: Option<u64>,
     /// Seed of the arrival times.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -85,7 +92,16 @@ struct Sender {
     deadline: Duration,
 }
 
-/// Starts `starling-testbed offer` on a host. The load starts at `begin`, or immediately.
+/// Optional settings of [`start_offer`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Timing {
+    /// Start of the load; by default at once.
+    pub(crate) begin: Option<SystemTime>,
+    /// See [`OfferOptions::keep_alive_ms`].
+    pub(crate) keep_alive: Option<Duration>,
+}
+
+/// Starts `starling-testbed offer` on a host.
 #[track_caller]
 pub(crate) fn start_offer(
     host: &Host,
@@ -93,16 +109,20 @@ pub(crate) fn start_offer(
     phases: &[LoadPhase],
     deadline: Duration,
     seed: u64,
-    begin: Option<SystemTime>,
+    timing: Timing,
 ) -> RunningLoad {
     let phase_list: Vec<String> = phases.iter().map(ToString::to_string).collect();
     let mut program = Program::new(binary::starling_testbed());
     program.args(["offer", "--to", to, "--stretches", &phase_list.join(",")]);
     program.args(["--deadline-ms", &deadline.as_millis().to_string(), "--seed", &seed.to_string()]);
-    if let Some(begin) = begin {
+    if let Some(begin) = timing.begin {
         let begin = begin.duration_since(UNIX_EPOCH).unwrap_or_default();
         program.args(["--begin-unix-ms", &begin.as_millis().to_string()]);
     }
+    if let Some(keep_alive) = timing.keep_alive {
+        program.args(["--keep-alive-ms", &keep_alive.as_millis().to_string()]);
+    }
+
     let lasts: Duration = phases.iter().map(|phase| phase.lasts).sum();
     RunningLoad::start(host, &mut program, "offered.json", lasts + deadline * 2)
 }
@@ -128,8 +148,9 @@ async fn send_all(options: &OfferOptions) -> anyhow::Result<OfferReport> {
     let due = arrivals(&options.phases, &mut StdRng::seed_from_u64(options.seed));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now() + Duration::from_millis(options.begin_unix_ms).saturating_sub(now);
+    let keep_alive = options.keep_alive_ms.map_or(Duration::MAX, Duration::from_millis);
     let caller = Arc::new(Sender {
-        client: Client::new(options.to.clone()),
+        client: Client::new(options.to.clone()).reusing_within(keep_alive),
         is_name: options.to.parse::<SocketAddr>().is_err(),
         host: options.host.clone(),
         deadline: Duration::from_millis(options.deadline_ms),

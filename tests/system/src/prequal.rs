@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::backend::{Behavior, Capacity};
 use crate::goodput::testbed::{PROXY_ADDRESS, Testbed, TestbedConfig};
 use crate::goodput::{Figures, Peer, Programs, Settings, Step, Window, sleep_until};
-use crate::offer::{LoadPhase, OfferReport, start_offer};
+use crate::offer::{LoadPhase, OfferReport, Timing, start_offer};
 use crate::print_table;
 
 const BACKENDS: usize = 20;
@@ -131,7 +131,7 @@ fn measure(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed:
     let mut testbed = Testbed::start(Peer::Starling, &Programs::default(), &config);
     let start = Instant::now();
     let phase = LoadPhase { lasts: WARM_UP + lasts, rate };
-    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, None);
+    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, Timing::default());
     let mut reached = testbed.reached();
     for (at, step) in antagonists(WARM_UP + lasts, &mut StdRng::seed_from_u64(seed)) {
         sleep_until(start + at);

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RequestResult, start_offer};
+use crate::offer::{LoadPhase, OfferReport, RELEASED_KEEP_ALIVE, RequestResult, Timing, start_offer};
 use crate::{MeshOfHosts, MeshPlan, RunningLoad, print_table, wait_until};
 
 /// Client hosts; the others are servers.
@@ -130,14 +130,15 @@ pub fn measure(options: &RollOptions) -> Vec<RollReport> {
     let (mut mesh, mut backends) = start(servers, options.from.as_deref());
     let parts = [Part::Servers, Part::Backends, Part::Callers];
     let parts = parts.into_iter().filter(|part| options.only.is_none_or(|only| only == *part));
+    let timing = Timing { begin: None, keep_alive: options.from.is_some().then_some(RELEASED_KEEP_ALIVE) };
     let each = parts.map(|part| {
         let phase = LoadPhase { lasts: MAX_LOAD_TIME, rate: options.rate.into() };
         let by_name = LoadPhase { rate: phase.rate / BY_NAME_DIVISOR, ..phase };
         let start = |caller| {
             let (host, seed) = (mesh.host(caller), caller as u64);
             [
-                start_offer(host, &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, None),
-                start_offer(host, "orders.mesh:80", &[by_name], DEADLINE, seed, None),
+                start_offer(host, &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, timing),
+                start_offer(host, "orders.mesh:80", &[by_name], DEADLINE, seed, timing),
             ]
         };
         let mut loads: Vec<RunningLoad> = (0..CALLERS).flat_map(start).collect();

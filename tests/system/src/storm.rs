@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::backend::{Backend, Behavior, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RequestResult, micros, start_offer};
+use crate::offer::{LoadPhase, OfferReport, RequestResult, Timing, micros, start_offer};
 use crate::{MeshOfHosts, MeshPlan, print_table, wait_until};
 
 const TIERS: usize = 5;
@@ -94,7 +94,7 @@ pub fn measure(behavior: Behavior, forward: bool, rate: u32, lasts: Duration) ->
     let (mesh, tiers) = chain(forward);
     let phase = LoadPhase { lasts: WARM_UP + lasts, rate: rate.into() };
     let (begun, before) = (Instant::now(), reached(&tiers));
-    let load = start_offer(mesh.host(0), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, 1, None);
+    let load = start_offer(mesh.host(0), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, 1, Timing::default());
     std::thread::sleep(WARM_UP);
     let from = micros(begun.elapsed());
     tiers.last().into_iter().flatten().for_each(|backend| backend.set_behavior(behavior));

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RequestResult, start_offer};
+use crate::offer::{LoadPhase, OfferReport, RELEASED_KEEP_ALIVE, RequestResult, Timing, start_offer};
 use crate::{MeshOfHosts, MeshPlan, Output, Program, RunningLoad, wait_until};
 
 const CALLERS: [usize; 2] = [0, 1];
@@ -102,10 +102,12 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     let stored_data = (options.format == DataFormat::History).then(|| StoredData::create(&upgrade));
 
     let rate = f64::from(options.rate);
+    let timing = Timing { begin: None, keep_alive: Some(RELEASED_KEEP_ALIVE) };
     let start = |caller: usize| {
         let (host, seed) = (upgrade.mesh.host(caller), caller as u64);
-        [(PROXY_ADDRESS.to_string(), rate), ("orders.mesh:80".to_owned(), rate / BY_NAME_DIVISOR)]
-            .map(|(to, rate)| start_offer(host, &to, &[LoadPhase { lasts: MAX_LOAD_TIME, rate }], DEADLINE, seed, None))
+        [(PROXY_ADDRESS.to_string(), rate), ("orders.mesh:80".to_owned(), rate / BY_NAME_DIVISOR)].map(|(to, rate)| {
+            start_offer(host, &to, &[LoadPhase { lasts: MAX_LOAD_TIME, rate }], DEADLINE, seed, timing)
+        })
     };
     let begin = Instant::now();
     let mut loads: Vec<RunningLoad> = CALLERS.into_iter().flat_map(start).collect();

@@ -1,0 +1,78 @@
+//! The HTTP/1.1 client of the load generators. It never repeats a request, so that each one that the mesh loses counts.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt, Empty};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+/// A client of one server, with a connection pool.
+pub(crate) struct Client {
+    /// `HOST:PORT`; a name is resolved for each connection.
+    server: String,
+    reuse_within: Duration,
+    idle: Mutex<Vec<Idle>>,
+}
+
+struct Idle {
+    sender: SendRequest<Empty<Bytes>>,
+    last_request: Instant,
+}
+
+impl Client {
+    pub(crate) const fn new(server: String) -> Self {
+        Self { server, reuse_within: Duration::MAX, idle: Mutex::new(Vec::new()) }
+    }
+
+    pub(crate) fn of(url: &Uri) -> Self {
+        Self::new(format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80)))
+    }
+
+    /// Reuses a connection only this soon after its last request was sent.
+    pub(crate) fn reusing_within(self, reuse_within: Duration) -> Self {
+        Self { reuse_within, ..self }
+    }
+
+    /// Sends a request and reads the whole response. With `keep`, the connection returns to the pool.
+    pub(crate) async fn send(&self, request: Request<Empty<Bytes>>, keep: bool) -> anyhow::Result<Response<Bytes>> {
+        let (mut sender, origin) = match self.take_idle().await {
+            Some(sender) => (sender, "reused connection"),
+            None => (self.connect().await?, "new connection"),
+        };
+
+        let last_request = Instant::now();
+        let (head, body) = sender.send_request(request).await.context(origin)?.into_parts();
+        let body = body.collect().await?.to_bytes();
+
+        if keep {
+            self.idle.lock().push(Idle { sender, last_request });
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// An idle connection that the server has not closed.
+    async fn take_idle(&self) -> Option<SendRequest<Empty<Bytes>>> {
+        loop {
+            let Idle { mut sender, last_request } = self.idle.lock().pop()?;
+            if sender.ready().await.is_ok() && last_request.elapsed() < self.reuse_within {
+                return Some(sender);
+            }
+        }
+    }
+
+    async fn connect(&self) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
+        let stream = TcpStream::connect(&self.server).await?;
+        stream.set_nodelay(true)?;
+
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // The task ends with the sender, which also reports its errors.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+}
