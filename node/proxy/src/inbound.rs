@@ -41,7 +41,7 @@ use crate::relay::{http2_ends, relay_switched, stream_ends};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
 pub use health_status::{CurrentCheck, HealthState, HealthStatus};
-pub use local_endpoint::{EndpointSettings, LocalEndpoint, Readiness, Tunnels};
+pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};
 pub use local_services::{EndpointChange, LocalServices};
 
 /// Time within which a peer must send the head of a stream that it opened.

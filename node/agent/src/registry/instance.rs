@@ -8,7 +8,7 @@ use starling_balancing::ConcurrencyLimit;
 use starling_config::{Egress, Health, HostPort, Service, ServicePort};
 use starling_connection::edge::EdgeClient;
 use starling_proto::{InstanceName, MeshName, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName};
-use starling_proxy::inbound::{Application, EndpointSettings, LocalEndpoint, Readiness};
+use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
 /// One running program under one service name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,7 +180,6 @@ impl Instance {
         endpoint.readiness = self.readiness;
         endpoint.labels.clone_from(&self.labels);
         endpoint.health.clone_from(&port.health);
-        endpoint.settings = EndpointSettings { weight: self.weight, tier: self.tier, route: port.route.clone() };
         endpoint.with_limit(port.limit)
     }
 }

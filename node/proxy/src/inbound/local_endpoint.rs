@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
 use starling_proto::mesh::v1;
-use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SpiffeId};
+use starling_proto::{InstanceName, Protocol, ServiceName, SpiffeId};
 use starling_quota::{Quotas, ServiceQuota};
 use starling_telemetry::EndpointTraffic;
 
@@ -38,8 +38,6 @@ pub struct LocalEndpoint {
     pub port_name: Arc<str>,
     /// Labels for endpoint selection.
     pub labels: BTreeMap<String, String>,
-    /// Load balancing settings for clients.
-    pub settings: EndpointSettings,
     /// Active health check; `None`: the health follows from the requests.
     pub health: Option<Health>,
     /// Limits concurrent requests.
@@ -86,17 +84,6 @@ impl Tunnels {
     }
 }
 
-/// Load balancing settings that an endpoint announces to clients.
-#[derive(Debug, Clone, Default)]
-pub struct EndpointSettings {
-    /// Capacity relative to other endpoints; 0: the default.
-    pub weight: u32,
-    /// Failover tier: clients use the lowest tier that is available.
-    pub tier: u8,
-    /// Timeouts, retries and other settings for requests to the service.
-    pub route: RouteSettings,
-}
-
 /// Counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub struct InFlight {
@@ -127,7 +114,6 @@ impl LocalEndpoint {
             port,
             port_name: Arc::default(),
             labels: BTreeMap::new(),
-            settings: EndpointSettings::default(),
             health: None,
             limiter: limiter(ConcurrencyLimit::Off),
             traffic: OnceLock::new(),
