@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
 use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport, UsageReport};
 use starling_proto::ServiceName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
 use crate::report::identity::{
@@ -25,6 +26,7 @@ use crate::report::{
     CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, Registration, ReloadReport, RemoteNonce,
     RemoteRequest, RouteStatReport, ServiceChange, StatusReport, WhyReport,
 };
+use crate::tunnel::{Tunnel, TunnelError, TunnelErrorKind};
 
 /// Maximum size of a response, in bytes. 500 members with their services are a tenth of it.
 const MAX_RESPONSE: usize = 8 << 20;
@@ -49,6 +51,9 @@ pub enum ClientError {
         /// The socket.
         path: PathBuf,
     },
+    /// The tunnel reaches no agent. Unlike with [`Self::Unreachable`], a command must not go on as if none existed.
+    #[error(transparent)]
+    Tunnel(#[from] TunnelError),
     /// The request timed out.
     #[error("the agent did not respond within {} s", .0.as_secs_f64())]
     TimedOut(Duration),
@@ -76,13 +81,26 @@ pub enum ClientError {
     },
 }
 
+impl ClientError {
+    /// Whether the agent is away, as during a restart.
+    pub const fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Tunnel(TunnelError { kind: TunnelErrorKind::Unreachable, .. }))
+    }
+}
+
 /// Sends requests to an agent over its Unix socket, each on a new connection.
 #[derive(Clone)]
 pub struct Client {
-    path: PathBuf,
+    transport: Transport,
     timeout: Duration,
     /// Another node to read from, and the administrator's key for it.
     remote: Option<(String, SharedSigner)>,
+}
+
+#[derive(Clone)]
+enum Transport {
+    Socket(PathBuf),
+    Tunnel(Arc<dyn Tunnel>),
 }
 
 /// Key of an administrator.
@@ -92,7 +110,13 @@ impl Client {
     /// `path`: the agent's `admin.socket`. `timeout` applies to each request.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>, timeout: Duration) -> Self {
-        Self { path: path.into(), timeout, remote: None }
+        Self { transport: Transport::Socket(path.into()), timeout, remote: None }
+    }
+
+    /// A client of an agent on another machine.
+    #[must_use]
+    pub fn through(tunnel: Arc<dyn Tunnel>, timeout: Duration) -> Self {
+        Self { transport: Transport::Tunnel(tunnel), timeout, remote: None }
     }
 
     /// Reads from another node instead, by its name or id.
@@ -102,10 +126,12 @@ impl Client {
         self
     }
 
-    /// The socket.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
+    /// The socket, or the agent at the end of the tunnel.
+    pub(crate) fn location(&self) -> String {
+        match &self.transport {
+            Transport::Socket(path) => path.display().to_string(),
+            Transport::Tunnel(tunnel) => tunnel.agent(),
+        }
     }
 
     /// Summary of the node and its mesh.
@@ -294,8 +320,7 @@ impl Client {
 
     /// Status and body of any route of the local agent.
     pub async fn get_raw(&self, target: &str) -> Result<(StatusCode, Bytes), ClientError> {
-        let exchange = tokio::time::timeout(self.timeout, self.exchange(Method::GET, target, Bytes::new()));
-        exchange.await.map_err(|_| ClientError::TimedOut(self.timeout))?
+        self.exchange(Method::GET, target, Bytes::new()).await
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, ClientError> {
@@ -326,9 +351,7 @@ impl Client {
 
     /// The body of a successful response. It is apart from [`Self::send`], which is compiled for each type.
     async fn fetch(&self, method: Method, target: &str, body: Bytes) -> Result<Bytes, ClientError> {
-        let (status, body) = tokio::time::timeout(self.timeout, self.exchange(method, target, body))
-            .await
-            .map_err(|_| ClientError::TimedOut(self.timeout))??;
+        let (status, body) = self.exchange(method, target, body).await?;
         if status == StatusCode::OK {
             return Ok(body);
         }
@@ -340,13 +363,40 @@ impl Client {
     }
 
     async fn exchange(&self, method: Method, target: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
-        let stream = UnixStream::connect(&self.path).await.map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied => ClientError::Denied { path: self.path.clone() },
+        let tunnel = match &self.transport {
+            Transport::Socket(path) => return self.round_trip(self.connect(path).await?, method, target, body).await,
+            Transport::Tunnel(tunnel) => tunnel,
+        };
+
+        // A tunnel breaks when its agent is replaced, and then leads to the next one.
+        match self.round_trip(tunnel.connect().await?, method.clone(), target, body.clone()).await {
+            Err(error) if error.is_unreachable() && method == Method::GET => {
+                self.round_trip(tunnel.connect().await?, method, target, body).await
+            }
+            result => result,
+        }
+    }
+
+    /// Does not wait: the kernel refuses the connection if the backlog is full.
+    async fn connect(&self, path: &Path) -> Result<UnixStream, ClientError> {
+        let is_socket = || std::fs::metadata(path).is_ok_and(|file| file.file_type().is_socket());
+
+        UnixStream::connect(path).await.map_err(|error| match error.kind() {
+            ErrorKind::PermissionDenied => ClientError::Denied { path: path.to_owned() },
             ErrorKind::NotFound => self.unreachable(&"there is no such socket"),
-            ErrorKind::ConnectionRefused if !self.is_socket() => self.unreachable(&"it is not a socket"),
+            ErrorKind::ConnectionRefused if !is_socket() => self.unreachable(&"it is not a socket"),
             ErrorKind::ConnectionRefused => self.unreachable(&"the socket is stale: no process listens"),
             _ => self.unreachable(&error),
-        })?;
+        })
+    }
+
+    async fn round_trip(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        method: Method,
+        target: &str,
+        body: Bytes,
+    ) -> Result<(StatusCode, Bytes), ClientError> {
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.unreachable(&error))?;
         let is_large =
@@ -362,25 +412,31 @@ impl Client {
             let response = sender.send_request(request).await.map_err(|error| self.unreachable(&error))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), limit).collect().await;
-            Ok((status, body.map_err(|error| self.malformed(&error))?.to_bytes()))
+            let body = body.map_err(|error| match self.transport {
+                Transport::Tunnel(_) if error.is::<hyper::Error>() => self.unreachable(&error),
+                _ => self.malformed(&error),
+            })?;
+            Ok((status, body.to_bytes()))
         };
-        // The connection drives the exchange and ends when `sender` is dropped. Its errors show in the result.
-        let (result, ()) = tokio::join!(result, async {
-            let _ = connection.await;
-        });
-        result
-    }
 
-    fn is_socket(&self) -> bool {
-        std::fs::metadata(&self.path).is_ok_and(|file| file.file_type().is_socket())
+        // The connection drives the exchange and ends when `sender` is dropped. Its errors show in the result.
+        let exchange = Box::pin(async { tokio::join!(result, connection).0 });
+        tokio::time::timeout(self.timeout, exchange).await.map_err(|_| ClientError::TimedOut(self.timeout))?
     }
 
     fn unreachable(&self, reason: &impl ToString) -> ClientError {
-        ClientError::Unreachable { path: self.path.clone(), reason: reason.to_string() }
+        let reason = reason.to_string();
+        match &self.transport {
+            Transport::Socket(path) => ClientError::Unreachable { path: path.clone(), reason },
+            Transport::Tunnel(tunnel) => {
+                let message = format!("the connection to {} broke: {reason}", tunnel.agent());
+                TunnelErrorKind::Unreachable.error(message, "run the command again").into()
+            }
+        }
     }
 
     fn malformed(&self, reason: &impl ToString) -> ClientError {
-        ClientError::Malformed { path: self.path.clone(), reason: reason.to_string() }
+        ClientError::Malformed { path: self.location().into(), reason: reason.to_string() }
     }
 }
 

@@ -4,6 +4,7 @@ mod client;
 mod fan_out;
 mod report;
 mod search;
+mod tunnel;
 
 pub use client::{Client, ClientError, SharedSigner};
 pub use fan_out::{FanOut, Timed};
@@ -24,3 +25,4 @@ pub use search::{
     Cursors, Found, LOGS_PATH, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, REQUESTS_PATH,
     RequestsQuery, search_bounds,
 };
+pub use tunnel::{Tunnel, TunnelError, TunnelErrorKind};

@@ -172,6 +172,8 @@ pub struct MeshSearch {
 
 #[derive(Debug, Default)]
 struct MemberNames {
+    /// The agent that has listed them. A tunnel may lead to another one later.
+    location: String,
     this: String,
     up: Vec<String>,
     down: Vec<String>,
@@ -266,7 +268,9 @@ impl MeshSearch {
     }
 
     async fn members(&self) -> Result<Arc<MemberNames>, ClientError> {
-        if let Some((_, members)) = self.members.lock().as_ref().filter(|(at, _)| at.elapsed() < MEMBERS_TTL) {
+        if let Some((_, members)) = self.members.lock().as_ref().filter(|(at, _)| at.elapsed() < MEMBERS_TTL)
+            && members.location == self.client.location()
+        {
             return Ok(Arc::clone(members));
         }
         let mut names = MemberNames::default();
@@ -281,6 +285,7 @@ impl MeshSearch {
             }
         }
         names.down.retain(|node| !names.up.contains(node));
+        names.location = self.client.location();
         let names = Arc::new(names);
         *self.members.lock() = Some((Instant::now(), Arc::clone(&names)));
         Ok(names)

@@ -10,8 +10,10 @@ use clap::{Args, ValueEnum};
 use starling_admin::{Client, SharedSigner};
 use starling_config::{Sources, default, suggest};
 use starling_identity::SigningKey;
+use starling_kubernetes::access::ClusterTunnel;
 use starling_proto::{ServiceName, duration};
 
+use crate::cluster_access::ClusterArguments;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Graph};
 
@@ -39,14 +41,27 @@ pub(super) struct Global {
     /// Maximum time to wait for the agent
     #[arg(long, global = true, value_parser = duration, default_value = "10s")]
     pub(super) timeout: Duration,
+    #[command(flatten)]
+    pub(super) cluster: ClusterArguments,
+    /// Set if the command uses an agent of a Kubernetes cluster.
+    #[arg(skip)]
+    pub(super) tunnel: Option<Arc<ClusterTunnel>>,
 }
 
 impl Global {
     pub(super) fn client(&self) -> Client {
-        let local = Client::new(&self.admin, self.timeout);
+        let local = self.agent_client();
         match (&self.remote, &self.remote_key) {
             (Some(node), Some(key)) => local.at(node, Arc::clone(&key.0)),
             _ => local,
+        }
+    }
+
+    /// The agent of this host or of the cluster, whatever `--remote` says.
+    pub(super) fn agent_client(&self) -> Client {
+        match self.tunnel.clone() {
+            Some(tunnel) => Client::through(tunnel, self.timeout),
+            None => Client::new(&self.admin, self.timeout),
         }
     }
 

@@ -207,7 +207,9 @@ impl Target {
         let is_own = |hosts: &VirtualHosts| {
             hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
         };
-        let hosts = if signer.is_some() || global.is_admin_named {
+        let hosts = if global.tunnel.is_some() {
+            None
+        } else if signer.is_some() || global.is_admin_named {
             VirtualHosts::find().ok().flatten().filter(is_own)
         } else {
             VirtualHosts::find()?.inspect(|_| eprintln!("using the virtual hosts of this directory"))
@@ -319,6 +321,9 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
     let unknown = scenario.unknown_names(&services, target.hosts.as_ref());
     if !unknown.is_empty() {
         return Err(refuse(RefusalKind::NotFound, unknown));
+    }
+    if global.tunnel.is_some() && !scenario.probes.is_empty() {
+        eprintln!("note: `http` and `run` probes run on this machine, not in the cluster");
     }
     let injector = Injector::new(&target, arguments.experiment.force);
     play_scenario(&scenario, &injector, &directory_of(file)?, &arguments.experiment.reports).await

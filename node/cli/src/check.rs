@@ -55,6 +55,7 @@ fn check_failure(error: ClientError, waited: bool) -> Failure {
         ClientError::Unreachable { .. } if waited => {
             Failure::new(Exit::TimedOut, error.to_string(), "start it, or raise --timeout")
         }
+        error if waited && error.is_unreachable() => Failure::from(error).with_exit(Exit::TimedOut),
         error => error.into(),
     }
 }
@@ -65,7 +66,10 @@ fn count_failed(reports: &[CheckReport]) -> usize {
 
 /// Whether a later check can succeed: the agent may still be starting.
 const fn is_retryable(result: &Result<Vec<CheckReport>, ClientError>) -> bool {
-    matches!(result, Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Refused { .. }))
+    match result {
+        Ok(_) | Err(ClientError::Refused { .. }) => true,
+        Err(error) => error.is_unreachable(),
+    }
 }
 
 /// One line per result, with its hint below.

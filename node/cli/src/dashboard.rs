@@ -155,6 +155,7 @@ async fn require_token(State(dashboard): Shared, request: Request, next: Next) -
 fn respond(result: Result<impl IntoResponse, ClientError>) -> Response {
     match result {
         Ok(response) => response.into_response(),
+        Err(ClientError::Tunnel(error)) => error_response(StatusCode::BAD_GATEWAY, error.message, error.hint),
         Err(error) => error_response(StatusCode::BAD_GATEWAY, error.to_string(), "is the agent running?"),
     }
 }

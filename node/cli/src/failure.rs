@@ -3,12 +3,12 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use starling_admin::ClientError;
+use starling_admin::{ClientError, TunnelError, TunnelErrorKind};
 use starling_config::{ConfigError, without_secrets};
 use starling_documents::{Refusal, RefusalKind};
 use starling_identity::ca::CaError;
 
-use crate::output::counted;
+use crate::output::{counted, sanitize};
 
 const BROKEN_PIPE: &str = "stdout is closed";
 
@@ -107,6 +107,7 @@ impl From<ClientError> for Failure {
             ClientError::Denied { .. } => {
                 Self::new(Exit::Denied, message, "run this as the user that runs the agent, or as root")
             }
+            ClientError::Tunnel(error) => error.into(),
             ClientError::TimedOut(_) => Self::new(Exit::TimedOut, message, "raise --timeout"),
             ClientError::NotFound(response) => Self::new(Exit::NotFound, message, response.hint),
             ClientError::Refused { status, response } => {
@@ -118,6 +119,18 @@ impl From<ClientError> for Failure {
                 Self::new(Exit::Failed, message, "are the agent and this program of the same version?")
             }
         }
+    }
+}
+
+impl From<TunnelError> for Failure {
+    fn from(TunnelError { kind, message, hint }: TunnelError) -> Self {
+        let exit = match kind {
+            TunnelErrorKind::Unreachable => Exit::Unreachable,
+            TunnelErrorKind::Denied => Exit::Denied,
+            TunnelErrorKind::NotFound => Exit::NotFound,
+            TunnelErrorKind::Failed => Exit::Failed,
+        };
+        Self::new(exit, sanitize(&message), sanitize(&hint))
     }
 }
 

@@ -13,6 +13,7 @@ use starling_agent::{Node, Programs};
 use starling_config::{self as config, Host, Sources, default};
 use starling_documents::Hash;
 use starling_identity::{IdentityFiles, ca};
+use starling_kubernetes::access::{AccessOptions, relay};
 use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
@@ -36,8 +37,11 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Print the configuration with which an enroller admits the pods of the cluster that kubectl reaches
-    Trust(TrustArguments),
+    /// Print the configuration with which an enroller admits the pods of the cluster in your kubeconfig
+    Trust(AccountRule),
+    /// Connect stdin and stdout to the admin socket; `starling --kube` runs it in an agent's pod
+    #[command(hide = true)]
+    Relay,
     /// Run the node agent; the Helm chart does this on each node
     #[command(hide = true)]
     Node(NodeArguments),
@@ -84,15 +88,6 @@ impl AccountRule {
     fn to_toml(&self, trust: &ClusterTrust) -> String {
         trust.to_toml(&self.namespace, &self.services.iter().map(ToString::to_string).collect::<Vec<_>>())
     }
-}
-
-#[derive(Debug, Args)]
-pub(super) struct TrustArguments {
-    /// Context of the kubeconfig [default: the current one]
-    #[arg(long)]
-    context: Option<String>,
-    #[command(flatten)]
-    rule: AccountRule,
 }
 
 #[derive(Debug, Args)]
@@ -146,9 +141,10 @@ pub(super) struct WebhookArguments {
     sidecar: SidecarArguments,
 }
 
-pub(super) fn run(verb: Verb) -> Result<(), Failure> {
+pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Trust(arguments) => Ok(write_stdout(&arguments.rule.to_toml(&trust(arguments.context.as_deref())?))?),
+        Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
+        Verb::Relay => block_on(async { Ok(relay::run(&global.admin).await?) }),
         Verb::Node(arguments) if arguments.standby => block_on(until_terminated(async {
             node_agent::stand_by(&arguments.dirs).await;
             Err(anyhow::anyhow!("the agent that has replaced this one is gone: this one starts again"))
@@ -182,8 +178,14 @@ async fn until_terminated(task: impl Future<Output = anyhow::Result<()>>) -> Res
     }
 }
 
-/// Uses kubectl, which knows all ways in which a kubeconfig authenticates.
-fn trust(context: Option<&str>) -> Result<ClusterTrust, Failure> {
+/// Prefers kubectl: that of a distribution such as k3s finds a kubeconfig in a place of its own.
+fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if options.kubeconfig.is_some() || !std::env::split_paths(&path).any(|dir| dir.join("kubectl").is_file()) {
+        return block_on(async { Ok(Box::pin(options.trust()).await?) });
+    }
+
+    let context = options.context.as_deref();
     let kubectl = |arguments: &[&str]| {
         let mut command = Command::new("kubectl");
         command.args(context.map(|context| format!("--context={context}"))).args(arguments).stderr(Stdio::inherit());
@@ -272,15 +274,25 @@ async fn join_as_node_agent(config: &config::Config) -> Result<IdentityFiles, Fa
 impl SidecarArguments {
     async fn resolve(self, global: &Global) -> Result<Sidecar, Failure> {
         let missing = |option: &str| {
-            let hint = "or run this on a host of the mesh, with access to its agent";
+            let hint = "or run this on a host of the mesh, with access to its agent, or with --kube";
             Failure::new(Exit::Usage, format!("{option} is required"), hint)
         };
-        let (client, mut seeds) = (global.client(), self.seeds);
+        let client = global.client();
         let fingerprint = match self.fingerprint {
             Some(fingerprint) => Some(fingerprint.to_string()),
+            None if global.tunnel.is_some() => client.identity().await?.fingerprint,
             None => client.identity().await.ok().and_then(|identity| identity.fingerprint),
         };
         let fingerprint = fingerprint.ok_or_else(|| missing("--fingerprint"))?;
+
+        let mut seeds = self.seeds;
+        if seeds.is_empty()
+            && let Some(tunnel) = &global.tunnel
+        {
+            for seed in tunnel.seeds().await? {
+                seeds.push(config::parse_seed(seed.trim()).map_err(Failure::failed)?);
+            }
+        }
         if seeds.is_empty() {
             seeds.push(Seed::Addr(client.status().await.map_err(|_| missing("--seed"))?.node.address));
         }

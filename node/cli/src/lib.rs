@@ -16,6 +16,7 @@ mod ca;
 mod capture;
 mod chaos;
 mod check;
+mod cluster_access;
 mod configuration;
 mod dashboard;
 mod demo;
@@ -47,18 +48,20 @@ mod trial;
 mod why;
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use args::Global;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use failure::Failure;
+use failure::{Exit, Failure};
 use output::{Format, Graph, print_document, write_stdout};
 use runtime::block_on;
 use serde_json::json;
 use starling_admin::ServiceChange;
 use starling_host::memory::forbid_core_files;
+use starling_kubernetes::access::{ClusterTunnel, has_kubeconfig};
 use starling_kubernetes::cni::NodeDirs;
 
 #[derive(Debug, Parser)]
@@ -196,6 +199,25 @@ enum Verb {
     Version,
 }
 
+impl Verb {
+    /// Whether the command changes this host or its agent.
+    const fn is_local(&self) -> bool {
+        use chaos::Verb::{Down, Exec, Up};
+
+        matches!(
+            self,
+            Self::Agent(_)
+                | Self::Reload
+                | Self::Register(_)
+                | Self::Deregister(_)
+                | Self::Drain
+                | Self::Join(_)
+                | Self::Capture(_)
+                | Self::Chaos(Up(_) | Down(_) | Exec(_))
+        )
+    }
+}
+
 /// Runs the command given in the process arguments.
 pub fn run() -> ExitCode {
     // SIGHUP must not end an agent that is still starting. The agent unblocks it once it can reload.
@@ -211,10 +233,17 @@ pub fn run() -> ExitCode {
         runtime::unblock_hangup();
     }
 
+    let could_use_cluster = cli.global.tunnel.is_none() && !cli.global.is_admin_named && !cli.verb.is_local();
     match dispatch(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => {
+            let code = failure.report();
+            if failure.exit() == Exit::Unreachable && could_use_cluster && has_kubeconfig() {
+                eprintln!("  hint: for the cluster in your kubeconfig, add --kube or set STARLING_KUBE=1");
+            }
+            code
+        }
     }
 }
 
@@ -237,10 +266,22 @@ fn parse() -> Cli {
     if cli.global.graph.is_some() && !matches!(cli.verb, Verb::Edges(_)) {
         Cli::command().error(ErrorKind::InvalidValue, "only `starling edges` has the formats dot and mermaid").exit();
     }
+
+    let uses_cluster = cli.global.cluster.is_chosen(&matches);
+    if uses_cluster.unwrap_or_else(|conflict| Cli::command().error(ErrorKind::ArgumentConflict, conflict).exit()) {
+        let options = cli.global.cluster.options(cli.global.timeout);
+        cli.global.tunnel = Some(Arc::new(ClusterTunnel::new(options, |agent| eprintln!("using {agent}"))));
+    }
     cli
 }
 
 fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
+    if global.tunnel.is_some() && verb.is_local() {
+        let hint =
+            "leave out the Kubernetes options and STARLING_KUBE; a cluster's agents follow its pods and Helm values";
+        return Err(Failure::new(Exit::Usage, "this command acts on the local host, not on a cluster", hint));
+    }
+
     match verb {
         Verb::Agent(arguments) => agent::run(arguments),
         Verb::Demo(arguments) => block_on(demo::run(&arguments)),
@@ -274,7 +315,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Inject(arguments) => block_on(kubernetes::inject(&global, arguments)),
         Verb::Webhook(arguments) => block_on(kubernetes::webhook(&global, arguments)),
         Verb::Cni(dirs) => kubernetes::cni(&dirs),
-        Verb::K8s(verb) => kubernetes::run(verb),
+        Verb::K8s(verb) => kubernetes::run(&global, verb),
         Verb::Status => block_on(status::status(&global)),
         Verb::Check(arguments) => block_on(check::check(&global, &arguments)),
         Verb::ForceLeave(arguments) => block_on(members::force_leave(&global, &arguments)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_admin::{MemberState, TokenReport};
+use starling_admin::{ClientError, MemberState, TokenReport};
 use starling_config as config;
 use starling_documents::Revocation;
 use starling_identity::{JoinToken, TokenRequest};
@@ -80,12 +80,13 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     }
     let mut seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
     if seeds.is_empty() {
-        let members = global.client().members().await.map_err(|_| {
-            Failure::new(
+        let members = global.client().members().await.map_err(|error| match error {
+            ClientError::Tunnel(error) => error.into(),
+            _ => Failure::new(
                 Exit::Failed,
                 "no seed is given, and no agent runs here",
                 "name a node with --seed 10.0.0.1:7947",
-            )
+            ),
         })?;
         let up = members.iter().filter(|member| member.state == MemberState::Alive);
         seeds = up.map(|member| member.address.to_string()).take(DEFAULT_SEEDS).collect();

@@ -438,7 +438,7 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
             Ok(report) if runs(&report.trials) => {}
             Ok(_) => break,
             // The agent may restart.
-            Err(ClientError::Unreachable { .. }) if trials.iter().any(|one| clock::now_millis() < one.trial.until) => {}
+            Err(error) if error.is_unreachable() && trials.iter().any(|one| clock::now_millis() < one.trial.until) => {}
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -16,7 +16,7 @@ use super::{default, raw};
 
 const PREFIX: &str = "STARLING_";
 /// Variables of the command line, without the prefix.
-const COMMAND_LINE: [&str; 2] = ["ADMIN", "CONFIG"];
+const COMMAND_LINE: [&str; 5] = ["ADMIN", "CONFIG", "KUBE", "KUBE_CONTEXT", "KUBE_NAMESPACE"];
 /// Maximum size of a file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Maximum number of files in a hint.

@@ -5,8 +5,10 @@
 //! - [`lifecycle`]: the node agent's process, from the takeover to its exit or standby
 //! - [`sidecar`]: adds an agent to a pod; [`webhook`] does that when the pod is created
 //! - [`gateway`]: lets pods outside the mesh call its services
+//! - [`access`]: lets the command line reach an agent with a kubeconfig
 //! - [`bootstrap`]: creates a mesh for a cluster without seeds
 
+pub mod access;
 mod api;
 pub mod bootstrap;
 pub mod cni;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_admin::{Client, ClientError, MAX_FOUND, MeshFound, MeshSearch};
+use starling_admin::{ClientError, MAX_FOUND, MeshFound, MeshSearch};
 use starling_history::Missing;
 use starling_proto::ServiceName;
 
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 
 pub(crate) fn mesh_search(global: &Global) -> MeshSearch {
-    MeshSearch::new(Client::new(&global.admin, global.timeout), global.remote_key.clone().map(|key| key.0))
+    MeshSearch::new(global.agent_client(), global.remote_key.clone().map(|key| key.0))
 }
 
 /// Prints each warning of a result once, for as long as it applies.
@@ -122,7 +122,7 @@ pub(crate) fn trace_id(text: &str) -> Result<String, String> {
 
 /// A service may start later, or be gone with its history still there; so a wrong name is no error.
 pub(super) async fn warn_of_unknown(global: &Global, service: &ServiceName) -> Result<(), Failure> {
-    let client = Client::new(&global.admin, global.timeout);
+    let client = global.agent_client();
     if let Err(ClientError::NotFound(_)) = client.endpoints(service).await {
         let services = client.services().await?;
         let same = services.iter().find(|other| other.name.name() == service.name());
