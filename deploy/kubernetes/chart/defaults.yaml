@@ -16,6 +16,7 @@ nodeAgent:
   adminPort: 4191
   adminAddress: 127.0.0.1
   shards: 2
+  minReadySeconds: 10
   priorityClassName: system-node-critical
   nodeSelector: {}
   tolerations:

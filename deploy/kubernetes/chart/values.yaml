@@ -28,6 +28,8 @@ nodeAgent:
   adminAddress: 127.0.0.1
   # Worker threads.
   shards: 2
+  # Seconds for which a new agent must be ready before an upgrade continues. Until then, the old one can take the node back.
+  minReadySeconds: 10
   priorityClassName: system-node-critical
   nodeSelector: {}
   tolerations:

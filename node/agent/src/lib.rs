@@ -16,6 +16,7 @@ mod listeners;
 mod memory;
 mod mesh_history;
 mod node_metrics;
+mod preflight;
 mod quotas;
 mod rate_limit_service;
 mod recorder;
@@ -34,6 +35,7 @@ mod workloads;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -49,6 +51,7 @@ use identity::IdentityManager;
 use listeners::Listeners;
 pub use listeners::check_tls_files;
 use mesh_history::MeshHistory;
+pub use preflight::{check_addresses, check_start};
 use recorder::{HistoryClock, Recorder};
 pub use registry::configured::check_catalog_limits;
 use registry::registered::Registrations;
@@ -263,18 +266,19 @@ impl Node {
     /// # Errors
     /// If requests were aborted after the drain timeout.
     pub async fn stop(self) -> Result<(), Unfinished> {
-        self.stop_with(async |_| {}).await
+        self.stop_with(Successor::Unknown, async |_| {}).await
     }
 
     /// The same. Calls `set_paused` before the node stops accepting connections, and when it accepts them again.
-    pub async fn stop_with(self, set_paused: impl AsyncFn(bool)) -> Result<(), Unfinished> {
+    pub async fn stop_with(self, successor: Successor, set_paused: impl AsyncFn(bool)) -> Result<(), Unfinished> {
         let (State { membership, proxy, capture, .. }, drain) = (&*self.state, self.drain);
         let timeout = proxy.defaults.load().drain_timeout;
         let deadline = tokio::time::Instant::now() + timeout;
+        self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
         let _ = membership.go_away(STOP_REASON).await;
         drain.start();
         let mut finished = drain.settle(deadline).await;
-        if !is_only_instance(proxy, membership) {
+        if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
         }
         // End the redirects before the listeners close, so that new connections reach their original destination.
@@ -298,6 +302,17 @@ impl Node {
         self.admin.stop().await;
         if finished { Ok(()) } else { Err(Unfinished(timeout)) }
     }
+}
+
+/// The process that runs a node after it has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Successor {
+    /// There may be none.
+    Unknown,
+    /// One will start soon. The node does not leave the mesh, so calls to its instances wait.
+    Expected,
+    /// One has started. In addition, `/ready` passes during the drain.
+    Waiting,
 }
 
 /// Why a node did not start. No part of it runs then.

@@ -61,6 +61,8 @@ pub(crate) struct State {
     /// TLS servers of all ingresses.
     pub(crate) ingresses: ArcSwap<Vec<EdgeServer>>,
     pub(crate) workload_status: ArcSwap<WorkloadStatus>,
+    /// The node drains for a process that waits to take over.
+    pub(crate) is_replaced: AtomicBool,
     pub(crate) started: Instant,
     listener_reports: Mutex<Vec<ListenerReport>>,
     latest: Mutex<LatestStatus>,
@@ -99,6 +101,7 @@ impl State {
             capture: CaptureStatus::new(proxy.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
             ingresses: ArcSwap::from_pointee(ingresses),
             workload_status: ArcSwap::default(),
+            is_replaced: AtomicBool::new(false),
             started,
             listener_reports: Mutex::new(listener_reports),
             latest: Mutex::new(LatestStatus { status: None, at: started }),
@@ -211,7 +214,7 @@ impl State {
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
     }
 
-    fn check_ready(&self) -> Result<(), String> {
+    pub(crate) fn check_ready(&self) -> Result<(), String> {
         let bind = self.config.load().mesh.bind;
         if !is_local(bind) {
             return Err(format!("this host no longer has the address {bind}, by which other nodes reach it"));
@@ -262,7 +265,7 @@ impl State {
 
     /// See [`starling_admin_server::Source::ready`].
     pub(crate) fn is_ready(&self) -> Result<(), String> {
-        if self.proxy.drain.is_started() {
+        if self.proxy.drain.is_started() && !self.is_replaced.load(Relaxed) {
             return Err("the node is draining".to_owned());
         }
         if let Some(reason) = &self.workload_status.load().not_ready {

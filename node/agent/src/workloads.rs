@@ -87,6 +87,12 @@ impl Workloads {
         Ok(guard)
     }
 
+    /// Why this node is not connected to the mesh.
+    pub fn mesh_problem(&self) -> Option<String> {
+        let alone = || self.state.is_alone().then(|| "no other member responds".to_owned());
+        self.state.check_ready().err().or_else(alone)
+    }
+
     /// Sets additional results of `starling check`, and the reason why `/ready` fails.
     pub fn set_status(&self, checks: Vec<CheckReport>, not_ready: Option<String>) {
         self.state.workload_status.store(Arc::new(WorkloadStatus { checks, not_ready }));

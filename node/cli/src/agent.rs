@@ -70,6 +70,17 @@ impl Prepared {
         Ok(Self { loaded, identity, unwritten, config_source, log_writer })
     }
 
+    pub(super) const fn loaded(&self) -> &Loaded {
+        &self.loaded
+    }
+
+    /// Reads the identity again, in case it was renewed since [`Prepared::new`].
+    pub(super) fn update_identity(&mut self) {
+        if let Ok((_, identity)) = (self.config_source.read)(&self.unwritten) {
+            self.identity = identity;
+        }
+    }
+
     /// Starts the node. The guard flushes the log when it is dropped.
     pub(super) async fn start(self, programs: Programs) -> Result<(Node, WorkerGuard), Failure> {
         let node = Box::pin(Node::start_for(programs, &self.loaded, self.identity)).await?;

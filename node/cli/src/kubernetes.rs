@@ -1,5 +1,6 @@
 //! `starling inject`, `webhook`, `cni` and `k8s`: commands for Kubernetes, and the programs that the Helm chart runs.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
-use starling_kubernetes::{gateway, node_agent, webhook};
+use starling_kubernetes::{gateway, webhook};
 use starling_proto::{Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
@@ -34,6 +35,9 @@ use crate::runtime::{ShutdownSignals, block_on};
 /// Agents with the network of a Kubernetes node have no listeners for its programs, which could call as any service.
 const NO_LISTENERS: [&str; 4] = ["dns.listen=off", "capture.listen=off", "proxy.http=off", "proxy.socks5=off"];
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The kernel releases the lock of the previous agent and its ports in any order.
+const PORT_RELEASE_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_PORT_RELEASE_CHECKS: usize = 25;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -99,7 +103,7 @@ pub(super) struct NodeArguments {
     node_name: String,
     #[command(flatten)]
     dirs: NodeDirs,
-    /// Only wait: another agent has taken over
+    /// Serve again only if the agent that has taken over is gone
     #[arg(long, hide = true)]
     standby: bool,
 }
@@ -145,10 +149,6 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
         Verb::Relay => block_on(async { Ok(relay::run(&global.admin).await?) }),
-        Verb::Node(arguments) if arguments.standby => block_on(until_terminated(async {
-            node_agent::stand_by(&arguments.dirs).await;
-            Err(anyhow::anyhow!("the agent that has replaced this one is gone: this one starts again"))
-        })),
         Verb::Node(arguments) => run_node_agent(arguments),
         Verb::Gateway { suffix } => block_on(async {
             let (_log, mut signals) = (start_log(LevelFilter::INFO), ShutdownSignals::listen()?);
@@ -209,7 +209,7 @@ fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
     Ok(ClusterTrust { issuer, keys, url: format!("{server}/openid/v1/jwks"), url_ca, url_token_file: None })
 }
 
-fn run_node_agent(NodeArguments { configuration, node_name, dirs, .. }: NodeArguments) -> Result<(), Failure> {
+fn run_node_agent(NodeArguments { configuration, node_name, dirs, standby }: NodeArguments) -> Result<(), Failure> {
     let mut sources = configuration.sources();
     let below = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
     sources.set.extend([below("identity.dir", "identity"), below("node.data_dir", "data")]);
@@ -218,7 +218,7 @@ fn run_node_agent(NodeArguments { configuration, node_name, dirs, .. }: NodeArgu
     let launcher = Launcher { sources, rejoin: None };
     let stopped = block_on(async {
         let mut signals = ShutdownSignals::listen()?;
-        Box::pin(lifecycle::run(launcher, dirs, node_name, async { _ = signals.next().await })).await
+        Box::pin(lifecycle::run(launcher, dirs, node_name, standby, async { _ = signals.next().await })).await
     })?;
     Ok(stopped.finish()?)
 }
@@ -246,7 +246,26 @@ impl NodeLauncher for Launcher {
         Ok(prepared)
     }
 
-    async fn start(prepared: Prepared) -> Result<(Node, WorkerGuard), Failure> {
+    async fn check(&mut self, prepared: &Prepared, own_ports: &BTreeSet<u16>) -> anyhow::Result<()> {
+        starling_agent::check_start(prepared.loaded(), own_ports)?;
+
+        // With the stored identity and members, wrong values would only show on the next new node.
+        if let Err(failure) = Box::pin(join::join_as_pod(&prepared.loaded().config, true)).await {
+            anyhow::bail!("cannot join with these seeds and this fingerprint: {failure}");
+        }
+        self.rejoin = None;
+        Ok(())
+    }
+
+    async fn start(mut prepared: Prepared) -> Result<(Node, WorkerGuard), Failure> {
+        for _ in 0..MAX_PORT_RELEASE_CHECKS {
+            tokio::time::sleep(PORT_RELEASE_INTERVAL).await;
+            if starling_agent::check_addresses(prepared.loaded(), &BTreeSet::new()).is_ok() {
+                break;
+            }
+        }
+
+        prepared.update_identity();
         prepared.start(Programs::Pods).await
     }
 

@@ -1,7 +1,7 @@
 //! Starling in Kubernetes. None of these parts is needed to carry a request of a running pod, except the node agent's
 //! proxy and the gateway's connections.
 //!
-//! - [`node_agent`]: serves the labelled pods of one node; [`cni`] holds new pods back until it has captured them
+//! - `node_agent`: serves the labelled pods of one node; [`cni`] holds new pods back until it has captured them
 //! - [`lifecycle`]: the node agent's process, from the takeover to its exit or standby
 //! - [`sidecar`]: adds an agent to a pod; [`webhook`] does that when the pod is created
 //! - [`gateway`]: lets pods outside the mesh call its services
@@ -14,7 +14,7 @@ pub mod bootstrap;
 pub mod cni;
 pub mod gateway;
 pub mod lifecycle;
-pub mod node_agent;
+mod node_agent;
 mod node_socket;
 mod objects;
 mod plan;

@@ -1,19 +1,24 @@
 //! The process of a node agent: prepares, takes over from the previous agent, serves, and then exits or stands by.
 
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::Context;
 use starling_agent::Node;
 
-use crate::cni::NodeDirs;
-use crate::node_agent::{Ending, NodeAgent};
+use crate::cni::{NodeDirs, install};
+use crate::node_agent::{Ending, NodeAgent, Probation, Served, Takeover};
 
-/// The kernel releases the lock of the previous agent and its ports in any order.
-const PORT_RELEASE_TIME: Duration = Duration::from_millis(20);
+/// Exists once an agent of this pod has been active, or has asked to be. Its volume outlives a container.
+const ATTEMPTED: &str = "/run/starling/takeover-attempted";
+const STANDBY_FLAG: &str = "--standby";
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Configures and starts the mesh node of a node agent.
 pub trait NodeLauncher {
@@ -27,6 +32,13 @@ pub trait NodeLauncher {
     /// Loads configuration and identity. The previous agent still runs, so this must not bind ports.
     fn prepare(&mut self, zone: Option<&str>) -> impl Future<Output = Result<Self::Prepared, Self::Error>>;
 
+    /// Fails if the node could not start or join in place of the previous agent, which may listen on `own_ports`.
+    fn check(
+        &mut self,
+        prepared: &Self::Prepared,
+        own_ports: &BTreeSet<u16>,
+    ) -> impl Future<Output = anyhow::Result<()>>;
+
     /// Starts the node, after the previous agent has stopped.
     fn start(prepared: Self::Prepared) -> impl Future<Output = Result<(Node, Self::Guard), Self::Error>>;
 
@@ -39,6 +51,7 @@ pub trait NodeLauncher {
 pub struct Stopped {
     ending: Ending,
     state_dir: PathBuf,
+    standby: Option<OwnedFd>,
     _lock: Option<File>,
 }
 
@@ -47,22 +60,25 @@ pub async fn run<L: NodeLauncher>(
     mut launcher: L,
     dirs: NodeDirs,
     node_name: String,
+    is_standby: bool,
     terminated: impl Future<Output = ()>,
 ) -> Result<Stopped, L::Error> {
     let mut terminated = pin!(terminated);
     let state_dir = dirs.state_dir.clone();
 
-    // Everything that can fail early comes before the previous agent is asked to stop.
     let starting = async {
-        let mut agent = NodeAgent::prepare(dirs, node_name).await?;
+        let agent = NodeAgent::prepare(dirs.clone(), node_name).await?;
         let prepared = launcher.prepare(agent.zone()).await?;
-        let lock = agent.take_over().await?;
-        tokio::time::sleep(PORT_RELEASE_TIME).await;
-        Ok::<_, L::Error>((agent, prepared, lock))
+        let takeover = if is_standby {
+            (stand_by(&state_dir).await?, None)
+        } else {
+            take_over(&state_dir, Path::new(ATTEMPTED), pass_checks(&mut launcher, &prepared, &agent, &dirs)).await?
+        };
+        Ok::<_, L::Error>((agent, prepared, takeover))
     };
-    let (agent, prepared, lock) = tokio::select! {
+    let (agent, prepared, (takeover, probation)) = tokio::select! {
         started = Box::pin(starting) => started?,
-        () = &mut terminated => return Ok(Stopped { ending: Ending::Terminated, state_dir, _lock: None }),
+        () = &mut terminated => return Ok(Stopped { ending: Ending::Terminated, state_dir, standby: None, _lock: None }),
     };
 
     let (node, _guard) = L::start(prepared).await?;
@@ -70,12 +86,69 @@ pub async fn run<L: NodeLauncher>(
         launcher.refresh_identity().await;
         std::future::pending().await
     };
-    let ending = tokio::select! {
-        ending = Box::pin(agent.serve(node, terminated)) => ending?,
+    let Served { ending, standby } = tokio::select! {
+        served = Box::pin(agent.serve(node, takeover.sockets, probation, terminated)) => served?,
         never = Box::pin(refresh) => never,
     };
 
-    Ok(Stopped { ending, state_dir, _lock: Some(lock) })
+    Ok(Stopped { ending, state_dir, standby, _lock: Some(takeover.lock) })
+}
+
+async fn stand_by(state_dir: &Path) -> anyhow::Result<Takeover> {
+    tracing::info!("standing by while the next agent serves");
+    let takeover = Takeover::stand_by(state_dir, std::io::stdin().as_fd().try_clone_to_owned()?).await?;
+    tracing::warn!("the next agent is gone: this one serves again");
+    Ok(takeover)
+}
+
+/// Takes a node without an agent at once, and another one after `checks`. A pod asks for the handover only once, so that
+/// a container that keeps crashing does not keep interrupting the node.
+async fn take_over(
+    state_dir: &Path,
+    attempted: &Path,
+    checks: impl Future<Output = ()>,
+) -> anyhow::Result<(Takeover, Option<Probation>)> {
+    let may_ask = async {
+        if attempted.exists() {
+            tracing::error!(
+                "the previous agent keeps serving: this container has restarted, see `kubectl logs --previous`. \
+                 Roll back, or delete this pod to try again"
+            );
+            std::future::pending::<()>().await;
+        }
+        checks.await;
+    };
+    let vacant = tokio::select! {
+        biased;
+        takeover = Takeover::when_vacant(state_dir) => Some(takeover?),
+        () = Box::pin(may_ask) => None,
+    };
+
+    std::fs::write(attempted, "").with_context(|| attempted.display().to_string())?;
+    if let Some(takeover) = vacant {
+        return Ok((takeover, None));
+    }
+
+    tracing::info!("waiting for the previous agent to drain");
+    let takeover = Takeover::request(state_dir).await?;
+    let probation = Probation::start(state_dir.to_owned(), !takeover.sockets.is_empty())?;
+    Ok((takeover, Some(probation)))
+}
+
+/// Repeats the checks instead of exiting: their cause may pass, and the kubelet's backoff grows to minutes.
+async fn pass_checks<L: NodeLauncher>(launcher: &mut L, prepared: &L::Prepared, agent: &NodeAgent, dirs: &NodeDirs) {
+    loop {
+        let checks = async {
+            let own_ports = agent.wait_for_turn().await?;
+            let dirs = dirs.clone();
+            tokio::task::spawn_blocking(move || install::check(&dirs)).await??;
+            launcher.check(prepared, &own_ports).await
+        };
+        let Err(error) = Box::pin(checks).await else { return };
+
+        tracing::error!("the previous agent keeps serving: {}", format!("{error:#}").replace("\n  ", "; "));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 impl Stopped {
@@ -86,7 +159,10 @@ impl Stopped {
             Ending::Uninstalled => std::fs::remove_dir_all(&self.state_dir),
             // The kubelet would restart a container that ends. `exec` closes all ports and the lock.
             Ending::Replaced => {
-                Err(Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--standby").exec())
+                let mut arguments = std::env::args_os().filter(|argument| argument != STANDBY_FLAG);
+                let mut command = Command::new("/proc/self/exe");
+                command.arg0(arguments.next().unwrap_or_default()).args(arguments).arg(STANDBY_FLAG);
+                Err(command.stdin(self.standby.map_or_else(Stdio::null, Stdio::from)).exec())
             }
         }
     }
@@ -94,13 +170,40 @@ impl Stopped {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn pod_asks_for_the_handover_only_after_its_checks_and_only_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let attempted = dir.join("attempted");
+        let active = Takeover::when_vacant(dir).await.unwrap();
+
+        assert!(take_over(dir, &attempted, pending()).now_or_never().is_none());
+        assert!(!attempted.exists());
+
+        let attempts = Cell::new(0);
+        for _ in 0..2 {
+            let checks = async { attempts.set(attempts.get() + 1) };
+            assert!(take_over(dir, &attempted, checks).now_or_never().is_none());
+        }
+        assert_eq!(attempts.get(), 1);
+
+        drop(active);
+        let (_, probation) = take_over(dir, &attempted, pending()).await.unwrap();
+        assert!(probation.is_none(), "a node without an agent is served without conditions");
+    }
 
     #[test]
     fn state_is_removed_only_after_an_uninstallation() {
         for (ending, is_kept) in [(Ending::Terminated, true), (Ending::Uninstalled, false)] {
             let dir = tempfile::tempdir().unwrap();
-            Stopped { ending, state_dir: dir.path().to_owned(), _lock: None }.finish().unwrap();
+            Stopped { ending, state_dir: dir.path().to_owned(), standby: None, _lock: None }.finish().unwrap();
             assert_eq!(dir.path().exists(), is_kept, "{ending:?}");
         }
     }

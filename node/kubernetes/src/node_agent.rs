@@ -2,25 +2,31 @@
 //! CNI plugin, and passes its pods to the next agent.
 
 mod cni_entry;
+mod drain;
 mod ending;
+mod probation;
 mod report;
+mod rollout;
 mod takeover;
 mod watches;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use starling_agent::{CheckReport, Node, Workloads};
+use starling_agent::{CheckReport, Node, Successor, Workloads};
 use starling_host::capture::PodSockets;
 
 use self::cni_entry::CniEntry;
+use self::drain::Drain;
 pub(crate) use self::ending::Ending;
 use self::ending::ending_of;
-pub use self::takeover::stand_by;
+pub(crate) use self::probation::Probation;
+pub(crate) use self::takeover::Takeover;
 use self::watches::Watches;
 use crate::api::{Cluster, Kind};
 use crate::cni::{NodeDirs, STOPPED, install};
@@ -36,8 +42,6 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum wait for the API server to report a pod that the runtime starts. It never reports static pods by their UID.
 const UNKNOWN_POD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for connections in the backlog to be accepted, after new ones are held back.
-const BACKLOG_TIME: Duration = Duration::from_millis(50);
 /// Time for which `starling check` reports that the rules of a pod were repaired.
 const REPAIR_WINDOW: Duration = Duration::from_mins(10);
 
@@ -47,7 +51,13 @@ pub(crate) struct NodeAgent {
     dirs: NodeDirs,
     node_name: String,
     zone: Option<String>,
-    inherited: BTreeMap<String, PodSockets>,
+}
+
+/// An agent whose node has stopped.
+pub(crate) struct Served {
+    pub(crate) ending: Ending,
+    /// The argument of [`Takeover::stand_by`], if the agent was replaced.
+    pub(crate) standby: Option<OwnedFd>,
 }
 
 impl NodeAgent {
@@ -60,7 +70,7 @@ impl NodeAgent {
             Ok(Ok(node)) => node.metadata.labels.and_then(|mut labels| labels.remove(ZONE_LABEL)),
             _ => Plan::load(&dirs.state_dir).zone,
         };
-        Ok(Self { cluster, dirs, node_name, zone, inherited: BTreeMap::new() })
+        Ok(Self { cluster, dirs, node_name, zone })
     }
 
     /// Zone of the Kubernetes node.
@@ -69,10 +79,31 @@ impl NodeAgent {
     }
 
     /// Serves the pods until `terminated` or until the next agent starts, and then stops the node.
-    pub(crate) async fn serve(self, node: Node, terminated: impl Future<Output = ()>) -> anyhow::Result<Ending> {
-        let Self { cluster, dirs, node_name, zone, inherited } = self;
-        let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
+    pub(crate) async fn serve(
+        self,
+        node: Node,
+        inherited: BTreeMap<String, PodSockets>,
+        probation: Option<Probation>,
+        terminated: impl Future<Output = ()>,
+    ) -> anyhow::Result<Served> {
         let workloads = node.workloads().clone();
+        workloads.set_status(Vec::new(), Some("the pods are being captured".to_owned()));
+
+        let (drain, stopping) = drain::control(node);
+        let following = Box::pin(self.follow_pods(workloads, drain, inherited, probation, terminated));
+        tokio::join!(following, stopping).0
+    }
+
+    async fn follow_pods(
+        self,
+        workloads: Workloads,
+        mut drain: Drain,
+        inherited: BTreeMap<String, PodSockets>,
+        probation: Option<Probation>,
+        terminated: impl Future<Output = ()>,
+    ) -> anyhow::Result<Served> {
+        let Self { cluster, dirs, node_name, zone } = self;
+        let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
         let mut watches = Watches::start(&cluster, &node_name);
         let mut agent = Running {
@@ -80,20 +111,38 @@ impl NodeAgent {
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited),
             cni: CniEntry::default(),
             waiting: Vec::new(),
+            successors: Vec::new(),
+            probation,
             repaired: BTreeMap::new(),
             reported: Vec::new(),
             workloads,
             dirs,
         };
         agent.pods.find_sandboxes(&agent.plan);
-        let (mut ticks, mut terminated) = (tokio::time::interval(TICK), pin!(terminated));
+
+        let mut terminated = pin!(terminated);
+        let mut is_terminated = false;
+        let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let ending = loop {
             agent.pods.apply(&agent.plan).await;
             agent.respond_to_waiting();
             agent.report(watches.error());
             tokio::select! {
-                () = &mut terminated => break ending_of(&cluster, &watches).await,
+                () = &mut terminated, if !is_terminated => {
+                    is_terminated = true;
+                    match ending_of(&cluster, &watches).await {
+                        Ending::Uninstalled => break Ending::Uninstalled,
+                        _ if agent.pods.sockets().len() == 0 => drain.start(Successor::Unknown),
+                        _ => drain.start(Successor::Expected),
+                    }
+                }
+                pause = drain.next_pause() => match pause {
+                    // A successor accepts the connections in the backlog.
+                    Some(pause) => agent.set_paused(pause.is_paused && agent.successors.is_empty()),
+                    None if is_terminated => break Ending::Terminated,
+                    None => break Ending::Replaced,
+                },
                 () = watches.changed() => {
                     let plan = watches.next_plan(&agent.plan, cluster.namespace(), &agent.workloads);
                     agent.set_plan(plan).await;
@@ -101,14 +150,13 @@ impl NodeAgent {
                 Ok(()) = policies.changed() => {}
                 _ = ticks.tick() => agent.on_tick().await,
                 Some((request, client)) = requests.recv() => if agent.on_request(request, client) {
-                    break Ending::Replaced;
+                    drain.start(Successor::Waiting);
                 },
             }
         };
         // The plugin asks the next agent.
         drop((requests, std::mem::take(&mut agent.waiting)));
-        agent.stop(node, ending).await;
-        Ok(ending)
+        agent.stop(drain, ending).await
     }
 }
 
@@ -127,6 +175,9 @@ struct Running {
     pods: Pods,
     cni: CniEntry,
     waiting: Vec<WaitingPod>,
+    /// Agents that get the sockets of the pods after the drain.
+    successors: Vec<Client>,
+    probation: Option<Probation>,
     /// When the rules of a pod were repaired, by UID.
     repaired: BTreeMap<String, Instant>,
     /// The last results for `starling check`. New problems are logged.
@@ -154,7 +205,7 @@ impl Running {
         self.repaired.extend(self.pods.verify_next().await.map(|uid| (uid, Instant::now())));
     }
 
-    /// Returns true if another agent has taken over.
+    /// Returns true if another agent wants to take over.
     fn on_request(&mut self, request: Request, client: Client) -> bool {
         match request {
             Request::Add { uid, namespace, sandbox } => {
@@ -165,10 +216,10 @@ impl Running {
                 self.pods.on_deleted(&netns);
                 client.respond(&Ok(()));
             }
-            Request::Handover => match client.hand_over(self.pods.sockets()) {
-                Ok(()) => return true,
-                Err(error) => tracing::warn!(%error, "the next agent has not taken the pods; this one continues"),
-            },
+            Request::Handover => {
+                self.successors.push(client);
+                return true;
+            }
         }
         false
     }
@@ -186,7 +237,28 @@ impl Running {
         }
     }
 
-    async fn stop(mut self, node: Node, ending: Ending) {
+    fn set_paused(&self, is_paused: bool) {
+        for (_, sockets) in self.pods.sockets() {
+            let _ = sockets.set_paused(is_paused);
+        }
+    }
+
+    fn hand_over(&mut self, ending: Ending) -> anyhow::Result<Served> {
+        for successor in std::mem::take(&mut self.successors) {
+            self.set_paused(false);
+            if let Err(error) = successor.hand_over(self.pods.sockets()) {
+                tracing::debug!(%error, "an agent no longer waits for the sockets");
+            }
+        }
+
+        let standby = match ending {
+            Ending::Replaced => Some(takeover::save_for_standby(&self.dirs.state_dir, self.pods.sockets())?),
+            Ending::Terminated | Ending::Uninstalled => None,
+        };
+        Ok(Served { ending, standby })
+    }
+
+    async fn stop(mut self, drain: Drain, ending: Ending) -> anyhow::Result<Served> {
         tracing::info!(?ending, "stopping");
         match ending {
             Ending::Uninstalled => {
@@ -196,19 +268,12 @@ impl Running {
             Ending::Terminated => drop(fs::write(self.dirs.state_dir.join(STOPPED), "")),
             Ending::Replaced => {}
         }
-        // A next agent that has the sockets accepts the connections in their backlog.
-        let set_paused = async |is_paused| {
-            if ending == Ending::Terminated {
-                self.pods.sockets().for_each(|(_, sockets)| drop(sockets.set_paused(is_paused)));
-                tokio::time::sleep(BACKLOG_TIME).await;
-            }
-        };
-        if let Err(unfinished) = node.stop_with(set_paused).await {
-            tracing::warn!("{unfinished}");
-        }
+        drain.finish().await;
+
         // By now the runtime has read the configuration without the plugin.
         if ending == Ending::Uninstalled {
             install::uninstall(&self.dirs);
         }
+        self.hand_over(ending)
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
 use std::net::IpAddr;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -29,6 +30,8 @@ const HANDOVER_MESSAGE: usize = 256;
 const MAX_SOCKETS: usize = 8;
 /// Timeout of each read and write.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than a drain, at whose end the sockets arrive.
+const HANDOVER_TIMEOUT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -37,7 +40,7 @@ pub(crate) enum Request {
     Add { uid: String, namespace: String, sandbox: Sandbox },
     /// The network namespace with this name is being removed.
     Delete { netns: String },
-    /// The agent sends the sockets of all pods, and stops.
+    /// The agent drains, and then sends the sockets of all pods. Older agents send them first.
     Handover,
 }
 
@@ -70,16 +73,7 @@ impl Client {
 
     /// Passes the sockets of each network namespace. Both agents have them then.
     pub(crate) fn hand_over<'p>(self, pods: impl Iterator<Item = (&'p str, &'p PodSockets)>) -> io::Result<()> {
-        for (netns, sockets) in pods {
-            let mut message = netns.as_bytes().to_vec();
-            message.resize(HANDOVER_MESSAGE, 0);
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
-            let fds = sockets.fds();
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&fds));
-            rustix::net::sendmsg(&self.0, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
-        }
-        Ok(())
+        send_sockets(&self.0, pods)
     }
 }
 
@@ -132,22 +126,55 @@ pub(crate) fn request(dir: &Path, request: &Request, timeout: Duration) -> io::R
     Ok(serde_json::from_str(&line)?)
 }
 
-/// Asks a running agent to stop. Returns the sockets of its pods by the name of their network namespace.
+/// Asks a running agent to stop, and waits for the sockets of its pods.
 pub(crate) fn take_over(dir: &Path) -> io::Result<BTreeMap<String, PodSockets>> {
-    let (stream, mut pods) = (send(dir, &Request::Handover, TIMEOUT)?, BTreeMap::new());
-    loop {
-        let mut message = [0; HANDOVER_MESSAGE];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::WAITALL;
-        if rustix::net::recvmsg(&stream, &mut [IoSliceMut::new(&mut message)], &mut control, flags)?.bytes == 0 {
-            return Ok(pods);
-        }
-        let netns = String::from_utf8_lossy(&message).trim_end_matches('\0').to_owned();
-        if let Some(RecvAncillaryMessage::ScmRights(fds)) = control.drain().next() {
-            pods.extend(PodSockets::from_fds(fds).map(|sockets| (netns, sockets)));
-        }
+    receive_sockets(&send(dir, &Request::Handover, HANDOVER_TIMEOUT)?)
+}
+
+pub(crate) fn send_sockets<'p>(
+    stream: &UnixStream,
+    mut pods: impl Iterator<Item = (&'p str, &'p PodSockets)>,
+) -> io::Result<()> {
+    pods.try_for_each(|(netns, sockets)| send_fds(stream, netns, &sockets.fds()))
+}
+
+/// Reads to the end of the stream. Returns the sockets by the name of their network namespace.
+pub(crate) fn receive_sockets(stream: &UnixStream) -> io::Result<BTreeMap<String, PodSockets>> {
+    let mut pods = BTreeMap::new();
+    while let Some((netns, fds)) = receive_fds(stream)? {
+        pods.extend(PodSockets::from_fds(fds).map(|sockets| (netns, sockets)));
     }
+    Ok(pods)
+}
+
+pub(crate) fn send_fds(stream: &UnixStream, name: &str, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut message = name.as_bytes().to_vec();
+    message.resize(HANDOVER_MESSAGE, 0);
+
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(fds));
+
+    rustix::net::sendmsg(stream, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+/// `None` at the end of the stream.
+pub(crate) fn receive_fds(stream: &UnixStream) -> io::Result<Option<(String, Vec<OwnedFd>)>> {
+    let mut message = [0; HANDOVER_MESSAGE];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::WAITALL;
+    if rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut message)], &mut control, flags)?.bytes == 0 {
+        return Ok(None);
+    }
+
+    let name = String::from_utf8_lossy(&message).trim_end_matches('\0').to_owned();
+    let fds = match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(fds)) => fds.collect(),
+        _ => Vec::new(),
+    };
+    Ok(Some((name, fds)))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ spec:
   # The new agent takes the sockets of the pods from the old one. So the pods declare no ports, which would conflict.
   updateStrategy:
     rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  minReadySeconds: {{ $v.nodeAgent.minReadySeconds }}
   template:
     metadata:
       labels:
@@ -61,7 +62,8 @@ spec:
             {{- include "starling.fingerprint" $v | nindent 12 }}
           # The admin socket belongs to this pod. Until it exists, the previous agent would answer the other probes.
           startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 600 }
-          readinessProbe: { httpGet: { host: 127.0.0.1, port: {{ $v.nodeAgent.adminPort }}, path: /ready }, periodSeconds: 2 }
+          # Kubernetes deletes a replaced pod that is not ready, so it must stay ready until its successor has served or failed.
+          readinessProbe: { httpGet: { host: 127.0.0.1, port: {{ $v.nodeAgent.adminPort }}, path: /ready }, periodSeconds: 2, failureThreshold: 30 }
           livenessProbe: { httpGet: { host: 127.0.0.1, port: {{ $v.nodeAgent.adminPort }}, path: /live }, failureThreshold: 6 }
           resources: {{ toJson $v.nodeAgent.resources }}
           securityContext:

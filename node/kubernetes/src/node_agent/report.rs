@@ -43,7 +43,8 @@ impl Running {
             self.reported = checks;
         }
         let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
-        self.workloads.set_status(self.reported.clone(), self.cni.problem.clone().or_else(starting));
+        let not_ready = self.review_probation(self.cni.problem.clone().or_else(starting));
+        self.workloads.set_status(self.reported.clone(), not_ready);
     }
 
     /// Reports each Service once, however many pods it has.
