@@ -200,11 +200,23 @@ impl Catalog {
 
     /// Service instances of one node.
     pub fn services_of(&self, owner: NodeId) -> impl Iterator<Item = &ServiceEntry> {
+        self.records_in_use(owner).filter_map(Record::service)
+    }
+
+    /// The entries of one node that can announce a pod.
+    pub(crate) fn pod_entries_of(&self, owner: NodeId) -> impl Iterator<Item = &ServiceEntry> {
+        self.records_in_use(owner).filter_map(|record| match &record.content {
+            Content::Service(entry) | Content::Pod(entry) => Some(entry),
+            _ => None,
+        })
+    }
+
+    fn records_in_use(&self, owner: NodeId) -> impl Iterator<Item = &Record> {
         let current = self.nodes.get(&owner);
         let is_replaced = move |record: &&Record| current.is_some_and(|values| values.get(&record.value.key).is_some());
         let previous = self.previous.get(&owner).into_iter().flat_map(NodeValues::records);
         let records = current.into_iter().flat_map(NodeValues::records);
-        records.chain(previous.filter(move |record| !is_replaced(record))).filter_map(Record::service)
+        records.chain(previous.filter(move |record| !is_replaced(record)))
     }
 
     /// All records. Cheap to clone: bodies and signatures are shared.

@@ -69,4 +69,4 @@ pub use lifeguard::{Lifeguard, MAX_HEALTH};
 pub use notice::BreakerEvent;
 pub use seeds::{Backoff, SeedOutcome, Seeds};
 pub use starling_proto::Services;
-pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View, previous_services};
+pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View, previous_pods, previous_services};

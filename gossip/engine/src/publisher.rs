@@ -2,11 +2,13 @@
 //! recomputed: in a large mesh something changes all the time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use starling_proto::{Endpoint, MemberIdentity, NodeId, ServiceName};
+use starling_proto::{Endpoint, MemberIdentity, NodeId, PodsByNode, ServiceName, SpiffeId};
 
 use crate::admission::Peer;
+use crate::catalog::ServiceEntry;
 use crate::context::Context;
 use crate::failure_detector::FailureDetector;
 use crate::service_health::ServiceHealth;
@@ -22,7 +24,7 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(this: NodeId) -> Self {
-        let view = View { version: 0, this, members: BTreeMap::new(), services: Arc::default() };
+        let view = View { version: 0, this, members: BTreeMap::new(), services: Arc::default(), pods: Arc::default() };
         Self { view: Arc::new(view), links: BTreeSet::new() }
     }
 
@@ -45,6 +47,7 @@ impl Publisher {
             return;
         }
         let mut services = Arc::clone(&self.view.services);
+        let mut pods = Arc::clone(&self.view.pods);
         if let Some(mut changed) = cx.publish.take_changed(cx.now) {
             health.prune(&cx.catalog);
             if detector.flapping_count() > 0 {
@@ -52,6 +55,7 @@ impl Publisher {
                 changed.extend(cx.catalog.owners());
             }
             services = self.services(cx, health, detector, &changed);
+            pods = self.pods(cx, &changed);
             cx.publish.on_services(services.values().map(|endpoints| endpoints.len()).sum(), cx.now);
         }
         debug_assert!(
@@ -62,8 +66,11 @@ impl Publisher {
         let mut members: BTreeMap<NodeId, Member> = others.collect();
         members.insert(cx.this(), self.own_member(cx));
         // The `Arc` is the same unless a service changed: comparing thousands of endpoints would be slow.
-        if members != self.view.members || !Arc::ptr_eq(&services, &self.view.services) {
-            self.view = Arc::new(View { version: self.view.version + 1, this: cx.this(), members, services });
+        if members != self.view.members
+            || !Arc::ptr_eq(&services, &self.view.services)
+            || !Arc::ptr_eq(&pods, &self.view.pods)
+        {
+            self.view = Arc::new(View { version: self.view.version + 1, this: cx.this(), members, services, pods });
             cx.out.push(Output::View(self.view.clone()));
         }
     }
@@ -112,9 +119,41 @@ impl Publisher {
         Arc::new(services)
     }
 
-    /// Endpoints of a member. Those of a down member stay while a live connection to it exists, unless it left or its
-    /// certificate expired.
+    /// The pods of the last view, updated for these members. The same `Arc` if nothing changed.
+    fn pods(&self, cx: &Context, changed: &BTreeSet<NodeId>) -> Arc<PodsByNode> {
+        let mut all = Arc::clone(&self.view.pods);
+        for &owner in changed {
+            let entries = self.visible(cx, owner, cx.catalog.pod_entries_of(owner));
+            let pods: Vec<_> = entries
+                .filter_map(|(entry, spiffe, address)| entry.pod(owner, spiffe, address))
+                .map(Arc::new)
+                .collect();
+            if all.get(&owner).map_or(&[][..], Vec::as_slice) == pods {
+                continue;
+            }
+
+            if pods.is_empty() {
+                Arc::make_mut(&mut all).remove(&owner);
+            } else {
+                Arc::make_mut(&mut all).insert(owner, pods);
+            }
+        }
+        all
+    }
+
     fn endpoints_of(&self, cx: &Context, health: &ServiceHealth, owner: NodeId) -> impl Iterator<Item = Endpoint> {
+        let entries = self.visible(cx, owner, cx.catalog.services_of(owner));
+        entries.map(move |(entry, spiffe, address)| health.apply(entry.endpoint(owner, spiffe, address)))
+    }
+
+    /// The entries of a member that belong in the view, with its name and QUIC address. Those of a down member stay while
+    /// a live connection to it exists, unless it left or its certificate expired.
+    fn visible<'c>(
+        &self,
+        cx: &'c Context,
+        owner: NodeId,
+        entries: impl Iterator<Item = &'c ServiceEntry>,
+    ) -> impl Iterator<Item = (&'c ServiceEntry, &'c SpiffeId, SocketAddr)> {
         let is_linked = |peer: &Peer| self.links.contains(&owner) && !cx.has_expired(&peer.verified);
         let counts = |peer: &&Peer| peer.state.is_up() || (peer.state == State::Down && is_linked(peer));
         let peer = cx.admission.get(owner).filter(counts);
@@ -123,10 +162,10 @@ impl Publisher {
         } else {
             peer.map(|peer| (&peer.verified.spiffe, peer.identity.address))
         };
-        cx.catalog.services_of(owner).filter_map(move |entry| {
+        entries.filter_map(move |entry| {
             let (spiffe, address) = from?;
             let may_run = peer.is_none_or(|peer| peer.verified.may_run(&entry.service));
-            may_run.then(|| health.apply(entry.endpoint(owner, spiffe, address.quic())))
+            may_run.then(|| (entry, spiffe, address.quic()))
         })
     }
 

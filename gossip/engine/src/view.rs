@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use starling_proto::mesh::v1;
 use starling_proto::{
-    Endpoint, Generation, NodeAddress, NodeId, ServiceName, ServicePatterns, Services, SpiffeId, TrustDomain,
+    Endpoint, Generation, NodeAddress, NodeId, Pod, PodsByNode, ServiceName, ServicePatterns, Services, SpiffeId,
+    TrustDomain,
 };
 
 use crate::catalog::Content;
@@ -35,6 +36,8 @@ pub struct View {
     /// Endpoints of services whose owner is up or has a live connection to this node, own services included. The `Arc`
     /// is reused by the next view if nothing changed, and so is that of each service.
     pub services: Arc<Services>,
+    /// The pods of the same owners. The `Arc` is reused if nothing changed.
+    pub pods: Arc<PodsByNode>,
 }
 
 impl View {
@@ -223,6 +226,23 @@ pub fn previous_services(
         }
     }
     services.into_iter().map(|(name, endpoints)| (name, endpoints.into())).collect()
+}
+
+/// The same for their pods.
+#[must_use]
+pub fn previous_pods(
+    members: &[SnapshotMember],
+    values: &[v1::SignedValue],
+    trust_domain: &TrustDomain,
+) -> Vec<Arc<Pod>> {
+    let members: BTreeMap<NodeId, &SnapshotMember> = members.iter().map(|member| (member.id, member)).collect();
+    let read = |value: &v1::SignedValue| {
+        let Ok(Content::Service(entry) | Content::Pod(entry)) = Content::read(value) else { return None };
+        let member = members.get(&NodeId::try_from(&value.owner[..]).ok()?)?;
+        let spiffe = SpiffeId::try_new(trust_domain.clone(), &member.name).ok()?;
+        entry.pod(member.id, &spiffe, member.address.quic())
+    };
+    values.iter().filter_map(read).map(Arc::new).collect()
 }
 
 /// When to publish the next view and the next snapshot.

@@ -613,7 +613,16 @@ mod tests {
             services: Default::default(),
         };
         let members = [member(1, 100 * DAY, None), member(2, started, None), member(3, 101 * DAY, Some(certificate))];
-        (mesh, View { version: 1, this: key(1).id(), members: members.into(), services: Arc::default() })
+        (
+            mesh,
+            View {
+                version: 1,
+                this: key(1).id(),
+                members: members.into(),
+                services: Arc::default(),
+                pods: Arc::default(),
+            },
+        )
     }
 
     #[test]

@@ -10,11 +10,11 @@ use prost::Message as _;
 use starling_connection::{Connection, Dialer, Limits};
 use starling_gossip::{
     BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, Services, SigningKey,
-    SnapshotMember, VerifiedCredential as Verified, View, previous_services,
+    SnapshotMember, VerifiedCredential as Verified, View, previous_pods, previous_services,
 };
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
-use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName, clock};
+use starling_proto::{Generation, MemberIdentity, NodeId, Pod, Seed, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -99,6 +99,7 @@ impl Membership {
         let others: Vec<_> = stored.members.iter().filter(|member| member.id != this).cloned().collect();
         let trust_domain = config.identity.load().trust_domain().clone();
         let previous_services = Arc::new(previous_services(&others, &stored.records, &trust_domain));
+        let previous_pods = previous_pods(&others, &stored.records, &trust_domain);
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
         let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
@@ -114,6 +115,7 @@ impl Membership {
                 tokens,
                 propagation,
                 previous_services,
+                previous_pods,
                 has_previous_members,
             }),
         })
@@ -160,6 +162,11 @@ impl Membership {
     /// The services that other members offered before the start.
     pub fn previous_services(&self) -> &Arc<Services> {
         &self.inner.previous_services
+    }
+
+    /// The pods that other members served before the start.
+    pub fn previous_pods(&self) -> &[Arc<Pod>] {
+        &self.inner.previous_pods
     }
 
     /// Subscribes to new views.
@@ -385,6 +392,7 @@ struct Inner {
     tokens: Arc<TokenExchange>,
     propagation: Arc<Propagation>,
     previous_services: Arc<Services>,
+    previous_pods: Vec<Arc<Pod>>,
     has_previous_members: bool,
 }
 

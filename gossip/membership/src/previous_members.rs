@@ -159,7 +159,7 @@ mod tests {
         };
         let members =
             [member_with(1, State::Alive, 7), member_with(2, State::Down, 7), member_with(3, State::Alive, 8)].into();
-        let view = View { version: 1, this: member(9).id, members, services: Arc::default() };
+        let view = View { version: 1, this: member(9).id, members, services: Arc::default(), pods: Arc::default() };
         assert_eq!(previous_members.take_records(&view), [(member(1).id, value(1, 7, "a"))]);
         assert_eq!(previous_members.take_records(&view), []);
         assert_eq!(previous_members.merge_records([].iter()), [value(2, 7, "a")]);

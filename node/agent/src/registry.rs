@@ -9,6 +9,7 @@ pub(crate) mod registered;
 mod saved_numbers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,6 +148,11 @@ impl Registry {
         self.register(entry).await;
     }
 
+    /// The addresses of the pods that this node serves at all their ports.
+    pub(crate) fn pod_ips(&self) -> BTreeSet<Ipv4Addr> {
+        self.admitted.load().entries.values().filter_map(|entry| Some(entry.instance.pod.as_ref()?.ip)).collect()
+    }
+
     /// The instances of all sources that are not offered.
     pub(crate) fn refusals(&self) -> Vec<Refusal> {
         self.admitted.load().refusals.clone()
@@ -242,10 +248,20 @@ fn endpoint_changes(
     for old in before.entries.values().filter(|old| after.counterpart(old).is_none()) {
         let change = if still_runs(&old.instance) { EndpointChange::Remove } else { EndpointChange::Forget };
         changes.extend(old.instance.ports(old.number).map(|(number, _)| change(old.instance.service.clone(), number)));
+        if old.instance.pod.is_some() {
+            changes.push(change(old.instance.service.clone(), Port::undeclared(old.number)));
+        }
     }
 
     for new in after.entries.values() {
         let old = before.counterpart(new).map(|old| &old.instance);
+        if old.and_then(|old| old.pod.as_ref()) != new.instance.pod.as_ref() {
+            changes.push(match new.instance.pod_endpoint(new.number) {
+                Some(endpoint) => EndpointChange::Offer(endpoint.into()),
+                None => EndpointChange::Remove(new.instance.service.clone(), Port::undeclared(new.number)),
+            });
+        }
+
         let may_keep = old.is_some_and(|old| old.differs_only_in_ports(&new.instance));
         let mut old_ports: BTreeMap<_, _> = old.into_iter().flat_map(|old| old.ports(new.number)).collect();
 

@@ -315,7 +315,13 @@ mod tests {
             signed: None,
             peers: [(there, peer(Some(2), &[4])), (unknown, peer(None, &[]))].into(),
         };
-        let view = View { version: 1, this, members: BTreeMap::new(), services: std::sync::Arc::default() };
+        let view = View {
+            version: 1,
+            this,
+            members: BTreeMap::new(),
+            services: std::sync::Arc::default(),
+            pods: std::sync::Arc::default(),
+        };
         let report = keyring(&keys, &view, "demo.example");
         let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, key.state.as_str(), key.missing.len())).collect();
         assert_eq!(lines, [(4, "in-use", 1), (5, "accepted", 2), (2, "removed", 0)]);

@@ -81,6 +81,11 @@ pub(crate) async fn follow_services(
         if std::mem::take(&mut has_new_routes) || !Arc::ptr_eq(&services, &proxy.services.borrow()) {
             apply_services(&proxy, services);
         }
+
+        let up_nodes = view.members.values().filter(|member| member.state.is_up()).map(|member| member.id);
+        proxy.pods.set_listed(&view.pods, up_nodes.collect());
+        proxy.pods.refresh(&proxy.clusters, Instant::now());
+
         let recheck = async {
             if previous.is_empty() {
                 std::future::pending::<()>().await;

@@ -1,5 +1,7 @@
 //! Programs that come and go while the node runs: their service instances, and the capture of pods.
 
+mod pod_ips;
+
 use std::io;
 use std::sync::Arc;
 

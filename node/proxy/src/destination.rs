@@ -10,6 +10,8 @@ use starling_balancing::{Cluster, Clusters};
 use starling_http::Failure;
 use starling_proto::{ErrorCode, InstancePin, MeshName, Port, Protocol, ServiceName};
 
+use crate::outbound::pod_ip::CalledPod;
+
 /// Where a request or a connection is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
@@ -21,6 +23,10 @@ pub struct Destination {
     pub pin: Option<InstancePin>,
     /// The pin is dropped if the connection turns out to carry HTTP.
     pub(crate) balances_requests: bool,
+    /// `port` is a port of the pinned pod that no service declares.
+    pub(crate) is_undeclared_port: bool,
+    /// Set if the client has called the address of a pod.
+    pub(crate) called_pod: Option<CalledPod>,
 }
 
 /// The authority does not name a service of the mesh.
@@ -38,7 +44,7 @@ impl Destination {
     pub fn new(name: impl Into<MeshName>, port: u16) -> Self {
         let MeshName { service, instance } = name.into();
         let pin = instance.map(|instance| InstancePin { instance, node: None });
-        Self { service, port, pin, balances_requests: false }
+        Self { service, port, pin, balances_requests: false, is_undeclared_port: false, called_pod: None }
     }
 
     /// Where the HTTP requests of a connection to this destination go.
@@ -72,14 +78,18 @@ impl Destination {
         self.pin.as_ref().map_or("", |pin| pin.instance.as_str())
     }
 
+    fn service_cluster<'c>(&self, clusters: &'c Clusters) -> Option<&'c Arc<Cluster>> {
+        if self.is_undeclared_port { clusters.undeclared_ports(&self.service) } else { clusters.cluster(&self.service) }
+    }
+
     /// The endpoints of all instances at its TCP port.
     pub(crate) fn pool<'c>(&self, clusters: &'c Clusters) -> Option<&'c Arc<Cluster>> {
-        Some(clusters.cluster(&self.service)?.for_port(Port::tcp(self.port)))
+        Some(self.service_cluster(clusters)?.for_port(Port::tcp(self.port)))
     }
 
     /// The endpoints that may serve a call of this protocol, apart from routes.
     pub(crate) fn cluster(&self, clusters: &Clusters, protocol: Protocol) -> Result<Arc<Cluster>, Failure> {
-        let Some(service) = clusters.cluster(&self.service) else {
+        let Some(service) = self.service_cluster(clusters) else {
             return Err(Failure::new(ErrorCode::NoSuchService, format!("no node in the mesh offers {}", self.service)));
         };
 

@@ -13,6 +13,7 @@ mod http2;
 mod http2_client;
 mod http2_sharing;
 mod local_endpoint;
+mod local_pod;
 mod local_services;
 mod quota;
 mod request;

@@ -10,6 +10,7 @@ mod down_endpoints;
 pub mod inbound;
 pub mod ingress;
 pub mod outbound;
+mod pod_directory;
 mod protection;
 mod relay;
 pub mod shard;
@@ -21,6 +22,7 @@ use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
 pub use down_endpoints::DownEndpoints;
+pub use pod_directory::PodDirectory;
 pub use protection::PolicyTrial;
 pub use relay::Handovers;
 pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};

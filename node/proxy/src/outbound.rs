@@ -14,6 +14,7 @@ pub(crate) mod listener;
 mod listener_config;
 mod outage;
 mod passthrough;
+pub(crate) mod pod_ip;
 mod primary_watch;
 mod request_body;
 mod request_head;

@@ -27,6 +27,7 @@ use crate::destination::Destination;
 use crate::down_endpoints::DownEndpoints;
 use crate::inbound::LocalServices;
 use crate::outbound::Attestor;
+use crate::pod_directory::PodDirectory;
 use crate::withdrawn::Withdrawn;
 
 /// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
@@ -74,6 +75,8 @@ pub struct ProxyState {
     pub gone: Mutex<Withdrawn>,
     /// Endpoints that TCP connections still wait for.
     pub down_endpoints: DownEndpoints,
+    /// The pods that are served at their own address.
+    pub pods: PodDirectory,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
     /// Metrics, access log and traces.
@@ -111,7 +114,7 @@ impl ProxyState {
 
     /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`].
     pub(crate) async fn protocol(&self, to: &Destination) -> Option<Protocol> {
-        if self.is_only_routed(&to.service) {
+        if !to.is_undeclared_port && self.is_only_routed(&to.service) {
             return Some(Protocol::Http);
         }
 

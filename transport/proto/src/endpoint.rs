@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{Generation, InstanceName, NodeId, Port, RouteSettings, ServiceName, SpiffeId};
+use crate::{Generation, InstanceName, NodeId, POD_SUFFIX, Port, RouteSettings, ServiceName, SpiffeId};
 
 /// Label of a service instance whose program responds, but reports in its health check that it is unhealthy.
 pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
@@ -181,6 +181,16 @@ impl Endpoint {
     #[must_use]
     pub const fn is_default_port(&self) -> bool {
         Port::split(self.key.instance).1.is_none()
+    }
+
+    /// The address at which other pods reach its program, if that runs in a pod.
+    #[must_use]
+    pub fn pod_address(&self) -> Option<SocketAddr> {
+        let target = self.target?;
+
+        // A sidecar has the address of its pod.
+        let ip = if target.ip().is_loopback() { self.address.ip() } else { target.ip() };
+        self.spiffe.node().ends_with(POD_SUFFIX).then(|| SocketAddr::new(ip, target.port()))
     }
 
     /// Whether both are known to lead to the same socket of a program.

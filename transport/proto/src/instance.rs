@@ -147,6 +147,18 @@ impl Port {
         (u32::from(self.number) << PORT_SHIFT) | if self.is_udp { UDP_BIT } else { 0 } | instance
     }
 
+    /// The number of the endpoint that stands for all undeclared ports of a pod. It is that of UDP port 0, which cannot exist.
+    #[must_use]
+    pub const fn undeclared(instance: u32) -> u32 {
+        UDP_BIT | (instance & MAX_INSTANCE_NUMBER)
+    }
+
+    /// Whether this is a result of [`Self::undeclared`].
+    #[must_use]
+    pub const fn is_undeclared(endpoint: u32) -> bool {
+        endpoint == Self::undeclared(endpoint)
+    }
+
     /// The inverse of [`Self::endpoint_number`]: the number of the instance, and the port unless it is the default one.
     #[must_use]
     pub const fn split(endpoint: u32) -> (u32, Option<Self>) {

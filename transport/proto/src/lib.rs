@@ -22,6 +22,7 @@ mod macros;
 pub mod mesh;
 mod node;
 pub mod path;
+mod pod;
 mod rejected;
 mod route;
 pub mod serde_error;
@@ -39,6 +40,7 @@ pub use node::{
     Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
+pub use pod::{Pod, PodInfo, PodsByNode};
 pub use rejected::Rejected;
 pub use route::{
     Balance, Breaker, Priority, RetryOn, RouteError, RouteSettings, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,

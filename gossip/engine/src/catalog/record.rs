@@ -152,6 +152,8 @@ pub enum Content {
     Node(NodeRecord),
     /// A service instance.
     Service(ServiceEntry),
+    /// A pod that declares no port. It is no instance of the service that it names.
+    Pod(ServiceEntry),
     /// A record that this version does not know. It is stored and forwarded.
     Unknown,
 }
@@ -181,8 +183,13 @@ impl Content {
         match key {
             Key::Node => node(value.body.clone()).map(Self::Node),
             Key::Service { service, instance } => {
-                let entry = ServiceEntry::read(service, instance, decode("ServiceRecord", value.body.clone())?)?;
-                Ok(entry.map_or(Self::Unknown, Self::Service))
+                let mut record: v1::ServiceRecord = decode("ServiceRecord", value.body.clone())?;
+                if record.pod.is_some() && record.protocol() == v1::Protocol::Unspecified {
+                    record.set_protocol(v1::Protocol::Detect);
+                    return Ok(ServiceEntry::read(service, instance, record)?.map_or(Self::Unknown, Self::Pod));
+                }
+
+                Ok(ServiceEntry::read(service, instance, record)?.map_or(Self::Unknown, Self::Service))
             }
             Key::Other(_) => Ok(Self::Unknown),
         }

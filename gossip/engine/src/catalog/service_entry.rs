@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use starling_proto::mesh::v1;
 use starling_proto::{
-    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId, Port,
-    Protocol, RouteSettings, ServiceName, SpiffeId,
+    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId, Pod,
+    PodInfo, Port, Protocol, RouteSettings, ServiceName, SpiffeId,
 };
 
 use super::record::{RecordError, body, plain};
@@ -35,6 +35,7 @@ pub struct ServiceEntry {
     /// The port for calls that name no other.
     pub default_port: PortEntry,
     further_ports: Vec<PortEntry>,
+    pod: Option<Box<PodInfo>>,
 }
 
 /// A port of an instance.
@@ -92,6 +93,7 @@ impl ServiceEntry {
         let Some(default_port) = PortEntry::read(default_port, &labels)? else { return Ok(None) };
 
         Ok(Some(Self {
+            pod: record.pod.map(|pod| PodInfo::from_record(&pod, &service).into()),
             service,
             instance,
             name,
@@ -131,6 +133,21 @@ impl ServiceEntry {
 
         let further = self.further_ports.iter().map(|port| endpoint(port, port.key().endpoint_number(self.instance)));
         Endpoint { further_ports: further.collect(), ..endpoint(&self.default_port, self.instance) }
+    }
+
+    /// The pod that it announces. The parameters are those of [`Self::endpoint`].
+    pub(crate) fn pod(&self, owner: NodeId, spiffe: &SpiffeId, address: SocketAddr) -> Option<Pod> {
+        let info = self.pod.as_deref()?.clone();
+        let endpoint = Endpoint {
+            key: EndpointKey { node: owner, service: self.service.clone(), instance: Port::undeclared(self.instance) },
+            port: 0,
+            port_name: Arc::default(),
+            protocol: Protocol::Detect,
+            healthy: true,
+            further_ports: Arc::default(),
+            ..self.endpoint(owner, spiffe, address)
+        };
+        Some(Pod { info, endpoint })
     }
 
     /// Whether one of its endpoints has this number.

@@ -228,6 +228,18 @@ fn unknown_record_is_stored_and_forwarded() {
 }
 
 #[test]
+fn pod_without_a_declared_port_is_no_service_instance() {
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
+    let record = v1::ServiceRecord { protocol: 0, pod: Some(v1::PodRecord::default()), ..orders() };
+    let value = owner.set(ORDERS, body(&record));
+    owner.give(&mut reader, ORDERS, &value).unwrap();
+
+    assert_eq!(reader.services().count(), 0);
+    assert_eq!(reader.owners().flat_map(|node| reader.pod_entries_of(node)).count(), 1);
+}
+
+#[test]
 fn record_above_a_quota_is_refused() {
     let mut owner = Owner::new(1, 5);
     let over = owner.catalog.set("k", vec![0; MAX_VALUE].into(), &owner.key).unwrap_err();

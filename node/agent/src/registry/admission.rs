@@ -118,7 +118,7 @@ impl Admitted {
             None if instance.number.is_some() || saved.contains_key(&instance.mesh_name()) => 2,
             None => 3,
         });
-        candidates.sort_by_key(|(_, _, instance)| instance.is_alias);
+        candidates.sort_by_key(|(_, _, instance)| instance.is_alias || !instance.has_ports());
 
         for (source, index, instance) in candidates {
             let name = instance.mesh_name();

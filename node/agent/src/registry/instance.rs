@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use starling_balancing::ConcurrencyLimit;
 use starling_config::{Egress, Health, HostPort, Service, ServicePort};
 use starling_connection::edge::EdgeClient;
-use starling_proto::{InstanceName, MeshName, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName};
+use starling_proto::{InstanceName, MeshName, PodInfo, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName};
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
 /// One running program under one service name.
@@ -33,6 +33,8 @@ pub struct Instance {
     pub default_port: InstancePort,
     /// The ports that calls must name.
     pub further_ports: Vec<InstancePort>,
+    /// Set in one instance of a pod that is served at all its ports. If the pod declares none, the default port is 0.
+    pub pod: Option<PodInfo>,
 }
 
 /// A port of an [`Instance`].
@@ -101,6 +103,7 @@ impl Instance {
             tier: 0,
             default_port,
             further_ports: Vec::new(),
+            pod: None,
         }
     }
 
@@ -153,7 +156,19 @@ impl Instance {
     /// Its ports with their endpoint numbers, if the instance has this number.
     pub(crate) fn ports(&self, number: u32) -> impl Iterator<Item = (u32, &InstancePort)> {
         let further = self.further_ports.iter().map(move |port| (port.key().endpoint_number(number), port));
-        further.chain([(number, &self.default_port)])
+        further.chain(self.has_ports().then_some((number, &self.default_port)))
+    }
+
+    /// False if it only announces a pod.
+    pub(super) const fn has_ports(&self) -> bool {
+        self.pod.is_none() || self.default_port.number != 0
+    }
+
+    /// A new endpoint for the undeclared ports of its pod.
+    pub(super) fn pod_endpoint(&self, number: u32) -> Option<LocalEndpoint> {
+        let services = self.pod.as_ref()?.services.clone();
+        let ip = self.default_port.address()?.ip();
+        Some(LocalEndpoint::of_pod(self.service.clone(), self.name.clone(), number, ip, services))
     }
 
     /// Whether a port that both have needs no new endpoint.

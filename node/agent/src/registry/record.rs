@@ -25,7 +25,13 @@ pub(super) fn build(
     node: &Node,
     health: impl Fn(u32) -> PortHealth,
 ) -> v1::ServiceRecord {
-    let default = port_record(&instance.default_port, health(number));
+    let mut default = port_record(&instance.default_port, health(number));
+    if !instance.has_ports() {
+        // Released nodes only forward a record without a protocol, but refuse one without a port.
+        default.set_protocol(v1::Protocol::Unspecified);
+        default.port = 1;
+    }
+
     let further =
         instance.further_ports.iter().map(|port| port_record(port, health(port.key().endpoint_number(number))));
 
@@ -52,6 +58,7 @@ pub(super) fn build(
         check: default.check,
         route: default.route,
         ports: further.collect(),
+        pod: instance.pod.as_ref().map(|pod| pod.to_record(&instance.service)),
     }
 }
 

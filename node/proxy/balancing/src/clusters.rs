@@ -1,8 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use starling_proto::{Endpoint, EndpointKey, IndexMap, Port, RouteSettings, ServiceName};
+use starling_proto::{Endpoint, EndpointKey, IndexMap, Port, Protocol, RouteSettings, ServiceName, Services};
 
 use crate::sync::{AtomicBool, Ordering::SeqCst};
 use crate::{Cluster, Entry, Timeline, Trip};
@@ -21,7 +22,13 @@ pub struct Clusters {
     routed: Arc<BTreeSet<ServiceName>>,
     /// A circuit breaker opened since [`Self::take_trips`].
     tripped: Arc<AtomicBool>,
+    /// Built when a call first needs it.
+    by_address: Arc<OnceLock<AddressIndex>>,
+    /// The endpoints for the undeclared ports of pods. Only pinned calls use them.
+    pods: Option<Arc<Self>>,
 }
+
+type AddressIndex = IndexMap<SocketAddr, Vec<Arc<Endpoint>>>;
 
 impl Clusters {
     /// No services; `now` is the origin of the timeline.
@@ -34,6 +41,8 @@ impl Clusters {
             by_service: IndexMap::default(),
             routed: Arc::default(),
             tripped: Arc::default(),
+            by_address: Arc::default(),
+            pods: None,
         }
     }
 
@@ -118,7 +127,49 @@ impl Clusters {
         };
         let by_service = services.iter().map(cluster).collect();
         let (zone, tripped) = (Arc::clone(&self.zone), Arc::clone(&self.tripped));
-        Self { timeline: self.timeline, zone, local_routes, by_service, routed: Arc::clone(&self.routed), tripped }
+        Self {
+            timeline: self.timeline,
+            zone,
+            local_routes,
+            by_service,
+            routed: Arc::clone(&self.routed),
+            tripped,
+            by_address: Arc::default(),
+            pods: self.pods.clone(),
+        }
+    }
+
+    /// Replaces the endpoints for the undeclared ports of pods.
+    #[must_use]
+    pub fn with_pods(&self, pods: &Services, now: Instant) -> Self {
+        let empty = Self { timeline: self.timeline, ..Self::new(now) };
+        let pods = self.pods.as_deref().unwrap_or(&empty).rebuild(pods, now);
+        Self { pods: Some(Arc::new(pods)), ..self.clone() }
+    }
+
+    /// The cluster of the undeclared ports of a service's pods.
+    #[must_use]
+    pub fn undeclared_ports(&self, service: &ServiceName) -> Option<&Arc<Cluster>> {
+        self.pods.as_ref()?.cluster(service)
+    }
+
+    /// The TCP endpoints at an address of a member or a pod, sorted by service.
+    #[must_use]
+    pub fn at_address(&self, address: SocketAddr) -> &[Arc<Endpoint>] {
+        self.by_address.get_or_init(|| self.index_addresses()).get(&address).map_or(&[], Vec::as_slice)
+    }
+
+    fn index_addresses(&self) -> AddressIndex {
+        let endpoints = self.iter().flat_map(Cluster::all_ports).flat_map(|port| port.entries()).map(Entry::endpoint);
+
+        let mut index = AddressIndex::default();
+        for endpoint in endpoints.filter(|endpoint| endpoint.protocol != Protocol::Udp) {
+            let of_member = SocketAddr::new(endpoint.address.ip(), endpoint.port);
+            for address in endpoint.pod_address().into_iter().chain([of_member]) {
+                index.entry(address).or_default().push(Arc::clone(endpoint));
+            }
+        }
+        index
     }
 
     /// Circuit breakers that opened since the last call, to report to other nodes. Cheap if none did.
@@ -142,12 +193,20 @@ impl Clusters {
     /// The current endpoints of the port, version or instance that an earlier cluster had.
     #[must_use]
     pub fn successor(&self, earlier: &Cluster, now: Instant) -> Option<&Arc<Cluster>> {
+        if earlier.entries().first().is_some_and(|entry| Port::is_undeclared(entry.endpoint().key.instance)) {
+            return earlier.successor_in(self.undeclared_ports(earlier.service())?, now);
+        }
+
         earlier.successor_in(self.cluster(earlier.service())?, now)
     }
 
     /// The cluster that would have this endpoint.
     #[must_use]
     pub fn cluster_of(&self, key: &EndpointKey) -> Option<&Arc<Cluster>> {
+        if Port::is_undeclared(key.instance) {
+            return self.undeclared_ports(&key.service);
+        }
+
         let cluster = self.cluster(&key.service)?;
         Some(Port::split(key.instance).1.map_or(cluster, |port| cluster.for_port(port)))
     }

@@ -98,8 +98,29 @@ impl PolicyIndex {
 
     /// The policies of a port at the serving node.
     pub fn for_port(&self, port: &ServedPort, siblings: &[ServedPort]) -> PortPolicy {
-        let enforced = self.steps(port, siblings, false);
-        let audited = self.steps(port, siblings, true);
+        self.combine(self.steps(port, siblings, false), self.steps(port, siblings, true))
+    }
+
+    /// The policies of an undeclared port of a pod: a call must pass the rules of all its `services`. The default of the mesh
+    /// applies if none of them has an Allow policy.
+    ///
+    /// If services declare the port after all, these `siblings` decide instead.
+    pub fn for_pod(&self, services: &BTreeSet<ServiceName>, siblings: &[ServedPort]) -> PortPolicy {
+        let guards: Vec<_> = if siblings.is_empty() {
+            services.iter().map(|service| (service, None)).collect()
+        } else {
+            siblings.iter().map(|sibling| (&sibling.service, Some(sibling.number))).collect()
+        };
+
+        let steps = |with_audited| {
+            let has_allow_policy = guards.iter().any(|(service, _)| self.has_allow_policy(service, with_audited));
+            let scope = if has_allow_policy { Scope::Rules } else { Scope::RulesAndDefault };
+            guards.iter().map(|&(service, port)| (service, Terms { scope, port, is_opaque: false })).collect()
+        };
+        self.combine(steps(false), steps(true))
+    }
+
+    fn combine(&self, enforced: Vec<(&ServiceName, Terms)>, audited: Vec<(&ServiceName, Terms)>) -> PortPolicy {
         let is_audited = enforced != audited
             || audited.iter().filter_map(|(service, _)| self.service(service)).any(|policy| policy.is_audited());
 
@@ -281,6 +302,44 @@ mod tests {
             }
         };
         siblings.iter().map(result).collect()
+    }
+
+    fn reaches_pod(policies: &Policies, siblings: &[ServedPort], caller: &str) -> bool {
+        let services = names().into_iter().map(|port| port.service).collect();
+        let caller = caller.parse().unwrap();
+
+        let policy = PolicyIndex::new(policies.clone()).for_pod(&services, siblings);
+        policy.decide(|| Request::new(Caller::Service(&caller), b"", b"", 9090)).is_none_or(|decision| decision.allowed)
+    }
+
+    #[test]
+    fn undeclared_port_must_pass_each_service_of_its_pod() {
+        let closed = |specs: &[Value]| policies(specs).with_default(DefaultAction::Deny);
+        let both = closed(&[allow("db", "web*"), allow("third", "*-1")]);
+
+        assert!(reaches_pod(&both, &[], "web-1"));
+        assert!(!reaches_pod(&both, &[], "web-2"));
+        assert!(!reaches_pod(&closed(&[]), &[], "web-1"));
+    }
+
+    #[test]
+    fn declared_port_keeps_its_policies_when_called_as_undeclared() {
+        let policies = policies(&[allow("db-sql", "web")]);
+
+        assert!(reaches_pod(&policies, &[], "other"));
+        assert!(!reaches_pod(&policies, &sql(), "other"));
+    }
+
+    #[test]
+    fn call_to_an_address_prefers_the_name_that_allows_the_caller() {
+        let policies = policies(&[allow("db", "web"), allow("third", "replica")]);
+        let chosen = |caller: &str| {
+            let caller = caller.parse().unwrap();
+            names().into_iter().max_by_key(|port| policies.relevance(&port.service, Some(&caller))).unwrap().service
+        };
+
+        assert_eq!(chosen("web").name(), "db");
+        assert_eq!(chosen("replica").name(), "third");
     }
 
     #[test]

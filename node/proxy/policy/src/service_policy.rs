@@ -360,6 +360,18 @@ impl Policies {
         self.for_service(service).is_some_and(|policy| policy.is_enforced(is_opaque))
     }
 
+    /// Ranks the names of one port for a call to its address. Highest is a name whose Allow policy names the caller, then one
+    /// with any policy.
+    #[must_use]
+    pub fn relevance(&self, service: &ServiceName, caller: Option<&ServiceName>) -> impl Ord + use<> {
+        let names_caller =
+            |rule: &Conditions| caller.is_none_or(|caller| rule.match_caller(Caller::Service(caller)) == Match::Yes);
+        let rank = |policy: &AuthorizationPolicy| {
+            (policy.action == Action::Allow && policy.rules.iter().any(names_caller), policy.mode == Mode::Enforce)
+        };
+        self.iter().filter(|policy| policy.selects(service) != Match::No).map(rank).max()
+    }
+
     /// Whether an Allow policy selects `service` by a name or pattern that leaves out `other`.
     pub(crate) fn allows_separately(&self, service: &ServiceName, other: &ServiceName, with_audited: bool) -> bool {
         let is_replaced = |policy: &AuthorizationPolicy| {

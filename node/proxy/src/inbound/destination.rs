@@ -24,6 +24,16 @@ pub(super) fn find(
     });
 
     let mut endpoint = state.local_services.find(service, instance).ok_or_else(|| not_here(service.to_string()))?;
+    if endpoint.pod.is_some() {
+        if port.is_udp || port.number == 0 || head.pinned != endpoint.instance.as_str() {
+            return Err(not_here(format!("that port or pod of {service}")));
+        }
+        return state
+            .local_services
+            .undeclared_port(&endpoint, port.number)
+            .ok_or_else(|| not_here(service.to_string()));
+    }
+
     if port.number != 0 && port != Port::new(endpoint.port, endpoint.protocol) {
         if let Some(declared) = state.local_services.find(service, port.endpoint_number(instance)) {
             endpoint = declared;

@@ -1,11 +1,12 @@
 //! Keeps the policy of each local endpoint current, as documents and siblings change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_policy::{Policies, PolicyIndex, ServedPort, Siblings};
-use starling_proto::Port;
+use starling_proto::{Port, ServiceName};
 use tokio::sync::watch;
 
 use super::local_endpoint::LocalEndpoint;
@@ -15,12 +16,14 @@ use crate::protection::PolicyTrial;
 #[derive(Debug, Default)]
 pub(super) struct EndpointPolicies {
     state: Mutex<State>,
+    /// Replaced only while `state` is locked.
+    policies: ArcSwap<Policies>,
     changes: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    policies: Policies,
+    sockets: Siblings,
     trials: Vec<PolicyTrial>,
     /// By address in memory. Includes former endpoints as long as they have a stream.
     endpoints: BTreeMap<usize, Guarded>,
@@ -30,13 +33,27 @@ struct State {
 struct Guarded {
     endpoint: Weak<LocalEndpoint>,
     siblings: Vec<ServedPort>,
+    /// For an undeclared port: the current services of its pod.
+    pod_services: Option<BTreeSet<ServiceName>>,
 }
 
 impl Guarded {
-    fn apply(&self, index: &PolicyIndex, trials: &[PolicyTrial]) {
-        if let Some(endpoint) = self.endpoint.upgrade() {
-            endpoint.policy.set(&endpoint.service, index.for_port(&served_port(&endpoint), &self.siblings), trials);
+    fn new(endpoint: &Arc<LocalEndpoint>, sockets: &Siblings) -> Self {
+        Self {
+            endpoint: Arc::downgrade(endpoint),
+            siblings: sockets.of(&served_port(endpoint), endpoint.application.address()),
+            pod_services: endpoint.pod.as_ref().map(|pod| pod.services.clone()),
         }
+    }
+
+    fn apply(&self, index: &PolicyIndex, trials: &[PolicyTrial]) {
+        let Some(endpoint) = self.endpoint.upgrade() else { return };
+
+        let policy = match &self.pod_services {
+            Some(services) => index.for_pod(services, &self.siblings),
+            None => index.for_port(&served_port(&endpoint), &self.siblings),
+        };
+        endpoint.policy.set(&endpoint.service, policy, trials);
     }
 }
 
@@ -47,7 +64,7 @@ impl EndpointPolicies {
         offered: impl IntoIterator<Item = &'e Arc<LocalEndpoint>>,
         refused: &[LocalEndpoint],
     ) {
-        let offered: Vec<_> = offered.into_iter().collect();
+        let (pods, offered): (Vec<_>, Vec<_>) = offered.into_iter().partition(|endpoint| endpoint.pod.is_some());
         let mut sockets = Siblings::default();
         for endpoint in offered.iter().copied().map(Arc::as_ref).chain(refused) {
             sockets.insert(served_port(endpoint), endpoint.application.address());
@@ -55,17 +72,25 @@ impl EndpointPolicies {
         let siblings_of = |endpoint: &LocalEndpoint| sockets.of(&served_port(endpoint), endpoint.application.address());
 
         let mut state = self.state.lock();
-        let State { policies, trials, endpoints } = &mut *state;
-        let index = PolicyIndex::new(policies.clone());
+        let State { trials, endpoints, .. } = &mut *state;
+        let index = PolicyIndex::new(Policies::clone(&self.policies()));
 
         let mut has_changed = false;
         endpoints.retain(|_, guarded| {
             let Some(endpoint) = guarded.endpoint.upgrade() else { return false };
             let siblings = siblings_of(&endpoint);
 
+            let pod = pods.iter().find(|pod| pod.number == endpoint.number && pod.instance == endpoint.instance);
+            let pod_services = pod.and_then(|pod| pod.pod.as_ref()).map(|pod| &pod.services);
+
             // A withdrawn name still serves for a while, so it keeps the siblings that were withdrawn with it.
-            if siblings != guarded.siblings && siblings.iter().any(|port| port.service == endpoint.service) {
+            let is_offered = match endpoint.pod {
+                Some(_) => pod.is_some(),
+                None => siblings.iter().any(|port| port.service == endpoint.service),
+            };
+            if is_offered && (siblings != guarded.siblings || pod_services != guarded.pod_services.as_ref()) {
                 guarded.siblings = siblings;
+                guarded.pod_services = pod_services.cloned();
                 guarded.apply(&index, trials);
                 has_changed = true;
             }
@@ -74,15 +99,26 @@ impl EndpointPolicies {
 
         for endpoint in offered {
             endpoints.entry(Arc::as_ptr(endpoint).addr()).or_insert_with(|| {
-                let guarded = Guarded { endpoint: Arc::downgrade(endpoint), siblings: siblings_of(endpoint) };
+                let guarded = Guarded::new(endpoint, &sockets);
                 guarded.apply(&index, trials);
                 guarded
             });
         }
 
+        state.sockets = sockets;
         if has_changed {
             self.changes.send_replace(());
         }
+    }
+
+    /// Call it before a request uses the endpoint of an undeclared port.
+    pub(super) fn add_undeclared(&self, endpoint: &Arc<LocalEndpoint>) {
+        let mut state = self.state.lock();
+        let guarded = Guarded::new(endpoint, &state.sockets);
+        guarded.apply(&PolicyIndex::new(Policies::clone(&self.policies())), &state.trials);
+
+        state.endpoints.retain(|_, guarded| guarded.endpoint.strong_count() > 0);
+        state.endpoints.insert(Arc::as_ptr(endpoint).addr(), guarded);
     }
 
     /// `trials`: the changes that are on trial.
@@ -93,13 +129,13 @@ impl EndpointPolicies {
             guarded.apply(&index, &trials);
         }
 
-        state.policies = policies;
+        self.policies.store(Arc::new(policies));
         state.trials = trials;
         self.changes.send_replace(());
     }
 
-    pub(super) fn policies(&self) -> Policies {
-        self.state.lock().policies.clone()
+    pub(super) fn policies(&self) -> Arc<Policies> {
+        self.policies.load_full()
     }
 
     /// Notifies when open streams must be checked again.

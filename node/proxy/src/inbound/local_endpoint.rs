@@ -15,6 +15,7 @@ use starling_telemetry::EndpointTraffic;
 
 use crate::inbound::application::Application;
 use crate::inbound::health_status::HealthStatus;
+use crate::inbound::local_pod::LocalPod;
 use crate::protection::LivePolicy;
 
 /// A local endpoint of a service.
@@ -46,6 +47,8 @@ pub struct LocalEndpoint {
     pub traffic: OnceLock<Arc<EndpointTraffic>>,
     /// Who may call it.
     pub(crate) policy: LivePolicy,
+    /// Set if it leads to undeclared ports of a pod.
+    pub(super) pod: Option<LocalPod>,
     tunnels: Mutex<Option<Tunnels>>,
     has_served_http: AtomicBool,
     /// Shared by all endpoints of the service. Set when the endpoint is offered.
@@ -118,6 +121,7 @@ impl LocalEndpoint {
             limiter: limiter(ConcurrencyLimit::Off),
             traffic: OnceLock::new(),
             policy: LivePolicy::default(),
+            pod: None,
             tunnels: Mutex::default(),
             has_served_http: AtomicBool::new(false),
             quota: None,

@@ -1,6 +1,7 @@
 //! The service endpoints that this node offers. They can change while it runs.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -61,10 +62,19 @@ impl LocalServices {
         self.current.load().find(service, number).cloned()
     }
 
-    /// The endpoints that are currently offered.
+    /// The endpoint of an undeclared port of a pod. `pod`: see [`LocalEndpoint::of_pod`].
+    pub(super) fn undeclared_port(&self, pod: &LocalEndpoint, port: u16) -> Option<Arc<LocalEndpoint>> {
+        pod.at_port(port, |endpoint| {
+            let endpoint = Arc::new(endpoint.with_quota(&self.quotas));
+            self.policies.add_undeclared(&endpoint);
+            endpoint
+        })
+    }
+
+    /// The endpoints of the declared ports that are currently offered.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<LocalEndpoint>> {
-        self.current.load().offered.values().map(Arc::clone).collect()
+        self.current.load().offered.values().filter(|endpoint| endpoint.pod.is_none()).map(Arc::clone).collect()
     }
 
     /// Number of requests in flight, including those of former endpoints.
@@ -112,9 +122,20 @@ impl LocalServices {
 
     /// Refuses new requests for a removed endpoint.
     pub fn forget(&self, removed: &Arc<LocalEndpoint>) {
+        self.retain_former(|endpoint| !Arc::ptr_eq(endpoint, removed));
+    }
+
+    /// Refuses new requests for all removed endpoints at these addresses.
+    pub fn forget_addresses(&self, ips: &[IpAddr]) {
+        self.retain_former(|endpoint| {
+            endpoint.application.address().is_none_or(|address| !ips.contains(&address.ip()))
+        });
+    }
+
+    fn retain_former(&self, keep: impl Fn(&Arc<LocalEndpoint>) -> bool) {
         let _writing = self.writing.lock();
         let mut next = Endpoints::clone(&self.current.load());
-        next.former.retain(|endpoint| !Arc::ptr_eq(endpoint, removed));
+        next.former.retain(keep);
         self.current.store(Arc::new(next));
     }
 
@@ -128,6 +149,11 @@ impl LocalServices {
     /// The authorization policies in effect.
     #[must_use]
     pub fn policies(&self) -> Policies {
+        Policies::clone(&self.shared_policies())
+    }
+
+    /// The same without a copy.
+    pub(crate) fn shared_policies(&self) -> Arc<Policies> {
         self.policies.policies()
     }
 

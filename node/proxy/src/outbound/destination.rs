@@ -4,8 +4,9 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use starling_host::capture;
-use starling_proto::{Endpoint, InstancePin, MeshName, POD_SUFFIX, Protocol};
+use starling_proto::{MeshName, ServiceName};
 
+use crate::outbound::pod_ip::endpoint_at;
 use crate::outbound::{Context, Destination};
 
 /// Maximum time of a DNS lookup.
@@ -26,7 +27,7 @@ pub(super) enum Target {
 
 impl Target {
     /// Resolves `address` by the current virtual IPs and endpoints.
-    pub(super) fn resolve(context: &Context, address: SocketAddr) -> Self {
+    pub(super) fn resolve(context: &Context, address: SocketAddr, source: Option<&ServiceName>) -> Self {
         let vips = &context.state.vips;
         match address.ip().to_canonical() {
             IpAddr::V4(ip) if vips.range().contains(ip) => {
@@ -37,56 +38,10 @@ impl Target {
                     .map_or(Self::UnassignedVip, |name| Self::Service(Destination::new(name, address.port())))
             }
             ip if ip.is_loopback() => Self::External(address),
-            ip => {
-                endpoint_at(context, SocketAddr::new(ip, address.port())).map_or(Self::External(address), Self::Service)
-            }
+            ip => endpoint_at(&context.state, SocketAddr::new(ip, address.port()), source)
+                .map_or(Self::External(address), Self::Service),
         }
     }
-}
-
-/// The destination of a call to the address of a pod or a member; `None` if it has no endpoint, or several programs.
-///
-/// The call is pinned, unless it is HTTP to a member.
-fn endpoint_at(context: &Context, address: SocketAddr) -> Option<Destination> {
-    let clusters = context.state.clusters.load();
-    let endpoints =
-        clusters.iter().flat_map(|cluster| cluster.entries()).flat_map(|entry| entry.endpoint().all_ports());
-    let matching: Vec<_> = endpoints
-        .filter(|endpoint| endpoint.protocol != Protocol::Udp)
-        .filter(|endpoint| {
-            is_pod_at(endpoint, address) || (endpoint.address.ip(), endpoint.port) == (address.ip(), address.port())
-        })
-        .collect();
-
-    let first = matching.first()?;
-    if !matching.iter().all(|other| other.key.service == first.key.service || other.shares_target_with(first)) {
-        return None;
-    }
-
-    // Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.
-    let policies = context.state.local_services.policies();
-    let endpoint = matching.iter().min_by_key(|endpoint| {
-        let listens_there = endpoint.target.is_some_and(|target| target.port() == address.port());
-        (policies.for_parent(&endpoint.key.service).is_none(), endpoint.draining, !listens_there, !endpoint.responds())
-    })?;
-
-    let is_pod = is_pod_at(endpoint, address);
-    let is_pinned = is_pod || !endpoint.protocol.is_http();
-    let pin = is_pinned.then(|| InstancePin { instance: endpoint.instance.clone(), node: Some(endpoint.key.node) });
-    Some(Destination {
-        service: endpoint.key.service.clone(),
-        port: endpoint.port,
-        pin,
-        balances_requests: !is_pod && endpoint.protocol == Protocol::Detect,
-    })
-}
-
-fn is_pod_at(endpoint: &Endpoint, address: SocketAddr) -> bool {
-    let Some(target) = endpoint.target.filter(|target| target.port() == address.port()) else { return false };
-
-    // A sidecar has the address of its pod.
-    let ip = if target.ip().is_loopback() { endpoint.address.ip() } else { target.ip() };
-    ip == address.ip() && endpoint.spiffe.node().ends_with(POD_SUFFIX)
 }
 
 /// Destination of a request to a proxy.
@@ -118,7 +73,7 @@ async fn resolve_name(context: &Context, name: &str, port: u16) -> Option<ProxyT
 
 fn resolve_addresses(context: &Context, addresses: Vec<SocketAddr>) -> Option<ProxyTarget> {
     for address in &addresses {
-        match Target::resolve(context, *address) {
+        match Target::resolve(context, *address, None) {
             Target::Service(destination) => return Some(ProxyTarget::Service(destination)),
             Target::Probe | Target::UnassignedVip => return None,
             Target::External(_) => {}

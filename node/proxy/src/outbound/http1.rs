@@ -194,6 +194,11 @@ impl Connection {
                         return Ok(None);
                     }
                 }
+                () = wait_for_leaving_pod(&self.route), if self.route.called_pod().is_some() => {
+                    if !self.reader.has_partial_head() {
+                        return Ok(None);
+                    }
+                }
                 _ = check_interval.tick() => {
                     if self.reader.has_partial_head() {
                         if std::mem::replace(&mut slow, true) {
@@ -549,6 +554,12 @@ async fn wait_for_drain(
         *first_request_hold = None;
     }
     drain.closing().await;
+    tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
+}
+
+/// Returns when an idle connection to a pod is to be closed. A busy one gets `Connection: close` before.
+async fn wait_for_leaving_pod(route: &ListenerRoute) {
+    Box::pin(route.removed()).await;
     tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
 }
 

@@ -157,7 +157,7 @@ async fn serve_address(
     listener: &ListenerConfig,
     activity: Activity,
 ) {
-    match Target::resolve(&context, to) {
+    match Target::resolve(&context, to, listener.source.as_ref()) {
         Target::Service(destination) => {
             let caller = Caller::from_stream(&context, &stream, listener, activity);
             serve_route(context, stream, ListenerRoute::Service { destination, protocol: None }, caller).await;

@@ -7,6 +7,7 @@ use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;
+use super::pod_ip::CalledPod;
 use crate::ingress::IngressConnection;
 
 /// A listener for local programs, or for clients outside the mesh.
@@ -48,15 +49,22 @@ pub enum ListenerKind {
 }
 
 impl ListenerRoute {
-    /// Whether its ingress was removed from the configuration: connections end after the current response.
-    pub(super) fn is_removed(&self) -> bool {
-        matches!(self, Self::Ingress(connection) if connection.is_removed())
+    /// The pod whose address the client has called.
+    pub(super) const fn called_pod(&self) -> Option<&CalledPod> {
+        if let Self::Service { destination, .. } = self { destination.called_pod.as_ref() } else { None }
     }
 
-    /// Waits until its ingress is removed from the configuration.
+    /// Whether its ingress was removed, or its pod is leaving: connections end after the current response.
+    pub(super) fn is_removed(&self) -> bool {
+        matches!(self, Self::Ingress(connection) if connection.is_removed())
+            || self.called_pod().is_some_and(CalledPod::is_leaving)
+    }
+
+    /// Waits until its ingress is removed, or its pod is leaving.
     pub(super) async fn removed(&self) {
         match self {
             Self::Ingress(connection) => connection.removed().await,
+            Self::Service { destination: Destination { called_pod: Some(pod), .. }, .. } => pod.leaving().await,
             _ => std::future::pending().await,
         }
     }

@@ -1,0 +1,114 @@
+//! Calls to the IP address of a pod, or of a member.
+
+use std::cmp::Reverse;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use starling_proto::{Endpoint, InstancePin, Protocol, ServiceName};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Destination;
+use crate::ProxyState;
+use crate::pod_directory::KnownPod;
+
+/// Minimum lifetime of an HTTP connection to a pod that is leaving, so that its client can send requests.
+const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
+
+/// The pod behind a connection. HTTP connections end with their pod, or clients would never look up its successor.
+#[derive(Debug, Clone)]
+pub(crate) struct CalledPod {
+    leaving: CancellationToken,
+    called_at: Instant,
+}
+
+impl CalledPod {
+    pub(super) fn is_leaving(&self) -> bool {
+        self.leaving.is_cancelled()
+    }
+
+    pub(super) async fn leaving(&self) {
+        self.leaving.cancelled().await;
+        tokio::time::sleep_until(self.called_at + MIN_CONNECTION_AGE).await;
+    }
+}
+
+/// The pin of a [`Destination`] identifies the pod.
+impl PartialEq for CalledPod {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for CalledPod {}
+
+/// The destination of a call from `source`; `None` if the address has no endpoint, or several programs.
+///
+/// The call is pinned, unless it is HTTP to a member.
+pub(super) fn endpoint_at(
+    state: &ProxyState,
+    address: SocketAddr,
+    source: Option<&ServiceName>,
+) -> Option<Destination> {
+    if let IpAddr::V4(ip) = address.ip()
+        && let Some(pod) = state.pods.find(ip)
+    {
+        return Some(port_of_pod(state, pod, address.port(), source));
+    }
+
+    let clusters = state.clusters.load();
+    let matching: Vec<&Endpoint> = clusters.at_address(address).iter().map(AsRef::as_ref).collect();
+    let first = matching.first()?;
+    if !matching.iter().all(|other| other.key.service == first.key.service || other.shares_target_with(first)) {
+        return None;
+    }
+
+    let endpoint = choose(state, &matching, address.port(), source)?;
+    if endpoint.pod_address() == Some(address) {
+        Some(pinned(endpoint))
+    } else if endpoint.protocol.is_http() {
+        Some(Destination::new(endpoint.key.service.clone(), endpoint.port))
+    } else {
+        Some(Destination { balances_requests: endpoint.protocol == Protocol::Detect, ..pinned(endpoint) })
+    }
+}
+
+fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&ServiceName>) -> Destination {
+    let pod = &known.pod.endpoint;
+    // The node may reach the pod over IPv6.
+    let target = SocketAddr::new(pod.target.map_or(known.pod.info.ip.into(), |target| target.ip()), port);
+
+    let clusters = state.clusters.load();
+    let mut declared: Vec<&Endpoint> = clusters.at_address(target).iter().map(AsRef::as_ref).collect();
+    declared.retain(|endpoint| endpoint.key.node == pod.key.node && endpoint.instance == pod.instance);
+
+    let destination = match choose(state, &declared, port, source) {
+        Some(endpoint) => pinned(endpoint),
+        None => Destination { port, is_undeclared_port: true, ..pinned(pod) },
+    };
+    Destination { called_pod: Some(CalledPod { leaving: known.leaving, called_at: Instant::now() }), ..destination }
+}
+
+/// Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.
+fn choose<'e>(
+    state: &ProxyState,
+    endpoints: &[&'e Endpoint],
+    port: u16,
+    source: Option<&ServiceName>,
+) -> Option<&'e Endpoint> {
+    if let [only] = endpoints {
+        return Some(only);
+    }
+
+    let policies = state.local_services.shared_policies();
+    endpoints.iter().copied().min_by_key(|endpoint| {
+        let listens_there = endpoint.target.is_some_and(|target| target.port() == port);
+        let relevance = policies.relevance(&endpoint.key.service, source);
+        (Reverse(relevance), endpoint.draining, !listens_there, !endpoint.responds())
+    })
+}
+
+fn pinned(endpoint: &Endpoint) -> Destination {
+    let pin = InstancePin { instance: endpoint.instance.clone(), node: Some(endpoint.key.node) };
+    Destination { pin: Some(pin), ..Destination::new(endpoint.key.service.clone(), endpoint.port) }
+}

@@ -1,0 +1,62 @@
+//! Pods that the mesh serves at their own address, at every TCP port (decision 70).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use crate::mesh::v1;
+use crate::{Endpoint, NodeId, ServiceName};
+
+/// Maximum number of other services in a record. Only commands read them: the pod's node knows all.
+const MAX_PUBLISHED_SERVICES: usize = 8;
+
+/// The pods of each node that has any.
+pub type PodsByNode = BTreeMap<NodeId, Vec<Arc<Pod>>>;
+
+/// A pod of the catalog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pod {
+    /// Its address and services.
+    pub info: PodInfo,
+    /// Stands for all its undeclared ports.
+    pub endpoint: Endpoint,
+}
+
+/// A pod as its node describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodInfo {
+    /// Identifies its cluster. Clusters may use the same addresses.
+    pub cluster: u64,
+    /// The address that other pods call.
+    pub ip: Ipv4Addr,
+    /// The services whose policies protect its undeclared ports.
+    pub services: BTreeSet<ServiceName>,
+    /// It is being deleted.
+    pub is_terminating: bool,
+}
+
+impl PodInfo {
+    /// Reads it from a record of `service`.
+    #[must_use]
+    pub fn from_record(record: &v1::PodRecord, service: &ServiceName) -> Self {
+        let others = record.services.iter().filter_map(|name| ServiceName::try_new(service.namespace(), name).ok());
+        Self {
+            cluster: record.cluster,
+            ip: record.ip.into(),
+            services: others.take(MAX_PUBLISHED_SERVICES).chain([service.clone()]).collect(),
+            is_terminating: record.terminating,
+        }
+    }
+
+    /// Its part of a record of `service`.
+    #[must_use]
+    pub fn to_record(&self, service: &ServiceName) -> v1::PodRecord {
+        let others = self.services.iter().filter(|other| *other != service).take(MAX_PUBLISHED_SERVICES);
+        v1::PodRecord {
+            cluster: self.cluster,
+            ip: self.ip.into(),
+            services: others.map(|other| other.name().to_owned()).collect(),
+            terminating: self.is_terminating,
+        }
+    }
+}
