@@ -4,6 +4,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use starling_admin::{ClientError, TunnelError, TunnelErrorKind};
+use starling_apply::PublishError;
 use starling_config::{ConfigError, without_secrets};
 use starling_documents::{Refusal, RefusalKind};
 use starling_identity::ca::CaError;
@@ -161,6 +162,15 @@ impl From<Refusal> for Failure {
             RefusalKind::Denied => Exit::Denied,
         };
         Self::new(exit, message, hint)
+    }
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Self {
+        match error {
+            PublishError::Agent(error) => error.into(),
+            PublishError::Refused(refusal) => refusal.into(),
+        }
     }
 }
 

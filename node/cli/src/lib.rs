@@ -30,7 +30,6 @@ mod kubernetes;
 mod log;
 mod members;
 mod observe;
-mod offered_ports;
 mod output;
 mod plan;
 mod policy;

@@ -7,6 +7,7 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, MemberReport};
+use starling_apply::authorizer;
 use starling_documents::Store;
 use starling_policy::{Call, Decision};
 use starling_routes::{Authorizer, Rule};

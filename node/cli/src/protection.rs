@@ -3,19 +3,18 @@
 use std::collections::BTreeSet;
 
 use starling_admin::{ClientError, MemberReport};
+use starling_apply::{authorizer, offered_ports};
 use starling_documents::{Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::Policies;
 use starling_proto::ServiceName;
 use starling_quota::{QUOTA_KIND, Quota};
-use starling_routes::{Authorizer, Gap, OfferedPorts, RouteTable};
+use starling_routes::{Authorizer, Gap, OfferedPorts};
 
 use crate::args::Global;
 use crate::documents::file::warn;
 use crate::failure::Failure;
-use crate::offered_ports;
 use crate::output::{joined, sanitize};
-use crate::routes::table_of;
 
 /// The mesh before and after a change of its documents.
 pub(crate) struct Proposal<'p> {
@@ -26,20 +25,6 @@ pub(crate) struct Proposal<'p> {
     members: Vec<MemberReport>,
     pub(crate) before: Authorizer,
     pub(crate) after: Authorizer,
-}
-
-/// The decisions of the mesh with these documents added.
-pub(crate) fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: OfferedPorts) -> Authorizer {
-    let mut policies = store.map(Policies::of_store).unwrap_or_default();
-    for policy in manifests.iter().filter_map(Manifest::policy) {
-        policies = policies.with(policy.clone());
-    }
-
-    let routes = store.map_or_else(RouteTable::default, |store| {
-        table_of(store).with(manifests.iter().filter_map(|manifest| manifest.route(store, None)))
-    });
-
-    Authorizer::new(policies, routes, offered)
 }
 
 impl<'p> Proposal<'p> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use starling_admin::Client;
+use starling_apply::Instances;
 use starling_history::{CallersReport, HOUR, KeyView, LimitView, Missing, NodeView, UNKNOWN};
 use starling_manifest::Manifest;
 use starling_policy::Caller;
@@ -18,7 +19,6 @@ use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, counted, joined, print_document, sanitize, wide_column, write_stdout};
 use crate::protection::Proposal;
-use crate::routes::Instances;
 
 /// The nodes admit at most this much more than a rate limit, on average over a minute.
 const MAX_MINUTE_FACTOR: f64 = 1.03;
@@ -157,7 +157,9 @@ async fn keys_of_value(client: &Client, service: &ServiceName, value: &str) -> R
 /// Compares new quotas with the mesh, and warns. Returns the bound of each rate.
 pub(super) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<String> {
     let quotas: Vec<_> = proposal.manifests.iter().filter_map(|manifest| Some((manifest, manifest.quota()?))).collect();
-    let Some(instances) = (if quotas.is_empty() { None } else { Instances::load(global, [].into_iter()).await }) else {
+    let Some(instances) =
+        (if quotas.is_empty() { None } else { Instances::load(&global.client(), [].into_iter()).await })
+    else {
         return Vec::new();
     };
     let client = global.client();

@@ -6,14 +6,13 @@ use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
+use starling_apply::merge_checked;
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
 use starling_proto::{NodeId, clock};
 
 use crate::args::Global;
-use crate::documents::sign::{
-    KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, merge_checked, read_text,
-};
+use crate::documents::sign::{KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, read_text};
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 

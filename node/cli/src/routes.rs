@@ -5,31 +5,20 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use serde::Serialize;
-use starling_admin::{CallReport, EndpointReport, EndpointState, MemberReport, MemberState, SettingReport};
+use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
+use starling_apply::{BackendReport, Instances, table_of};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{Protocol, RouteSettings, ServiceName, VERSION_LABEL, clock, duration, nearest};
+use starling_proto::{Protocol, RouteSettings, ServiceName, duration, nearest};
 use starling_routes::{
-    Authorizer, Backend, Fault, Filter, Links, OfferedPorts, Parent, Request, Route, RouteTable, Rule, Selection,
-    ServiceRoutes, Side,
+    Authorizer, Fault, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
 };
 
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};
 use crate::failure::{Exit, Failure};
-use crate::offered_ports;
-use crate::output::{Listing, column, counted, joined, sanitize};
-
-/// `apply` warns of a backend whose load would grow by this factor if the others fail.
-const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
-
-/// The routes and faults of a store, by this machine's clock.
-pub(super) fn table_of(store: &Store) -> RouteTable {
-    let periods = store.effective_of(starling_routes::FAULT_KIND).filter_map(|found| Fault::period(found.document));
-    let running: BTreeSet<_> = periods.filter(|one| one.until > clock::now_millis()).map(|one| one.id).collect();
-    RouteTable::default().updated(store, |id| running.contains(&id))
-}
+use crate::output::{Listing, column, joined, sanitize};
 
 /// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
@@ -40,59 +29,6 @@ pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
     };
     let trials = limited(&store.with_trials(|_| true));
     limited(store).into_iter().chain(trials.iter().map(TrialDocument::name)).collect()
-}
-
-/// Refuses a new version of a route whose signer, unlike the present one, has no rights for a backend.
-pub(super) fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Result<(), Failure> {
-    let limited = routes.iter().flat_map(|(manifest, route)| {
-        route
-            .rules
-            .iter()
-            .flat_map(Rule::destinations)
-            .filter(|one| one.only_for.is_some())
-            .map(move |one| (manifest, route, one))
-    });
-    let table = std::cell::LazyCell::new(|| table_of(present));
-    for (manifest, route, backend) in limited {
-        let mut before =
-            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(Rule::destinations);
-        if before.any(|one| one.service == backend.service && one.only_for.is_none()) {
-            let cause = format!("callers of other namespaces would no longer reach {backend}");
-            let hint =
-                format!("sign with a key that has rights in {}, too; --force applies it", backend.service.namespace());
-            return Err(refusal(manifest, Exit::Denied, &Problem::new(&backend.key, cause, hint)));
-        }
-    }
-    Ok(())
-}
-
-/// The services of the mesh, with the endpoints of those that some routes name.
-pub(super) struct Instances {
-    pub(super) offered: OfferedPorts,
-    endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
-}
-
-/// The instances that a backend stands for.
-#[derive(Debug, Serialize)]
-pub(super) struct BackendReport {
-    pub(super) name: ServiceName,
-    /// The service that they offer.
-    pub(super) service: ServiceName,
-    /// Their label `version`, if the backend is no service of its own.
-    version: Option<String>,
-    pub(super) instances: usize,
-    usable: usize,
-    /// Share of the requests, 0 to 1.
-    pub(super) share: f64,
-    /// Why it gets no requests.
-    left_out: Option<String>,
-}
-
-impl BackendReport {
-    fn meaning(&self) -> String {
-        let version = self.version.as_ref().map(|version| format!(" with version {version}")).unwrap_or_default();
-        format!("{} of {}{version}", counted(self.instances, "instance"), self.service)
-    }
 }
 
 pub(super) const BACKENDS: Listing<BackendReport> = Listing {
@@ -111,184 +47,6 @@ fn share(share: f64) -> String {
     format!("{}%", (share * 1e4).round() / 1e2)
 }
 
-impl Instances {
-    /// Asks the agent; `None` if none runs here.
-    pub(super) async fn load<'r>(global: &Global, routes: impl Iterator<Item = &'r Route>) -> Option<Self> {
-        let client = global.client();
-        let mut this = Self { offered: offered_ports::load(&client).await.ok()?, endpoints: BTreeMap::new() };
-        for route in routes {
-            let backends = route.rules.iter().flat_map(Rule::destinations).map(|backend| &backend.service);
-            for service in route.parents.iter().map(|parent| &parent.service).chain(backends) {
-                if this.offered.contains(service) && !this.endpoints.contains_key(service) {
-                    this.endpoints.insert(service.clone(), client.endpoints(service).await.unwrap_or_default());
-                }
-            }
-        }
-        Some(this)
-    }
-
-    pub(super) fn is_offered(&self, service: &ServiceName) -> bool {
-        self.offered.contains(service)
-    }
-
-    /// The ports of an offered service, if `port` is none of them.
-    fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
-        let declared = self.offered.numbers(service);
-        let is_missing = !declared.is_empty() && !declared.contains(&port?);
-        is_missing.then(|| declared.iter().map(u16::to_string).collect::<Vec<_>>().join(" or "))
-    }
-
-    /// Refuses a route or a fault for a port without HTTP.
-    fn check_protocol(
-        &self,
-        manifest: &Manifest,
-        key: &str,
-        service: &ServiceName,
-        port: Option<u16>,
-    ) -> Result<(), Failure> {
-        let Some(protocol) =
-            self.offered.protocol(service, port.unwrap_or(0)).filter(|protocol| !protocol.may_be_http())
-        else {
-            return Ok(());
-        };
-
-        let problem = if self.offered.may_serve_http(service) {
-            Problem::new(
-                key,
-                format!("this port of {service} is a {protocol} port"),
-                "set port to an HTTP or gRPC port",
-            )
-        } else {
-            Problem::new(key, format!("{service} is a {protocol} service"), "routes and faults apply to HTTP and gRPC")
-        };
-        Err(refusal(manifest, Exit::Failed, &problem))
-    }
-
-    /// A hint for a service that no node offers.
-    pub(super) fn nearest(&self, service: &ServiceName) -> String {
-        let names: Vec<String> = self.offered.services().map(ToString::to_string).collect();
-        let namesake = self.offered.services().find(|one| one.name() == service.name()).map(ToString::to_string);
-        let meant =
-            namesake.or_else(|| nearest(&service.to_string(), names.iter().map(|name| &**name)).map(str::to_owned));
-        meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
-    }
-
-    fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
-        let has_version =
-            |one: &&EndpointReport| version.is_none() || one.labels.get(VERSION_LABEL).map(|one| &**one) == version;
-        self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
-    }
-
-    /// As [`Backend::cluster`] decides on each node, for a call to the port `called`. The share is that of the document.
-    pub(super) fn backend(&self, parent: &ServiceName, called: u16, backend: &Backend, share: f64) -> BackendReport {
-        let service = backend.serving_service(parent, |service| self.offered.contains(service));
-        let version = if service == parent { backend.version_label(parent) } else { None };
-        let port = self.offered.backend_port(backend, parent, called);
-        let other_ports = self.other_ports(service, port);
-
-        let mut endpoints =
-            if other_ports.is_none() && backend.is_service { self.of_version(service, version) } else { Vec::new() };
-        if let Some(port) = port.filter(|port| self.offered.is_further(service, *port)) {
-            endpoints = endpoints
-                .into_iter()
-                .filter_map(|default| default.all_ports().find(|endpoint| endpoint.port == port))
-                .collect();
-        }
-
-        let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
-        let left_out = match (other_ports, endpoints.first()) {
-            _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
-            (Some(port), _) => Some(format!("the port of {service} is {port}")),
-            (None, None) => Some("it has no instance".to_owned()),
-            (None, Some(first)) if usable == 0 => Some(format!("{} on {}: {}", first.state, first.node, first.why)),
-            (None, Some(_)) => None,
-        };
-        let (name, service, version) = (backend.service.clone(), service.clone(), version.map(str::to_owned));
-        BackendReport { name, service, version, instances: endpoints.len(), usable, share, left_out }
-    }
-
-    /// The backends of a rule, each with the share that it gets now from this caller.
-    fn shares(
-        &self,
-        parent: &ServiceName,
-        called: u16,
-        rule: &Rule,
-        caller: Option<&ServiceName>,
-    ) -> Vec<BackendReport> {
-        let report = |backend: &Backend| {
-            let report = self.backend(parent, called, backend, rule.share(backend));
-            let foreign = || format!("the signer has no rights in {}", backend.service.namespace());
-            if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
-        };
-        let mut all: Vec<_> = rule.backends.iter().map(report).collect();
-        let serving: f64 = all.iter().filter(|one| one.left_out.is_none()).map(|one| one.share).sum();
-        for (one, backend) in all.iter_mut().zip(&rule.backends) {
-            match one.left_out {
-                None if backend.is_standby && serving > 0.0 => one.left_out = Some("it is the standby".to_owned()),
-                None if backend.is_standby => one.share = 1.0,
-                None if rule.has_failover => one.share /= serving,
-                Some(_) if rule.has_failover => one.share = 0.0,
-                _ => {}
-            }
-        }
-        all
-    }
-
-    /// Warnings of a route for one of its parents.
-    fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
-        let (mut found, service) = (Vec::new(), &parent.service);
-        let called = parent.port.unwrap_or(0);
-
-        if let Some(ports) = self.other_ports(service, parent.port) {
-            let cause = format!("{service} has the port {ports}, so the route has no effect");
-            found.push(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"));
-        } else if !self.is_offered(service) && route.name.namespace != service.namespace() {
-            found.push(Problem::new(&parent.key, format!("no node offers {service}"), self.nearest(service)));
-        }
-
-        for rule in &route.rules {
-            let versions =
-                || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
-            for backend in rule.destinations() {
-                let (report, name) = (self.backend(service, called, backend, rule.share(backend)), &backend.service);
-                let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
-                let label = backend.version_label(service);
-                if report.instances == 0 && backend.weight > 0 && backend.is_service {
-                    let hint = match label {
-                        _ if self.offered.contains(name) => "correct the port".to_owned(),
-                        Some(label) => format!("instances of {service} need labels = {{ version = \"{label}\" }}"),
-                        None => self.nearest(name),
-                    };
-                    warn(format!("{name} gets no requests: {}", report.left_out.unwrap_or_default()), &hint);
-                }
-                if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
-                    warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
-                }
-                if let Some(other) = versions().next().filter(|_| name == service && backend.weight > 0) {
-                    warn(format!("{name} means all versions, also {other}"), "give the other instances a version, too");
-                }
-                if let Some(namespace) = &backend.only_for {
-                    let cause = format!("only callers of {namespace} are sent to {name}");
-                    warn(
-                        cause,
-                        &format!("for all callers, sign with a key that has rights in {}, too", name.namespace()),
-                    );
-                }
-            }
-            let smallest = rule.backends.iter().filter(|one| rule.share(one) > 0.0).min_by_key(|one| one.weight);
-            if let Some(canary) =
-                smallest.filter(|one| rule.has_failover && rule.share(one) * MIN_WARNED_LOAD_FACTOR <= 1.0)
-            {
-                let cause = format!("if the others fail, {canary} gets {:.0} times its load", 1.0 / rule.share(canary));
-                let hint =
-                    "it sheds the excess; with the annotation starling.mesh/failover: \"off\" those requests get 503";
-                found.push(Problem::new(&canary.key, cause, hint));
-            }
-        }
-        found
-    }
-}
-
 /// Compares new routes and faults with the mesh: refuses those for TCP and UDP services, warns, and says what each backend
 /// means. `routes`: those of `manifests`, as they will be signed.
 pub(super) async fn review(
@@ -301,14 +59,16 @@ pub(super) async fn review(
         return Ok(());
     }
     let table = table_of(present).with(routes.iter().map(|(_, route)| Arc::clone(route)));
-    let instances = Instances::load(global, routes.iter().map(|(_, route)| &**route)).await;
+    let instances = Instances::load(&global.client(), routes.iter().map(|(_, route)| &**route)).await;
     for (manifest, fault) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.fault()?))) {
         if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
             if !instances.offered.may_serve_http(service) {
-                instances.check_protocol(manifest, "spec.services", service, None)?;
+                instances
+                    .check_protocol("spec.services", service, None)
+                    .map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;
             }
             if !instances.is_offered(service) && !table.names().any(|name| name == service) {
                 let problem =
@@ -326,13 +86,11 @@ pub(super) async fn review(
             };
             warnings.extend(others.iter().filter(is_merged).flat_map(|other| route.overlaps(other)));
             let Some(instances) = &instances else { continue };
-            instances.check_protocol(manifest, &parent.key, &parent.service, parent.port)?;
+            instances.check_protocols(route, parent).map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;
             let called = parent.port.unwrap_or(0);
             let mut meanings = BTreeMap::new();
             for backend in route.rules.iter().flat_map(Rule::destinations) {
                 let report = instances.backend(&parent.service, called, backend, 0.0);
-                let port = instances.offered.backend_port(backend, &parent.service, called);
-                instances.check_protocol(manifest, &backend.key, &report.service, port)?;
                 meanings.insert(&backend.service, report.meaning());
             }
             for (name, meaning) in meanings {
@@ -446,7 +204,7 @@ impl RouteReport {
         routes: &ServiceRoutes,
         request: &Request<'_>,
     ) -> Option<Self> {
-        let instances = Instances::load(global, routes.routes().iter().map(|route| &**route)).await?;
+        let instances = Instances::load(&global.client(), routes.routes().iter().map(|route| &**route)).await?;
         let (route, index) = match instances.offered.select(routes, service, port, request) {
             Selection::Service => return None,
             Selection::NoMatch => return Some(Self::default()),

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde_json::{Value, json};
+use starling_apply::managed::check_unmanaged;
+use starling_apply::{Instances, table_of};
 use starling_documents::{DocumentName, Store};
 use starling_manifest::to_manifest;
 use starling_proto::ServiceName;
@@ -15,7 +17,7 @@ use crate::documents::file::manifest_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, joined, print_document, sanitize};
 use crate::protection::Proposal;
-use crate::routes::{Instances, destination, table_of};
+use crate::routes::destination;
 
 /// Port of the backends if no instance tells it.
 const DEFAULT_PORT: u16 = 80;
@@ -60,7 +62,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let mut routes: Vec<&Route> =
         routes.iter().map(|route| &**route).filter(|one| one.name.namespace == service.namespace()).collect();
 
-    let instances = Instances::load(global, [].into_iter()).await;
+    let instances = Instances::load(&global.client(), [].into_iter()).await;
     // Only --rule selects the route of a further port.
     if let (Some(instances), None) = (&instances, &arguments.rule) {
         routes.retain(|route| !instances.offered.is_further(service, parent_port(route, service)));
@@ -82,6 +84,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let route = manifests[0].route(&signing.present, None).expect("it is a valid route");
     warn_of_unnamed(arguments, &route, index)?;
     if !change.force {
+        check_unmanaged(&signing.present, &route.name)?;
         check_instances(global, service, &route, index).await?;
     }
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
@@ -238,7 +241,7 @@ async fn check_instances(
             "--force applies it",
         ));
     }
-    let Some(instances) = Instances::load(global, [&**route].into_iter()).await else { return Ok(()) };
+    let Some(instances) = Instances::load(&global.client(), [&**route].into_iter()).await else { return Ok(()) };
     let port = parent_port(route, service);
     if used.clone().any(|backend| instances.backend(service, port, backend, 0.0).instances > 0) {
         return Ok(());

@@ -9,6 +9,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_admin::{ClientError, MemberReport, MemberState, SharedSigner, TrialReport};
+use starling_apply::managed::check_unmanaged;
 use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Trial, TrialDocument, TrialResult,
     TrialTerms,
@@ -143,7 +144,15 @@ pub(super) fn sign_change(
     let describe = |trial: &Trial| describe_trial(name, timestamp(trial.until), &trial.hosts);
 
     match signing.author().change(name, content, options)? {
-        ChangeOutcome::Signed(signed) => Ok(signed),
+        ChangeOutcome::Signed(signed) => {
+            if let Err(managed) = check_unmanaged(&signing.present, name) {
+                if options.trial.is_some() && !options.force {
+                    return Err(managed.into());
+                }
+                eprintln!("warning: {managed}\n  hint: this change overrides it; its status says how to return to it");
+            }
+            Ok(signed)
+        }
         ChangeOutcome::Unchanged(running) => {
             if let Some(trial) = running {
                 eprintln!("{}", describe(&trial));
@@ -206,6 +215,9 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
     let tried = joined(chosen.iter().map(|one| &one.tried));
     let mut signed = Vec::new();
     for one in chosen {
+        if is_confirmed(&one) && !force {
+            check_unmanaged(&signing.present, &one.tried)?;
+        }
         signed.extend(signing.author().undo(one, *force)?);
     }
     let published = signing.publish(global, out, &signed).await?;

@@ -6,6 +6,7 @@ use clap::Args;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde_json::json;
 use starling_admin::{ClientError, SettingReport, WhyReport};
+use starling_apply::{authorizer, offered_ports, table_of};
 use starling_config::default;
 use starling_documents::Store;
 use starling_policy::{Call, Decision};
@@ -16,9 +17,7 @@ use starling_routes::{Arrival, Request, RouteTable, ServiceRoutes};
 use crate::args::{Global, service};
 use crate::documents::sign::{agent_documents, store_with_trials};
 use crate::failure::{Exit, Failure};
-use crate::offered_ports;
 use crate::output::{Format, Listing, column, joined, print_document, print_pairs, print_result, write_stdout};
-use crate::protection::authorizer;
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{look_up, print_endpoints};
 use crate::trial::print_trials;
@@ -73,7 +72,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     // The settings can be read with fewer rights than the documents.
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
     let store = documents.as_ref().map(store_with_trials).transpose()?;
-    let table = store.as_ref().map(routes::table_of).unwrap_or_default();
+    let table = store.as_ref().map(table_of).unwrap_or_default();
     let find = async |service: &ServiceName| match client.why(service).await {
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
         report => report.map(|report| (service.clone(), Some(report))),

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_admin::Client;
+use starling_apply::{merge_checked, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{
     FaultInjector, FaultLimits, HEALING_TIMEOUT, Injection, MAX_UNFORCED_DURATION, RunError, RunErrorKind,
@@ -24,11 +25,11 @@ use super::Target;
 use crate::args::Global;
 use crate::documents::file::manifest_of;
 use crate::documents::name::known_name;
-use crate::documents::sign::{OutArguments, Signing, merge_checked, store_of};
+use crate::documents::sign::{OutArguments, Signing, store_of};
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
 use crate::output::{Listing, column, joined, print_result, sanitize, time_and_remaining};
-use crate::routes::{review, table_of, warn_of_unsupported};
+use crate::routes::{review, warn_of_unsupported};
 
 /// Maximum time until all members that have a document report its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
+use starling_apply::check_rights;
 use starling_documents::{Document, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::clock;
@@ -65,7 +66,7 @@ pub(crate) async fn sign_and_publish(
 
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
     if !force {
-        routes::check_rights(present, &routes)?;
+        check_rights(present, &routes)?;
     }
     routes::review(global, present, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_admin::{ClientError, DocumentsReport, SharedSigner};
-use starling_documents::{Author, Document, DocumentName, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, Store, TRIAL_KIND};
+use starling_apply::merge_checked;
+use starling_documents::{Author, Document, DocumentName, Store};
 use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use starling_proto::{TrustDomain, clock, text_file};
@@ -17,16 +18,11 @@ use crate::args::{Global, path};
 use crate::failure::{Exit, Failure};
 use crate::output::print_result;
 
-/// Interval of polling which members have a change.
-const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum wait until all members that are up have a change. The others get it later.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for another command that signs with the same directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a file with signed documents, in bytes.
 pub(crate) const MAX_FILE: u64 = 256 << 20;
-/// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
-const MAX_MESH_DOCUMENTS: usize = 64 << 20;
 
 /// The key that signs.
 #[derive(Debug, Clone, Default, Args)]
@@ -160,7 +156,7 @@ impl Signing {
         let administrator = loop {
             match Administrator::open(dir) {
                 Err(CaError::Busy(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
+                    tokio::time::sleep(LOCK_POLL_INTERVAL).await;
                 }
                 opened => break opened?,
             }
@@ -243,9 +239,7 @@ pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsR
 
 /// Builds a store from the documents of a report.
 pub(crate) fn store_of(report: &DocumentsReport) -> Result<Store, Failure> {
-    let domain: TrustDomain = report.mesh.parse().map_err(Failure::failed)?;
-    let documents = verified_documents(report, &domain)?;
-    Ok(Store::of_trusted(domain, documents, clock::now_secs()))
+    Ok(starling_apply::store_of(report)?)
 }
 
 /// The documents in effect on the reporting host, including its trials. Not a base for signing.
@@ -309,39 +303,6 @@ pub(crate) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Resu
     Ok((store, documents))
 }
 
-/// Adds documents to a copy of the store. Fails if one is refused, displaces another, or exceeds the size limit.
-pub(crate) fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Failure> {
-    let mut after = store.clone();
-    let merged = after.merge(signed.to_vec(), clock::now_secs());
-    if let Some((name, error)) = merged.refused.into_iter().next() {
-        return Err(Failure::new(
-            Exit::Denied,
-            format!("{name}: {error}"),
-            "`starling admin list` shows who may sign what",
-        ));
-    }
-    if let Some(name) = merged.dropped.first() {
-        let message =
-            format!("{name} would end: a key may sign {MAX_NAMES} documents, that of the owner {MAX_OWNER_NAMES}");
-        return Err(Failure::new(Exit::Failed, message, "delete some first, or sign with another key"));
-    }
-    let size: usize = after.documents().map(|document| document.signed().document.len()).sum();
-    let grows = size > store.documents().map(|document| document.signed().document.len()).sum();
-    if size > MAX_MESH_DOCUMENTS && grows {
-        let message = format!(
-            "the documents of the mesh would have {} MiB, the limit is {}",
-            size >> 20,
-            MAX_MESH_DOCUMENTS >> 20
-        );
-        return Err(Failure::new(
-            Exit::Failed,
-            message,
-            "every host keeps them in memory: delete some, or use patterns",
-        ));
-    }
-    Ok(after)
-}
-
 /// Publishes documents and waits until all members have them. Fails if one is not in effect afterwards. `store`
 /// contains them and the `Mesh` document that they need.
 pub(crate) async fn publish(global: &Global, store: &Store, signed: &[Document]) -> Result<(), Failure> {
@@ -349,63 +310,8 @@ pub(crate) async fn publish(global: &Global, store: &Store, signed: &[Document])
         let hint = "run it beside an agent (--admin PATH), or write the signed documents to a file with --out FILE";
         return Err(Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint));
     };
-    let mut present = store_of(&report)?;
-    // A new Mesh document can invalidate documents that others replace. Send the replacements first, where allowed.
-    if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
-        let refused: Vec<_> =
-            present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
-        // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
-        let may_go_first = |one: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*one.name().kind);
-        let allowed: Vec<_> = signed.iter().filter(may_go_first).filter(|one| !refused.contains(one.name())).collect();
-        if present.mesh().is_some() && !allowed.is_empty() {
-            send(global, starling_documents::to_text(allowed)).await?;
-        }
-    }
-    let report = send(global, starling_documents::to_text(store.mesh_documents().chain(signed))).await?;
-    let present = store_of(&global.client().signed_documents().await?)?;
-    check_effect(&present, store, signed)?;
+    let report = starling_apply::publish(&global.client(), store_of(&report)?, store, signed).await?;
     warn_of_outdated_members(&report);
-    Ok(())
-}
-
-/// Sends documents to the agent, and waits until all members that are up have them.
-async fn send(global: &Global, text: String) -> Result<DocumentsReport, Failure> {
-    let client = global.client();
-    let mut report = client.add_documents(text).await?;
-    let end = Instant::now() + PROPAGATION_TIMEOUT;
-    while !report.behind.is_empty() && Instant::now() < end {
-        tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
-        report = client.documents_spread().await?;
-    }
-    Ok(report)
-}
-
-/// Checks that the documents are in effect in the mesh.
-fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Result<(), Failure> {
-    let hint = "see `starling get` and `starling check`, then run the command again";
-    if let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) {
-        let is_known = |document: &Document| document.hash() == mesh || document.has_seen(mesh);
-        if !present.mesh_documents().any(is_known) {
-            let message = "the mesh has another Mesh document, which does not follow the one of this command";
-            return Err(Failure::new(Exit::Failed, message, hint));
-        }
-    }
-    for document in signed.iter().filter(|document| document.name().kind != MESH_KIND) {
-        let name = document.name();
-        let found = present.effective(name).map(|found| found.document);
-        match found {
-            Some(found) if found.hash() == document.hash() || found.has_seen(document.hash()) => {}
-            Some(found) => {
-                let (revision, signer) = (found.revision(), found.signer());
-                let message = format!(
-                    "{name}: revision {revision} of {signer} is in effect, not revision {}",
-                    document.revision()
-                );
-                return Err(Failure::new(Exit::Failed, message, hint));
-            }
-            None => return Err(Failure::new(Exit::Failed, format!("{name} is not in effect"), hint)),
-        }
-    }
     Ok(())
 }
 

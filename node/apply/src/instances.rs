@@ -1,0 +1,234 @@
+//! Compares routes with the instances that the mesh has.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use starling_admin::{Client, EndpointReport, EndpointState};
+use starling_documents::Problem;
+use starling_proto::{ServiceName, VERSION_LABEL, nearest};
+use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
+
+use crate::offered_ports;
+
+/// `apply` warns of a backend whose load would grow by this factor if the others fail.
+const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
+
+/// The services of the mesh, with the endpoints of those that some routes name.
+#[derive(Debug, Default)]
+pub struct Instances {
+    /// The ports of all services.
+    pub offered: OfferedPorts,
+    endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
+}
+
+/// The instances that a backend stands for.
+#[derive(Debug, Serialize)]
+pub struct BackendReport {
+    /// The name in the route.
+    pub name: ServiceName,
+    /// The service that they offer.
+    pub service: ServiceName,
+    /// Their label `version`, if the backend is no service of its own.
+    version: Option<String>,
+    /// Number of instances.
+    pub instances: usize,
+    /// Number of ready instances.
+    pub usable: usize,
+    /// Share of the requests, 0 to 1.
+    pub share: f64,
+    /// Why it gets no requests.
+    pub left_out: Option<String>,
+}
+
+impl BackendReport {
+    /// Such as `2 instances of orders.shop with version v2`.
+    pub fn meaning(&self) -> String {
+        let version = self.version.as_ref().map(|version| format!(" with version {version}")).unwrap_or_default();
+        let plural = if self.instances == 1 { "" } else { "s" };
+        format!("{} instance{plural} of {}{version}", self.instances, self.service)
+    }
+}
+
+impl Instances {
+    /// Asks the agent; `None` if none runs here.
+    pub async fn load<'r>(client: &Client, routes: impl Iterator<Item = &'r Route>) -> Option<Self> {
+        let mut this = Self { offered: offered_ports::load(client).await.ok()?, endpoints: BTreeMap::new() };
+        for route in routes {
+            let backends = route.rules.iter().flat_map(Rule::destinations).map(|backend| &backend.service);
+            for service in route.parents.iter().map(|parent| &parent.service).chain(backends) {
+                if this.offered.contains(service) && !this.endpoints.contains_key(service) {
+                    this.endpoints.insert(service.clone(), client.endpoints(service).await.unwrap_or_default());
+                }
+            }
+        }
+        Some(this)
+    }
+
+    /// Whether a node offers the service.
+    pub fn is_offered(&self, service: &ServiceName) -> bool {
+        self.offered.contains(service)
+    }
+
+    /// The ports of an offered service, if `port` is none of them.
+    pub fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
+        let declared = self.offered.numbers(service);
+        let is_missing = !declared.is_empty() && !declared.contains(&port?);
+        is_missing.then(|| declared.iter().map(u16::to_string).collect::<Vec<_>>().join(" or "))
+    }
+
+    /// Refuses a route or a fault for a port without HTTP.
+    pub fn check_protocol(&self, key: &str, service: &ServiceName, port: Option<u16>) -> Result<(), Problem> {
+        let Some(protocol) =
+            self.offered.protocol(service, port.unwrap_or(0)).filter(|protocol| !protocol.may_be_http())
+        else {
+            return Ok(());
+        };
+
+        let problem = if self.offered.may_serve_http(service) {
+            Problem::new(
+                key,
+                format!("this port of {service} is a {protocol} port"),
+                "set port to an HTTP or gRPC port",
+            )
+        } else {
+            Problem::new(key, format!("{service} is a {protocol} service"), "routes and faults apply to HTTP and gRPC")
+        };
+        Err(problem)
+    }
+
+    /// Refuses a route if this parent, or a backend of it, has no HTTP at its port.
+    pub fn check_protocols(&self, route: &Route, parent: &Parent) -> Result<(), Problem> {
+        self.check_protocol(&parent.key, &parent.service, parent.port)?;
+
+        for backend in route.rules.iter().flat_map(Rule::destinations) {
+            let service = backend.serving_service(&parent.service, |service| self.is_offered(service));
+            let port = self.offered.backend_port(backend, &parent.service, parent.port.unwrap_or(0));
+            self.check_protocol(&backend.key, service, port)?;
+        }
+        Ok(())
+    }
+
+    /// A hint for a service that no node offers.
+    pub fn nearest(&self, service: &ServiceName) -> String {
+        let names: Vec<String> = self.offered.services().map(ToString::to_string).collect();
+        let namesake = self.offered.services().find(|one| one.name() == service.name()).map(ToString::to_string);
+        let meant =
+            namesake.or_else(|| nearest(&service.to_string(), names.iter().map(|name| &**name)).map(str::to_owned));
+        meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
+    }
+
+    fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
+        let has_version =
+            |one: &&EndpointReport| version.is_none() || one.labels.get(VERSION_LABEL).map(|one| &**one) == version;
+        self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
+    }
+
+    /// As [`Backend::cluster`] decides on each node, for a call to the port `called`. The share is that of the document.
+    pub fn backend(&self, parent: &ServiceName, called: u16, backend: &Backend, share: f64) -> BackendReport {
+        let service = backend.serving_service(parent, |service| self.offered.contains(service));
+        let version = if service == parent { backend.version_label(parent) } else { None };
+        let port = self.offered.backend_port(backend, parent, called);
+        let other_ports = self.other_ports(service, port);
+
+        let mut endpoints =
+            if other_ports.is_none() && backend.is_service { self.of_version(service, version) } else { Vec::new() };
+        if let Some(port) = port.filter(|port| self.offered.is_further(service, *port)) {
+            endpoints = endpoints
+                .into_iter()
+                .filter_map(|default| default.all_ports().find(|endpoint| endpoint.port == port))
+                .collect();
+        }
+
+        let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
+        let left_out = match (other_ports, endpoints.first()) {
+            _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
+            (Some(port), _) => Some(format!("the port of {service} is {port}")),
+            (None, None) => Some("it has no instance".to_owned()),
+            (None, Some(first)) if usable == 0 => Some(format!("{} on {}: {}", first.state, first.node, first.why)),
+            (None, Some(_)) => None,
+        };
+        let (name, service, version) = (backend.service.clone(), service.clone(), version.map(str::to_owned));
+        BackendReport { name, service, version, instances: endpoints.len(), usable, share, left_out }
+    }
+
+    /// The backends of a rule, each with the share that it gets now from this caller.
+    pub fn shares(
+        &self,
+        parent: &ServiceName,
+        called: u16,
+        rule: &Rule,
+        caller: Option<&ServiceName>,
+    ) -> Vec<BackendReport> {
+        let report = |backend: &Backend| {
+            let report = self.backend(parent, called, backend, rule.share(backend));
+            let foreign = || format!("the signer has no rights in {}", backend.service.namespace());
+            if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
+        };
+        let mut all: Vec<_> = rule.backends.iter().map(report).collect();
+        let serving: f64 = all.iter().filter(|one| one.left_out.is_none()).map(|one| one.share).sum();
+        for (one, backend) in all.iter_mut().zip(&rule.backends) {
+            match one.left_out {
+                None if backend.is_standby && serving > 0.0 => one.left_out = Some("it is the standby".to_owned()),
+                None if backend.is_standby => one.share = 1.0,
+                None if rule.has_failover => one.share /= serving,
+                Some(_) if rule.has_failover => one.share = 0.0,
+                _ => {}
+            }
+        }
+        all
+    }
+
+    /// Warnings of a route for one of its parents.
+    pub fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
+        let (mut found, service) = (Vec::new(), &parent.service);
+        let called = parent.port.unwrap_or(0);
+
+        if let Some(ports) = self.other_ports(service, parent.port) {
+            let cause = format!("{service} has the port {ports}, so the route has no effect");
+            found.push(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"));
+        } else if !self.is_offered(service) && route.name.namespace != service.namespace() {
+            found.push(Problem::new(&parent.key, format!("no node offers {service}"), self.nearest(service)));
+        }
+
+        for rule in &route.rules {
+            let versions =
+                || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
+            for backend in rule.destinations() {
+                let (report, name) = (self.backend(service, called, backend, rule.share(backend)), &backend.service);
+                let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
+                let label = backend.version_label(service);
+                if report.instances == 0 && backend.weight > 0 && backend.is_service {
+                    let hint = match label {
+                        _ if self.offered.contains(name) => "correct the port".to_owned(),
+                        Some(label) => format!("instances of {service} need labels = {{ version = \"{label}\" }}"),
+                        None => self.nearest(name),
+                    };
+                    warn(format!("{name} gets no requests: {}", report.left_out.unwrap_or_default()), &hint);
+                }
+                if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
+                    warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
+                }
+                if let Some(other) = versions().next().filter(|_| name == service && backend.weight > 0) {
+                    warn(format!("{name} means all versions, also {other}"), "give the other instances a version, too");
+                }
+                if let Some(namespace) = &backend.only_for {
+                    let cause = format!("only callers of {namespace} are sent to {name}");
+                    warn(
+                        cause,
+                        &format!("for all callers, sign with a key that has rights in {}, too", name.namespace()),
+                    );
+                }
+            }
+            let smallest = rule.backends.iter().filter(|one| rule.share(one) > 0.0).min_by_key(|one| one.weight);
+            if let Some(canary) =
+                smallest.filter(|one| rule.has_failover && rule.share(one) * MIN_WARNED_LOAD_FACTOR <= 1.0)
+            {
+                let cause = format!("if the others fail, {canary} gets {:.0} times its load", 1.0 / rule.share(canary));
+                let hint =
+                    "it sheds the excess; with the annotation starling.mesh/failover: \"off\" those requests get 503";
+                found.push(Problem::new(&canary.key, cause, hint));
+            }
+        }
+        found
+    }
+}

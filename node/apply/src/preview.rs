@@ -1,0 +1,55 @@
+//! The routes and policies of a mesh, as they will be after a change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use starling_documents::{Refusal, RefusalKind, Store};
+use starling_manifest::Manifest;
+use starling_policy::Policies;
+use starling_proto::clock;
+use starling_routes::{Authorizer, Fault, OfferedPorts, Route, RouteTable, Rule};
+
+/// The routes and faults of a store, by this machine's clock.
+pub fn table_of(store: &Store) -> RouteTable {
+    let periods = store.effective_of(starling_routes::FAULT_KIND).filter_map(|found| Fault::period(found.document));
+    let running: BTreeSet<_> = periods.filter(|one| one.until > clock::now_millis()).map(|one| one.id).collect();
+    RouteTable::default().updated(store, |id| running.contains(&id))
+}
+
+/// The decisions of the mesh with these documents added.
+pub fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: OfferedPorts) -> Authorizer {
+    let mut policies = store.map(Policies::of_store).unwrap_or_default();
+    for policy in manifests.iter().filter_map(Manifest::policy) {
+        policies = policies.with(policy.clone());
+    }
+
+    let routes = store.map_or_else(RouteTable::default, |store| {
+        table_of(store).with(manifests.iter().filter_map(|manifest| manifest.route(store, None)))
+    });
+
+    Authorizer::new(policies, routes, offered)
+}
+
+/// Refuses a new version of a route whose signer, unlike the present one, has no rights for a backend.
+pub fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Result<(), Refusal> {
+    let limited = routes.iter().flat_map(|(manifest, route)| {
+        route
+            .rules
+            .iter()
+            .flat_map(Rule::destinations)
+            .filter(|one| one.only_for.is_some())
+            .map(move |one| (manifest, route, one))
+    });
+    let table = std::cell::LazyCell::new(|| table_of(present));
+    for (manifest, route, backend) in limited {
+        let mut before =
+            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(Rule::destinations);
+        if before.any(|one| one.service == backend.service && one.only_for.is_none()) {
+            let cause = format!("callers of other namespaces would no longer reach {backend}");
+            let hint =
+                format!("sign with a key that has rights in {}, too; --force applies it", backend.service.namespace());
+            return Err(Refusal::new(RefusalKind::Denied, manifest.describe(&backend.key, &cause, ""), hint));
+        }
+    }
+    Ok(())
+}
