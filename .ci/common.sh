@@ -74,3 +74,6 @@ run_tier() {
   done
   finish
 }
+
+# No test may reach the cluster of the developer.
+unset STARLING_KUBE STARLING_KUBE_CONTEXT STARLING_KUBE_NAMESPACE

@@ -231,9 +231,11 @@ pub fn metric(metrics: &str, name: &str, labels: &[&str]) -> Option<u64> {
     series.map(|line| value(line).unwrap_or_else(|| panic!("not an integer: {line}"))).reduce(|sum, value| sum + value)
 }
 
-/// A command without the `STARLING_*` variables of this process, which would override the configuration file.
+/// A command without the `STARLING_*` variables of this process, which would override the configuration file, and
+/// without the user's kubeconfig.
 pub fn isolated(program: &Path) -> Command {
     let mut command = Command::new(program);
+    command.env("KUBECONFIG", "/dev/null");
     for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"STARLING_")) {
         command.env_remove(name);
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::{BoolishValueParser, NonEmptyStringValueParser};
+use clap::builder::NonEmptyStringValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use starling_kubernetes::access::AccessOptions;
@@ -14,7 +14,7 @@ const IDS: [&str; 5] = ["kube", "kubeconfig", "context", "kube_namespace", "kube
 #[derive(Debug, Clone, Args)]
 pub(super) struct ClusterArguments {
     /// Use an agent of the cluster in your kubeconfig, not that of this host; the flags below imply it
-    #[arg(long, global = true, help_heading = HEADING, env = "STARLING_KUBE", value_parser = BoolishValueParser::new())]
+    #[arg(long, global = true, help_heading = HEADING, env = "STARLING_KUBE", value_parser = switch)]
     kube: bool,
     /// Kubeconfig [default: the files in KUBECONFIG, or ~/.kube/config]
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", value_parser = crate::args::path())]
@@ -52,6 +52,14 @@ impl ClusterArguments {
             node: self.kube_node.clone(),
             timeout,
         }
+    }
+}
+
+fn switch(text: &str) -> Result<bool, &'static str> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "true" | "yes" | "on" => Ok(true),
+        "" | "0" | "false" | "no" | "off" => Ok(false),
+        _ => Err("set STARLING_KUBE to 1 or 0; STARLING_KUBE_CONTEXT names a context"),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The admin API over real sockets, and the command line as its client. The node behind [`Source`] is a fake.
 
 mod fake_node;
+mod kubeconfig;
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;

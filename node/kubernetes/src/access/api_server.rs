@@ -187,7 +187,7 @@ fn credential_error(context: &KubeContext, error: &AuthError) -> TunnelError {
             denied(&format!("cannot run the credential plugin {plugin}: {error}"), "install it on this machine")
         }
         AuthError::AuthExecRun { out, .. } => {
-            let stderr = String::from_utf8_lossy(&out.stderr);
+            let stderr = String::from_utf8_lossy(&out.stderr).replace('\n', " ");
             denied(format!("the credential plugin {plugin} failed ({}) {stderr}", out.status).trim_end(), LOGIN_HINT)
         }
         AuthError::AuthExecParse(_) => {
