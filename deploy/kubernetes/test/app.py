@@ -1,13 +1,20 @@
 """The program of the tests under load, on VMs and in pods.
 
 `serve` answers HTTP at port 8080, gRPC at 8081 and TCP at 8082, and ends gracefully on SIGTERM.
-`call HTTP GRPC TCP RATE` calls three hosts RATE times a second in all, without retries of its own, until SIGTERM. It prints `ready`
-when each has answered once, then each failure, and the number of calls and the slowest one at its end.
+`call RATE KIND=HOST...` makes RATE calls a second in all, without retries of its own, until SIGTERM. It prints `ready` when each host
+has answered once, then each failure and each request that has bypassed the mesh, and the number of calls and the slowest one at its end.
+
+  get, post  HTTP on kept-alive connections
+  once       a POST on a connection of its own
+  grpc, tcp  a call; a connection
+  session    a busy connection that stays open, as to a database; it is opened again when it ends
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import itertools
 import signal
 import sys
@@ -19,7 +26,8 @@ import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
 # Seconds. Longer than two attempts of a resolver.
 TIMEOUT = 15
-RESPONSE = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"
+RESPONSE = b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\n"
+BODY = b"order"
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -31,14 +39,17 @@ def termination() -> asyncio.Event:
 
 async def serve() -> None:
     async def http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while line := await reader.readline():
-            if line == b"\r\n":
-                writer.write(RESPONSE)
-        writer.close()
+        with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                if head.startswith(b"POST"):
+                    await reader.readexactly(len(BODY))
+                writer.write(RESPONSE + (b"meshed" if b"\nstarling-source:" in head.lower() else b"direct"))
 
     async def tcp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(await reader.readline())
-        writer.close()
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while (line := await reader.readline()) == b"query\n":
+                writer.write(line)
+            writer.write(line)
 
     async def echo(request: bytes, _: Any) -> bytes:
         return request
@@ -56,65 +67,92 @@ async def serve() -> None:
     await server.stop(1)
 
 
-async def call(http_host: str, grpc_host: str, tcp_host: str, rate: float) -> None:
-    idle: list[Connection] = []
-    method = grpc.aio.insecure_channel(f"{grpc_host}:8081").unary_unary("/test.Echo/Echo")
+async def request(method: str, host: str, idle: list[Connection] | None) -> None:
+    while idle and idle[-1][0].at_eof():
+        idle.pop()[1].close()
+    reader, writer = idle.pop() if idle else await asyncio.open_connection(host, 8080)
 
-    async def http() -> None:
-        while idle and idle[-1][0].at_eof():
-            idle.pop()[1].close()
-        reader, writer = idle.pop() if idle else await asyncio.open_connection(http_host, 8080)
-        writer.write(f"GET / HTTP/1.1\r\nhost: {http_host}\r\n\r\n".encode())
-        head = await reader.readuntil(b"\r\n\r\n")
-        if not head.startswith(b"HTTP/1.1 200") or await reader.readexactly(2) != b"ok":
-            raise ValueError(head + await reader.read(300))
-        if b"connection: close" in head.lower():
-            writer.close()
-        else:
-            idle.append((reader, writer))
+    body = BODY if method == "POST" else b""
+    writer.write(f"{method} / HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body)
+    head = await reader.readuntil(b"\r\n\r\n")
+    if not head.startswith(b"HTTP/1.1 200"):
+        raise ValueError(head + await reader.read(300))
+    if await reader.readexactly(6) != b"meshed" and not host.endswith(".mesh."):
+        print("bypassed", host, time.strftime("%T"), flush=True)
 
-    async def rpc() -> None:
-        await method(b"ping", wait_for_ready=True)
-
-    async def tcp() -> None:
-        reader, writer = await asyncio.open_connection(tcp_host, 8082)
-        writer.write(b"ping\n")
-        if (answer := await reader.readline()) != b"ping\n":
-            raise ValueError(answer)
-        try:
-            rest = await reader.read()
-        except ConnectionResetError as error:
-            raise EOFError("reset after the whole response") from error
+    if idle is None or b"connection: close" in head.lower():
         writer.close()
-        if rest:
-            raise ValueError(rest)
+    else:
+        idle.append((reader, writer))
 
+
+async def ping(host: str) -> None:
+    reader, writer = await asyncio.open_connection(host, 8082)
+    writer.write(b"ping\n")
+    if (answer := await reader.readline()) != b"ping\n":
+        raise ValueError(answer)
+    try:
+        rest = await reader.read()
+    except ConnectionResetError as error:
+        raise EOFError("reset after the whole response") from error
+    writer.close()
+    if rest:
+        raise ValueError(rest)
+
+
+async def session(host: str) -> None:
+    while True:
+        with contextlib.suppress(OSError, EOFError):
+            reader, writer = await asyncio.open_connection(host, 8082)
+            with contextlib.closing(writer):
+                while True:
+                    writer.write(b"query\n")
+                    await reader.readuntil()
+                    await asyncio.sleep(0.1)
+        await asyncio.sleep(0.1)
+
+
+def sender(kind: str, host: str) -> Callable[[], Awaitable[None]]:
+    if kind == "grpc":
+        method = grpc.aio.insecure_channel(f"{host}:8081").unary_unary("/test.Echo/Echo")
+        return functools.partial(method, b"ping", wait_for_ready=True)
+    if kind in ("tcp", "session"):
+        return functools.partial(ping, host)
+    return functools.partial(request, "GET" if kind == "get" else "POST", host, None if kind == "once" else [])
+
+
+async def call(rate: float, targets: list[str]) -> None:
+    senders = {target: sender(*target.split("=")) for target in targets}
     slowest = 0.0
 
-    async def attempt(send: Callable[[], Awaitable[None]], is_counted: bool = True) -> bool:
+    async def attempt(target: str, is_counted: bool = True) -> bool:
         nonlocal slowest
         start = time.monotonic()
         try:
-            await asyncio.wait_for(send(), TIMEOUT)
+            await asyncio.wait_for(senders[target](), TIMEOUT)
         except (OSError, ValueError, EOFError, TimeoutError, grpc.RpcError) as error:
-            print("failed" if is_counted else "waiting", send.__name__, time.strftime("%T"), " ".join(repr(error).split())[:400], flush=True)
+            print("failed" if is_counted else "waiting", target, time.strftime("%T"), " ".join(repr(error).split())[:400], flush=True)
             return False
         slowest = max(slowest, time.monotonic() - start if is_counted else 0)
         return True
 
-    terminated, senders = termination(), (http, rpc, tcp)
-    while not all([await attempt(send, False) for send in senders]):
+    terminated = termination()
+    while not all([await attempt(target, False) for target in targets]):
         await asyncio.sleep(0.2)
+    sessions = [asyncio.create_task(session(target.split("=")[1])) for target in targets if target.startswith("session=")]
     print("ready", flush=True)
+
     start = time.monotonic()
     async with asyncio.TaskGroup() as calls:
         for number in itertools.count():
             if terminated.is_set():
                 break
-            calls.create_task(attempt(senders[number % 3]))
+            calls.create_task(attempt(targets[number % len(targets)]))
             await asyncio.sleep(start + number / rate - time.monotonic())
+    for task in sessions:
+        task.cancel()
     print(f"done {number} calls, the slowest {slowest:.1f} s", flush=True)
 
 
 if __name__ == "__main__":
-    asyncio.run(serve() if sys.argv[1] == "serve" else call(sys.argv[2], sys.argv[3], sys.argv[4], float(sys.argv[5])))
+    asyncio.run(serve() if sys.argv[1] == "serve" else call(float(sys.argv[2]), sys.argv[3:]))
