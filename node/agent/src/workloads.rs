@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use starling_admin::CheckReport;
-use starling_host::capture::{PodRules, PodSockets};
+use starling_host::capture::{InboundRules, PodRules, PodSockets};
 use starling_host::dns::{DnsCounts, DnsServer, Zone};
 use starling_host::netns::Netns;
 use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
@@ -63,7 +63,7 @@ impl Workloads {
     /// The capture rules of a pod without shut ports.
     pub fn pod_rules(&self) -> PodRules {
         let proxy = &self.state.proxy;
-        PodRules { range: proxy.vips.range(), suffix: proxy.suffix.clone(), shut_ports: [].into(), node: Vec::new() }
+        PodRules { range: proxy.vips.range(), suffix: proxy.suffix.clone(), inbound: InboundRules::default() }
     }
 
     /// Serves the connections and DNS queries of a pod until the result is dropped. Its requests are sent as `source`.

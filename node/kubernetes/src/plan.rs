@@ -1,6 +1,8 @@
 //! The wanted state of a node: which of its pods are captured, and which services they offer. The node agent stores it,
 //! so that it can start without the API server, and so that the CNI plugin knows which pods must wait for it.
 
+mod pod_ips;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
@@ -25,6 +27,8 @@ pub(crate) struct Plan {
     /// Zone of the node.
     pub(crate) zone: Option<String>,
     pub(crate) default_ports: DefaultPorts,
+    /// Identifies the cluster, if calls to pod IPs go through the mesh.
+    pub(crate) cluster: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +50,8 @@ pub(crate) struct Workload {
     pub(crate) is_terminating: bool,
     pub(crate) version: Option<String>,
     pub(crate) offers: Vec<Offer>,
+    /// The services whose policies protect all its ports; empty unless the mesh serves all of them.
+    pub(crate) names: Vec<String>,
     pub(crate) open_ports: Vec<u16>,
     /// Why it is not in the mesh as its labels and annotations ask.
     pub(crate) problem: Option<String>,
@@ -105,7 +111,7 @@ impl Plan {
         // After a power failure, the agent may need the pods of these two namespaces to start.
         let may_wait = |name: &&String| *name != "kube-system" && *name != sources.own_namespace;
         let waiting = labelled.map(|one| &one.metadata.name).chain(captured).filter(may_wait).cloned().collect();
-        Self { workloads, waiting_namespaces: waiting, zone: self.zone.clone(), default_ports }
+        Self { workloads, waiting_namespaces: waiting, zone: self.zone.clone(), cluster: None, default_ports }
     }
 }
 

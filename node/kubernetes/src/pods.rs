@@ -1,6 +1,7 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
 mod instances;
+mod node_rules;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -11,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use starling_agent::{Instance, InstanceSource, Workloads};
-use starling_host::capture::{PodRules, PodSockets};
+use starling_host::capture::{NodeRules, PodRules, PodSockets};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::DropGuard;
 
+use self::node_rules::InstalledNodeRules;
 use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
-use crate::objects::Offer;
 use crate::plan::{Plan, Workload};
 
 /// Mount of the host's `/var/run/netns`.
@@ -47,6 +48,7 @@ pub(crate) struct Pods {
     refusals: BTreeMap<String, String>,
     /// Why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
     refused_aliases: BTreeMap<String, String>,
+    node_rules: InstalledNodeRules,
 }
 
 /// A pod whose traffic this agent serves.
@@ -66,11 +68,12 @@ struct Capture {
 struct Origin<'p> {
     uid: &'p str,
     pod: &'p Workload,
-    offer: &'p Offer,
+    name: &'p str,
+    is_alias: bool,
 }
 
 impl Pods {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         workloads: Workloads,
         dirs: NodeDirs,
         node_name: String,
@@ -87,10 +90,12 @@ impl Pods {
             failures: BTreeMap::new(),
             refusals: BTreeMap::new(),
             refused_aliases: BTreeMap::new(),
+            node_rules: InstalledNodeRules::default(),
         }
     }
 
     pub(crate) fn on_added(&mut self, uid: String, sandbox: Sandbox) {
+        self.workloads.on_new_pod(&sandbox.ips);
         self.sandboxes.insert(uid, sandbox);
     }
 
@@ -114,6 +119,7 @@ impl Pods {
     /// Offers, captures and releases pods as the plan says. A step that fails is tried again by the next call.
     pub(crate) async fn apply(&mut self, plan: &Plan) {
         self.update_instances(plan).await;
+        self.workloads.update_pod_ips(plan.cluster).await;
         self.release_unwanted(plan).await;
         self.failures.clear();
         for (uid, pod) in &plan.workloads {
@@ -146,12 +152,30 @@ impl Pods {
         let mut origins = Vec::new();
         let mut refused = Vec::new();
         for (uid, pod) in &plan.workloads {
-            let Some(ip) = pod.ip.filter(|ip| !pod.has_sandbox || self.has_address(uid, *ip)) else { continue };
+            let sandbox_ips = self.sandboxes.get(uid).map_or(&[][..], |sandbox| &sandbox.ips[..]);
+            let mut info = plan.cluster.and_then(|cluster| instances::pod_info(cluster, pod, sandbox_ips));
+
+            // Callers must know the address before the kubelet reports it, and DNS returns it.
+            let reported = pod.ip.filter(|ip| !pod.has_sandbox || sandbox_ips.contains(ip));
+            let Some(ip) = reported.or_else(|| info.as_ref().map(|info| info.ip.into())) else { continue };
+
             for offer in &pod.offers {
-                let origin = Origin { uid, pod, offer };
+                let origin = Origin { uid, pod, name: &offer.name, is_alias: offer.is_alias };
                 match self.allowed(&pod.namespace, &offer.name) {
                     Ok(service) => {
-                        wanted.push(instances::instance(service, pod, ip, offer, &self.node_name));
+                        let instance = instances::instance(service, pod, ip, offer, &self.node_name);
+                        wanted.push(Instance { pod: if offer.is_alias { None } else { info.take() }, ..instance });
+                        origins.push(origin);
+                    }
+                    Err(cause) => refused.push((origin, cause)),
+                }
+            }
+
+            if let Some((info, name)) = info.zip(pod.names.first()) {
+                let origin = Origin { uid, pod, name, is_alias: false };
+                match self.allowed(&pod.namespace, name) {
+                    Ok(service) => {
+                        wanted.push(instances::without_ports(service, pod, ip, info));
                         origins.push(origin);
                     }
                     Err(cause) => refused.push((origin, cause)),
@@ -166,11 +190,11 @@ impl Pods {
 
         self.refusals.clear();
         self.refused_aliases.clear();
-        for (Origin { uid, pod, offer }, cause) in refused {
-            if offer.is_alias {
-                self.refused_aliases.insert(format!("{}.{}", offer.name, pod.namespace), cause);
+        for (Origin { uid, pod, name, is_alias }, cause) in refused {
+            if is_alias {
+                self.refused_aliases.insert(format!("{name}.{}", pod.namespace), cause);
             } else {
-                self.refusals.insert(uid.to_owned(), format!("{} is not offered: {cause}", offer.name));
+                self.refusals.insert(uid.to_owned(), format!("{name} is not offered: {cause}"));
             }
         }
     }
@@ -232,17 +256,24 @@ impl Pods {
         };
 
         let mut outdated = Vec::new();
+        let mut node_rules = NodeRules::default();
         for (uid, capture) in &mut self.captures {
             let (Some(pod), Some(sandbox)) = (plan.workloads.get(uid), self.sandboxes.get(uid)) else { continue };
             let mut rules = self.workloads.pod_rules();
-            rules.shut_ports = instances::shut_ports(pod, &mut is_protected);
-            if !rules.shut_ports.is_empty() {
-                rules.node = sandbox.ips.iter().filter(|ip| !ip.is_loopback()).filter_map(source_address).collect();
-            }
+            rules.inbound.shut_ports = instances::shut_ports(pod, &mut is_protected);
+            rules.inbound.shut_all_except = instances::shut_all_except(pod, &mut is_protected);
+
+            let ips = sandbox.ips.iter().filter(|ip| !ip.is_loopback());
+            rules.inbound.node = ips.clone().filter_map(source_address).collect();
+            node_rules.pods.extend(ips);
+            node_rules.node.extend(&rules.inbound.node);
+
             if capture.rules.as_ref().is_none_or(|(installed, _)| *installed != rules) {
                 outdated.push(async move { Some((uid.clone(), capture.install(rules).await.err()?)) });
             }
         }
+
+        self.node_rules.update(node_rules).await;
         let results: Vec<_> = stream::iter(outdated).buffer_unordered(MAX_CONCURRENT_NFT).collect().await;
         self.failures.extend(results.into_iter().flatten());
     }
@@ -264,7 +295,8 @@ impl Pods {
 
     /// Why a pod is not captured, or does not offer all its services.
     pub(crate) fn problem(&self, uid: &str) -> Option<&String> {
-        self.failure(uid).or_else(|| self.refusals.get(uid))
+        let of_node = self.captures.get(uid).and(self.node_rules.problem.as_ref());
+        self.failure(uid).or_else(|| self.refusals.get(uid)).or(of_node)
     }
 
     /// The aliases that some pod does not offer, with the cause.

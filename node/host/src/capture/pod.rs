@@ -4,15 +4,17 @@
 //! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it. DNS over
 //! TCP is redirected whatever the name, but only while an agent listens.
 
-use std::collections::BTreeSet;
+mod inbound;
+
 use std::fmt::Write as _;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use socket2::{SockFilter, SockRef};
 use starling_proto::SOCKET_MARK;
 
+pub use self::inbound::{InboundRules, NodeRules};
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
 use super::{CAPTURE_PORT, DNS_PORT, find_nft};
@@ -34,10 +36,8 @@ pub struct PodRules {
     pub range: VirtualIpRange,
     /// Domain of the mesh.
     pub suffix: String,
-    /// Ports that only the pod itself and its node may connect to.
-    pub shut_ports: BTreeSet<u16>,
-    /// Addresses from which the agent and the kubelet connect to the pod.
-    pub node: Vec<IpAddr>,
+    /// The rules for direct connections to the pod.
+    pub inbound: InboundRules,
 }
 
 impl PodRules {
@@ -89,32 +89,20 @@ table {TABLE} {{
     type filter hook output priority 0; policy accept;
     tcp sport {DNS_PORT} tcp flags == rst | ack tcp sequence 0 ct status dnat update @no_agent {{ meta nfproto }} drop
   }}
+  chain direct {{
+    {rejections}
+  }}
   chain input {{
     type filter hook input priority 200; policy accept;
     iifname lo udp sport {DNS_PORT} udp sport set 53
-{shut}  }}
+    {input}
+  }}
 }}
 ",
             removal = removal(),
             range = self.range,
-            shut = self.shut(),
-        )
-    }
-
-    fn shut(&self) -> String {
-        if self.shut_ports.is_empty() {
-            return String::new();
-        }
-        let ports = self.shut_ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let node =
-            self.node.iter().map(|ip| format!("{} saddr {ip} accept; ", if ip.is_ipv4() { "ip" } else { "ip6" }));
-        format!(
-            "    iifname lo accept
-    {node}
-    tcp dport {{ {ports} }} ct direction original reject with tcp reset
-    udp dport {{ {ports} }} ct direction original reject
-",
-            node = node.collect::<String>()
+            input = self.inbound.input(),
+            rejections = self.inbound.rejections(),
         )
     }
 }

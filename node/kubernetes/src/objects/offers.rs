@@ -80,7 +80,7 @@ impl<'s> NamespaceServices<'s> {
     /// For a pod of the mesh: the service of its annotations, or else the Services that select it.
     pub(crate) fn offers_of(&self, pod: &Pod) -> Result<Offers, String> {
         let mut offers = Offers::default();
-        if [SERVICE, PORT].iter().any(|key| pod.metadata.annotations.contains_key(*key)) {
+        if pod.names_its_service() {
             offers.services.push(pod.annotated_offer()?);
             return Ok(offers);
         }
@@ -92,6 +92,20 @@ impl<'s> NamespaceServices<'s> {
             first.default_port.protocol = protocol;
         }
         Ok(offers)
+    }
+
+    /// The names of the same services, including those that declare no port of the pod, and without aliases.
+    pub(crate) fn names_of(&self, pod: &Pod) -> Vec<String> {
+        if pod.names_its_service()
+            && let Ok(offer) = pod.annotated_offer()
+        {
+            return vec![offer.name];
+        }
+        self.services
+            .iter()
+            .filter(|service| service.selects(pod))
+            .map(|service| service.metadata.name.clone())
+            .collect()
     }
 
     /// For a pod outside the mesh: the exported Services that select it.
@@ -216,6 +230,10 @@ impl ServicePort {
 }
 
 impl Pod {
+    fn names_its_service(&self) -> bool {
+        [SERVICE, PORT].iter().any(|key| self.metadata.annotations.contains_key(*key))
+    }
+
     /// The name defaults to the service account, and the port to the first one of the containers.
     pub(crate) fn annotated_offer(&self) -> Result<Offer, String> {
         let text = self.metadata.annotation(SERVICE).unwrap_or_else(|| self.account());

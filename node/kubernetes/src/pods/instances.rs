@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use starling_agent::{Instance, InstancePort, Readiness};
-use starling_proto::{InstanceName, POD_LABEL, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL};
+use starling_proto::{InstanceName, POD_LABEL, PodInfo, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL};
 
 use crate::objects::{Offer, OfferedPort};
 use crate::plan::Workload;
@@ -14,7 +14,8 @@ const MAX_LABEL: usize = 128;
 
 pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: &Offer, node_name: &str) -> Instance {
     let name = InstanceName::from_lossy(if pod.is_cluster_ip { node_name } else { &pod.name });
-    let readiness = match (pod.is_ready || offer.ignores_readiness, pod.is_terminating) {
+    let is_reported = pod.ip == Some(ip);
+    let readiness = match (is_reported && (pod.is_ready || offer.ignores_readiness), pod.is_terminating) {
         (true, false) => Readiness::Ready,
         (true, true) => Readiness::Terminating,
         (false, _) => Readiness::NotReady,
@@ -32,6 +33,32 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
         is_alias: offer.is_alias,
         ..Instance::new(service, name, port(&offer.default_port))
     }
+}
+
+/// `None` unless the pod is served at all its ports. `sandbox_ips`: the addresses of its network namespace.
+pub(super) fn pod_info(cluster: u64, pod: &Workload, sandbox_ips: &[IpAddr]) -> Option<PodInfo> {
+    let reported = pod.ip.filter(|ip| sandbox_ips.contains(ip));
+    let ip = reported.iter().chain(sandbox_ips).find_map(|ip| match ip {
+        IpAddr::V4(ip) if !ip.is_loopback() => Some(*ip),
+        _ => None,
+    })?;
+
+    let services: BTreeSet<_> = services(pod).collect();
+    (!services.is_empty()).then_some(PodInfo { cluster, ip, services, is_terminating: pod.is_terminating })
+}
+
+/// Announces a pod that has no other instance.
+pub(super) fn without_ports(service: ServiceName, pod: &Workload, ip: IpAddr, info: PodInfo) -> Instance {
+    let no_port = InstancePort::new(0, Protocol::Detect, (ip, 0).into());
+    Instance {
+        number: Some(pod.number),
+        pod: Some(info),
+        ..Instance::new(service, InstanceName::from_lossy(&pod.name), no_port)
+    }
+}
+
+fn services(pod: &Workload) -> impl Iterator<Item = ServiceName> {
+    pod.names.iter().filter_map(|name| ServiceName::try_new(&pod.namespace, name).ok())
 }
 
 fn labels(pod: &Workload, offer: &Offer) -> BTreeMap<String, String> {
@@ -66,6 +93,15 @@ pub(super) fn shut_ports(
     shut
 }
 
+/// The ports that stay open if the whole pod is protected.
+pub(super) fn shut_all_except(
+    pod: &Workload,
+    mut is_protected: impl FnMut(&ServiceName, Option<Protocol>) -> bool,
+) -> Option<BTreeSet<u16>> {
+    let has_policy = services(pod).any(|service| is_protected(&service, Some(Protocol::Detect)));
+    has_policy.then(|| pod.open_ports.iter().copied().collect())
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -96,6 +132,24 @@ mod tests {
         assert_eq!(instance.labels[SPLIT_BY_LABEL], "caller");
         assert_eq!(instance.default_port.address(), "10.244.1.2:8080".parse().ok());
         assert_eq!(instance.further_ports[0].name, "sql");
+    }
+
+    #[test]
+    fn pod_is_announced_but_not_ready_before_its_address_is_reported() {
+        let pod = Workload { names: vec!["db".into()], ip: "10.244.1.9".parse().ok(), is_ready: true, ..db() };
+        let sandbox_ips = ["127.0.0.1", "fd00::2", "10.244.1.2"].map(|ip| ip.parse().unwrap());
+
+        assert_eq!(pod_info(1, &pod, &sandbox_ips).unwrap().ip.to_string(), "10.244.1.2");
+        assert_eq!(first_instance(&pod).readiness, Readiness::NotReady);
+    }
+
+    #[test]
+    fn whole_pod_is_shut_only_if_the_mesh_serves_all_its_ports() {
+        let served = Workload { names: vec!["db".into()], open_ports: vec![9090], ..db() };
+
+        assert_eq!(shut_all_except(&served, |_, _| true), Some([9090].into()));
+        assert_eq!(shut_all_except(&served, |service, _| service.name() == "db-sql"), None);
+        assert_eq!(shut_all_except(&db(), |_, _| true), None);
     }
 
     #[test]

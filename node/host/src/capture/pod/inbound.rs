@@ -1,0 +1,137 @@
+//! Rules that keep direct connections out of a protected pod (decision 70).
+//!
+//! The agent and the kubelet connect from the node's address. So does masqueraded traffic, such as that of a `NodePort`.
+//! A packet mark does not cross into the pod, so the node flags such packets with a low TTL.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::capture::find_nft;
+use crate::capture::nftables::{self, NftError};
+
+const NODE_TABLE: &str = "inet starling-node";
+/// Highest TTL of a masqueraded packet. It still reaches an address that has moved to another node.
+const MASQUERADED_TTL: u8 = 16;
+/// The default of `ip_local_port_range`.
+const EPHEMERAL_PORTS: &str = "32768-60999";
+
+/// The names of an IP version in nftables.
+struct Family {
+    header: &'static str,
+    ttl: &'static str,
+    contains: fn(&IpAddr) -> bool,
+}
+
+const FAMILIES: [Family; 2] = [
+    Family { header: "ip", ttl: "ip ttl", contains: IpAddr::is_ipv4 },
+    Family { header: "ip6", ttl: "ip6 hoplimit", contains: IpAddr::is_ipv6 },
+];
+
+/// The ports of a pod that only the pod itself and its node may connect to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InboundRules {
+    /// Blocks these ports.
+    pub shut_ports: BTreeSet<u16>,
+    /// Blocks every port except these.
+    pub shut_all_except: Option<BTreeSet<u16>>,
+    /// Addresses from which the agent and the kubelet connect to the pod.
+    pub node: BTreeSet<IpAddr>,
+}
+
+impl InboundRules {
+    /// The end of the chain `input`: passes direct traffic to the chain `direct`.
+    pub(super) fn input(&self) -> String {
+        let mut rules = vec!["iifname lo accept".to_owned(), "ct direction reply accept".to_owned()];
+        for Family { header, ttl, contains } in FAMILIES {
+            if let Some(node) = set(self.node.iter().copied().filter(contains)) {
+                rules.push(format!("{header} saddr {node} {ttl} > {MASQUERADED_TTL} accept"));
+            }
+        }
+
+        rules.push("jump direct".to_owned());
+        rules.join("; ")
+    }
+
+    /// The end of the chain `direct`.
+    pub(super) fn rejections(&self) -> String {
+        let mut rules = Vec::new();
+        if let Some(ports) = set(&self.shut_ports) {
+            rules.push(format!("tcp dport {ports} ct direction original reject with tcp reset"));
+            rules.push(format!("udp dport {ports} ct direction original reject"));
+        }
+
+        if let Some(open_ports) = &self.shut_all_except {
+            rules.extend(
+                set(open_ports).map(|ports| format!("meta l4proto {{ tcp, udp, sctp }} th dport {ports} accept")),
+            );
+            rules.push("tcp flags & (syn | ack) == syn reject with tcp reset".to_owned());
+            // Connection tracking may have the wrong direction for connections that the pod opened before its capture.
+            rules.push(format!("tcp dport != {EPHEMERAL_PORTS} ct direction original reject with tcp reset"));
+            rules.push("meta l4proto { udp, udplite, sctp } reject".to_owned());
+        }
+        rules.join("; ")
+    }
+}
+
+/// The rules in the node's own network namespace. They flag masqueraded packets, and drop none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeRules {
+    /// Addresses of the captured pods.
+    pub pods: BTreeSet<IpAddr>,
+    /// Addresses from which the node connects to them.
+    pub node: BTreeSet<IpAddr>,
+}
+
+impl NodeRules {
+    /// Replaces the rules atomically. Without pods, no table remains.
+    pub fn install(&self) -> Result<(), NftError> {
+        nftables::run_script(&find_nft(), &self.script())
+    }
+
+    /// The installed rules, to compare them with an earlier state.
+    pub fn list() -> Result<Vec<u8>, NftError> {
+        nftables::list_table(&find_nft(), NODE_TABLE)
+    }
+
+    /// Removes the rules, if there are any.
+    pub fn remove() -> Result<(), NftError> {
+        Self::default().install()
+    }
+
+    /// The chain runs after source NAT. It also flags the node's own calls to a cluster IP, which an exported Service causes.
+    fn script(&self) -> String {
+        let mut rules = Vec::new();
+        for Family { header, ttl, contains } in FAMILIES {
+            let Some(pods) = set(self.pods.iter().copied().filter(contains)) else { continue };
+            let Some(node) = set(self.node.iter().copied().filter(contains)) else { continue };
+
+            let trusted = format!("{header} daddr {pods} {header} saddr {node} {ttl} > {MASQUERADED_TTL}");
+            for translated in ["ct status dnat".to_owned(), format!("ct original {header} saddr != {node}")] {
+                rules.push(format!("{trusted} ct direction original {translated} {ttl} set {MASQUERADED_TTL}"));
+            }
+        }
+
+        let removal = format!("add table {NODE_TABLE}\ndelete table {NODE_TABLE}");
+        if rules.is_empty() {
+            return removal;
+        }
+
+        format!(
+            "{removal}
+table {NODE_TABLE} {{
+  chain masqueraded {{
+    type filter hook postrouting priority 300; policy accept;
+    {}
+  }}
+}}
+",
+            rules.join("; ")
+        )
+    }
+}
+
+/// An anonymous set; `None` if it would be empty, which nftables refuses.
+fn set(elements: impl IntoIterator<Item: ToString>) -> Option<String> {
+    let elements: Vec<_> = elements.into_iter().map(|element| element.to_string()).collect();
+    (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
+}
