@@ -277,7 +277,7 @@ impl Node {
         self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
         let _ = membership.go_away(STOP_REASON).await;
         drain.start();
-        let mut finished = drain.settle(deadline).await;
+        let (mut finished, ()) = tokio::join!(drain.settle(deadline), drain.exhaust_pools(deadline));
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
         }

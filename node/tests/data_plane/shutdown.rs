@@ -86,6 +86,30 @@ async fn draining_node_serves_local_clients_until_all_requests_finish() {
 }
 
 #[tokio::test]
+async fn draining_node_ends_keep_alive_while_it_still_accepts_connections() {
+    let (backend, go, held) = holding_backend().await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    let listener = web.listener("orders");
+    let before = tokio::spawn(call(listener, get("/")));
+    eventually("the request is held", || held.load(Ordering::Relaxed) == 1).await;
+
+    let mut drain = web.proxy.drain.clone();
+    let stopping = tokio::spawn(web.stop());
+    drain.started().await;
+
+    let mut client = TcpStream::connect(listener).await.unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\nhost: orders\r\n\r\n").await.unwrap();
+    eventually("both requests are held", || held.load(Ordering::Relaxed) == 2).await;
+    go.notify_waiters();
+
+    let mut response = String::new();
+    wait_for("the connection ends", client.read_to_string(&mut response)).await.unwrap();
+    assert!(response.to_ascii_lowercase().contains("connection: close"), "{response}");
+    assert_eq!(before.await.unwrap().status, 200);
+    assert_eq!(stopping.await.unwrap(), Ok(()));
+}
+
+#[tokio::test]
 async fn slow_download_completes_during_a_drain() {
     const SIZE: usize = 24 << 20;
     let backend = Backend::http(|_| Response::new(full(vec![7; SIZE]))).await;

@@ -35,6 +35,10 @@ const IDLE: Duration = Duration::from_secs(1);
 const CLOSING_MIN: Duration = Duration::from_millis(300);
 /// Maximum closing phase before the node reopens.
 const CLOSING_MAX: Duration = Duration::from_millis(800);
+/// Time without a request on any kept-alive connection, after which their clients count as idle.
+const POOL_IDLE: Duration = Duration::from_millis(250);
+/// Maximum wait for busy clients to use up their kept-alive connections.
+const POOL_MAX: Duration = Duration::from_secs(5);
 /// Interval at which a draining node checks for remaining work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -62,6 +66,8 @@ struct Work {
     idle: [AtomicUsize; 2],
     /// An older idle response received data.
     stirred: AtomicBool,
+    /// A kept-alive HTTP/1.1 connection has carried a further request.
+    reused: AtomicBool,
     is_started: AtomicBool,
     /// The last closing phase has begun.
     is_final: AtomicBool,
@@ -106,6 +112,16 @@ impl DrainSignal {
                 return false;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits while clients use up their pools of HTTP/1.1 connections, each of which now ends with its next response.
+    ///
+    /// A request that crosses the close of an idle connection is lost (RFC 9112, section 9.5). That is likely if its client is busy.
+    pub async fn exhaust_pools(&self, until: Instant) {
+        let until = until.min(Instant::now() + POOL_MAX);
+        while self.work.reused.swap(false, Relaxed) && Instant::now() + POOL_IDLE <= until {
+            tokio::time::sleep(POOL_IDLE).await;
         }
     }
 
@@ -180,6 +196,11 @@ impl DrainWatch {
     /// Waits for the end of the drain.
     pub async fn ended(&mut self) {
         self.reached(Phase::Ended).await;
+    }
+
+    /// Notes a further request on an HTTP/1.1 connection, for [`DrainSignal::exhaust_pools`].
+    pub fn on_reuse(&self) {
+        self.work.reused.store(true, Relaxed);
     }
 
     /// Delays the end of the drain until the value is dropped.
@@ -356,6 +377,24 @@ mod tests {
         assert!(signal.settle(Instant::now()).await);
         drop(released);
         assert!(!signal.close().await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pools_delay_the_drain_only_while_they_are_used() {
+        for (requests, expected) in [(0, Duration::ZERO), (1, POOL_IDLE), (9, POOL_IDLE * 5), (1000, POOL_MAX)] {
+            let (signal, watch) = channel();
+            tokio::spawn(async move {
+                for _ in 0..requests {
+                    watch.on_reuse();
+                    tokio::time::sleep(Duration::from_millis(110)).await;
+                }
+            });
+            tokio::task::yield_now().await;
+
+            let began = Instant::now();
+            signal.exhaust_pools(began + POOL_MAX * 2).await;
+            assert_eq!(began.elapsed(), expected, "{requests} requests");
+        }
     }
 
     #[tokio::test(start_paused = true)]

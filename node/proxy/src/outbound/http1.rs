@@ -114,6 +114,8 @@ pub(super) async fn serve(
         first_request_deadline = accepted_at;
         if std::mem::take(&mut is_first) {
             connection.watch_protocol(&head, accepted_at);
+        } else if matches!(head, Ok(Some(_))) {
+            connection.context.state.drain.on_reuse();
         }
         let drain_hold = first_request_hold.take().unwrap_or_else(|| connection.context.state.drain.hold());
         let next = match head {
@@ -247,7 +249,7 @@ impl Connection {
         drain_hold: &DrainHold,
     ) -> NextStep {
         let Head { mut parts, keeps_alive, .. } = head;
-        let is_closing = self.context.state.drain.is_closing() || self.route.is_removed();
+        let is_closing = drain_hold.is_draining() || self.route.is_removed();
         let response_options = ResponseOptions {
             is_head: parts.method == Method::HEAD,
             version: parts.version,
