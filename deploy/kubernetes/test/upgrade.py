@@ -94,6 +94,8 @@ def ordinary_call(mesh: Mesh) -> str:
 def part(mesh: Mesh) -> None:
     with step(f"the chart and the image of {RELEASE}"):
         install_release(mesh)
+        refused = mesh.attempt("starling --kube status")
+        assert refused.returncode == 1 and "too old" in refused.stderr, refused
 
     with under_load(mesh, "bad upgrades stop at the first node", may_bypass=True):
         for values, cause in BAD_VALUES:
