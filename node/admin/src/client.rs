@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use crate::report::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
-use crate::report::service::{EndpointReport, InstancePortReport, ServiceReport};
+use crate::report::service::{EndpointReport, InstancePortReport, PodReport, ServiceReport};
 use crate::report::{
     CallsReport, CheckReport, ErrorResponse, MemberReport, MembersReport, Registration, ReloadReport, RemoteNonce,
     RemoteRequest, RouteStatReport, ServiceChange, StatusReport, WhyReport,
@@ -160,6 +160,11 @@ impl Client {
     /// All ports of all instances. Older agents respond with [`ClientError::NotFound`].
     pub async fn ports(&self) -> Result<Vec<InstancePortReport>, ClientError> {
         self.get("/v1/ports").await
+    }
+
+    /// The pods that are served at all their ports. Older agents respond with [`ClientError::NotFound`].
+    pub async fn pods(&self) -> Result<Vec<PodReport>, ClientError> {
+        self.get("/v1/pods").await
     }
 
     /// Route settings and endpoints of a service.

@@ -13,7 +13,9 @@ pub use report::identity::{
     KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
     TrialReport,
 };
-pub use report::service::{EndpointReport, InstancePortReport, PortReport, ReportedLoad, ServiceReport, SiblingReport};
+pub use report::service::{
+    EndpointReport, InstancePortReport, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
+};
 pub use report::state::{EndpointState, KeyState, MemberState};
 pub use report::{
     CallReport, CallsReport, ChangeReport, CheckReport, CheckState, ErrorResponse, ForceLeaveError, HopReport,

@@ -18,9 +18,9 @@ use prost::Message as _;
 use starling_admin::{
     CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found,
     GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
-    MembersReport, NodeReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce,
-    RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange,
-    ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
+    MembersReport, NodeReport, PodReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
+    RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport,
+    ServiceChange, ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
 };
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
@@ -196,6 +196,10 @@ impl Source for AdminApi {
         let _ = tokio::time::timeout(WATCH_TIMEOUT, newer).await;
         let version = *versions.borrow();
         MembersReport { version, members: self.members() }
+    }
+
+    fn pods(&self) -> Vec<PodReport> {
+        service_reports::pods(&self.state)
     }
 
     fn services(&self) -> Vec<ServiceReport> {

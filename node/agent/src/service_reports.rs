@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use starling_admin::{EndpointReport, EndpointState, PortReport, ReportedLoad, ServiceReport, SiblingReport};
+use starling_admin::{
+    EndpointReport, EndpointState, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
+};
 use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
 use starling_proto::{Endpoint, NodeId, Port};
 
@@ -58,6 +60,17 @@ pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
         })
     };
     clusters.iter().filter_map(report).collect()
+}
+
+pub(crate) fn pods(state: &State) -> Vec<PodReport> {
+    let view = state.membership.view().load();
+    let reports = view.pods.values().flatten().map(|pod| PodReport {
+        instance: pod.endpoint.instance.clone(),
+        node: pod.endpoint.spiffe.node().to_owned(),
+        ip: pod.info.ip.into(),
+        services: pod.info.services.iter().cloned().collect(),
+    });
+    reports.collect()
 }
 
 fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<PortReport> {

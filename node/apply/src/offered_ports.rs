@@ -6,6 +6,19 @@ use starling_routes::{OfferedEndpoint, OfferedPorts};
 
 /// Also works with agents that report no ports.
 pub async fn load(client: &Client) -> Result<OfferedPorts, ClientError> {
+    let mut offered = declared_ports(client).await?;
+    let pods = match client.pods().await {
+        Err(ClientError::NotFound(_)) => Vec::new(),
+        result => result?,
+    };
+
+    for pod in pods {
+        offered.add_pod(pod.instance, pod.services.into_iter().collect());
+    }
+    Ok(offered)
+}
+
+async fn declared_ports(client: &Client) -> Result<OfferedPorts, ClientError> {
     match client.ports().await {
         Ok(ports) => Ok(ports.into_iter().map(endpoint).collect()),
         // Older agents know one port for each service, and no siblings.

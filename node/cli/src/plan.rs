@@ -214,7 +214,12 @@ fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) 
         target: call.path.as_bytes(),
         port: authorizer.port(&call.dst, call.port.unwrap_or(0)),
     };
-    let arrivals = if call.pinned { authorizer.decide_by_rule(&replayed, None) } else { authorizer.decide(&replayed) };
+    let arrivals = if call.pinned {
+        let at_pod = Call { port: call.port.unwrap_or(0), ..replayed };
+        authorizer.decide_undeclared(&at_pod, None).unwrap_or_else(|| authorizer.decide_by_rule(&replayed, None))
+    } else {
+        authorizer.decide(&replayed)
+    };
 
     let Some(decision) = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and) else {
         return ("allowed", "no policy concerns the service".to_owned());

@@ -75,6 +75,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let table = store.as_ref().map(table_of).unwrap_or_default();
     let find = async |service: &ServiceName| match client.why(service).await {
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
+        Err(ClientError::NotFound(_)) if is_request && has_pods(global, service).await => Ok((service.clone(), None)),
         report => report.map(|report| (service.clone(), Some(report))),
     };
     let (service, report) = look_up(&arguments.name.service, find).await?;
@@ -100,6 +101,11 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             print_section(global.output, &RULES, &rules)
         }
     }
+}
+
+/// Whether the service protects pods, although it may declare no port.
+async fn has_pods(global: &Global, service: &ServiceName) -> bool {
+    global.client().pods().await.is_ok_and(|pods| pods.iter().any(|pod| pod.services.contains(service)))
 }
 
 /// Prints a table after an empty line, unless it is empty.
@@ -145,9 +151,11 @@ async fn explain_request(
 
     let (method, path) = http.unwrap_or_default();
     let call = Call { from: caller, to, method, target: path.as_bytes(), port };
-    let arrivals = match instance {
-        Some(instance) => authorizer.decide_pinned(&call, instance),
-        None => authorizer.decide_by_rule(&call, rule),
+    let mut at_pod_ip = authorizer.decide_undeclared(&Call { port: arguments.port.unwrap_or(0), ..call }, instance);
+    let arrivals = match (at_pod_ip.take_if(|_| !authorizer.offered().contains(to)), instance) {
+        (Some(arrivals), _) => arrivals,
+        (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
+        (None, None) => authorizer.decide_by_rule(&call, rule),
     };
     if arrivals.is_empty() {
         let message = format!("no node offers port {port} of {}", arguments.name);
@@ -186,6 +194,12 @@ async fn explain_request(
     if arguments.port.is_some_and(|called| called != port) && port != 0 {
         value["port"] = json!(port);
         rows.push(("port", format!("{port}, the default: no instance declares the called port")));
+    }
+    if let Some(decision) = at_pod_ip.into_iter().flatten().filter_map(|arrival| arrival.decision).reduce(Decision::and)
+    {
+        let verdict = if decision.allowed { "allowed" } else { "denied" };
+        value["undeclared_port"] = json!({ "allowed": decision.allowed, "reason": decision.reason.to_string() });
+        rows.push(("pod IP", format!("{verdict} if no Service leads to that port: {}", decision.reason)));
     }
     if !inherited.is_empty() {
         value["inherited"] = json!(inherited);

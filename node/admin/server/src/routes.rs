@@ -52,6 +52,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/members", get(|State(node): State<Node>| async move { Json(node.members()) }))
         .route("/v1/members/watch", get(watch))
+        .route("/v1/pods", get(|State(node): State<Node>| async move { Json(node.pods()) }))
         .route("/v1/ports", get(ports))
         .route("/v1/services", get(|State(node): State<Node>| async move { Json(node.services()) }))
         .route("/v1/stat", get(|State(node): State<Node>| async move { Json(node.routes()) }))
@@ -344,7 +345,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -6,9 +6,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
-    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, MembersReport, RefusedDocument,
-    ReloadError, ReloadReport, RemoteError, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery,
-    RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, StatusReport, TokenReport, WhyReport,
+    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, MembersReport, PodReport,
+    RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteRequest, RemoteResponse, RenewalError,
+    RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, StatusReport, TokenReport,
+    WhyReport,
 };
 use starling_history::Span;
 use starling_proto::ServiceName;
@@ -27,6 +28,10 @@ pub trait Source: Send + Sync {
     async fn members_after(&self, after: Option<u64>) -> MembersReport;
     /// All known services, sorted by name.
     fn services(&self) -> Vec<ServiceReport>;
+    /// The pods that are served at all their ports.
+    fn pods(&self) -> Vec<PodReport> {
+        Vec::new()
+    }
     /// Route settings and endpoints of a service; `None` if it is unknown.
     fn why(&self, service: &ServiceName) -> Option<WhyReport>;
     /// The endpoints of a service; `None` if it is unknown.

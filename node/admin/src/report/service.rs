@@ -62,6 +62,19 @@ pub struct SiblingReport {
     pub default: bool,
 }
 
+/// A pod that the mesh serves at every TCP port of its address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodReport {
+    /// Its name as an instance.
+    pub instance: InstanceName,
+    /// The node that serves it.
+    pub node: String,
+    /// Its address.
+    pub ip: IpAddr,
+    /// The services whose policies protect its undeclared ports.
+    pub services: Vec<ServiceName>,
+}
+
 /// One port of one instance, without its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstancePortReport {

@@ -39,6 +39,18 @@ pub struct Arrival {
     pub decision: Option<Decision>,
 }
 
+impl Arrival {
+    fn new(call: &Call<'_>, policy: &PortPolicy) -> Self {
+        Self {
+            service: call.to.clone(),
+            port: call.port,
+            inherited: policy.guards().filter(|guard| *guard != call.to).cloned().collect(),
+            target: call.target.to_vec(),
+            decision: policy.decide(|| call.request()),
+        }
+    }
+}
+
 /// Traffic that escapes the policies or the quota of a service by another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
@@ -173,6 +185,16 @@ impl Authorizer {
         pool.into_iter().map(|group| self.arrive(&Call { port: group.port.number, ..*call }, group)).collect()
     }
 
+    /// Decides on a call to the address of a pod. `None` if its service declares the port, or has no such pod.
+    pub fn decide_undeclared(&self, call: &Call<'_>, pod: Option<&InstanceName>) -> Option<Vec<Arrival>> {
+        let pods = self.offered.pods_of(call.to, pod);
+        if pods.is_empty() || call.port == 0 || self.offered.numbers(call.to).contains(&call.port) {
+            return None;
+        }
+
+        Some(pods.into_iter().map(|services| Arrival::new(call, &self.index.for_pod(services, &[]))).collect())
+    }
+
     fn decide_unrouted(&self, call: &Call<'_>) -> Vec<Arrival> {
         let pool = self.offered.pool(call.to, call.port);
         if pool.is_empty() {
@@ -263,14 +285,7 @@ impl Authorizer {
     }
 
     fn arrive(&self, call: &Call<'_>, group: &PortGroup) -> Arrival {
-        let policy = self.policy(group);
-        Arrival {
-            service: call.to.clone(),
-            port: call.port,
-            inherited: policy.guards().filter(|guard| *guard != call.to).cloned().collect(),
-            target: call.target.to_vec(),
-            decision: policy.decide(|| call.request()),
-        }
+        Arrival::new(call, &self.policy(group))
     }
 
     fn policy(&self, group: &PortGroup) -> Arc<PortPolicy> {

@@ -31,7 +31,11 @@ impl From<ServedPort> for OfferedEndpoint {
 
 /// The ports of each service that a node offers.
 #[derive(Debug, Clone, Default)]
-pub struct OfferedPorts(BTreeMap<ServiceName, BTreeMap<PortGroup, BTreeSet<InstanceName>>>);
+pub struct OfferedPorts {
+    services: BTreeMap<ServiceName, BTreeMap<PortGroup, BTreeSet<InstanceName>>>,
+    /// The pods that are served at all their ports, by their services.
+    pods: BTreeMap<BTreeSet<ServiceName>, BTreeSet<InstanceName>>,
+}
 
 /// Endpoints that have the same policies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +60,7 @@ impl FromIterator<OfferedEndpoint> for OfferedPorts {
         let mut offered = Self::default();
         for OfferedEndpoint { port, node, instance, target } in endpoints {
             let siblings = nodes[&node].of(&port, target);
-            let groups = offered.0.entry(port.service.clone()).or_default();
+            let groups = offered.services.entry(port.service.clone()).or_default();
             groups.entry(PortGroup { port, siblings }).or_default().extend(instance);
         }
         offered
@@ -64,14 +68,25 @@ impl FromIterator<OfferedEndpoint> for OfferedPorts {
 }
 
 impl OfferedPorts {
+    /// Adds a pod whose undeclared ports these services protect.
+    pub fn add_pod(&mut self, name: InstanceName, services: BTreeSet<ServiceName>) {
+        self.pods.entry(services).or_default().insert(name);
+    }
+
+    /// All services of each such pod of `service`, or of one of them.
+    pub fn pods_of(&self, service: &ServiceName, name: Option<&InstanceName>) -> Vec<&BTreeSet<ServiceName>> {
+        let named = self.pods.iter().filter(|(_, pods)| name.is_none_or(|name| pods.contains(name)));
+        named.map(|(services, _)| services).filter(|services| services.contains(service)).collect()
+    }
+
     /// The offered services.
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> + Clone {
-        self.0.keys()
+        self.services.keys()
     }
 
     /// Whether a node offers the service.
     pub fn contains(&self, service: &ServiceName) -> bool {
-        self.0.contains_key(service)
+        self.services.contains_key(service)
     }
 
     /// The declared ports of a service.
@@ -124,11 +139,11 @@ impl OfferedPorts {
     }
 
     pub(crate) fn all_groups(&self) -> impl Iterator<Item = &PortGroup> {
-        self.0.values().flat_map(BTreeMap::keys)
+        self.services.values().flat_map(BTreeMap::keys)
     }
 
     pub(crate) fn groups(&self, service: &ServiceName) -> Vec<&PortGroup> {
-        self.0.get(service).into_iter().flat_map(BTreeMap::keys).collect()
+        self.services.get(service).into_iter().flat_map(BTreeMap::keys).collect()
     }
 
     /// The endpoints for a call to a port: those that declare it, or else the default ones.
@@ -140,7 +155,7 @@ impl OfferedPorts {
     }
 
     pub(crate) fn has_instance(&self, group: &PortGroup, instance: &InstanceName) -> bool {
-        self.0[&group.port.service][group].contains(instance)
+        self.services[&group.port.service][group].contains(instance)
     }
 
     fn declaring(&self, service: &ServiceName, number: u16) -> Vec<&PortGroup> {
