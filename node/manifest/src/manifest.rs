@@ -22,6 +22,10 @@ use crate::yaml::{FileError, Node, look_alike};
 
 /// The `apiVersion` of the kinds that Starling defines.
 pub const API_VERSION: &str = "starling/v1";
+/// The `apiVersion` of policies and quotas in Kubernetes, where a group needs a dot.
+const RESOURCE_API_VERSION: &str = "starling.mesh/v1";
+/// Annotation of a Kubernetes resource: the revision that it may replace, as `apply --force` would.
+pub const REPLACE_REVISION: &str = "starling.mesh/replace-revision";
 /// `status` is what `starling get` adds; it is ignored.
 const KEYS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
@@ -188,18 +192,9 @@ pub fn read(file: &Path) -> Result<Vec<Manifest>, Refusal> {
     let now = Timestamp::now();
 
     for node in read_yaml(file)?.into_iter().flat_map(Node::into_items) {
-        let value = node.to_value();
+        let is_route = is_route(&node.to_value());
         let mut problems = Vec::new();
-        let is_route = [HTTP_ROUTE, GRPC_ROUTE].iter().any(|kind| value["kind"] == *kind);
-        node.visit("", &mut |key, _, text, _| {
-            // Foreign annotations and labels are dropped.
-            let is_dropped = key.starts_with("status")
-                || (is_route && key.starts_with("metadata.") && !key.contains(ANNOTATION_PREFIX));
-            if let Some((cause, hint)) = look_alike(text).filter(|_| !is_dropped) {
-                problems.push(Problem::new(key, format!("'{text}' has {cause}"), hint));
-            }
-        });
-        let manifest = read_value(&value, now, &mut problems);
+        let manifest = read_node(&node, now, &mut problems);
         if let Some(name) = manifest.as_ref().map(Manifest::document_name).filter(|name| !names.insert(name.clone())) {
             problems.push(Problem::new(
                 "metadata.name",
@@ -228,6 +223,30 @@ pub fn read(file: &Path) -> Result<Vec<Manifest>, Refusal> {
     Ok(manifests)
 }
 
+fn is_route(document: &Value) -> bool {
+    [HTTP_ROUTE, GRPC_ROUTE].iter().any(|kind| document["kind"] == *kind)
+}
+
+/// Whether Kubernetes can store the document, and so add to its metadata.
+fn is_resource(document: &Value) -> bool {
+    is_route(document) || document["apiVersion"] == RESOURCE_API_VERSION
+}
+
+/// As [`read_value`], and refuses look-alike characters.
+pub(crate) fn read_node(node: &Node, now: Timestamp, errors: &mut Vec<Problem>) -> Option<Manifest> {
+    let value = node.to_value();
+    node.visit("", &mut |key, _, text, _| {
+        // Foreign annotations and labels are dropped.
+        let is_dropped = key.starts_with("status")
+            || (is_resource(&value) && key.starts_with("metadata.") && !key.contains(ANNOTATION_PREFIX));
+        if !is_dropped && let Some((cause, hint)) = look_alike(text) {
+            errors.push(Problem::new(key, format!("'{text}' has {cause}"), hint));
+        }
+    });
+
+    read_value(&value, now, errors)
+}
+
 /// Reads one document, and adds its errors to `errors`. Returns `None` if its header is invalid.
 fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Option<Manifest> {
     let mut add_error = |key: &str, cause: String, hint: String| errors.push(Problem::new(key, cause, hint));
@@ -237,8 +256,9 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
     };
     let text = |key: &str| value[key].as_str().unwrap_or_default();
     let (api_version, kind) = (text("apiVersion"), text("kind"));
-    let is_route = [HTTP_ROUTE, GRPC_ROUTE].contains(&kind);
-    if api_version != API_VERSION && !is_route && !api_version.starts_with(GATEWAY_API_GROUP) {
+    let is_route = is_route(value);
+    let is_own_version = [API_VERSION, RESOURCE_API_VERSION].contains(&api_version);
+    if !is_own_version && !is_route && !api_version.starts_with(GATEWAY_API_GROUP) {
         let hint = if fields.contains_key("apiVersion") {
             "`starling convert` reads policies of Istio and Linkerd".to_owned()
         } else {
@@ -247,7 +267,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
         add_error("apiVersion", format!("'{api_version}' is not {API_VERSION}"), hint);
         return None;
     }
-    if !is_route && (api_version != API_VERSION || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND].contains(&kind)) {
+    if !is_route && (!is_own_version || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND].contains(&kind)) {
         let hint = format!(
             "the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}, that of a rate limit {QUOTA_KIND}"
         );
@@ -260,7 +280,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
     if !fields.contains_key("spec") {
         add_error("spec", "it is missing".to_owned(), String::new());
     }
-    let metadata = read_metadata(kind, &value["metadata"], &mut add_error)?;
+    let metadata = read_metadata(kind, value, &mut add_error)?;
     let spec = normalize(kind, &value["spec"]);
     let mut manifest = Manifest { kind: kind.to_owned(), metadata, spec, content: Content::Other, source: None };
     let name = manifest.document_name();
@@ -308,7 +328,7 @@ fn read_route_metadata(metadata: &Value, errors: &mut Vec<Problem>) -> (BTreeMap
     let mut annotations = BTreeMap::new();
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
         match value {
-            _ if !key.starts_with(ANNOTATION_PREFIX) => {}
+            _ if !key.starts_with(ANNOTATION_PREFIX) || key == REPLACE_REVISION => {}
             Value::String(text) => drop(annotations.insert(key.clone(), text.clone())),
             _ => {
                 errors.push(Problem::new(format!("metadata.annotations.{key}"), "this is no text", "put it in quotes"));
@@ -323,8 +343,8 @@ fn read_route_metadata(metadata: &Value, errors: &mut Vec<Problem>) -> (BTreeMap
     (annotations, created)
 }
 
-fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, String, String)) -> Option<Metadata> {
-    /// Routes may have all keys of Kubernetes' `ObjectMeta`.
+fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, String, String)) -> Option<Metadata> {
+    /// Resources may have all keys of Kubernetes' `ObjectMeta`.
     const METADATA: [&str; 15] = [
         "name",
         "namespace",
@@ -342,7 +362,8 @@ fn read_metadata(kind: &str, value: &Value, add_error: &mut impl FnMut(&str, Str
         "selfLink",
         "uid",
     ];
-    let known = if [HTTP_ROUTE, GRPC_ROUTE].contains(&kind) { &METADATA[..] } else { &METADATA[..2] };
+    let value = &document["metadata"];
+    let known = if is_resource(document) { &METADATA[..] } else { &METADATA[..2] };
     let Some(fields) = value.as_object() else {
         add_error(
             "metadata",

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use starling_proto::duration;
-use starling_routes::{FAULT_KIND, Fault, GRPC_ROUTE, HTTP_ROUTE};
+use starling_routes::{FAULT_KIND, Fault, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
 /// Leaves invalid values as they are, for validation to report.
 pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
@@ -15,6 +15,13 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
         }
         HTTP_ROUTE | GRPC_ROUTE => {
             let mut spec = without_nulls(spec);
+            // The API server fills in this group where a file has none.
+            for parent in spec.get_mut("parentRefs").and_then(Value::as_array_mut).into_iter().flatten() {
+                if parent["kind"] == "Service" && parent["group"] == GATEWAY_API_GROUP {
+                    parent["group"] = "".into();
+                }
+            }
+
             for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
                 rewrite_durations(rule, &["/timeouts/request", "/timeouts/backendRequest", "/retry/backoff"]);
             }
@@ -35,7 +42,7 @@ fn rewrite_durations(value: &mut Value, pointers: &[&str]) {
 }
 
 /// Kubernetes treats `null` as a missing key.
-fn without_nulls(value: &Value) -> Value {
+pub(crate) fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(fields) => fields
             .iter()
