@@ -9,4 +9,4 @@ mod publish;
 
 pub use instances::{BackendReport, Instances};
 pub use preview::{authorizer, check_rights, table_of};
-pub use publish::{PublishError, merge_checked, publish, store_of};
+pub use publish::{PublishError, merge_checked, publish, send, store_of};

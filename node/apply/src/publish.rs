@@ -92,7 +92,7 @@ pub async fn publish(
 }
 
 /// Sends documents to the agent, and waits until all members that are up have them.
-async fn send(client: &Client, text: String) -> Result<DocumentsReport, ClientError> {
+pub async fn send(client: &Client, text: String) -> Result<DocumentsReport, ClientError> {
     let mut report = client.add_documents(text).await?;
     let end = Instant::now() + PROPAGATION_TIMEOUT;
     while !report.behind.is_empty() && Instant::now() < end {

@@ -1,5 +1,7 @@
 //! `starling inject`, `webhook`, `cni` and `k8s`: commands for Kubernetes, and the programs that the Helm chart runs.
 
+mod allow;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -19,7 +21,7 @@ use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
-use starling_kubernetes::{gateway, webhook};
+use starling_kubernetes::{controller, gateway, webhook};
 use starling_proto::{Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
@@ -43,6 +45,19 @@ const MAX_PORT_RELEASE_CHECKS: usize = 25;
 pub(super) enum Verb {
     /// Print the configuration with which an enroller admits the pods of the cluster in your kubeconfig
     Trust(AccountRule),
+    /// Let a cluster publish the routes, policies and quotas that are resources of these namespaces
+    Allow(allow::Arguments),
+    /// Sign and publish those resources; the Helm chart runs it
+    #[command(hide = true)]
+    Controller {
+        #[command(flatten)]
+        configuration: Configuration,
+        /// Name of the pod
+        name: String,
+        /// Run only the controller's member of the mesh
+        #[arg(long, hide = true)]
+        agent: bool,
+    },
     /// Connect stdin and stdout to the admin socket; `starling --kube` runs it in an agent's pod
     #[command(hide = true)]
     Relay,
@@ -148,6 +163,20 @@ pub(super) struct WebhookArguments {
 pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
+        Verb::Allow(arguments) => block_on(Box::pin(allow::run(global, arguments))),
+        Verb::Controller { configuration, agent: true, .. } => {
+            let mut sources = configuration.sources();
+            sources.set.extend(NO_LISTENERS.map(str::to_owned));
+            agent::run_for(Programs::Pods, sources, None)
+        }
+        Verb::Controller { name, .. } => block_on(async {
+            let _log = start_log(LevelFilter::INFO);
+            let mut signals = ShutdownSignals::listen()?;
+
+            let mut agent = tokio::process::Command::new(std::env::current_exe()?);
+            agent.args(std::env::args_os().skip(1)).arg("--agent");
+            Ok(Box::pin(controller::run(name, agent, global.client(), async { _ = signals.next().await })).await?)
+        }),
         Verb::Relay => block_on(async { Ok(relay::run(&global.admin).await?) }),
         Verb::Node(arguments) => run_node_agent(arguments),
         Verb::Gateway { suffix } => block_on(async {

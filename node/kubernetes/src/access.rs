@@ -45,6 +45,11 @@ pub struct AccessOptions {
 }
 
 impl AccessOptions {
+    /// Reads a Secret of the namespace. `hint` applies if that is forbidden.
+    pub async fn secret(&self, name: &str, hint: &str) -> Result<Option<serde_json::Value>, TunnelError> {
+        ApiServer::log_in(KubeContext::load(self)?, self).await?.secret(name, hint).await
+    }
+
     /// Reads the issuer and the keys of the cluster's pod tokens.
     pub async fn trust(&self) -> Result<ClusterTrust, TunnelError> {
         ApiServer::log_in(KubeContext::load(self)?, self).await?.trust().await

@@ -23,6 +23,7 @@ pub(crate) type Kind = (&'static str, &'static str, &'static str);
 
 pub(crate) const POD: Kind = ("", "v1", "Pod");
 pub(crate) const SERVICE: Kind = ("", "v1", "Service");
+pub(crate) const SECRET: Kind = ("", "v1", "Secret");
 pub(crate) const NAMESPACE: Kind = ("", "v1", "Namespace");
 
 /// Objects by namespace and name.

@@ -12,9 +12,8 @@ use serde_json::{Value, json};
 use starling_identity::ca::{self, EnrollerRequest};
 use starling_proto::TrustDomain;
 
-use crate::api::{Cluster, Kind};
+use crate::api::{Cluster, SECRET};
 
-const SECRET: Kind = ("", "v1", "Secret");
 /// The directory of the authority, and the recovery key. Nothing in the cluster needs it later.
 const CA_SECRET: &str = "starling-ca";
 /// The files of each enroller as `NAME.FILE`, and the fingerprint of the mesh.

@@ -6,12 +6,14 @@
 //! - [`sidecar`]: adds an agent to a pod; [`webhook`] does that when the pod is created
 //! - [`gateway`]: lets pods outside the mesh call its services
 //! - [`access`]: lets the command line reach an agent with a kubeconfig
+//! - [`controller`]: signs and publishes the routes, policies and quotas that are Kubernetes resources
 //! - [`bootstrap`]: creates a mesh for a cluster without seeds
 
 pub mod access;
 mod api;
 pub mod bootstrap;
 pub mod cni;
+pub mod controller;
 pub mod gateway;
 pub mod lifecycle;
 mod node_agent;

@@ -81,6 +81,17 @@ impl ApiServer {
             .await
     }
 
+    pub(super) async fn secret(&self, name: &str, rights: &str) -> Result<Option<Value>, TunnelError> {
+        let get = async {
+            let request = Request::get(format!("/api/v1/namespaces/{}/secrets/{name}", self.namespace));
+            match self.client.request(request.body(Vec::new()).map_err(kube::Error::HttpError)?).await {
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
+                result => result.map(Some),
+            }
+        };
+        self.call(&format!("read the Secret {name}"), rights, get).await
+    }
+
     pub(super) async fn trust(&self) -> Result<ClusterTrust, TunnelError> {
         let discovery = self.discover("/.well-known/openid-configuration").await?;
         let Some(issuer) = discovery["issuer"].as_str() else {

@@ -1,0 +1,170 @@
+//! Checks the resources of one namespace as `starling apply` checks a file, and signs those that have changed.
+
+use std::collections::BTreeMap;
+
+use starling_apply::managed::administrator_name;
+use starling_apply::{Instances, authorizer, check_rights, merge_checked};
+use starling_documents::{Author, Document, DocumentName, MAX_NAMES, PublicKey, Refusal, Signer, Store};
+use starling_identity::SigningKey;
+use starling_manifest::{Manifest, REPLACE_REVISION, check_mode, check_replaced, test_all};
+use starling_proto::clock;
+
+use super::ownership::Ownership;
+use super::resource::Resource;
+use super::status::{Finding, Reason, describe};
+
+/// Maximum number of changes among which the one that breaks a test is searched.
+const MAX_SEARCHED_CHANGES: usize = 32;
+
+/// A resource that is neither signed nor rejected is in effect already.
+#[derive(Default)]
+pub(super) struct Changes {
+    pub(super) signed: Vec<Document>,
+    pub(super) rejected: BTreeMap<DocumentName, Finding>,
+}
+
+pub(super) struct NamespaceEditor<'m> {
+    pub(super) store: &'m Store,
+    pub(super) instances: &'m Instances,
+    pub(super) key: SigningKey,
+}
+
+impl NamespaceEditor<'_> {
+    pub(super) fn changes(&self, resources: &[&Resource]) -> Changes {
+        let mut changes = Changes::default();
+        let mut manifests = Vec::new();
+        let used_names = self.store.documents().filter(|version| version.signer() == self.key.public_key()).count();
+        let mut free_names = MAX_NAMES.saturating_sub(used_names);
+
+        for resource in resources {
+            match self.sign(resource, &mut free_names) {
+                Ok(Some(document)) => {
+                    changes.signed.push(document);
+                    manifests.extend(resource.manifest.iter().cloned());
+                }
+                Ok(None) => {}
+                Err(finding) => {
+                    changes.rejected.insert(resource.name.clone(), finding);
+                }
+            }
+        }
+        if manifests.is_empty() {
+            return changes;
+        }
+
+        for (name, refusal) in self.failed_tests(&manifests) {
+            changes.signed.retain(|document| *document.name() != name);
+            changes.rejected.insert(name, Finding::new(Reason::TestFailed, refusal.message));
+        }
+
+        if let Err(refusal) = merge_checked(self.store, &changes.signed) {
+            let finding = Finding::new(Reason::LimitExceeded, refusal.message);
+            changes
+                .rejected
+                .extend(changes.signed.drain(..).map(|document| (document.name().clone(), finding.clone())));
+        }
+        changes
+    }
+
+    /// Returns `None` if the resource is in effect.
+    fn sign(&self, resource: &Resource, free_names: &mut usize) -> Result<Option<Document>, Finding> {
+        let store = self.store;
+        let name = &resource.name;
+        let key = self.key.public_key();
+        if !store.mesh().is_some_and(|mesh| mesh.spec.may_sign(key, name)) {
+            return Err(not_allowed(&name.namespace, key));
+        }
+
+        let manifest =
+            resource.manifest.as_ref().map_err(|problems| Finding::new(Reason::Invalid, describe(problems)))?;
+        let author = Author { signer: &self.key, present: store, store, now_ms: clock::now_millis(), change_id: 0 };
+        if store.trial_of(name).is_some_and(|trial| author.is_running(&trial)) {
+            return Err(Finding::new(Reason::Conflict, "a trial of this document is running; `starling undo` ends it"));
+        }
+
+        let body = manifest.body(store);
+        let ownership = Ownership { store, name, key };
+        let rival = ownership.rival(&body);
+        if rival.is_none() && ownership.is_published(&body) {
+            return Ok(None);
+        }
+
+        let revision = store.ordinary(name).revision;
+        if resource.replaces != Some(revision) {
+            self.check_replacement(manifest, rival).map_err(|cause| {
+                let remedy = format!("to apply the resource anyway, annotate it with {REPLACE_REVISION}={revision}");
+                Finding::new(Reason::Conflict, format!("{cause}; {remedy}"))
+            })?;
+        }
+
+        let invalid = |refusal: Refusal| Finding::new(Reason::Invalid, refusal.message);
+        check_replaced(store, &[], manifest).map_err(invalid)?;
+        if let Some(route) = manifest.route(store, Some(key)) {
+            let checked = route.parents.iter().try_for_each(|parent| self.instances.check_protocols(&route, parent));
+            checked.map_err(|problem| Finding::new(Reason::Invalid, describe(&[problem])))?;
+        }
+        let document = author.sign(name.clone(), Some(body.to_string().into_bytes())).map_err(invalid)?;
+
+        // Deleted names count too, so that there is always room to delete a document.
+        if store.versions(name).all(|version| version.signer() != key) {
+            *free_names = free_names.checked_sub(1).ok_or_else(|| out_of_names(&name.namespace, key))?;
+        }
+        Ok(Some(document))
+    }
+
+    /// The checks that the annotation skips.
+    fn check_replacement(&self, manifest: &Manifest, rival: Option<&Document>) -> Result<(), String> {
+        if let Some(rival) = rival {
+            let mut rights = self.store.mesh().into_iter().flat_map(|mesh| &mesh.spec.administrators);
+            let signer = rights.find(|right| right.key == rival.signer()).map_or("the owner", |right| &right.name);
+            let action = if rival.body().is_some() { "signed other content for" } else { "deleted" };
+            return Err(format!("{signer} has {action} {}", rival.name()));
+        }
+
+        let route = manifest.route(self.store, Some(self.key.public_key())).map(|route| (manifest, route));
+        check_rights(self.store, route.as_slice()).map_err(|refusal| refusal.message)?;
+        check_mode(self.store, manifest).map_err(|refusal| refusal.message)
+    }
+
+    /// Changes may depend on each other, so they are tested together first. A bad one must not hold up the rest.
+    fn failed_tests(&self, manifests: &[Manifest]) -> Vec<(DocumentName, Refusal)> {
+        let with = |manifests: &[Manifest]| authorizer(Some(self.store), manifests, self.instances.offered.clone());
+        let before = with(&[]);
+        let test = |manifests: &[Manifest]| test_all(&before, &with(manifests), manifests);
+        let Err(refusal) = test(manifests) else { return Vec::new() };
+
+        for (index, suspect) in manifests.iter().enumerate().take(MAX_SEARCHED_CHANGES) {
+            if test(&[&manifests[..index], &manifests[index + 1..]].concat()).is_ok() {
+                return vec![(suspect.document_name(), refusal)];
+            }
+        }
+
+        let mut passed = Vec::new();
+        let mut failed = Vec::new();
+        for manifest in manifests {
+            passed.push(manifest.clone());
+            if let Err(refusal) = test(&passed) {
+                passed.pop();
+                failed.push((manifest.document_name(), refusal));
+            }
+        }
+        failed
+    }
+}
+
+fn not_allowed(namespace: &str, key: PublicKey) -> Finding {
+    let message = format!(
+        "this cluster may not sign for the namespace; run `starling --kube k8s allow {namespace} --dir CA` (without a \
+         kubeconfig, omit --kube and add --public-key={key})"
+    );
+    Finding::new(Reason::NotAllowed, message)
+}
+
+fn out_of_names(namespace: &str, key: PublicKey) -> Finding {
+    let message = format!(
+        "the namespace has used {MAX_NAMES} names, including deleted ones; to free those, run `starling admin remove {} \
+         --dir CA`, and then `starling k8s allow {namespace} --dir CA`",
+        administrator_name(namespace, key)
+    );
+    Finding::new(Reason::LimitExceeded, message)
+}
