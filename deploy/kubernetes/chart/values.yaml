@@ -56,6 +56,12 @@ gateway:
   enabled: true
   replicas: 2
 
+# Publishes HTTPRoute, GRPCRoute, AuthorizationPolicy and Quota resources, in the namespaces of `starling k8s allow`.
+controller:
+  enabled: true
+  # No request needs the controller. Further replicas stand by.
+  replicas: 1
+
 # The two enrollers of a cluster without seeds.
 enroller:
   trustDomain: cluster.local
