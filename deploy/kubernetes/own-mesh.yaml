@@ -8,6 +8,16 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
+  name: starling-controller
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
   name: starling-bootstrap
   namespace: starling
   labels:
@@ -55,6 +65,114 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
 ---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: authorizationpolicies.starling.mesh
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+spec:
+  group: starling.mesh
+  scope: Namespaced
+  names: {"categories":["starling"],"kind":"AuthorizationPolicy","plural":"authorizationpolicies","shortNames":["meshpolicy"],"singular":"authorizationpolicy"}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources: { status: {} }
+      additionalPrinterColumns:
+        - { name: Ready, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].status' }
+        - { name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason' }
+        - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
+        - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
+      schema:
+        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
+        openAPIV3Schema:
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+          required: [spec]
+          properties:
+            spec:
+              description: The same keys as in a file for `starling apply`. The status reports errors.
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+              # Flux takes a resource without a status for ready.
+              default: { observedGeneration: -1 }
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: quotas.starling.mesh
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+spec:
+  group: starling.mesh
+  scope: Namespaced
+  names: {"categories":["starling"],"kind":"Quota","plural":"quotas","singular":"meshquota"}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources: { status: {} }
+      additionalPrinterColumns:
+        - { name: Ready, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].status' }
+        - { name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason' }
+        - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
+        - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
+      schema:
+        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
+        openAPIV3Schema:
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+          required: [spec]
+          properties:
+            spec:
+              description: The same keys as in a file for `starling apply`. The status reports errors.
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+              # Flux takes a resource without a status for ready.
+              default: { observedGeneration: -1 }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-controller
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [namespaces], verbs: [get, list, watch] }
+  - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get, list, watch] }
+  - { apiGroups: [starling.mesh], resources: [authorizationpolicies, quotas], verbs: [list, watch] }
+  - { apiGroups: [starling.mesh], resources: [authorizationpolicies/status, quotas/status], verbs: [patch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [httproutes, grpcroutes], verbs: [list, watch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [httproutes/status, grpcroutes/status], verbs: [patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-resources-admin
+  labels: { rbac.authorization.k8s.io/aggregate-to-admin: "true" }
+rules:
+  - { apiGroups: [starling.mesh], resources: [authorizationpolicies, quotas], verbs: [create, update, patch, delete, deletecollection] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: starling-resources-view
+  labels: { rbac.authorization.k8s.io/aggregate-to-view: "true" }
+rules:
+  - { apiGroups: [starling.mesh], resources: [authorizationpolicies, quotas], verbs: [get, list, watch] }
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -99,6 +217,17 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
+  name: starling-controller
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-controller }
+subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
   name: starling-gateway
   labels:
     app.kubernetes.io/name: starling
@@ -133,6 +262,20 @@ subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
+  name: starling-controller
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [starling-controller], verbs: [get, patch] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
   name: starling-bootstrap
   namespace: starling
   labels:
@@ -153,6 +296,18 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 rules:
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: starling-controller
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-controller }
+subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -242,6 +397,7 @@ spec:
   # The new agent takes the sockets of the pods from the old one. So the pods declare no ports, which would conflict.
   updateStrategy:
     rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  minReadySeconds: 10
   template:
     metadata:
       labels:
@@ -279,7 +435,8 @@ spec:
               valueFrom: { secretKeyRef: { name: starling-enrollers, key: fingerprint } }
           # The admin socket belongs to this pod. Until it exists, the previous agent would answer the other probes.
           startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 600 }
-          readinessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /ready }, periodSeconds: 2 }
+          # Kubernetes deletes a replaced pod that is not ready, so it must stay ready until its successor has served or failed.
+          readinessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /ready }, periodSeconds: 2, failureThreshold: 30 }
           livenessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /live }, failureThreshold: 6 }
           resources: {"requests":{"cpu":"50m","memory":"96Mi"}}
           securityContext:
@@ -308,6 +465,78 @@ spec:
         - { name: cni-state, hostPath: { path: /var/lib/cni, type: DirectoryOrCreate } }
         - { name: cni-conf, hostPath: { path: /etc/cni/net.d } }
         - { name: cni-bin, hostPath: { path: /opt } }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: starling-controller
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  replicas: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: starling
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: starling
+        app.kubernetes.io/component: controller
+        starling.mesh/inject: disabled
+    spec:
+      serviceAccountName: starling-controller
+      enableServiceLinks: false
+      nodeSelector: { kubernetes.io/os: linux }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: starling
+              app.kubernetes.io/component: controller
+      containers:
+        - name: controller
+          image: "localhost/starling:0.2.0"
+          resources:
+            requests: { cpu: 10m, memory: 48Mi }
+            limits: { memory: 512Mi }
+          securityContext:
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          args:
+            - k8s
+            - controller
+            - $(POD_NAME)
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: STARLING_MESH_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: STARLING_MESH_SEEDS, value: "dns:starling-enroller-0.starling-enroller.starling.svc.cluster.local:7960,dns:starling-enroller-1.starling-enroller.starling.svc.cluster.local:7961" }
+            - { name: STARLING_NODE_SHARDS, value: "1" }
+            - { name: STARLING_ADMIN_LISTEN, value: "off" }
+            - { name: STARLING_IDENTITY_TOKEN_FILE, value: /var/run/secrets/starling/token }
+            - name: STARLING_IDENTITY_FINGERPRINT
+              valueFrom: { secretKeyRef: { name: starling-enrollers, key: fingerprint } }
+          volumeMounts:
+            - { name: token, mountPath: /var/run/secrets/starling, readOnly: true }
+            - { name: identity, mountPath: /etc/starling/identity }
+            - { name: run, mountPath: /run/starling }
+            - { name: data, mountPath: /var/lib/starling }
+      volumes:
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: { audience: starling, path: token }
+        - { name: identity, emptyDir: { medium: Memory } }
+        - { name: run, emptyDir: { medium: Memory } }
+        - { name: data, emptyDir: { medium: Memory } }
 ---
 apiVersion: apps/v1
 kind: Deployment

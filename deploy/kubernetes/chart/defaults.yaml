@@ -34,6 +34,9 @@ webhook:
 gateway:
   enabled: true
   replicas: 2
+controller:
+  enabled: true
+  replicas: 1
 enroller:
   trustDomain: cluster.local
   hostNetwork: true
