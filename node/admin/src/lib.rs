@@ -8,6 +8,7 @@ mod tunnel;
 
 pub use client::{Client, ClientError, SharedSigner};
 pub use fan_out::{FanOut, Timed};
+pub use report::direct::{DirectCallReport, DirectCallsReport};
 pub use report::identity::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
     KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,

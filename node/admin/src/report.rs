@@ -1,6 +1,7 @@
 //! Reports on the node, its members, services and traffic, and the messages that request them from another node. Their
 //! JSON fields are a released interface.
 
+pub(crate) mod direct;
 pub(crate) mod identity;
 pub(crate) mod service;
 pub(crate) mod state;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use starling_documents::{Signer, read_message};
 use starling_proto::{Generation, MeshName, NodeId, ServiceName};
 
+use self::direct::DirectCallsReport;
 use self::identity::CertificateReport;
 use self::service::EndpointReport;
 use self::state::MemberState;
@@ -309,6 +311,9 @@ pub struct CallsReport {
     pub incomplete: bool,
     /// The calls. Paths that differ only in numbers and ids count as one.
     pub calls: Vec<CallReport>,
+    /// Connections to pods around the mesh. Older agents do not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct: Option<DirectCallsReport>,
 }
 
 /// One kind of call.

@@ -270,7 +270,9 @@ impl Source for AdminApi {
         let began = SystemTime::UNIX_EPOCH + Duration::from_secs(self.state.proxy.telemetry.recent_calls_since());
         let mut calls: Vec<CallReport> = calls.into_iter().map(report).collect();
         calls.sort();
-        CallsReport { since: at(began.clamp(now - Duration::from_hours(1), now)), incomplete, calls }
+
+        let direct = Some(Arc::unwrap_or_clone(self.state.direct_calls.load_full()));
+        CallsReport { since: at(began.clamp(now - Duration::from_hours(1), now)), incomplete, calls, direct }
     }
 
     fn mesh_view(&self) -> Arc<MeshView> {

@@ -1,6 +1,7 @@
 //! `starling check`: collects facts about the node and the mesh. [`rules`] turns them into results.
 
 mod connectivity;
+mod direct;
 mod instances;
 mod protection;
 mod rules;
@@ -123,6 +124,7 @@ impl Checker {
         reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
         reports.extend(protection::check(&self.state.proxy, &view));
+        reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
         reports.extend(instances::check(&view));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use starling_admin::DirectCallsReport;
 use starling_admin::ListenerReport;
 use starling_config::{Config, Host, Loaded};
 use starling_connection::edge::EdgeServer;
@@ -61,6 +62,7 @@ pub(crate) struct State {
     /// TLS servers of all ingresses.
     pub(crate) ingresses: ArcSwap<Vec<EdgeServer>>,
     pub(crate) workload_status: ArcSwap<WorkloadStatus>,
+    pub(crate) direct_calls: ArcSwap<DirectCallsReport>,
     /// The node drains for a process that waits to take over.
     pub(crate) is_replaced: AtomicBool,
     pub(crate) started: Instant,
@@ -101,6 +103,7 @@ impl State {
             capture: CaptureStatus::new(proxy.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
             ingresses: ArcSwap::from_pointee(ingresses),
             workload_status: ArcSwap::default(),
+            direct_calls: ArcSwap::default(),
             is_replaced: AtomicBool::new(false),
             started,
             listener_reports: Mutex::new(listener_reports),

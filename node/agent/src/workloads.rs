@@ -1,5 +1,6 @@
 //! Programs that come and go while the node runs: their service instances, and the capture of pods.
 
+mod direct;
 mod pod_ips;
 
 use std::io;

@@ -20,6 +20,7 @@ mod cluster_access;
 mod configuration;
 mod dashboard;
 mod demo;
+mod direct;
 mod documents;
 mod failure;
 mod help;

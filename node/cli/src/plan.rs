@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
-use starling_admin::{CallReport, CallsReport, MemberReport};
+use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
 use starling_apply::authorizer;
 use starling_documents::Store;
-use starling_policy::{Call, Decision};
+use starling_policy::{Call, Decision, Policies};
+use starling_proto::DirectResult;
 use starling_routes::{Authorizer, Rule};
 
 use crate::args::{Global, path};
@@ -20,8 +21,8 @@ use crate::members::{is_up, query_members};
 use crate::output::{Format, Listing, ago, column};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
-use crate::quota;
 use crate::routes::{Rerouted, rerouted, review};
+use crate::{direct, quota};
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
@@ -46,28 +47,37 @@ struct Change {
     #[serde(flatten)]
     call: CallReport,
     reason: String,
+    /// Set if the call goes around the mesh.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    direct: Option<DirectCallReport>,
 }
 
 const LISTING: Listing<Change> = Listing {
     columns: &[
         column("NOW", |one| one.before.clone()),
         column("THEN", |one| one.after.clone()),
-        column("FROM", |one| source(&one.call)),
+        column("FROM", source),
         column("TO", |one| one.call.dst.to_string()),
         column("PORT", |one| one.call.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
-        column("REQUEST", |one| request(&one.call)),
-        column("LAST", |one| ago(one.call.last)),
+        column("REQUEST", request),
+        column("LAST", |one| one.direct.as_ref().map_or_else(|| ago(one.call.last), direct::last_seen)),
         column("BECAUSE", |one| one.reason.clone()),
     ],
-    name: |one| format!("{} -> {} {}", source(&one.call), one.call.dst, request(&one.call)),
+    name: |one| format!("{} -> {} {}", source(one), one.call.dst, request(one)),
     empty: "no call of the last hour changes",
 };
 
-fn source(call: &CallReport) -> String {
+fn source(Change { call, direct, .. }: &Change) -> String {
+    if let Some(direct) = direct {
+        return direct.caller();
+    }
     call.src.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string)
 }
 
-fn request(call: &CallReport) -> String {
+fn request(Change { call, direct, .. }: &Change) -> String {
+    if let Some(direct) = direct {
+        return format!("direct {}", direct.protocol);
+    }
     call.method.as_ref().map_or_else(|| "connection".to_owned(), |method| format!("{method} {}", call.path))
 }
 
@@ -117,10 +127,15 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
     {
         eprintln!("with this key, other nodes report only calls to services in {}", namespaces.join(", "));
     }
-    let (calls, missing) = calls(global).await?;
+
+    let (reports, missing) = reports(global).await?;
+    let direct_calls = direct::merge(&reports);
+    let calls = merge(reports);
+
     let mut changes = compare(before, after, &calls);
+    changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     let denied = changes.iter().filter(|change| change.after == "denied").count();
-    let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len());
+    let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
     if !routes.is_empty() {
         let moved = rerouted([before, after], &calls);
         summary = format!("{summary}, {} would go elsewhere", moved.len());
@@ -132,6 +147,7 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
             after,
             call,
             reason,
+            direct: None,
         }));
     }
     let is_table = matches!(global.output, Format::Table | Format::Wide);
@@ -140,13 +156,14 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
+    direct::warn(&direct_calls, before.policies(), after.policies());
     proposal.warn_of_unknown_names();
     Ok(missing)
 }
 
 /// Calls to the services of this node, or with an administrator's key of all nodes. Also returns the nodes that did not
 /// respond.
-async fn calls(global: &Global) -> Result<(Vec<CallReport>, Vec<String>), Failure> {
+async fn reports(global: &Global) -> Result<(Vec<(String, CallsReport)>, Vec<String>), Failure> {
     let local = global.client();
     let (mut reports, mut missing) = (vec![("this node".to_owned(), local.calls().await?)], Vec::new());
     match &global.remote_key {
@@ -167,7 +184,7 @@ async fn calls(global: &Global) -> Result<(Vec<CallReport>, Vec<String>), Failur
             }
         }
     }
-    Ok((merge(reports), missing))
+    Ok((reports, missing))
 }
 
 /// Deduplicates calls, and keeps the latest time of each.
@@ -177,6 +194,12 @@ fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     for (node, report) in reports {
         if report.since.as_second() > hour {
             eprintln!("{node} has recorded calls only since {}", ago(report.since));
+        }
+        // Unlike other calls, they do not survive a restart.
+        if let Some(since) = report.direct.and_then(|direct| direct.since)
+            && since.as_second() > report.since.as_second() + 60
+        {
+            eprintln!("{node} has recorded direct callers only since {}", ago(since));
         }
         if report.incomplete {
             eprintln!("warning: {node} had more kinds of calls than it can store");
@@ -200,9 +223,35 @@ fn compare(before: &Authorizer, after: &Authorizer, calls: &[CallReport]) -> Vec
             after: after.to_owned(),
             call: call.clone(),
             reason,
+            direct: None,
         })
     };
     calls.iter().filter_map(change).collect()
+}
+
+fn compare_direct(before: &Policies, after: &Policies, call: &DirectCallReport) -> Option<Change> {
+    let before = before.decide_direct(&call.guards);
+    let after = after.decide_direct(&call.guards);
+    let reason = match after {
+        DirectResult::Allowed => "no policy protects the port",
+        DirectResult::WouldDeny | DirectResult::Denied => "no rule can allow a connection around the mesh",
+    };
+
+    (before != after).then(|| Change {
+        before: before.as_str().to_owned(),
+        after: after.as_str().to_owned(),
+        call: CallReport {
+            dst: call.dst.clone(),
+            src: None,
+            method: None,
+            path: String::new(),
+            port: Some(call.port),
+            pinned: false,
+            last: call.last,
+        },
+        reason: reason.to_owned(),
+        direct: Some(call.clone()),
+    })
 }
 
 /// The result and its reason. A denial at any backend counts.
@@ -236,7 +285,6 @@ fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) 
 #[cfg(test)]
 mod tests {
     use starling_documents::DefaultAction;
-    use starling_policy::Policies;
     use starling_routes::{OfferedPorts, RouteTable};
 
     use super::*;
@@ -283,7 +331,12 @@ mod tests {
         let mut late = call(Some("web"), "orders", None);
         late.last = Timestamp::now();
         let report = |call: &CallReport| {
-            let report = CallsReport { since: Timestamp::UNIX_EPOCH, incomplete: false, calls: vec![call.clone()] };
+            let report = CallsReport {
+                since: Timestamp::UNIX_EPOCH,
+                incomplete: false,
+                calls: vec![call.clone()],
+                direct: None,
+            };
             ("a".to_owned(), report)
         };
         assert_eq!(merge(vec![report(&late), report(&call(Some("web"), "orders", None))]), [late]);

@@ -3,9 +3,11 @@
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use starling_documents::{Authorization, DefaultAction, MeshDocument};
+use starling_policy::Policies;
 
 use crate::admin::OwnerArguments;
 use crate::args::Global;
+use crate::direct;
 use crate::documents::file::{FileArguments, read};
 use crate::documents::sign::{Signing, agent_documents, store_of};
 use crate::failure::Failure;
@@ -99,6 +101,12 @@ async fn set_default(
     let signing = Signing::of_authority(global, &owner.dir, &owner.known).await?;
     let name = MeshDocument::name();
     trial.check(global, (&signing, &owner.known), std::slice::from_ref(&name)).await?;
+
+    let before = Policies::of_store(&signing.present);
+    if default != DefaultAction::Allow {
+        direct::warn_of_change(global, &signing.signer, &before, &before.clone().with_default(default)).await;
+    }
+
     let content = json!(Authorization { default });
     let signed = sign_change(&signing, &name, Some(content), &trial.options(force))?;
     let published = signing.publish(global, &owner.out, &signed).await?;
@@ -111,6 +119,12 @@ async fn set_default(
 
 /// `starling policy ports`.
 async fn set_ports(global: &Global, owner: &OwnerArguments, mode: PortsMode) -> Result<(), Failure> {
+    if mode == PortsMode::Enforce {
+        let signing = Signing::of_authority(global, &owner.dir, &owner.known).await?;
+        let before = Policies::of_store(&signing.present);
+        direct::warn_of_change(global, &signing.signer, &before, &before.clone().with_all_ports(true)).await;
+    }
+
     let change = owner.change(global, |spec| {
         spec.all_ports = mode == PortsMode::Enforce;
         Ok(())

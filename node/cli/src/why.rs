@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 use clap::Args;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde_json::json;
-use starling_admin::{ClientError, SettingReport, WhyReport};
+use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
 use starling_apply::{authorizer, offered_ports, table_of};
 use starling_config::default;
 use starling_documents::Store;
 use starling_policy::{Call, Decision};
-use starling_proto::{MeshName, Protocol, ServiceName};
+use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Arrival, Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
+use crate::direct;
 use crate::documents::sign::{agent_documents, store_with_trials};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, joined, print_document, print_pairs, print_result, write_stdout};
@@ -207,10 +208,33 @@ async fn explain_request(
     }
     rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
     rows.extend(quotas.into_iter().map(|limit| ("quota", limit)));
+
+    let mut direct_calls = Vec::new();
+    if has_pods(global, to).await {
+        direct_calls = direct::of_service(global, to).await;
+        value["direct"] = json!(direct_calls);
+
+        if authorizer.policies().protects(to, None) {
+            let hint = if global.remote_key.is_none() { "; --remote-key lists those on all nodes" } else { "" };
+            rows.push((
+                "direct",
+                format!("captured pods refuse connections around the mesh, even from allowed callers{hint}"),
+            ));
+        }
+    }
+
     print_result(global.output, verdict, &value, &rows)?;
+    print_section(global.output, &direct::LISTING, &direct_calls)?;
     let RouteReport { backends, settings, .. } = route.unwrap_or_default();
     print_section(global.output, &BACKENDS, &backends)?;
     print_section(global.output, &SETTINGS, &settings)
+}
+
+/// Whether a node agent offers the service.
+async fn has_pods(global: &Global, service: &ServiceName) -> bool {
+    let is_pod =
+        |endpoint: &EndpointReport| endpoint.node.ends_with(POD_SUFFIX) && endpoint.labels.contains_key(POD_LABEL);
+    global.client().endpoints(service).await.is_ok_and(|endpoints| endpoints.iter().any(is_pod))
 }
 
 /// The limits that select a call: those of the called service, and those of its backends.

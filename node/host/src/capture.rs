@@ -24,7 +24,9 @@ use std::path::PathBuf;
 
 pub use conntrack::is_loopback_untracked;
 pub use nftables::NftError;
-pub use pod::{InboundRules, NodeRules, PodRules, PodSockets};
+pub use pod::{
+    DirectFlow, DirectMonitor, DirectReading, DirectTraffic, InboundRules, IpProtocol, NodeRules, PodRules, PodSockets,
+};
 pub use redirect::{
     CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,
 };

@@ -17,5 +17,6 @@ pub mod fd_limit;
 pub mod fd_store;
 pub mod loopback;
 pub mod memory;
+mod netlink;
 pub mod netns;
 pub mod sock_diag;

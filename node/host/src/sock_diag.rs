@@ -15,9 +15,13 @@ use std::{fmt, fs, io};
 
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
+use crate::netlink;
+
 /// Maximum number of directories searched below one control group.
 const MAX_DIRECTORIES: usize = 4096;
 
+/// `TCP_ESTABLISHED`.
+const ESTABLISHED: &str = "01";
 /// `TCP_LISTEN`.
 const LISTENING: &str = "0A";
 /// `TCP_CLOSE`: an unconnected UDP socket.
@@ -119,6 +123,30 @@ pub fn open_ports(transport: Transport) -> BTreeSet<u16> {
     listeners.filter(|address| !address.ip().to_canonical().is_loopback()).map(|address| address.port()).collect()
 }
 
+/// The established TCP connections of the current network namespace. The kernel searches those of the whole host.
+pub(crate) fn connections() -> Vec<Tuple> {
+    let mut found = Vec::new();
+    for request in message::connection_requests() {
+        if netlink::list(SockProtocol::NetlinkSockDiag, &request, |body| found.extend(message::connection(body)))
+            .is_err()
+        {
+            return connections_in_proc();
+        }
+    }
+    found
+}
+
+fn connections_in_proc() -> Vec<Tuple> {
+    let connection = |line: &str| {
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let tuple = Tuple::new(socket_address(fields.next()?)?, socket_address(fields.next()?)?);
+        (fields.next()? == ESTABLISHED).then_some(tuple)
+    };
+
+    let read = |table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
+    ["tcp", "tcp6"].map(read).iter().flat_map(|table| table.lines()).filter_map(connection).collect()
+}
+
 fn query(tuple: Tuple, transport: Transport) -> Option<io::Result<Option<SocketOwner>>> {
     let socket = match transport {
         Transport::Tcp => &TCP_DIAG,
@@ -158,7 +186,7 @@ impl SockDiag {
     }
 
     fn receivers(&self, transport: Transport) -> io::Result<Vec<Receiver>> {
-        let (mut found, mut part) = (Vec::new(), vec![0; message::MAX_LIST_PART]);
+        let (mut found, mut part) = (Vec::new(), vec![0; netlink::MAX_LIST_PART]);
         for is_ipv6 in [false, true] {
             self.send(&message::list_request(transport, is_ipv6, self.next_sequence()))?;
             loop {

@@ -14,6 +14,7 @@ mod api;
 pub mod bootstrap;
 pub mod cni;
 pub mod controller;
+mod direct;
 pub mod gateway;
 pub mod lifecycle;
 mod node_agent;

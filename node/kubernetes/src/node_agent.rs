@@ -30,6 +30,7 @@ pub(crate) use self::takeover::Takeover;
 use self::watches::Watches;
 use crate::api::{Cluster, Kind};
 use crate::cni::{NodeDirs, STOPPED, install};
+use crate::direct::DirectCalls;
 use crate::node_socket::{self, Client, Request};
 use crate::plan::Plan;
 use crate::pods::Pods;
@@ -110,6 +111,7 @@ impl NodeAgent {
             plan: Plan { zone, ..Plan::load(&dirs.state_dir) },
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited),
             cni: CniEntry::default(),
+            direct: DirectCalls::new(workloads.clone(), cluster.clone()),
             waiting: Vec::new(),
             successors: Vec::new(),
             probation,
@@ -173,6 +175,7 @@ struct Running {
     dirs: NodeDirs,
     plan: Plan,
     pods: Pods,
+    direct: DirectCalls,
     cni: CniEntry,
     waiting: Vec<WaitingPod>,
     /// Agents that get the sockets of the pods after the drain.
@@ -201,6 +204,7 @@ impl Running {
         self.cni.keep(&self.dirs).await;
         self.pods.find_sandboxes(&self.plan);
         self.pods.drop_inherited();
+        self.direct.on_tick(&self.pods, &self.plan).await;
         self.repaired.retain(|_, at| at.elapsed() < REPAIR_WINDOW);
         self.repaired.extend(self.pods.verify_next().await.map(|uid| (uid, Instant::now())));
     }

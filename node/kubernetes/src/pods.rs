@@ -1,5 +1,6 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
+mod direct;
 mod instances;
 mod node_rules;
 
@@ -11,12 +12,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use starling_agent::{Instance, InstanceSource, Workloads};
-use starling_host::capture::{NodeRules, PodRules, PodSockets};
+use starling_host::capture::{DirectMonitor, NodeRules, PodRules, PodSockets};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::DropGuard;
 
+pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
 use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
@@ -60,6 +63,7 @@ struct Capture {
     /// The installed rules, and their listing.
     rules: Option<(PodRules, Vec<u8>)>,
     verified: Instant,
+    direct: Arc<Mutex<DirectMonitor>>,
     _serving: DropGuard,
 }
 
@@ -245,7 +249,16 @@ impl Pods {
             None => netns.run_async(PodSockets::bind).await.flatten().map_err(failed)?,
         };
         let serving = self.workloads.serve_pod(&sockets, &netns, &source).await.map_err(failed)?;
-        Ok(Capture { netns_name, netns, sockets, source, rules: None, verified: Instant::now(), _serving: serving })
+        Ok(Capture {
+            netns_name,
+            netns,
+            sockets,
+            source,
+            rules: None,
+            verified: Instant::now(),
+            direct: Arc::default(),
+            _serving: serving,
+        })
     }
 
     async fn update_rules(&mut self, plan: &Plan) {
@@ -260,6 +273,7 @@ impl Pods {
         for (uid, capture) in &mut self.captures {
             let (Some(pod), Some(sandbox)) = (plan.workloads.get(uid), self.sandboxes.get(uid)) else { continue };
             let mut rules = self.workloads.pod_rules();
+            rules.inbound.uncounted_ports = pod.open_ports.iter().copied().collect();
             rules.inbound.shut_ports = instances::shut_ports(pod, &mut is_protected);
             rules.inbound.shut_all_except = instances::shut_all_except(pod, &mut is_protected);
 
@@ -320,7 +334,11 @@ impl Capture {
     }
 
     async fn install(&mut self, rules: PodRules) -> Result<(), String> {
+        self.poll_direct().await;
+        let inbound = rules.inbound.clone();
         let installed = self.run(move || rules.install().map(|listing| (rules, listing))).await?;
+        self.direct.lock().on_installed(inbound);
+
         (self.rules, self.verified) = (Some(installed), Instant::now());
         Ok(())
     }

@@ -146,7 +146,7 @@ impl Source for FakeNode {
     }
 
     fn calls(&self) -> CallsReport {
-        CallsReport { since: Timestamp::UNIX_EPOCH, incomplete: false, calls: Vec::new() }
+        CallsReport { since: Timestamp::UNIX_EPOCH, incomplete: false, calls: Vec::new(), direct: None }
     }
 
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {

@@ -11,6 +11,7 @@
 pub mod atomic_file;
 pub mod clock;
 pub mod decode;
+mod direct;
 pub mod duration;
 mod endpoint;
 pub mod error_code;
@@ -30,6 +31,7 @@ mod service;
 pub mod testing;
 pub mod text_file;
 
+pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
     CHECK_FAILS_LABEL, Endpoint, EndpointKey, Liveness, NodeStatus, Protocol, ServiceDirectory, Services,
     UnknownProtocol,

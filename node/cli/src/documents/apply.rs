@@ -17,7 +17,7 @@ use crate::documents::sign::{
 use crate::failure::{Exit, Failure};
 use crate::protection::Proposal;
 use crate::trial::{TrialArguments, check_time, shown_name, sign_change};
-use crate::{quota, routes};
+use crate::{direct, quota, routes};
 
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArguments {
@@ -70,6 +70,9 @@ pub(crate) async fn sign_and_publish(
     }
     routes::review(global, present, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;
+    if manifests.iter().any(|manifest| manifest.policy().is_some()) {
+        direct::warn_of_change(global, &signing.signer, proposal.before.policies(), proposal.after.policies()).await;
+    }
     let bounds = quota::review(global, proposal).await;
     let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;

@@ -4,7 +4,9 @@
 //! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it. DNS over
 //! TCP is redirected whatever the name, but only while an agent listens.
 
+mod direct;
 mod inbound;
+mod set_counters;
 
 use std::fmt::Write as _;
 use std::io;
@@ -14,6 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use socket2::{SockFilter, SockRef};
 use starling_proto::SOCKET_MARK;
 
+pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, IpProtocol};
 pub use self::inbound::{InboundRules, NodeRules};
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
@@ -72,6 +75,7 @@ impl PodRules {
             "{removal}
 table {TABLE} {{
   set no_agent {{ type nf_proto; flags dynamic,timeout; timeout 3s; size 16; }}
+  {direct_sets}
   chain names {{
 {names}  }}
   chain output {{
@@ -90,6 +94,7 @@ table {TABLE} {{
     tcp sport {DNS_PORT} tcp flags == rst | ack tcp sequence 0 ct status dnat update @no_agent {{ meta nfproto }} drop
   }}
   chain direct {{
+    {counting}
     {rejections}
   }}
   chain input {{
@@ -102,6 +107,8 @@ table {TABLE} {{
             removal = removal(),
             range = self.range,
             input = self.inbound.input(),
+            direct_sets = direct::sets(),
+            counting = direct::counting(&self.inbound),
             rejections = self.inbound.rejections(),
         )
     }

@@ -5,26 +5,21 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::{Receiver, SocketOwner, Transport, Tuple};
+use crate::netlink::{self, HEADER, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_ERROR, attribute, u16_at, u32_at};
 
 /// Maximum size of a response for one socket.
 pub(super) const MAX_RESPONSE: usize = 4096;
-/// Maximum size of a part of a list (`netlink_dump` in `net/netlink/af_netlink.c`).
-pub(super) const MAX_LIST_PART: usize = 32 << 10;
 
-const HEADER: usize = 16;
 const REQUEST: usize = HEADER + 56;
 /// Size of `inet_diag_msg`; attributes follow.
 const SOCKET: usize = 72;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_DUMP: u16 = 0x300;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
+const TCP_ESTABLISHED: u8 = 1;
 /// State of a UDP socket without a peer.
 const TCP_CLOSE: u8 = 7;
 const TCP_LISTEN: u8 = 10;
@@ -69,6 +64,14 @@ pub(super) fn list_request(transport: Transport, is_ipv6: bool, sequence: u32) -
     let family = if is_ipv6 { AF_INET6 } else { AF_INET };
     let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
     encode(NLM_F_REQUEST | NLM_F_DUMP, sequence, [family, protocol], 1 << state, [any, any], ANY_INTERFACE)
+}
+
+/// Requests for all established TCP connections, one for each address family.
+pub(super) fn connection_requests() -> [Vec<u8>; 2] {
+    let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
+    [AF_INET, AF_INET6].map(|family| {
+        encode(NLM_F_REQUEST | NLM_F_DUMP, 0, [family, IPPROTO_TCP], 1 << TCP_ESTABLISHED, [any, any], ANY_INTERFACE)
+    })
 }
 
 /// `kind`: address family and protocol. `states`: one bit for each.
@@ -124,32 +127,26 @@ pub(super) fn read(bytes: &[u8], tuple: Tuple, transport: Transport, sequence: u
 ///
 /// # Errors
 /// That of the kernel, such as `ENOENT` without its module `tcp_diag` or `udp_diag`.
-pub(super) fn read_list(mut bytes: &[u8], found: &mut Vec<Receiver>) -> io::Result<bool> {
-    while !bytes.is_empty() {
-        let header = u32_at(bytes, 0).and_then(|length| usize::try_from(length).ok()).zip(u16_at(bytes, 4));
-        let (length, kind) = header.ok_or(io::ErrorKind::InvalidData)?;
-        let body = bytes.get(HEADER..length).ok_or(io::ErrorKind::InvalidData)?;
-        match kind {
-            NLMSG_DONE | NLMSG_ERROR => {
-                let errno = u32_at(body, 0).map_or(0, |errno| errno.cast_signed().saturating_neg());
-                return if errno > 0 { Err(io::Error::from_raw_os_error(errno)) } else { Ok(true) };
-            }
-            SOCK_DIAG_BY_FAMILY => found.extend(receiver(body)),
-            _ => {}
-        }
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Ok(false)
+pub(super) fn read_list(bytes: &[u8], found: &mut Vec<Receiver>) -> io::Result<bool> {
+    netlink::read_part(bytes, |body| found.extend(receiver(body)))
 }
 
 fn receiver(body: &[u8]) -> Option<Receiver> {
-    let port = u16::from_be_bytes(*body.get(4..)?.first_chunk()?);
+    Some(Receiver { address: address(body, 4, 8)?, inode: u32_at(body, 68)?.into() })
+}
+
+pub(super) fn connection(body: &[u8]) -> Option<Tuple> {
+    Some(Tuple::new(address(body, 4, 8)?, address(body, 6, 24)?))
+}
+
+fn address(body: &[u8], port_at: usize, ip_at: usize) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes(*body.get(port_at..)?.first_chunk()?);
     let ip: IpAddr = match *body.first()? {
-        AF_INET => Ipv4Addr::from(*body.get(8..)?.first_chunk::<4>()?).into(),
-        AF_INET6 => Ipv6Addr::from(*body.get(8..)?.first_chunk::<16>()?).into(),
+        AF_INET => Ipv4Addr::from(*body.get(ip_at..)?.first_chunk::<4>()?).into(),
+        AF_INET6 => Ipv6Addr::from(*body.get(ip_at..)?.first_chunk::<16>()?).into(),
         _ => return None,
     };
-    Some(Receiver { address: SocketAddr::new(ip, port), inode: u32_at(body, 68)?.into() })
+    Some(SocketAddr::new(ip, port))
 }
 
 fn socket(body: &[u8], tuple: Tuple, transport: Transport) -> Answer {
@@ -172,31 +169,12 @@ fn socket(body: &[u8], tuple: Tuple, transport: Transport) -> Answer {
     Answer::Found(SocketOwner { uid, cgroup, orphaned: inode == 0 })
 }
 
-/// Value of an attribute: length (including its header of four bytes), type, value, padding to a multiple of four.
-fn attribute(mut bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    while let (Some(length), Some(kind)) = (u16_at(bytes, 0), u16_at(bytes, 2)) {
-        let value = bytes.get(4..usize::from(length))?;
-        if kind == wanted {
-            return Some(value);
-        }
-        bytes = bytes.get(usize::from(length).next_multiple_of(4)..)?;
-    }
-    None
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::netlink::NLMSG_DONE;
 
     fn tuple() -> Tuple {
         Tuple::new("127.0.0.1:40000".parse().unwrap(), "127.77.3.4:80".parse().unwrap())

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use starling_agent::{Instance, InstancePort, Readiness};
-use starling_proto::{InstanceName, POD_LABEL, PodInfo, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL};
+use starling_proto::{
+    InstanceName, POD_LABEL, PodInfo, PortGuard, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL,
+};
 
 use crate::objects::{Offer, OfferedPort};
 use crate::plan::Workload;
@@ -102,6 +104,28 @@ pub(super) fn shut_all_except(
     has_policy.then(|| pod.open_ports.iter().copied().collect())
 }
 
+/// The services whose protection would shut a port. Those that declare it come first.
+pub(crate) fn guards(pod: &Workload, port: u16) -> Vec<PortGuard> {
+    if pod.open_ports.contains(&port) {
+        return Vec::new();
+    }
+
+    let mut guards = Vec::new();
+    for offer in &pod.offers {
+        let Ok(service) = ServiceName::try_new(&pod.namespace, &offer.name) else { continue };
+        if offer.default_port.target == port {
+            guards.push(PortGuard { service: service.clone(), further_port: None });
+        }
+
+        for further in offer.further_ports.iter().filter(|further| further.target == port) {
+            guards.push(PortGuard { service: service.clone(), further_port: Some(further.protocol) });
+        }
+    }
+
+    guards.extend(services(pod).map(|service| PortGuard { service, further_port: Some(Protocol::Detect) }));
+    guards
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -121,6 +145,28 @@ mod tests {
 
     fn first_instance(pod: &Workload) -> Instance {
         instance("db.shop".parse().unwrap(), pod, [10, 244, 1, 2].into(), &pod.offers[0], "node1")
+    }
+
+    #[test]
+    fn guards_predict_the_ports_that_a_policy_shuts() {
+        let whole = Workload { names: vec!["db".into()], ..db() };
+        let opened = Workload { open_ports: vec![5432], ..whole.clone() };
+
+        for pod in [db(), whole, opened] {
+            for (name, all_ports) in [("db", true), ("db", false), ("db-sql", true), ("web", true)] {
+                let protects = |service: &ServiceName, further: Option<Protocol>| {
+                    service.name() == name && (all_ports || further.is_none())
+                };
+
+                for port in [5432, 8080, 9090] {
+                    let is_shut = shut_ports(&pod, protects).contains(&port)
+                        || shut_all_except(&pod, protects).is_some_and(|open| !open.contains(&port));
+                    let is_predicted =
+                        guards(&pod, port).iter().any(|guard| protects(&guard.service, guard.further_port));
+                    assert_eq!(is_predicted, is_shut, "{name} {all_ports} {port} {pod:?}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -289,9 +289,9 @@ impl Edge {
         }
     }
 
-    /// Records a decision that audited policies would change.
-    pub(crate) fn on_audited(&self, would_allow: bool) {
-        self.audited[usize::from(would_allow)].fetch_add(1, Relaxed);
+    /// Records decisions that audited policies would change.
+    pub(crate) fn on_audited(&self, would_allow: bool, count: u64) {
+        self.audited[usize::from(would_allow)].fetch_add(count, Relaxed);
     }
 
     /// Decisions that audited policies would change, by the result that they would have.

@@ -44,6 +44,7 @@ const HELP: &[(&str, &str)] = &[
     ("starling_build_info", "1, with the version as a label."),
     ("starling_clock_offset_seconds", "How far the clock of this node is ahead of those of other members."),
     ("starling_conflicts", "Signed documents about which administrators contradict each other."),
+    ("starling_direct_connections_total", "Connections that reached a pod around the mesh, by result."),
     ("starling_dns_queries_total", "DNS queries, by result."),
     ("starling_documents", "Signed documents in effect, by kind."),
     ("starling_endpoints", "Endpoints of a service."),
@@ -453,7 +454,7 @@ mod tests {
         let edges = [edge("web", "db"), edge("web", "orders")];
         for edge in &edges {
             edge.on_error(starling_proto::ErrorCode::Denied);
-            edge.on_audited(false);
+            edge.on_audited(false, 1);
         }
         let text = Exposition::try_new().unwrap().render(Prometheus, &edges, || {});
         let expected = r#"# HELP starling_audited_total Requests and connections whose result audited policies would change.

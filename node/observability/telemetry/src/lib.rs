@@ -6,6 +6,7 @@
 mod access_log;
 mod context_propagation;
 mod counters;
+mod direct;
 mod edge;
 mod endpoint_traffic;
 mod exposition;
@@ -235,7 +236,7 @@ impl Telemetry {
 
     /// Records a request or connection that audited policies would deny, or allow.
     pub fn on_audited(&self, would_allow: bool, src: Option<&ServiceName>, dst: &ServiceName) {
-        self.edges.edge(Direction::Inbound, src, dst).on_audited(would_allow);
+        self.edges.edge(Direction::Inbound, src, dst).on_audited(would_allow, 1);
     }
 
     /// Calls of the last hour and open connections, and whether there were more than could be stored.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use starling_documents::{DefaultAction, Store};
-use starling_proto::{Protocol, ServiceName, ServicePatterns};
+use starling_proto::{DirectResult, PortGuard, Protocol, ServiceName, ServicePatterns};
 
 use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect};
 use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
@@ -112,8 +112,14 @@ impl ServicePolicy {
 
     /// Whether a rule can deny a call. Audited policies cannot. `is_opaque`: see [`Terms`].
     pub(crate) fn is_enforced(&self, is_opaque: bool) -> bool {
-        let can_match = |rule: &ServiceRule| rule.counts[0] && !(is_opaque && rule.conditions.needs_requests());
-        self.has_allow_policy(false) || self.rules.iter().any(can_match)
+        self.can_deny(is_opaque, false)
+    }
+
+    fn can_deny(&self, is_opaque: bool, with_audited: bool) -> bool {
+        let can_match = |rule: &ServiceRule| {
+            rule.counts[usize::from(with_audited)] && !(is_opaque && rule.conditions.needs_requests())
+        };
+        self.has_allow_policy(with_audited) || self.rules.iter().any(can_match)
     }
 
     pub(crate) fn has_allow_policy(&self, with_audited: bool) -> bool {
@@ -360,6 +366,24 @@ impl Policies {
         self.for_service(service).is_some_and(|policy| policy.is_enforced(is_opaque))
     }
 
+    /// Decides on a direct connection to a port of a pod. No rule can allow it, not even one for any caller.
+    #[must_use]
+    pub fn decide_direct(&self, guards: &[PortGuard]) -> DirectResult {
+        let would_protect = |guard: &PortGuard| {
+            let is_opaque = guard.further_port.is_some_and(|protocol| !protocol.may_be_http());
+            self.default == DefaultAction::Audit
+                || self.for_service(&guard.service).is_some_and(|policy| policy.can_deny(is_opaque, true))
+        };
+
+        if guards.iter().any(|guard| self.protects(&guard.service, guard.further_port)) {
+            DirectResult::Denied
+        } else if guards.iter().any(would_protect) {
+            DirectResult::WouldDeny
+        } else {
+            DirectResult::Allowed
+        }
+    }
+
     /// Ranks the names of one port for a call to its address. Highest is a name whose Allow policy names the caller, then one
     /// with any policy.
     #[must_use]
@@ -464,6 +488,25 @@ mod tests {
 
     fn allowed(policies: &[AuthorizationPolicy], from: &str, request: &str) -> bool {
         decide(policies, DefaultAction::Allow, from, request).allowed
+    }
+
+    #[test]
+    fn every_kind_of_audit_predicts_the_denial_of_a_direct_connection() {
+        let with = |name: &str, mode: &str| {
+            Policies::default().with(policy(name, &json!({ "services": [name], "mode": mode, "rules": [{}] })))
+        };
+        let guards = [PortGuard { service: service("orders.shop"), further_port: Some(Protocol::Tcp) }];
+
+        for (policies, expected) in [
+            (with("cart", "Enforce"), DirectResult::Allowed),
+            (with("orders", "Audit"), DirectResult::WouldDeny),
+            (with("orders", "Enforce").with_all_ports(false), DirectResult::WouldDeny),
+            (with("orders", "Enforce"), DirectResult::Denied),
+            (Policies::default().with_default(DefaultAction::Audit), DirectResult::WouldDeny),
+            (Policies::default().with_default(DefaultAction::Deny), DirectResult::Denied),
+        ] {
+            assert_eq!(policies.decide_direct(&guards), expected, "{policies:?}");
+        }
     }
 
     #[test]

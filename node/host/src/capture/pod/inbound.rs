@@ -34,11 +34,17 @@ pub struct InboundRules {
     pub shut_ports: BTreeSet<u16>,
     /// Blocks every port except these.
     pub shut_all_except: Option<BTreeSet<u16>>,
+    /// No policy blocks these ports, so their direct traffic is not counted.
+    pub uncounted_ports: BTreeSet<u16>,
     /// Addresses from which the agent and the kubelet connect to the pod.
     pub node: BTreeSet<IpAddr>,
 }
 
 impl InboundRules {
+    pub(super) fn blocks(&self, port: u16) -> bool {
+        self.shut_ports.contains(&port) || self.shut_all_except.as_ref().is_some_and(|open| !open.contains(&port))
+    }
+
     /// The end of the chain `input`: passes direct traffic to the chain `direct`.
     pub(super) fn input(&self) -> String {
         let mut rules = vec!["iifname lo accept".to_owned(), "ct direction reply accept".to_owned()];
@@ -131,7 +137,7 @@ table {NODE_TABLE} {{
 }
 
 /// An anonymous set; `None` if it would be empty, which nftables refuses.
-fn set(elements: impl IntoIterator<Item: ToString>) -> Option<String> {
+pub(super) fn set(elements: impl IntoIterator<Item: ToString>) -> Option<String> {
     let elements: Vec<_> = elements.into_iter().map(|element| element.to_string()).collect();
     (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
 }

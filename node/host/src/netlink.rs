@@ -1,0 +1,77 @@
+//! Lists and attributes of netlink (`linux/netlink.h`), in the machine's byte order.
+
+use std::os::fd::AsRawFd;
+use std::{io, iter};
+
+use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
+
+/// Maximum size of a part of a list (`netlink_dump` in `net/netlink/af_netlink.c`).
+pub(crate) const MAX_LIST_PART: usize = 32 << 10;
+
+pub(crate) const HEADER: usize = 16;
+pub(crate) const NLMSG_ERROR: u16 = 2;
+pub(crate) const NLMSG_DONE: u16 = 3;
+const NLMSG_MIN_TYPE: u16 = 16;
+pub(crate) const NLM_F_REQUEST: u16 = 1;
+pub(crate) const NLM_F_DUMP: u16 = 0x300;
+const NLA_TYPE_MASK: u16 = 0x3fff;
+
+/// Requests a list from the current network namespace, and passes on the body of each message.
+pub(crate) fn list(protocol: SockProtocol, request: &[u8], mut on_message: impl FnMut(&[u8])) -> io::Result<()> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Netlink, SockType::Datagram, flags, protocol)?;
+    sendto(socket.as_raw_fd(), request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
+
+    let mut part = vec![0; MAX_LIST_PART];
+    loop {
+        let length = recv(socket.as_raw_fd(), &mut part, MsgFlags::empty())?;
+        if read_part(&part[..length], &mut on_message)? {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads a part of a list. Returns true after the last part.
+pub(crate) fn read_part(mut bytes: &[u8], mut on_message: impl FnMut(&[u8])) -> io::Result<bool> {
+    while !bytes.is_empty() {
+        let header = u32_at(bytes, 0).and_then(|length| usize::try_from(length).ok()).zip(u16_at(bytes, 4));
+        let (length, kind) = header.ok_or(io::ErrorKind::InvalidData)?;
+        let body = bytes.get(HEADER..length).ok_or(io::ErrorKind::InvalidData)?;
+
+        match kind {
+            NLMSG_DONE | NLMSG_ERROR => {
+                let errno = u32_at(body, 0).map_or(0, |errno| errno.cast_signed().saturating_neg());
+                return if errno > 0 { Err(io::Error::from_raw_os_error(errno)) } else { Ok(true) };
+            }
+            NLMSG_MIN_TYPE.. => on_message(body),
+            _ => {}
+        }
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Ok(false)
+}
+
+/// Type and value of each attribute. The format is: length (including its header of four bytes), type, value, padding to a
+/// multiple of four.
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    iter::from_fn(move || {
+        let length = usize::from(u16_at(bytes, 0)?);
+        let kind = u16_at(bytes, 2)? & NLA_TYPE_MASK;
+        let value = bytes.get(4..length)?;
+
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind, value))
+    })
+}
+
+pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
+}
+
+pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes))
+}
