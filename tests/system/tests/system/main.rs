@@ -22,6 +22,7 @@ mod names;
 mod nat;
 mod observability;
 mod other_users;
+mod pod_direct;
 mod pod_dns;
 mod policy;
 mod quotas;
