@@ -93,9 +93,9 @@ async fn draining_node_ends_keep_alive_while_it_still_accepts_connections() {
     let before = tokio::spawn(call(listener, get("/")));
     eventually("the request is held", || held.load(Ordering::Relaxed) == 1).await;
 
-    let mut drain = web.proxy.drain.clone();
+    let source = Arc::clone(&web.source);
     let stopping = tokio::spawn(web.stop());
-    drain.started().await;
+    eventually("the node drains", || source.ready().is_err()).await;
 
     let mut client = TcpStream::connect(listener).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: orders\r\n\r\n").await.unwrap();
