@@ -113,7 +113,7 @@ def part(mesh: Mesh) -> None:
         assert ordinary_call(mesh) == "direct"
 
     with under_load(mesh, "the capture of Service addresses is turned on", may_bypass=True):
-        mesh.run(f"{UPGRADE} --set CAPTUREVALUE=true,nodeAgent.minReadySeconds=1")
+        mesh.run(f"{UPGRADE} --set nodeAgent.captureAddresses=true,nodeAgent.minReadySeconds=1")
         finish_rollout(mesh)
         wait("a captured call", lambda: ordinary_call(mesh) == "meshed")
 
