@@ -147,14 +147,16 @@ def start(mesh: Mesh) -> None:
 
 
 def label(mesh: Mesh) -> None:
-    def missing_edges() -> set[tuple[str, ...]]:
-        edges = json.loads(mesh.run("starling edges -o json"))["calls"]
-        expected = {tuple(f"{name}.shop" for name in call.split("-")[:2]) for call in CALLS}
-        return expected - {(edge["source"], edge["destination"]) for edge in edges}
+    def missing_edges() -> set[str]:
+        missing = set(CALLS)
+        for edge in json.loads(mesh.run("starling edges -o json"))["calls"]:
+            pair = f"{edge['source']}-{edge['destination']}".replace(".shop", "")
+            missing -= {f"{pair}-{kind}" for kind, count in (("http", "requests"), ("sql", "connections")) if edge[count]}
+        return missing
 
     with step("after the label, the capture shows none of its plaintext, and `edges` shows every call"):
         mesh.run("kubectl label namespace shop starling.mesh/inject=enabled")
-        wait("the calls of the running pods", lambda: all(source == "report.shop" for source, _ in missing_edges()))
+        wait("the calls of the running pods", lambda: all(call.startswith("report") for call in missing_edges()))
         keep_calling(mesh)
 
         readable = plaintext(mesh)
