@@ -52,6 +52,8 @@ pub(crate) struct Workload {
     pub(crate) offers: Vec<Offer>,
     /// The services whose policies protect all its ports; empty unless the mesh serves all of them.
     pub(crate) names: Vec<String>,
+    /// It is an import gateway. Meshed pods must not call with its identity.
+    pub(crate) is_gateway: bool,
     pub(crate) open_ports: Vec<u16>,
     /// Why it is not in the mesh as its labels and annotations ask.
     pub(crate) problem: Option<String>,

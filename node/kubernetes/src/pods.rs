@@ -276,6 +276,7 @@ impl Pods {
             rules.inbound.uncounted_ports = pod.open_ports.iter().copied().collect();
             rules.inbound.shut_ports = instances::shut_ports(pod, &mut is_protected);
             rules.inbound.shut_all_except = instances::shut_all_except(pod, &mut is_protected);
+            rules.inbound.rejects_meshed_pods = pod.is_gateway;
 
             let ips = sandbox.ips.iter().filter(|ip| !ip.is_loopback());
             rules.inbound.node = ips.clone().filter_map(source_address).collect();

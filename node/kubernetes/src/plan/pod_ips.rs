@@ -20,6 +20,7 @@ impl Plan {
             // A gateway exists for callers outside the mesh, also under `default deny`.
             let component = pod.metadata.label("app.kubernetes.io/component");
             if workload.namespace == sources.own_namespace && component == Some("gateway") {
+                workload.is_gateway = true;
                 continue;
             }
 

@@ -24,6 +24,7 @@ mod observability;
 mod other_users;
 mod pod_direct;
 mod pod_dns;
+mod pod_inbound;
 mod policy;
 mod quotas;
 mod reach;

@@ -36,6 +36,8 @@ pub struct InboundRules {
     pub shut_all_except: Option<BTreeSet<u16>>,
     /// No policy blocks these ports, so their direct traffic is not counted.
     pub uncounted_ports: BTreeSet<u16>,
+    /// Blocks new connections from meshed pods.
+    pub rejects_meshed_pods: bool,
     /// Addresses from which the agent and the kubelet connect to the pod.
     pub node: BTreeSet<IpAddr>,
 }
@@ -61,6 +63,10 @@ impl InboundRules {
     /// The end of the chain `direct`.
     pub(super) fn rejections(&self) -> String {
         let mut rules = Vec::new();
+        if self.rejects_meshed_pods {
+            rules.push("ip saddr @pod_ips tcp flags & (syn | ack) == syn reject with tcp reset".to_owned());
+        }
+
         if let Some(ports) = set(&self.shut_ports) {
             rules.push(format!("tcp dport {ports} ct direction original reject with tcp reset"));
             rules.push(format!("udp dport {ports} ct direction original reject"));
