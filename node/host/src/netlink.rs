@@ -10,7 +10,7 @@ pub(crate) const MAX_LIST_PART: usize = 32 << 10;
 
 pub(crate) const HEADER: usize = 16;
 pub(crate) const NLMSG_ERROR: u16 = 2;
-pub(crate) const NLMSG_DONE: u16 = 3;
+const NLMSG_DONE: u16 = 3;
 const NLMSG_MIN_TYPE: u16 = 16;
 pub(crate) const NLM_F_REQUEST: u16 = 1;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;

@@ -174,7 +174,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::netlink::NLMSG_DONE;
 
     fn tuple() -> Tuple {
         Tuple::new("127.0.0.1:40000".parse().unwrap(), "127.77.3.4:80".parse().unwrap())
