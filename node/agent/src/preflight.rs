@@ -16,7 +16,7 @@ use crate::{StartError, check_catalog_limits, check_tls_files, open_telemetry};
 pub fn check_start(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(), StartError> {
     check_catalog_limits(loaded)?;
     check_tls_files(loaded)?;
-    open_telemetry(loaded, HistoryClock::new())?;
+    drop(open_telemetry(loaded, HistoryClock::new())?);
     Ok(check_addresses(loaded, own_ports)?)
 }
 
