@@ -208,6 +208,8 @@ def test_own_mesh(mesh: Mesh) -> None:
     with step("one command lets kubectl manage policies in a mesh of the cluster's own"):
         mesh.run(f"cd /var/tmp\n{ALLOW}{PROTECT}")
         assert status_of(mesh, "PUT") == "403"
+        mesh.run("kubectl -n shop delete starling --all")
+        mesh.until("! starling get AuthorizationPolicy shop/orders && ! starling get Quota shop/orders")
 
 
 def part(mesh: Mesh) -> None:
