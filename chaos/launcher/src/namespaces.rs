@@ -105,7 +105,8 @@ impl NamespaceId {
         if namespace_of(self.holder, "user") != namespace_of(std::process::id(), "user") {
             command.args(["--user", "--preserve-credentials"]);
         }
-        command.arg("--").arg(program);
+        // A virtual host has its own agent, whichever cluster the user works with.
+        command.env_remove("STARLING_KUBE").arg("--").arg(program);
         command
     }
 

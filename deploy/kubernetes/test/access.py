@@ -116,6 +116,7 @@ def test_commands(mesh: Mesh, laptop: Laptop) -> None:
     with step("so do the commands that read"):
         for line, part in {"edges": "orders.shop", "why orders.shop": "v1", "token list": "vm1", "status --remote vm1": "vm1"}.items():
             assert part in laptop.run(f"starling {line}"), line
+        laptop.run("starling get HTTPRoute -o yaml | starling delete -f - --key editor")
 
 
 def test_rollout(mesh: Mesh, laptop: Laptop) -> None:
