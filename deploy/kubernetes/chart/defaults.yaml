@@ -11,6 +11,7 @@ suffix: mesh
 clusterDomain: cluster.local
 nodeAgent:
   enabled: true
+  captureAddresses: auto
   gossipPort: 7946
   quicPort: 7947
   adminPort: 4191

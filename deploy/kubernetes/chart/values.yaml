@@ -20,6 +20,9 @@ clusterDomain: cluster.local
 # One agent on each node, for pods with the label starling.mesh/inject=enabled.
 nodeAgent:
   enabled: true
+  # Send calls to ordinary Service names, cluster IPs and pod IPs through the mesh: true, false or auto.
+  # auto is on, unless the installation began with a chart that lacked this value.
+  captureAddresses: auto
   # Ports of the node. Open the first two between all hosts of the mesh.
   gossipPort: 7946
   quicPort: 7947

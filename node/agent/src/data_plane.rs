@@ -19,7 +19,9 @@ use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
-use starling_proxy::{DownEndpoints, DownstreamRetries, NonHttpClients, PodDirectory, ProxyState, SharedRoutes};
+use starling_proxy::{
+    ClusterIps, DownEndpoints, DownstreamRetries, NonHttpClients, PodDirectory, ProxyState, SharedRoutes,
+};
 use starling_telemetry::Telemetry;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::watch;
@@ -163,6 +165,7 @@ pub(crate) fn proxy_state(
         start_gate: Arc::default(),
         down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
         pods: PodDirectory::default(),
+        cluster_ips: ClusterIps::default(),
         gone: parking_lot::Mutex::default(),
         context_propagation: Arc::default(),
         expected: ArcSwap::from_pointee(expected_services(config)),

@@ -71,12 +71,14 @@ use starling_membership::{
 use starling_proxy::ProxyState;
 pub use starling_proxy::inbound::Readiness;
 use starling_proxy::shard::ShardError;
+pub use starling_proxy::{ClusterPort, Upstream};
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use state::{ClockOffset, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
 use watchdog::Watchdog;
 pub use workloads::Workloads;
+pub use workloads::cluster_ips::MeshSnapshot;
 
 /// Maximum time for the shards to close their connections to peers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

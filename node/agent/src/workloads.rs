@@ -1,5 +1,6 @@
 //! Programs that come and go while the node runs: their service instances, and the capture of pods.
 
+pub(crate) mod cluster_ips;
 mod direct;
 mod pod_ips;
 

@@ -118,6 +118,9 @@ pub(super) struct NodeArguments {
     node_name: String,
     #[command(flatten)]
     dirs: NodeDirs,
+    /// Send calls to cluster IPs and pod IPs through the mesh [default: true, unless the installation began without it]
+    #[arg(long, value_name = "BOOL")]
+    capture_addresses: Option<bool>,
     /// Serve again only if the agent that has taken over is gone
     #[arg(long, hide = true)]
     standby: bool,
@@ -238,7 +241,9 @@ fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
     Ok(ClusterTrust { issuer, keys, url: format!("{server}/openid/v1/jwks"), url_ca, url_token_file: None })
 }
 
-fn run_node_agent(NodeArguments { configuration, node_name, dirs, standby }: NodeArguments) -> Result<(), Failure> {
+fn run_node_agent(
+    NodeArguments { configuration, node_name, dirs, capture_addresses, standby }: NodeArguments,
+) -> Result<(), Failure> {
     let mut sources = configuration.sources();
     let below = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
     sources.set.extend([below("identity.dir", "identity"), below("node.data_dir", "data")]);
@@ -247,7 +252,10 @@ fn run_node_agent(NodeArguments { configuration, node_name, dirs, standby }: Nod
     let launcher = Launcher { sources, rejoin: None };
     let stopped = block_on(async {
         let mut signals = ShutdownSignals::listen()?;
-        Box::pin(lifecycle::run(launcher, dirs, node_name, standby, async { _ = signals.next().await })).await
+        Box::pin(lifecycle::run(launcher, dirs, node_name, capture_addresses, standby, async {
+            _ = signals.next().await
+        }))
+        .await
     })?;
     Ok(stopped.finish()?)
 }

@@ -26,6 +26,7 @@ pub use conntrack::is_loopback_untracked;
 pub use nftables::NftError;
 pub use pod::{
     DirectFlow, DirectMonitor, DirectReading, DirectTraffic, InboundRules, IpProtocol, NodeRules, PodRules, PodSockets,
+    Redirects,
 };
 pub use redirect::{
     CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,

@@ -23,6 +23,8 @@ pub(crate) type Kind = (&'static str, &'static str, &'static str);
 
 pub(crate) const POD: Kind = ("", "v1", "Pod");
 pub(crate) const SERVICE: Kind = ("", "v1", "Service");
+pub(crate) const ENDPOINT_SLICE: Kind = ("discovery.k8s.io", "v1", "EndpointSlice");
+pub(crate) const CONFIG_MAP: Kind = ("", "v1", "ConfigMap");
 pub(crate) const SECRET: Kind = ("", "v1", "Secret");
 pub(crate) const NAMESPACE: Kind = ("", "v1", "Namespace");
 

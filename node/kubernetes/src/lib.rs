@@ -10,6 +10,7 @@
 //! - [`bootstrap`]: creates a mesh for a cluster without seeds
 
 pub mod access;
+mod addresses;
 mod api;
 pub mod bootstrap;
 pub mod cni;

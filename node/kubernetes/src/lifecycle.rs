@@ -60,6 +60,7 @@ pub async fn run<L: NodeLauncher>(
     mut launcher: L,
     dirs: NodeDirs,
     node_name: String,
+    captures_addresses: Option<bool>,
     is_standby: bool,
     terminated: impl Future<Output = ()>,
 ) -> Result<Stopped, L::Error> {
@@ -67,7 +68,7 @@ pub async fn run<L: NodeLauncher>(
     let state_dir = dirs.state_dir.clone();
 
     let starting = async {
-        let agent = NodeAgent::prepare(dirs.clone(), node_name).await?;
+        let agent = NodeAgent::prepare(dirs.clone(), node_name, captures_addresses).await?;
         let prepared = launcher.prepare(agent.zone()).await?;
         let takeover = if is_standby {
             (stand_by(&state_dir).await?, None)

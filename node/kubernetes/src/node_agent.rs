@@ -1,6 +1,7 @@
 //! The node agent: one node of the mesh for all labelled pods of a Kubernetes node. Watches the API server, serves the
 //! CNI plugin, and passes its pods to the next agent.
 
+mod address_capture;
 mod cni_entry;
 mod drain;
 mod ending;
@@ -28,6 +29,7 @@ use self::ending::ending_of;
 pub(crate) use self::probation::Probation;
 pub(crate) use self::takeover::Takeover;
 use self::watches::Watches;
+use crate::addresses::Addresses;
 use crate::api::{Cluster, Kind};
 use crate::cni::{NodeDirs, STOPPED, install};
 use crate::direct::DirectCalls;
@@ -52,6 +54,7 @@ pub(crate) struct NodeAgent {
     dirs: NodeDirs,
     node_name: String,
     zone: Option<String>,
+    captures_addresses: bool,
 }
 
 /// An agent whose node has stopped.
@@ -63,15 +66,31 @@ pub(crate) struct Served {
 
 impl NodeAgent {
     /// Creates the state directory, and reads the zone of the Kubernetes node. A running agent is not affected.
-    pub(crate) async fn prepare(dirs: NodeDirs, node_name: String) -> anyhow::Result<Self> {
+    pub(crate) async fn prepare(
+        dirs: NodeDirs,
+        node_name: String,
+        captures_addresses: Option<bool>,
+    ) -> anyhow::Result<Self> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dirs.state_dir);
         created.with_context(|| dirs.state_dir.display().to_string())?;
         let cluster = Cluster::connect()?;
-        let zone = match tokio::time::timeout(API_TIMEOUT, cluster.api(NODE, None).get(&node_name)).await {
-            Ok(Ok(node)) => node.metadata.labels.and_then(|mut labels| labels.remove(ZONE_LABEL)),
-            _ => Plan::load(&dirs.state_dir).zone,
+        let stored = Plan::load(&dirs.state_dir);
+
+        let zone = async {
+            match tokio::time::timeout(API_TIMEOUT, cluster.api(NODE, None).get(&node_name)).await {
+                Ok(Ok(node)) => node.metadata.labels.and_then(|mut labels| labels.remove(ZONE_LABEL)),
+                _ => stored.zone.clone(),
+            }
         };
-        Ok(Self { cluster, dirs, node_name, zone })
+        let captures_addresses = async {
+            match captures_addresses {
+                Some(is_on) => is_on,
+                None => Box::pin(address_capture::is_default(&cluster, &stored)).await,
+            }
+        };
+
+        let (zone, captures_addresses) = tokio::join!(zone, captures_addresses);
+        Ok(Self { cluster, dirs, node_name, zone, captures_addresses })
     }
 
     /// Zone of the Kubernetes node.
@@ -103,11 +122,13 @@ impl NodeAgent {
         probation: Option<Probation>,
         terminated: impl Future<Output = ()>,
     ) -> anyhow::Result<Served> {
-        let Self { cluster, dirs, node_name, zone } = self;
+        let Self { cluster, dirs, node_name, zone, captures_addresses } = self;
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
         let mut watches = Watches::start(&cluster, &node_name);
+        let address_watches = captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone()));
         let mut agent = Running {
+            addresses: None,
             plan: Plan { zone, ..Plan::load(&dirs.state_dir) },
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited),
             cni: CniEntry::default(),
@@ -121,6 +142,13 @@ impl NodeAgent {
             dirs,
         };
         agent.pods.find_sandboxes(&agent.plan);
+        if let Some(watches) = address_watches {
+            agent.capture_addresses(watches).await;
+        } else {
+            let mut plan = agent.plan.clone();
+            plan.ignore_pod_ips();
+            agent.set_plan(Some(plan)).await;
+        }
 
         let mut terminated = pin!(terminated);
         let mut is_terminated = false;
@@ -175,6 +203,8 @@ struct Running {
     dirs: NodeDirs,
     plan: Plan,
     pods: Pods,
+    /// `None` if only mesh names are captured.
+    addresses: Option<Addresses>,
     direct: DirectCalls,
     cni: CniEntry,
     waiting: Vec<WaitingPod>,
@@ -229,7 +259,10 @@ impl Running {
     }
 
     fn respond_to_waiting(&mut self) {
-        let is_known = |pod: &WaitingPod| self.plan.workloads.contains_key(&pod.uid);
+        let has_addresses = self.addresses.as_ref().is_none_or(Addresses::are_known);
+        let is_known = |pod: &WaitingPod| {
+            self.plan.workloads.get(&pod.uid).is_some_and(|pod| has_addresses || pod.account.is_none())
+        };
         for pod in self.waiting.extract_if(.., |pod| is_known(pod) || pod.since.elapsed() > UNKNOWN_POD_TIMEOUT) {
             let result = match self.pods.failure(&pod.uid) {
                 _ if !self.plan.must_wait(&pod.uid, &pod.namespace) => Ok(()),
@@ -273,6 +306,7 @@ impl Running {
             Ending::Replaced => {}
         }
         drain.finish().await;
+        self.pods.release_retired().await;
 
         // By now the runtime has read the configuration without the plugin.
         if ending == Ending::Uninstalled {

@@ -217,9 +217,11 @@ pub(crate) struct ServiceSpec {
     pub(crate) ports: Vec<ServicePort>,
     #[serde(rename = "clusterIP")]
     pub(crate) cluster_ip: String,
+    #[serde(rename = "clusterIPs")]
+    pub(crate) cluster_ips: Vec<String>,
     publish_not_ready_addresses: bool,
-    session_affinity: String,
-    internal_traffic_policy: String,
+    pub(crate) session_affinity: String,
+    pub(crate) internal_traffic_policy: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

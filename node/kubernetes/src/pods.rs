@@ -1,8 +1,10 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
+mod address_sets;
 mod direct;
 mod instances;
 mod node_rules;
+mod retired;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -14,13 +16,17 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use starling_agent::{Instance, InstanceSource, Workloads};
-use starling_host::capture::{DirectMonitor, NodeRules, PodRules, PodSockets};
+use starling_host::capture::{DirectMonitor, NodeRules, PodRules, PodSockets, Redirects};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
+use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
+use tokio_util::task::AbortOnDropHandle;
 
+use self::address_sets::AddressSets;
 pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
+use self::retired::RetiredPod;
 use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
 use crate::plan::{Plan, Workload};
@@ -52,6 +58,9 @@ pub(crate) struct Pods {
     /// Why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
     refused_aliases: BTreeMap<String, String>,
     node_rules: InstalledNodeRules,
+    /// The addresses that every captured pod calls through the mesh.
+    pub(crate) redirects: watch::Sender<Arc<Redirects>>,
+    retired: Vec<RetiredPod>,
 }
 
 /// A pod whose traffic this agent serves.
@@ -64,6 +73,8 @@ struct Capture {
     rules: Option<(PodRules, Vec<u8>)>,
     verified: Instant,
     direct: Arc<Mutex<DirectMonitor>>,
+    address_sets: Arc<AddressSets>,
+    _following: AbortOnDropHandle<()>,
     _serving: DropGuard,
 }
 
@@ -95,6 +106,8 @@ impl Pods {
             refusals: BTreeMap::new(),
             refused_aliases: BTreeMap::new(),
             node_rules: InstalledNodeRules::default(),
+            redirects: watch::Sender::default(),
+            retired: Vec::new(),
         }
     }
 
@@ -124,6 +137,7 @@ impl Pods {
     pub(crate) async fn apply(&mut self, plan: &Plan) {
         self.update_instances(plan).await;
         self.workloads.update_pod_ips(plan.cluster).await;
+        self.retire_unlabelled(plan).await;
         self.release_unwanted(plan).await;
         self.failures.clear();
         for (uid, pod) in &plan.workloads {
@@ -249,6 +263,9 @@ impl Pods {
             None => netns.run_async(PodSockets::bind).await.flatten().map_err(failed)?,
         };
         let serving = self.workloads.serve_pod(&sockets, &netns, &source).await.map_err(failed)?;
+
+        let address_sets = AddressSets::new(self.redirects.subscribe());
+        let following = Arc::clone(&address_sets).follow(Arc::clone(&netns));
         Ok(Capture {
             netns_name,
             netns,
@@ -257,6 +274,8 @@ impl Pods {
             rules: None,
             verified: Instant::now(),
             direct: Arc::default(),
+            address_sets,
+            _following: following,
             _serving: serving,
         })
     }
@@ -296,10 +315,16 @@ impl Pods {
     /// Compares the rules of the pod that is due with the installed ones. Returns its UID if they differ; the next
     /// [`Pods::apply`] installs them again.
     pub(crate) async fn verify_next(&mut self) -> Option<String> {
+        for (uid, capture) in &mut self.captures {
+            if capture.address_sets.are_lost() && capture.rules.take().is_some() {
+                return Some(uid.clone());
+            }
+        }
+
         let due = self.captures.iter_mut().filter(|(_, capture)| capture.verified.elapsed() >= VERIFY_INTERVAL);
         let (uid, capture) = due.min_by_key(|(_, capture)| capture.verified)?;
         capture.verified = Instant::now();
-        let listed = capture.run(PodRules::list).await.ok();
+        let listed = capture.run(Redirects::verify).await.and(capture.run(PodRules::list).await).ok();
         capture.rules.take_if(|(_, installed)| listed.as_ref() != Some(installed)).map(|_| uid.clone())
     }
 
@@ -337,7 +362,8 @@ impl Capture {
     async fn install(&mut self, rules: PodRules) -> Result<(), String> {
         self.poll_direct().await;
         let inbound = rules.inbound.clone();
-        let installed = self.run(move || rules.install().map(|listing| (rules, listing))).await?;
+        let sets = Arc::clone(&self.address_sets);
+        let installed = self.run(move || sets.install(&rules).map(|listing| (rules, listing))).await?;
         self.direct.lock().on_installed(inbound);
 
         (self.rules, self.verified) = (Some(installed), Instant::now());

@@ -10,7 +10,7 @@ use starling_balancing::{Cluster, Clusters};
 use starling_http::Failure;
 use starling_proto::{ErrorCode, InstancePin, MeshName, Port, Protocol, ServiceName};
 
-use crate::outbound::pod_ip::CalledPod;
+use crate::called_address::CalledAddress;
 
 /// Where a request or a connection is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct Destination {
     pub(crate) balances_requests: bool,
     /// `port` is a port of the pinned pod that no service declares.
     pub(crate) is_undeclared_port: bool,
-    /// Set if the client has called the address of a pod.
-    pub(crate) called_pod: Option<CalledPod>,
+    /// Set if the client has called a pod IP or a cluster IP.
+    pub(crate) called_address: Option<CalledAddress>,
 }
 
 /// The authority does not name a service of the mesh.
@@ -44,7 +44,7 @@ impl Destination {
     pub fn new(name: impl Into<MeshName>, port: u16) -> Self {
         let MeshName { service, instance } = name.into();
         let pin = instance.map(|instance| InstancePin { instance, node: None });
-        Self { service, port, pin, balances_requests: false, is_undeclared_port: false, called_pod: None }
+        Self { service, port, pin, balances_requests: false, is_undeclared_port: false, called_address: None }
     }
 
     /// Where the HTTP requests of a connection to this destination go.

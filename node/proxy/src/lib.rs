@@ -5,6 +5,8 @@
 //! - [`shard`]: the threads that run both; a request never leaves its thread
 //! - [`ProxyState`]: what all shards share
 
+mod called_address;
+mod cluster_ips;
 mod destination;
 mod down_endpoints;
 pub mod inbound;
@@ -21,6 +23,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
+pub use cluster_ips::{ClusterIps, ClusterPort, Upstream};
 pub use down_endpoints::DownEndpoints;
 pub use pod_directory::PodDirectory;
 pub use protection::PolicyTrial;

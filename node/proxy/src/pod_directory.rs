@@ -100,6 +100,11 @@ impl PodDirectory {
         self.ips.subscribe()
     }
 
+    /// The pods by address.
+    pub fn all(&self) -> BTreeMap<Ipv4Addr, Arc<Pod>> {
+        self.known.load().iter().map(|(ip, known)| (*ip, Arc::clone(&known.pod))).collect()
+    }
+
     pub(crate) fn find(&self, ip: Ipv4Addr) -> Option<KnownPod> {
         self.known.load().get(&ip).cloned()
     }

@@ -23,6 +23,7 @@ use starling_routes::{RouteTable, ServiceRoutes, baggage};
 use starling_telemetry::{ContextPropagation, Telemetry};
 use tokio::sync::{Notify, watch};
 
+use crate::cluster_ips::ClusterIps;
 use crate::destination::Destination;
 use crate::down_endpoints::DownEndpoints;
 use crate::inbound::LocalServices;
@@ -77,6 +78,8 @@ pub struct ProxyState {
     pub down_endpoints: DownEndpoints,
     /// The pods that are served at their own address.
     pub pods: PodDirectory,
+    /// The cluster IPs that pods call through the mesh.
+    pub cluster_ips: ClusterIps,
     /// Virtual IPs of the services.
     pub vips: Arc<VirtualIpTable>,
     /// Metrics, access log and traces.
@@ -104,12 +107,31 @@ impl ProxyState {
             Err(failure) => failure,
         };
 
+        if let Some(former) = self.former_cluster(to, protocol) {
+            return Ok(former);
+        }
+
         let since = self.gone.lock().since(&to.name());
         let until = since.map_or(self.started, |since| since.max(self.started)) + UNKNOWN_TIMEOUT;
         if Instant::now() >= until {
             return Err(failure);
         }
         Box::pin(self.wait_until_known(|| known().ok(), until)).await.ok_or(failure)
+    }
+
+    /// Pods that leave the mesh keep their addresses. Their nodes serve them until the callers have switched to direct
+    /// connections.
+    fn former_cluster(&self, to: &Destination, protocol: Protocol) -> Option<Arc<Cluster>> {
+        to.called_address.as_ref()?;
+
+        let now = Instant::now();
+        let endpoints = self.gone.lock().running_instances(&to.service, now);
+        if endpoints.is_empty() {
+            return None;
+        }
+
+        let services = Services::from([(to.service.clone(), endpoints.into())]);
+        to.cluster(&Clusters::new(now).rebuild(&services, now), protocol).ok()
     }
 
     /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`].

@@ -42,6 +42,20 @@ impl Withdrawn {
         self.0.get(name).map(|(since, _)| *since)
     }
 
+    /// The instances that were withdrawn in the last seconds without having drained, sorted by key.
+    pub(crate) fn running_instances(&self, service: &ServiceName, now: Instant) -> Vec<Endpoint> {
+        let of_service =
+            self.0.range(MeshName::from(service.clone())..).take_while(|(name, _)| name.service == *service);
+
+        let mut running = BTreeMap::new();
+        for (name, (since, endpoint)) in of_service {
+            if name.instance.is_some() && now.duration_since(*since) < INSTANCE_TTL && !endpoint.draining {
+                running.insert(&endpoint.key, endpoint.clone());
+            }
+        }
+        running.into_values().collect()
+    }
+
     pub(crate) fn protocol(&self, service: &ServiceName, port: Port) -> Option<Protocol> {
         let (_, default) = self.0.get(&MeshName::from(service.clone()))?;
         Some(default.all_ports().find(|endpoint| endpoint.client_port() == port).unwrap_or(default).protocol)

@@ -1,14 +1,24 @@
 {{- $v := include "starling.values" . | fromYaml }}
 {{- if $v.nodeAgent.enabled }}
+{{- $captureAddresses := toString $v.nodeAgent.captureAddresses }}
+{{- if not (has $captureAddresses (list "true" "false" "auto")) }}{{ fail "nodeAgent.captureAddresses must be true, false or auto" }}{{ end }}
+apiVersion: v1
+kind: ConfigMap
+{{ include "starling.metadata" (list . "capture-addresses" true) }}
+data:
+  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
+---
 {{ include "starling.account" (list . "node") }}
 ---
 # A node agent only reads: a node that is broken into changes nothing on others.
 {{ include "starling.role" (list . "node" "ClusterRole") }}
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [{{ .Release.Namespace }}], verbs: [get] }
 ---
 {{ include "starling.role" (list . "node" "Role") }}
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: apps/v1
@@ -46,6 +56,9 @@ spec:
             - --cni-bin-dir={{ . }}
             {{- end }}
             - --kubelet-dir={{ $v.cni.kubeletDir }}
+            {{- if ne $captureAddresses "auto" }}
+            - --capture-addresses={{ $captureAddresses }}
+            {{- end }}
             {{- with $v.config }}
             - {{ printf "--config-text=%s" . | toJson }}
             {{- end }}

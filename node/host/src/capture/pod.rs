@@ -1,12 +1,14 @@
 //! Capture in the network namespace of a Kubernetes pod: its rules, and the agent's sockets there.
 //!
-//! Only names of the mesh and virtual IPs are redirected, so all other traffic of a pod works without an agent. While no
+//! Only names and addresses of the mesh are redirected, so all other traffic of a pod works without an agent. While no
 //! agent listens, new connections are not refused: the client repeats its SYN until the next agent accepts it. DNS over
 //! TCP is redirected whatever the name, but only while an agent listens.
 
 mod direct;
 mod inbound;
+mod redirects;
 mod set_counters;
+mod set_elements;
 
 use std::fmt::Write as _;
 use std::io;
@@ -18,6 +20,7 @@ use starling_proto::SOCKET_MARK;
 
 pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, IpProtocol};
 pub use self::inbound::{InboundRules, NodeRules};
+pub use self::redirects::Redirects;
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
 use super::{CAPTURE_PORT, DNS_PORT, find_nft};
@@ -46,8 +49,32 @@ pub struct PodRules {
 impl PodRules {
     /// Replaces the rules atomically. Returns them as [`PodRules::list`] does.
     pub fn install(&self) -> Result<Vec<u8>, NftError> {
-        nftables::run_script(&find_nft(), &self.script())?;
+        self.install_with(&Redirects::default())
+    }
+
+    /// The same with cluster IPs and pod IPs.
+    pub fn install_with(&self, redirects: &Redirects) -> Result<Vec<u8>, NftError> {
+        nftables::run_script(&find_nft(), &self.script(redirects))?;
         Self::list()
+    }
+
+    /// Ends the capture, but keeps open connections to cluster IPs and pod IPs. The kernel translates their packets only
+    /// while a NAT chain exists and some rule needs connection tracking.
+    pub fn retire(&self) -> Result<(), NftError> {
+        let script = format!(
+            "{removal}
+table {TABLE} {{
+  chain redirects {{ type nat hook output priority {PRIORITY}; policy accept; }}
+  chain refusals {{
+    type filter hook output priority 0; policy accept;
+    ct original ip daddr {range} tcp flags & rst == 0 reject with tcp reset
+  }}
+}}
+",
+            removal = removal(),
+            range = self.range,
+        );
+        nftables::run_script(&find_nft(), &script)
     }
 
     /// The installed rules, to compare them with an earlier state.
@@ -65,7 +92,7 @@ impl PodRules {
     ///
     /// A DNS connection that finds no agent suspends its redirect. Connection tracking has seen the reset and forgotten the
     /// connection, so the client's next SYN reaches the real server.
-    fn script(&self) -> String {
+    fn script(&self, redirects: &Redirects) -> String {
         let names = (2..=MAX_PREFIX).fold(String::new(), |mut rules, prefix| {
             let matches = bytes_at(NAME_OFFSET + prefix, &wire_name(&self.suffix));
             let _ = writeln!(rules, "    {matches}udp dport set {DNS_PORT} accept");
@@ -76,6 +103,7 @@ impl PodRules {
 table {TABLE} {{
   set no_agent {{ type nf_proto; flags dynamic,timeout; timeout 3s; size 16; }}
   {direct_sets}
+  {address_sets}
   chain names {{
 {names}  }}
   chain output {{
@@ -88,10 +116,12 @@ table {TABLE} {{
     ip daddr {range} meta l4proto tcp redirect to :{CAPTURE_PORT}
     udp dport {DNS_PORT} redirect to :{DNS_PORT}
     tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}
+    {redirection}
   }}
   chain refusals {{
     type filter hook output priority 0; policy accept;
     tcp sport {DNS_PORT} tcp flags == rst | ack tcp sequence 0 ct status dnat update @no_agent {{ meta nfproto }} drop
+    {refusal}
   }}
   chain direct {{
     {counting}
@@ -107,6 +137,9 @@ table {TABLE} {{
             removal = removal(),
             range = self.range,
             input = self.inbound.input(),
+            address_sets = redirects.sets(),
+            redirection = redirects::redirection(),
+            refusal = redirects::refusal(),
             direct_sets = direct::sets(),
             counting = direct::counting(&self.inbound),
             rejections = self.inbound.rejections(),

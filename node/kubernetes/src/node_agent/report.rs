@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use starling_agent::CheckReport;
 
 use super::Running;
+use crate::addresses::Addresses;
 
 /// Maximum number of pods, and of Services, with problems that `starling check` lists.
 const MAX_REPORTED_OBJECTS: usize = 20;
@@ -24,7 +25,9 @@ impl Running {
             let hint = "a program with NET_ADMIN in the pod changes nftables";
             self.repaired.get(uid).map(|_| CheckReport::warning("pods", found("its rules were repaired"), hint))
         });
-        let mut checks = vec![CheckReport::ok("pods", format!("{} captured", self.pods.sockets().len()))];
+        let scope = if self.addresses.is_some() { "mesh names, cluster IPs and pod IPs" } else { "mesh names only" };
+        let mut checks = vec![CheckReport::ok("pods", format!("{} captured, for {scope}", self.pods.sockets().len()))];
+        checks.extend(self.addresses.iter().flat_map(Addresses::warnings));
         checks.extend(problems.take(MAX_REPORTED_OBJECTS));
         checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
         checks.extend(api_error.map(|error| {

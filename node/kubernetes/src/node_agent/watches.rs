@@ -3,6 +3,7 @@
 use starling_agent::Workloads;
 use tokio::sync::watch;
 
+use crate::addresses::AddressWatches;
 use crate::api::{self, Cluster, Mirror};
 use crate::objects::{Namespace, Pod, Service};
 use crate::plan::{Plan, Sources};
@@ -13,6 +14,7 @@ pub(super) struct Watches {
     pods: watch::Receiver<Mirror<Pod>>,
     services: watch::Receiver<Mirror<Service>>,
     namespaces: watch::Receiver<Mirror<Namespace>>,
+    serves_pod_ips: bool,
 }
 
 impl Watches {
@@ -21,7 +23,14 @@ impl Watches {
             pods: api::mirror(cluster.api(api::POD, None), &format!("spec.nodeName={node_name}"), ""),
             services: api::mirror(cluster.api(api::SERVICE, None), "", ""),
             namespaces: api::mirror(cluster.api(api::NAMESPACE, None), "", ""),
+            serves_pod_ips: false,
         }
+    }
+
+    /// Adds the watches for cluster IPs. Later plans serve pod IPs.
+    pub(super) fn add_addresses(&mut self, cluster: &Cluster, node_name: String) -> AddressWatches {
+        self.serves_pod_ips = true;
+        AddressWatches::start(cluster, self.services.clone(), self.namespaces.clone(), node_name)
     }
 
     pub(super) async fn changed(&mut self) {
@@ -38,13 +47,19 @@ impl Watches {
         let services = self.services.borrow();
         let namespaces = self.namespaces.borrow();
 
-        Some(plan.updated(Sources {
+        let sources = Sources {
             pods: pods.objects.as_ref()?,
             services: services.objects.as_ref()?,
             namespaces: namespaces.objects.as_ref()?,
             own_namespace,
             published_ports: &|service| workloads.default_ports_of_pods(service),
-        }))
+        };
+
+        let mut next = plan.updated(sources);
+        if self.serves_pod_ips {
+            next.serve_pod_ips(sources);
+        }
+        Some(next)
     }
 
     /// True if this node has pods of the agent, and all are in their grace period. An open watch outlives its token.

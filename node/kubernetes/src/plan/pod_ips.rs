@@ -5,6 +5,14 @@ use crate::api::in_namespace;
 use crate::objects::NamespaceServices;
 
 impl Plan {
+    /// Reverts [`Self::serve_pod_ips`].
+    pub(crate) fn ignore_pod_ips(&mut self) {
+        self.cluster = None;
+        for workload in self.workloads.values_mut() {
+            workload.names.clear();
+        }
+    }
+
     /// Sets the cluster, and the names of each captured pod.
     pub(crate) fn serve_pod_ips(&mut self, sources: Sources<'_>) {
         // A cluster has no identifier, but this namespace lives exactly as long.

@@ -196,7 +196,7 @@ impl Connection {
                         return Ok(None);
                     }
                 }
-                () = wait_for_leaving_pod(&self.route), if self.route.called_pod().is_some() => {
+                () = wait_for_outdated_address(&self.route), if self.route.called_address().is_some() => {
                     if !self.reader.has_partial_head() {
                         return Ok(None);
                     }
@@ -559,8 +559,8 @@ async fn wait_for_drain(
     tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
 }
 
-/// Returns when an idle connection to a pod is to be closed. A busy one gets `Connection: close` before.
-async fn wait_for_leaving_pod(route: &ListenerRoute) {
+/// Returns when an idle connection to an address is to be closed. A busy one gets `Connection: close` before.
+async fn wait_for_outdated_address(route: &ListenerRoute) {
     Box::pin(route.removed()).await;
     tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
 }

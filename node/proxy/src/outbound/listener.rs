@@ -16,8 +16,10 @@ use starling_host::{capture, dial, fd_limit, loopback};
 use starling_http::Stream;
 use starling_proto::{Protocol, Rejected};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
 
 use crate::ingress::{IngressConnection, IngressTarget};
+use crate::outbound::cluster_ip::{self, Selected};
 use crate::outbound::destination::Target;
 use crate::outbound::detect::Undetected;
 use crate::outbound::{
@@ -137,7 +139,7 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveL
         ListenerKind::Captured => match capture::original_destination(&stream) {
             Ok(destination) => {
                 dial::enable_redirect_keepalive(&stream);
-                serve_address(context, stream, destination, &listener, activity).await;
+                serve_address(context, stream, destination, &listener, Some(live.stop()), activity).await;
             }
             Err(error) => tracing::debug!(%error, "a connection to the capture port was not redirected"),
         },
@@ -146,19 +148,35 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveL
 
 /// Serves a connection to a virtual IP.
 pub(crate) async fn serve_vip(context: Arc<Context>, stream: TcpStream, vip: SocketAddrV4, activity: Activity) {
-    serve_address(context, stream, vip.into(), &ListenerConfig::new(ListenerKind::Captured), activity).await;
+    serve_address(context, stream, vip.into(), &ListenerConfig::new(ListenerKind::Captured), None, activity).await;
 }
 
-/// Serves a connection whose original destination is `to`.
+/// Serves a connection whose original destination is `to`. `released`: the calling pod has left the mesh.
 async fn serve_address(
     context: Arc<Context>,
     stream: TcpStream,
     to: SocketAddr,
     listener: &ListenerConfig,
+    released: Option<&CancellationToken>,
     activity: Activity,
 ) {
-    match Target::resolve(&context, to, listener.source.as_ref()) {
-        Target::Service(destination) => {
+    let target = if let Some(port) = context.state.cluster_ips.find(to) {
+        let client = stream.peer_addr().ok().map(|peer| peer.ip());
+        match Box::pin(cluster_ip::select(&context, &port, listener, client)).await {
+            Some(Selected::Mesh(destination)) => Target::Service(destination),
+            Some(Selected::Direct(dialed)) => return Box::pin(passthrough::relay(&context, stream, dialed)).await,
+            None => return passthrough::reset(&stream),
+        }
+    } else {
+        Target::resolve(&context, to, listener.source.as_ref())
+    };
+
+    match target {
+        Target::Service(mut destination) => {
+            if let Some((address, released)) = destination.called_address.as_mut().zip(released) {
+                address.also_end_at(released.clone());
+            }
+
             let caller = Caller::from_stream(&context, &stream, listener, activity);
             serve_route(context, stream, ListenerRoute::Service { destination, protocol: None }, caller).await;
         }

@@ -7,7 +7,7 @@ use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;
-use super::pod_ip::CalledPod;
+use crate::called_address::CalledAddress;
 use crate::ingress::IngressConnection;
 
 /// A listener for local programs, or for clients outside the mesh.
@@ -49,22 +49,24 @@ pub enum ListenerKind {
 }
 
 impl ListenerRoute {
-    /// The pod whose address the client has called.
-    pub(super) const fn called_pod(&self) -> Option<&CalledPod> {
-        if let Self::Service { destination, .. } = self { destination.called_pod.as_ref() } else { None }
+    /// The pod IP or cluster IP that the client has called.
+    pub(super) const fn called_address(&self) -> Option<&CalledAddress> {
+        if let Self::Service { destination, .. } = self { destination.called_address.as_ref() } else { None }
     }
 
-    /// Whether its ingress was removed, or its pod is leaving: connections end after the current response.
+    /// Whether its ingress was removed, or its address is outdated: connections end after the current response.
     pub(super) fn is_removed(&self) -> bool {
         matches!(self, Self::Ingress(connection) if connection.is_removed())
-            || self.called_pod().is_some_and(CalledPod::is_leaving)
+            || self.called_address().is_some_and(CalledAddress::is_outdated)
     }
 
-    /// Waits until its ingress is removed, or its pod is leaving.
+    /// Waits until its ingress is removed, or its address is outdated.
     pub(super) async fn removed(&self) {
         match self {
             Self::Ingress(connection) => connection.removed().await,
-            Self::Service { destination: Destination { called_pod: Some(pod), .. }, .. } => pod.leaving().await,
+            Self::Service { destination: Destination { called_address: Some(address), .. }, .. } => {
+                address.outdated().await
+            }
             _ => std::future::pending().await,
         }
     }

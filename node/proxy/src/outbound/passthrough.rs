@@ -126,6 +126,6 @@ async fn release_while_idle(context: &Context, drain_hold: &DrainHold, total: im
 }
 
 /// Makes the kernel reset the connection (RST) when it is closed.
-fn reset(stream: &TcpStream) {
+pub(super) fn reset(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -2,45 +2,13 @@
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use starling_proto::{Endpoint, InstancePin, Protocol, ServiceName};
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::Destination;
 use crate::ProxyState;
+use crate::called_address::CalledAddress;
 use crate::pod_directory::KnownPod;
-
-/// Minimum lifetime of an HTTP connection to a pod that is leaving, so that its client can send requests.
-const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
-
-/// The pod behind a connection. HTTP connections end with their pod, or clients would never look up its successor.
-#[derive(Debug, Clone)]
-pub(crate) struct CalledPod {
-    leaving: CancellationToken,
-    called_at: Instant,
-}
-
-impl CalledPod {
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.is_cancelled()
-    }
-
-    pub(super) async fn leaving(&self) {
-        self.leaving.cancelled().await;
-        tokio::time::sleep_until(self.called_at + MIN_CONNECTION_AGE).await;
-    }
-}
-
-/// The pin of a [`Destination`] identifies the pod.
-impl PartialEq for CalledPod {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for CalledPod {}
 
 /// The destination of a call from `source`; `None` if the address has no endpoint, or several programs.
 ///
@@ -86,7 +54,7 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
         Some(endpoint) => pinned(endpoint),
         None => Destination { port, is_undeclared_port: true, ..pinned(pod) },
     };
-    Destination { called_pod: Some(CalledPod { leaving: known.leaving, called_at: Instant::now() }), ..destination }
+    Destination { called_address: Some(CalledAddress::new(known.leaving)), ..destination }
 }
 
 /// Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.

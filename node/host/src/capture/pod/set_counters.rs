@@ -5,19 +5,12 @@ use std::io;
 
 use nix::sys::socket::SockProtocol;
 
-use super::TABLE;
-use crate::netlink::{self, HEADER, NLM_F_DUMP, NLM_F_REQUEST, attribute, attributes};
+use super::set_elements::{
+    FAMILY_HEADER, NFT_MSG_GETSETELEM, NFTA_DATA_VALUE, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, set_header,
+};
+use crate::netlink::{self, NLM_F_DUMP, NLM_F_REQUEST, attribute, attributes};
 
-/// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETSETELEM`.
-const GET_ELEMENTS: u16 = 0x0a0d;
-/// `nfgenmsg` with `NFPROTO_INET`.
-const FAMILY_HEADER: [u8; 4] = [1, 0, 0, 0];
-const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
-const NFTA_SET_ELEM_LIST_SET: u16 = 2;
-const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-const NFTA_SET_ELEM_KEY: u16 = 1;
 const NFTA_SET_ELEM_EXPR: u16 = 7;
-const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_COUNTER_PACKETS: u16 = 2;
 
@@ -28,29 +21,14 @@ pub(super) struct Element {
 }
 
 pub(super) fn read(set: &str) -> io::Result<Vec<Element>> {
+    let request = netlink::message(NFT_MSG_GETSETELEM, NLM_F_REQUEST | NLM_F_DUMP, &set_header(set));
+
     let mut found = Vec::new();
-    netlink::list(SockProtocol::NetlinkNetFilter, &request(set), |body| {
+    netlink::list(SockProtocol::NetlinkNetFilter, &request, |body| {
         let elements = body.get(FAMILY_HEADER.len()..).and_then(|list| attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS));
         found.extend(attributes(elements.unwrap_or_default()).filter_map(|(_, bytes)| element(bytes)));
     })?;
     Ok(found)
-}
-
-fn request(set: &str) -> Vec<u8> {
-    let mut body = FAMILY_HEADER.to_vec();
-    for (kind, name) in [(NFTA_SET_ELEM_LIST_TABLE, TABLE.trim_start_matches("inet ")), (NFTA_SET_ELEM_LIST_SET, set)] {
-        body.extend(u16::try_from(4 + name.len() + 1).unwrap_or(0).to_ne_bytes());
-        body.extend(kind.to_ne_bytes());
-        body.extend(name.bytes().chain([0]));
-        body.resize(body.len().next_multiple_of(4), 0);
-    }
-
-    let mut message = u32::try_from(HEADER + body.len()).unwrap_or(0).to_ne_bytes().to_vec();
-    message.extend(GET_ELEMENTS.to_ne_bytes());
-    message.extend((NLM_F_REQUEST | NLM_F_DUMP).to_ne_bytes());
-    message.resize(HEADER, 0);
-    message.extend(body);
-    message
 }
 
 fn element(bytes: &[u8]) -> Option<Element> {

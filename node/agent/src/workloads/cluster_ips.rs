@@ -1,0 +1,64 @@
+//! The cluster IPs that pods call through the mesh.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+
+use starling_proto::{NodeId, Pod, ServiceName, Services};
+use starling_proxy::ClusterPort;
+use starling_routes::ServiceRoutes;
+use tokio::sync::watch;
+
+use super::Workloads;
+
+/// The facts of the mesh that decide where a cluster IP leads.
+#[derive(Debug, Default)]
+pub struct MeshSnapshot {
+    /// The catalog.
+    pub services: Arc<Services>,
+    /// The pods of this cluster that are served at every port.
+    pub pods: BTreeMap<Ipv4Addr, Arc<Pod>>,
+    /// The members that respond.
+    pub up_nodes: BTreeSet<NodeId>,
+    /// The parent ports of the routes in a service's own namespace; `None` is the default port.
+    pub routed_ports: BTreeMap<ServiceName, BTreeSet<Option<u16>>>,
+    /// The services whose routes lead to another service of the catalog.
+    pub diverted: BTreeSet<ServiceName>,
+}
+
+impl Workloads {
+    /// The current facts.
+    pub fn mesh_snapshot(&self) -> MeshSnapshot {
+        let proxy = &self.state.proxy;
+        let view = self.state.membership.view().load_full();
+        let mut snapshot = MeshSnapshot {
+            services: Arc::clone(&proxy.services.borrow()),
+            pods: proxy.pods.all(),
+            up_nodes: view.members.values().filter(|member| member.state.is_up()).map(|member| member.id).collect(),
+            ..MeshSnapshot::default()
+        };
+
+        for (service, routes) in proxy.routes.load().services() {
+            snapshot.routed_ports.insert(service.clone(), parent_ports(service, routes));
+            if routes.other_backends(service).into_iter().any(|backend| snapshot.services.contains_key(backend)) {
+                snapshot.diverted.insert(service.clone());
+            }
+        }
+        snapshot
+    }
+
+    /// Notifies when the catalog or the routes change.
+    pub fn service_changes(&self) -> watch::Receiver<Arc<Services>> {
+        self.state.proxy.services.subscribe()
+    }
+
+    /// Sets where redirected connections to cluster IPs go. Those to other ports pass through.
+    pub fn set_cluster_ips(&self, ports: BTreeMap<SocketAddrV4, ClusterPort>) {
+        self.state.proxy.cluster_ips.set(ports);
+    }
+}
+
+fn parent_ports(service: &ServiceName, routes: &ServiceRoutes) -> BTreeSet<Option<u16>> {
+    let own = routes.routes().iter().filter(|route| route.name.namespace == service.namespace());
+    own.flat_map(|route| &route.parents).filter(|parent| parent.service == *service).map(|parent| parent.port).collect()
+}

@@ -1,0 +1,78 @@
+//! Finds the endpoints of a Kubernetes Service in the catalog.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Protocol, Services};
+
+use super::table::{Backend, TablePort};
+
+/// How a catalog record identifies its pod.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum PodKey<'m> {
+    Target(SocketAddr),
+    /// An older node agent publishes no target, and another one may reach the pod over IPv6.
+    Name(&'m str),
+    /// The address of an older sidecar.
+    Member(IpAddr),
+}
+
+/// The catalog's endpoints for one port of a Service.
+pub(super) struct Offered<'m> {
+    /// Those with the Service's name and port number, including VMs.
+    pub(super) pool: Vec<&'m Endpoint>,
+    by_pod: BTreeMap<PodKey<'m>, &'m Endpoint>,
+    /// Some instance of the service passes its checks.
+    pub(super) has_healthy: bool,
+}
+
+impl<'m> Offered<'m> {
+    pub(super) fn new(services: &'m Services, port: &TablePort, number: u16) -> Self {
+        let mut offered = Self { pool: Vec::new(), by_pod: BTreeMap::new(), has_healthy: false };
+
+        let aliases = port.alias.as_ref().and_then(|alias| services.get(alias)).into_iter().flat_map(|all| all.iter());
+        let own = services.get(&port.service).into_iter().flat_map(|all| all.iter()).flat_map(Endpoint::all_ports);
+        for endpoint in aliases.filter(|alias| alias.target.is_none()).chain(own) {
+            if endpoint.protocol != Protocol::Udp {
+                offered.add(endpoint, port, number);
+            }
+        }
+        offered
+    }
+
+    fn add(&mut self, endpoint: &'m Endpoint, port: &TablePort, number: u16) {
+        self.has_healthy |= endpoint.healthy;
+        if endpoint.port == number && endpoint.key.service == port.service {
+            self.pool.push(endpoint);
+        }
+
+        match pod_key(endpoint) {
+            Some(key) if endpoint.port == number => {
+                self.by_pod.insert(key, endpoint);
+            }
+            // An annotation may offer the same target under another port number.
+            Some(key @ PodKey::Target(_)) => {
+                self.by_pod.entry(key).or_insert(endpoint);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn find(&self, backend: &'m Backend) -> Option<&'m Endpoint> {
+        let address = SocketAddr::from(backend.address);
+        let keys = [PodKey::Target(address), PodKey::Name(&backend.pod), PodKey::Member(address.ip())];
+        keys.iter().find_map(|key| self.by_pod.get(key).copied())
+    }
+}
+
+fn pod_key(endpoint: &Endpoint) -> Option<PodKey<'_>> {
+    if !endpoint.spiffe.node().ends_with(POD_SUFFIX) {
+        return None;
+    }
+
+    Some(match (endpoint.pod_address(), endpoint.labels.get(POD_LABEL)) {
+        (Some(target @ SocketAddr::V4(_)), _) => PodKey::Target(target),
+        (_, Some(name)) => PodKey::Name(name),
+        (_, None) => PodKey::Member(endpoint.address.ip()),
+    })
+}

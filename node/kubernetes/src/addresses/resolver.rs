@@ -1,0 +1,222 @@
+//! Decides which cluster IPs are captured, and where their connections go. The API server lists the endpoints of a Service,
+//! and gossip tells which of them are meshed. Either may be ahead of the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, SocketAddrV4};
+use std::time::{Duration, Instant};
+
+use starling_agent::{ClusterPort, MeshSnapshot, Upstream};
+use starling_proto::{Endpoint, NodeId, Protocol};
+
+use super::offered::Offered;
+use super::table::{AddressTable, Backend, TablePort};
+
+/// Time for gossip to announce a new endpoint, before that counts as outside the mesh.
+pub(super) const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a withdrawn endpoint counts as meshed. Its node serves it for twice as long, and opens its ports meanwhile.
+pub(super) const WITHDRAWN_TTL: Duration = Duration::from_secs(5);
+/// The same while its agent is away.
+const UNREACHABLE_TTL: Duration = Duration::from_mins(5);
+
+#[derive(Default)]
+pub(super) struct Resolver {
+    ports: BTreeMap<SocketAddrV4, PortHistory>,
+}
+
+#[derive(Default)]
+struct PortHistory {
+    backends: BTreeMap<SocketAddrV4, BackendHistory>,
+    was_refused: bool,
+}
+
+#[derive(Default)]
+struct BackendHistory {
+    /// Set while gossip may still announce it.
+    new_until: Option<Instant>,
+    offer: Option<LastOffer>,
+}
+
+struct LastOffer {
+    upstream: Upstream,
+    node: NodeId,
+    /// Set once the catalog has lost it.
+    expiry: Option<Instant>,
+}
+
+/// The current facts about one port.
+struct PortFacts<'f> {
+    address: SocketAddrV4,
+    port: &'f TablePort,
+    mesh: &'f MeshSnapshot,
+    offered: Offered<'f>,
+    /// The TCP targets of all pods in the catalog.
+    targets: &'f BTreeSet<SocketAddr>,
+    now: Instant,
+}
+
+impl Resolver {
+    /// The captured ports. One without upstreams refuses connections.
+    pub(super) fn resolve(
+        &mut self,
+        table: &AddressTable,
+        mesh: &MeshSnapshot,
+        now: Instant,
+    ) -> BTreeMap<SocketAddrV4, ClusterPort> {
+        let endpoints = mesh.services.values().flat_map(|all| all.iter()).flat_map(Endpoint::all_ports);
+        let over_tcp = endpoints.filter(|endpoint| endpoint.protocol != Protocol::Udp);
+        let targets = &over_tcp.filter_map(Endpoint::pod_address).collect();
+
+        let mut before = std::mem::take(&mut self.ports);
+        let mut captured = BTreeMap::new();
+        for (&address, port) in &table.ports {
+            let offered = Offered::new(&mesh.services, port, address.port());
+            let facts = PortFacts { address, port, mesh, offered, targets, now };
+
+            let mut history = facts.updated(before.remove(&address));
+            let upstreams = facts.upstreams(&history);
+            history.was_refused = upstreams.as_ref().is_some_and(BTreeMap::is_empty);
+            self.ports.insert(address, history);
+
+            if let Some(upstreams) = upstreams {
+                captured.insert(address, ClusterPort { upstreams, has_affinity: port.has_affinity });
+            }
+        }
+        captured
+    }
+
+    /// Whether time alone can change the result.
+    pub(super) fn has_timers(&self) -> bool {
+        self.ports.values().flat_map(|port| port.backends.values()).any(|backend| {
+            backend.new_until.is_some() || backend.offer.as_ref().is_some_and(|offer| offer.expiry.is_some())
+        })
+    }
+}
+
+impl PortFacts<'_> {
+    fn updated(&self, before: Option<PortHistory>) -> PortHistory {
+        let new_until = before.is_some().then(|| self.now + ANNOUNCEMENT_TIMEOUT);
+        let mut before = before.unwrap_or_default();
+
+        let mut backends = BTreeMap::new();
+        for backend in &self.port.backends {
+            let mut history =
+                before.backends.remove(&backend.address).unwrap_or(BackendHistory { new_until, offer: None });
+            history.new_until.take_if(|until| *until <= self.now);
+            history.offer = match self.offered.find(backend) {
+                Some(endpoint) => {
+                    Some(LastOffer { upstream: service_of(endpoint), node: endpoint.key.node, expiry: None })
+                }
+                None => history.offer.and_then(|offer| self.unless_expired(offer)),
+            };
+            backends.insert(backend.address, history);
+        }
+        PortHistory { backends, was_refused: before.was_refused }
+    }
+
+    fn unless_expired(&self, offer: LastOffer) -> Option<LastOffer> {
+        let ttl = if self.mesh.up_nodes.contains(&offer.node) { WITHDRAWN_TTL } else { UNREACHABLE_TTL };
+        let latest = self.now + ttl;
+        let expiry = offer.expiry.map_or(latest, |expiry| expiry.min(latest));
+        (self.now < expiry).then_some(LastOffer { expiry: Some(expiry), ..offer })
+    }
+
+    /// `None` if the port is left to kube-proxy.
+    fn upstreams(&self, history: &PortHistory) -> Option<BTreeMap<SocketAddrV4, Upstream>> {
+        let only = |upstream| Some(BTreeMap::from([(self.address, upstream)]));
+        if let Some(name) = &self.port.import {
+            return only(Upstream::Service(name.clone(), self.address.port()));
+        }
+
+        let mut is_meshed = self.expects_meshed_pods();
+        let mut active = BTreeMap::new();
+        let mut unannounced = BTreeMap::new();
+        for backend in &self.port.backends {
+            let known = &history.backends[&backend.address];
+            let upstream = self.upstream(backend, known.offer.as_ref());
+            let is_unannounced = known.new_until.is_some() && !upstream.is_meshed();
+            is_meshed |= upstream.is_meshed() || (is_unannounced && history.was_refused);
+
+            if backend.is_active {
+                let group = if is_unannounced { &mut unannounced } else { &mut active };
+                group.insert(backend.address, upstream);
+            }
+        }
+
+        if self.is_routed(is_meshed) {
+            return only(self.own_service());
+        }
+        if !is_meshed {
+            return None;
+        }
+        if active.is_empty() && self.can_balance() {
+            return only(self.own_service());
+        }
+
+        // A Service that was available must not begin to refuse connections.
+        Some(if active.is_empty() && !history.was_refused { unannounced } else { active })
+    }
+
+    fn upstream(&self, backend: &Backend, offer: Option<&LastOffer>) -> Upstream {
+        let pod = self.mesh.pods.get(backend.address.ip());
+        let can_pin = pod.is_some() || self.targets.contains(&backend.address.into());
+
+        if let Some(offer) = offer
+            && self.is_mesh_service()
+        {
+            // Only a pinned call reaches a pod whose readiness gossip has not reported yet.
+            let must_pin = can_pin && offer.expiry.is_none() && !self.offered.has_healthy;
+            if !must_pin {
+                return offer.upstream.clone();
+            }
+        }
+
+        if pod.is_some_and(|pod| pod.info.services.contains(&self.port.service)) && self.can_balance() {
+            self.own_service()
+        } else if can_pin {
+            Upstream::Pod(backend.address)
+        } else {
+            Upstream::Direct(backend.address)
+        }
+    }
+
+    /// Whether the mesh service of the same name may stand for the Service's endpoints.
+    const fn is_mesh_service(&self) -> bool {
+        self.port.has_selector && !self.port.is_local
+    }
+
+    fn can_balance(&self) -> bool {
+        self.is_mesh_service() && self.offered.pool.iter().any(|endpoint| endpoint.healthy)
+    }
+
+    /// Captures a Service before its first endpoint is listed, so that no connection wins a race against the agent.
+    fn expects_meshed_pods(&self) -> bool {
+        let is_of_cluster = |address| matches!(address, SocketAddr::V4(pod) if self.mesh.pods.contains_key(pod.ip()));
+        let has_pods = self.offered.pool.iter().filter_map(|endpoint| endpoint.pod_address()).any(is_of_cluster);
+        self.port.has_selector && (has_pods || (self.port.is_labelled && self.port.backends.is_empty()))
+    }
+
+    /// Whether routes must get all connections, whatever the state of the Service's own endpoints.
+    fn is_routed(&self, is_meshed: bool) -> bool {
+        let TablePort { service, backends, .. } = self.port;
+        let Some(parents) = self.mesh.routed_ports.get(service) else { return false };
+        let is_default = match self.offered.pool.first() {
+            Some(endpoint) if endpoint.protocol.may_be_http() => endpoint.is_default_port(),
+            None if !self.mesh.services.contains_key(service) => self.port.is_first,
+            _ => return false,
+        };
+        let applies = parents.contains(&Some(self.address.port())) || (is_default && parents.contains(&None));
+
+        // A Service outside the mesh may have the name of a routed service on VMs.
+        let is_diverted = self.mesh.diverted.contains(service) && (is_meshed || self.port.is_labelled);
+        let is_only_parent = !self.port.has_selector && backends.is_empty();
+        applies && (is_diverted || is_only_parent)
+    }
+
+    fn own_service(&self) -> Upstream {
+        Upstream::Service(self.port.service.clone().into(), self.address.port())
+    }
+}
+
+fn service_of(endpoint: &Endpoint) -> Upstream {
+    Upstream::Service(endpoint.key.service.clone().into(), endpoint.port)
+}

@@ -1,0 +1,227 @@
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use starling_agent::{MeshSnapshot, Upstream};
+use starling_proto::testing::endpoint;
+use starling_proto::{Endpoint, POD_LABEL};
+
+use super::resolver::{ANNOUNCEMENT_TIMEOUT, Resolver, WITHDRAWN_TTL};
+use super::table::{AddressTable, TableSources};
+use crate::api::Objects;
+use crate::objects::{IMPORT, INJECT, from_manifest};
+
+const REFUSED: Option<Vec<Upstream>> = Some(Vec::new());
+
+/// The Service `orders` in a labelled namespace, as the agent of `node1` sees it. Pod N runs on node N.
+struct Fixture {
+    service: Value,
+    endpoints: Vec<Value>,
+    mesh: MeshSnapshot,
+    resolver: Resolver,
+    now: Instant,
+}
+
+impl Fixture {
+    fn new(listed: &[u8], offered: &[Endpoint]) -> Self {
+        let service = json!({
+            "metadata": {"namespace": "shop", "name": "orders"},
+            "spec": {
+                "selector": {"app": "orders"},
+                "clusterIPs": ["fd00::5", "10.96.0.5"],
+                "ports": [
+                    {"name": "http", "port": 80, "protocol": "TCP"},
+                    {"name": "dns", "port": 53, "protocol": "TCP"},
+                    {"name": "stats", "port": 8125, "protocol": "UDP"},
+                ],
+            },
+        });
+        let endpoints = listed.iter().copied().map(ready).collect();
+
+        let mut fixture = Self {
+            service,
+            endpoints,
+            mesh: MeshSnapshot::default(),
+            resolver: Resolver::default(),
+            now: Instant::now(),
+        };
+        fixture.offer(offered);
+        fixture
+    }
+
+    fn offer(&mut self, endpoints: &[Endpoint]) {
+        let service = endpoints.first().map(|first| (first.key.service.clone(), Arc::from(endpoints)));
+        self.mesh.services = Arc::new(service.into_iter().collect());
+    }
+
+    fn table(&self) -> AddressTable {
+        let slice = json!({
+            "metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "orders"}},
+            "endpoints": self.endpoints,
+            "ports": [{"name": "http", "port": 8080}],
+        });
+        AddressTable::new(TableSources {
+            services: &one("shop", "orders", &self.service),
+            slices: &one("shop", "orders-1", &slice),
+            namespaces: &one("", "shop", &json!({"metadata": {"labels": {INJECT: "enabled"}}})),
+            node_name: "node1",
+            suffix: "mesh",
+        })
+    }
+
+    fn upstreams(&mut self) -> Option<Vec<Upstream>> {
+        let table = self.table();
+        let (_, port) = self.resolver.resolve(&table, &self.mesh, self.now).pop_first()?;
+        Some(port.upstreams.into_values().collect())
+    }
+}
+
+fn one<T: DeserializeOwned>(namespace: &str, name: &str, object: &Value) -> Objects<T> {
+    [((namespace.to_owned(), name.to_owned()), from_manifest(object).unwrap())].into()
+}
+
+fn address(pod: u8) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(10, 244, 0, pod), 8080)
+}
+
+fn ready(pod: u8) -> Value {
+    json!({"addresses": [address(pod).ip()], "nodeName": format!("node{pod}"), "targetRef": {"name": format!("pod{pod}")}})
+}
+
+fn offered_as(service: &str, pod: u8) -> Endpoint {
+    let spiffe = format!("spiffe://test.example/node/node{pod}.starling.pod").parse().unwrap();
+    Endpoint { spiffe, target: Some(address(pod).into()), ..endpoint(service, pod) }
+}
+
+fn meshed(pod: u8) -> Endpoint {
+    offered_as("orders.shop", pod)
+}
+
+fn service(name: &str) -> Upstream {
+    Upstream::Service(name.parse().unwrap(), 80)
+}
+
+fn orders() -> Upstream {
+    service("orders.shop")
+}
+
+#[test]
+fn stored_table_leaves_out_dns_and_udp_and_notes_ipv6() {
+    let dir = tempfile::tempdir().unwrap();
+    let table = Fixture::new(&[1], &[]).table();
+    assert_eq!(table.ports.keys().map(ToString::to_string).collect::<Vec<_>>(), ["10.96.0.5:80"]);
+    assert_eq!(table.with_ipv6, [meshed(1).key.service]);
+
+    table.store(dir.path()).unwrap();
+    assert_eq!(AddressTable::load(dir.path()), Some(table));
+}
+
+#[test]
+fn service_without_meshed_pods_is_not_captured_although_a_vm_has_its_name() {
+    assert_eq!(Fixture::new(&[1], &[endpoint("orders.shop", 9)]).upstreams(), None);
+}
+
+#[test]
+fn new_endpoint_gets_a_direct_share_only_after_gossip_had_time() {
+    let mut fixture = Fixture::new(&[1], &[meshed(1)]);
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+
+    fixture.endpoints.push(ready(2));
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+    assert!(fixture.resolver.has_timers());
+
+    fixture.now += ANNOUNCEMENT_TIMEOUT;
+    assert_eq!(fixture.upstreams(), Some(vec![orders(), Upstream::Direct(address(2))]));
+    assert!(!fixture.resolver.has_timers());
+}
+
+#[test]
+fn scaling_from_zero_is_never_direct_while_gossip_lags() {
+    let mut fixture = Fixture::new(&[], &[]);
+    assert_eq!(fixture.upstreams(), REFUSED);
+
+    fixture.endpoints.push(ready(1));
+    assert_eq!(fixture.upstreams(), REFUSED);
+
+    fixture.offer(&[Endpoint { healthy: false, ..meshed(1) }]);
+    assert_eq!(fixture.upstreams(), Some(vec![Upstream::Pod(address(1))]));
+
+    fixture.offer(&[meshed(1)]);
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+}
+
+#[test]
+fn service_is_refused_only_if_neither_source_has_a_ready_pod() {
+    let mut fixture = Fixture::new(&[1], &[meshed(1)]);
+    fixture.endpoints[0]["conditions"] = json!({"ready": false});
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+
+    fixture.offer(&[Endpoint { healthy: false, ..meshed(1) }]);
+    assert_eq!(fixture.upstreams(), REFUSED);
+}
+
+#[test]
+fn endpoint_stays_meshed_until_its_agent_is_back_without_it() {
+    let mut fixture = Fixture::new(&[1], &[meshed(1)]);
+    fixture.upstreams();
+    fixture.offer(&[]);
+    for _ in 0..2 {
+        fixture.now += Duration::from_mins(1);
+        assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+    }
+
+    fixture.mesh.up_nodes.insert(meshed(1).key.node);
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+
+    fixture.now += WITHDRAWN_TTL;
+    assert_eq!(fixture.upstreams(), None);
+}
+
+#[test]
+fn pods_of_sidecars_and_released_agents_are_meshed() {
+    let released_sidecar = Endpoint { address: (*address(1).ip(), 7947).into(), target: None, ..meshed(1) };
+    let sidecar = Endpoint { target: Some((Ipv4Addr::LOCALHOST, 8080).into()), ..released_sidecar.clone() };
+    let released = |name| Endpoint {
+        target: None,
+        labels: Arc::new([(POD_LABEL.to_owned(), "pod1".to_owned())].into()),
+        ..offered_as(name, 1)
+    };
+
+    for (offered, expected) in [
+        (sidecar, orders()),
+        (released_sidecar, orders()),
+        (released("orders.shop"), orders()),
+        (released("orders-http.shop"), service("orders-http.shop")),
+        (offered_as("account.shop", 1), Upstream::Pod(address(1))),
+    ] {
+        assert_eq!(Fixture::new(&[1], &[offered]).upstreams(), Some(vec![expected]));
+    }
+}
+
+#[test]
+fn local_traffic_policy_and_manual_endpoints_reach_only_their_pods() {
+    let mut local = Fixture::new(&[1, 2], &[meshed(1), meshed(2)]);
+    local.service["spec"]["internalTrafficPolicy"] = json!("Local");
+    local.endpoints[0]["conditions"] = json!({"ready": false, "serving": true, "terminating": true});
+    assert_eq!(local.upstreams(), Some(vec![Upstream::Pod(address(1))]));
+
+    let mut manual = Fixture::new(&[2], &[meshed(1), meshed(2)]);
+    manual.service["spec"]["selector"] = Value::Null;
+    assert_eq!(manual.upstreams(), Some(vec![Upstream::Pod(address(2))]));
+}
+
+#[test]
+fn service_without_selector_is_captured_for_a_route_at_its_port_or_an_import() {
+    let mut fixture = Fixture::new(&[], &[]);
+    fixture.service["spec"]["selector"] = Value::Null;
+    fixture.mesh.routed_ports.insert(meshed(1).key.service, [Some(81)].into());
+    assert_eq!(fixture.upstreams(), None);
+
+    fixture.mesh.routed_ports.insert(meshed(1).key.service, [None].into());
+    assert_eq!(fixture.upstreams(), Some(vec![orders()]));
+
+    fixture.service["metadata"]["annotations"] = json!({IMPORT: "web.mesh"});
+    assert_eq!(fixture.upstreams(), Some(vec![service("web")]));
+}

@@ -1,0 +1,46 @@
+//! Ends the HTTP connections to a pod IP or a cluster IP when the address no longer leads to their destination.
+
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Minimum lifetime of a connection, so that its client can send requests to a pod that is leaving.
+const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
+
+/// The address behind a connection. A client looks up its successor only for a new connection.
+#[derive(Debug, Clone)]
+pub(crate) struct CalledAddress {
+    /// Not empty.
+    changes: Vec<CancellationToken>,
+    called_at: Instant,
+}
+
+impl CalledAddress {
+    pub(crate) fn new(change: CancellationToken) -> Self {
+        Self { changes: vec![change], called_at: Instant::now() }
+    }
+
+    pub(crate) fn also_end_at(&mut self, change: CancellationToken) {
+        self.changes.push(change);
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.changes.iter().any(CancellationToken::is_cancelled)
+    }
+
+    pub(crate) async fn outdated(&self) {
+        select_all(self.changes.iter().map(CancellationToken::cancelled).map(Box::pin)).await;
+        tokio::time::sleep_until(self.called_at + MIN_CONNECTION_AGE).await;
+    }
+}
+
+/// The other fields of a destination identify it.
+impl PartialEq for CalledAddress {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for CalledAddress {}

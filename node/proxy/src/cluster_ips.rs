@@ -1,0 +1,101 @@
+//! The ports of Kubernetes cluster IPs that pods call through the mesh.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, SocketAddrV4};
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use starling_proto::MeshName;
+use tokio_util::sync::CancellationToken;
+
+/// Where a connection to a cluster IP goes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Upstream {
+    /// A name and port in the mesh, with its routes and load balancing.
+    Service(MeshName, u16),
+    /// Exactly this pod, through the mesh.
+    Pod(SocketAddrV4),
+    /// A pod outside the mesh.
+    Direct(SocketAddrV4),
+}
+
+impl Upstream {
+    /// Whether the mesh carries the connection.
+    pub const fn is_meshed(&self) -> bool {
+        !matches!(self, Self::Direct(_))
+    }
+}
+
+/// One TCP port of a cluster IP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterPort {
+    /// By endpoint of the Service. Each gets an equal share of the connections.
+    pub upstreams: BTreeMap<SocketAddrV4, Upstream>,
+    /// Each client keeps its upstream.
+    pub has_affinity: bool,
+}
+
+impl ClusterPort {
+    fn meshed(&self) -> BTreeSet<&Upstream> {
+        self.upstreams.values().filter(|upstream| upstream.is_meshed()).collect()
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct KnownPort {
+    pub(crate) port: ClusterPort,
+    /// Cancelled when the port loses an upstream in the mesh.
+    pub(crate) outdated: CancellationToken,
+}
+
+/// The captured ports. Empty except on a node agent.
+#[derive(Debug, Default)]
+pub struct ClusterIps(ArcSwap<BTreeMap<SocketAddrV4, Arc<KnownPort>>>);
+
+impl ClusterIps {
+    /// Replaces all ports.
+    pub fn set(&self, ports: BTreeMap<SocketAddrV4, ClusterPort>) {
+        let mut before = BTreeMap::clone(&self.0.load());
+        let mut known = BTreeMap::new();
+        for (address, port) in ports {
+            let is_kept = before.get(&address).is_some_and(|old| old.port.meshed().is_subset(&port.meshed()));
+            let kept = if is_kept { before.remove(&address) } else { None };
+            let outdated = kept.map(|old| old.outdated.clone()).unwrap_or_default();
+            known.insert(address, Arc::new(KnownPort { port, outdated }));
+        }
+
+        self.0.store(Arc::new(known));
+        for old in before.values() {
+            old.outdated.cancel();
+        }
+    }
+
+    pub(crate) fn find(&self, address: SocketAddr) -> Option<Arc<KnownPort>> {
+        let SocketAddr::V4(address) = address else { return None };
+        self.0.load().get(&address).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_outlast_a_rollout_but_not_the_reuse_of_their_cluster_ip() {
+        let address: SocketAddrV4 = "10.96.0.5:80".parse().unwrap();
+        let cluster_ips = ClusterIps::default();
+        let set = |pod: &str, service: &str| {
+            let upstreams = [(pod.parse().unwrap(), Upstream::Service(service.parse().unwrap(), 80))].into();
+            cluster_ips.set([(address, ClusterPort { upstreams, has_affinity: false })].into());
+            cluster_ips.find(address.into()).unwrap()
+        };
+
+        let first = set("10.244.1.2:80", "orders.shop");
+        set("10.244.1.3:80", "orders.shop");
+        assert!(!first.outdated.is_cancelled());
+
+        let reused = set("10.244.1.3:80", "billing.shop");
+        assert!(first.outdated.is_cancelled());
+        assert!(!reused.outdated.is_cancelled());
+    }
+}

@@ -1,0 +1,83 @@
+//! Calls to the cluster IP of a Kubernetes Service.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddrV4};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rand::seq::IteratorRandom;
+use starling_host::dial::{self, OutgoingConnection};
+
+use super::pod_ip::endpoint_at;
+use super::{Context, Destination, ListenerConfig};
+use crate::called_address::CalledAddress;
+use crate::cluster_ips::{ClusterPort, KnownPort, Upstream};
+
+/// Time for a pod outside the mesh to accept a connection that the mesh could take. It allows one lost SYN.
+const DIRECT_TIMEOUT: Duration = Duration::from_millis(1500);
+
+pub(super) enum Selected {
+    Mesh(Destination),
+    Direct(OutgoingConnection),
+}
+
+/// Selects the upstream of a new connection; `None` if it must be refused.
+pub(super) async fn select(
+    context: &Context,
+    known: &KnownPort,
+    listener: &ListenerConfig,
+    client: Option<IpAddr>,
+) -> Option<Selected> {
+    let mut upstream = pick(context, &known.port, client, |_| true)?;
+
+    // The pod may be gone, or have joined the mesh under a policy.
+    if let Upstream::Direct(address) = upstream
+        && let Some(fallback) = pick(context, &known.port, client, Upstream::is_meshed)
+    {
+        match tokio::time::timeout(DIRECT_TIMEOUT, connect(context, *address, listener)).await {
+            Ok(Some(connected)) => return Some(connected),
+            _ => upstream = fallback,
+        }
+    }
+
+    let mut destination = match upstream {
+        Upstream::Service(name, port) => Destination::new(name.clone(), *port),
+        Upstream::Pod(address) => match endpoint_at(&context.state, (*address).into(), listener.source.as_ref()) {
+            Some(destination) => destination,
+            None => return connect(context, *address, listener).await,
+        },
+        Upstream::Direct(address) => return connect(context, *address, listener).await,
+    };
+
+    match &mut destination.called_address {
+        Some(pod) => pod.also_end_at(known.outdated.clone()),
+        None => destination.called_address = Some(CalledAddress::new(known.outdated.clone())),
+    }
+    Some(Selected::Mesh(destination))
+}
+
+fn pick<'p>(
+    context: &Context,
+    port: &'p ClusterPort,
+    client: Option<IpAddr>,
+    is_eligible: fn(&Upstream) -> bool,
+) -> Option<&'p Upstream> {
+    let eligible = port.upstreams.iter().filter(|(_, upstream)| is_eligible(upstream));
+    let picked = if port.has_affinity {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        eligible.max_by_key(|(endpoint, _)| hasher.hash_one((client, endpoint)))
+    } else {
+        eligible.choose(&mut *context.rng())
+    };
+    picked.map(|(_, upstream)| upstream)
+}
+
+/// Connects from the caller's network namespace, so that the server and network policies see the caller's address.
+async fn connect(context: &Context, address: SocketAddrV4, listener: &ListenerConfig) -> Option<Selected> {
+    let dialed = dial::connect_external(address.into(), listener.netns.as_ref()).await;
+
+    let counts = &context.state.passthrough_counts;
+    let count = if dialed.is_ok() { &counts.passed } else { &counts.failed };
+    count.fetch_add(1, Ordering::Relaxed);
+    dialed.ok().map(Selected::Direct)
+}
