@@ -322,7 +322,11 @@ impl Default for Limits {
 }
 
 fn service_account(text: &str) -> Read<ServicePattern> {
-    let valid = text.contains('/').then(|| text.parse().ok()).flatten();
+    let valid = text.rsplit_once('/').and_then(|(namespace, name)| {
+        let is_literal = !name.contains('*') && !name.ends_with(['-', '.']);
+        let name = if is_literal { starling_proto::account_label(name) } else { name.to_owned() };
+        format!("{namespace}/{name}").parse().ok()
+    });
     valid.ok_or_else(|| {
         invalid(format!("'{text}' is not a service account"), "write NAMESPACE/NAME, such as \"shop/web\"")
     })

@@ -159,8 +159,14 @@ enum Port {
 }
 
 impl Pod {
-    pub(crate) fn account(&self) -> &str {
+    /// Name of its service account in Kubernetes.
+    pub(crate) fn service_account(&self) -> &str {
         Some(self.spec.service_account_name.as_str()).filter(|name| !name.is_empty()).unwrap_or("default")
+    }
+
+    /// Name of its service account in the mesh.
+    pub(crate) fn account(&self) -> String {
+        starling_proto::account_label(self.service_account())
     }
 
     pub(crate) fn has_finished(&self) -> bool {

@@ -137,7 +137,7 @@ impl Workload {
         let mut workload = Self {
             namespace: metadata.namespace.clone(),
             name: metadata.name.clone(),
-            account: (is_member && has_sandbox).then(|| pod.account().to_owned()),
+            account: (is_member && has_sandbox).then(|| pod.account()),
             has_sandbox,
             lacks_sidecar: mode == Some("sidecar") && !has_sidecar && has_sandbox,
             ..Self::default()

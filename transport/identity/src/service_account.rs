@@ -7,7 +7,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode};
 use serde::Deserialize;
-use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, serde_error};
+use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label, serde_error};
 
 use crate::group_key;
 
@@ -93,7 +93,7 @@ pub fn read_node_name(token: &str, is_node_agent: bool) -> Option<String> {
 #[must_use]
 pub fn read_service(token: &str) -> Option<ServicePattern> {
     let Kubernetes { namespace, serviceaccount, .. } = read(token)?;
-    Some(ServicePattern::from(&ServiceName::try_new(&namespace, &serviceaccount.name).ok()?))
+    Some(ServicePattern::from(&ServiceName::try_new(&namespace, &account_label(&serviceaccount.name)).ok()?))
 }
 
 /// Claims of an own token, which is not verified.

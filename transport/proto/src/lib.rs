@@ -8,6 +8,7 @@
 //!   errors
 //! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`serde_error`], [`text_file`]: helpers that all layers share
 
+mod account;
 pub mod atomic_file;
 pub mod clock;
 pub mod decode;
@@ -31,6 +32,7 @@ mod service;
 pub mod testing;
 pub mod text_file;
 
+pub use account::account_label;
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
     CHECK_FAILS_LABEL, Endpoint, EndpointKey, Liveness, NodeStatus, Protocol, ServiceDirectory, Services,

@@ -148,6 +148,13 @@ impl ServicePattern {
             && glob(self.name.as_bytes(), service.name().as_bytes())
     }
 
+    /// Whether it matches the service account that stands for `service`. A `*` applies to the account's name in Kubernetes.
+    #[must_use]
+    pub fn matches_account(&self, service: &ServiceName, account: &str) -> bool {
+        let name = if self.name.contains('*') { account } else { service.name() };
+        glob(self.namespace.as_bytes(), service.namespace().as_bytes()) && glob(self.name.as_bytes(), name.as_bytes())
+    }
+
     /// May both match the same service?
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {

@@ -12,7 +12,7 @@ use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError, Ser
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
 use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
-use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern};
+use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label};
 
 /// Maximum difference between an enroller's clock and those of the members.
 pub(super) const MAX_CLOCK_OFFSET: Duration = Duration::from_mins(5);
@@ -377,10 +377,12 @@ impl PodRules {
 
     /// Without a rule, a pod runs the service with the name and namespace of its service account.
     fn services(&self, account: &ServiceAccount) -> Vec<ServicePattern> {
-        // Names of service accounts may have dots, those of services not.
-        let Ok(account) = ServiceName::try_new(&account.namespace, &account.name) else { return Vec::new() };
-        let rule = self.accounts.iter().find(|(accounts, _)| accounts.matches(&account));
-        rule.map_or_else(|| vec![ServicePattern::from(&account)], |(_, services)| services.clone())
+        let Ok(service) = ServiceName::try_new(&account.namespace, &account_label(&account.name)) else {
+            return Vec::new();
+        };
+
+        let rule = self.accounts.iter().find(|(accounts, _)| accounts.matches_account(&service, &account.name));
+        rule.map_or_else(|| vec![ServicePattern::from(&service)], |(_, services)| services.clone())
     }
 }
 
@@ -771,7 +773,15 @@ mod tests {
         assert_eq!(services("shop", "orders"), ["ns/shop/svc/orders"]);
         assert_eq!(services("shop", "web"), ["ns/shop/svc/web", "ns/shop/svc/api"]);
         assert!(services("ci", "runner").is_empty());
-        assert!(services("shop", "a.b").is_empty(), "no service can have this name");
+    }
+
+    #[test]
+    fn account_with_a_dot_gets_nothing_of_its_namesake_with_a_hyphen() {
+        let rules = rules(&[("shop/app-worker", &["shop/a"]), ("shop/app-*", &["shop/b"]), ("ci/*worker", &[])]);
+        let own: ServicePattern = format!("shop/{}", account_label("app.worker")).parse().unwrap();
+
+        assert_eq!(rules.services(&account("shop", "app.worker")), [own]);
+        assert!(rules.services(&account("ci", "app.worker")).is_empty());
     }
 
     #[test]

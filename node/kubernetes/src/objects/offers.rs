@@ -236,7 +236,8 @@ impl Pod {
 
     /// The name defaults to the service account, and the port to the first one of the containers.
     pub(crate) fn annotated_offer(&self) -> Result<Offer, String> {
-        let text = self.metadata.annotation(SERVICE).unwrap_or_else(|| self.account());
+        let account = self.account();
+        let text = self.metadata.annotation(SERVICE).unwrap_or(&account);
         // Manifests often get their namespace later.
         let is_own = |namespace: &str| self.metadata.namespace.is_empty() || self.metadata.namespace == namespace;
         let name = match text.split_once('.') {

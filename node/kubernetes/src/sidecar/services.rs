@@ -24,6 +24,7 @@ pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, Strin
     let is_annotated = pod.metadata.annotation(SERVICE).is_some();
     let warning = |Offer { name, .. }: &Offer| {
         if is_annotated {
+            let account = pod.service_account();
             format!("the enrollers must grant {name} to the service account {account}: [[identity.pods.account]]")
         } else {
             format!("{name} is not offered: give the pod a service account of that name, or the annotation {SERVICE}")
