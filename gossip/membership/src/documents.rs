@@ -112,7 +112,8 @@ impl Documents {
     }
 
     /// Does the `Mesh` document name this node as an enroller?
-    pub(crate) fn is_enroller(&self, node: NodeId) -> bool {
+    #[must_use]
+    pub fn is_enroller(&self, node: NodeId) -> bool {
         let store = self.load();
         store.mesh().is_some_and(|mesh| mesh.spec.enrollers().any(|(_, entry)| entry.gossip_key.id() == node))
     }

@@ -25,6 +25,7 @@ mod reload;
 mod reports;
 mod routes;
 mod service_reports;
+mod start_gate;
 mod state;
 mod traffic_capture;
 mod updates;
@@ -173,7 +174,7 @@ impl Node {
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns_counts };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
         let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity));
-        tokio::spawn(updates::open_start_gate(proxy, membership.clone(), policies, state.has_other_seeds()));
+        start_gate::open_when_current(&state, policies);
         tokio::spawn(clock.measure(membership.clone(), stop.clone()));
         tokio::spawn(Arc::clone(&enrollment).record_absences(stop.clone()));
         tokio::spawn(enrollment.keep_uses_equal());

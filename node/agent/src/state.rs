@@ -274,7 +274,12 @@ impl State {
         if let Some(reason) = &self.workload_status.load().not_ready {
             return Err(reason.clone());
         }
-        self.check_ready()
+        self.check_ready()?;
+
+        if self.proxy.start_gate.is_locked() {
+            return Err("no member has sent the mesh's policies yet: is one of mesh.seeds reachable?".to_owned());
+        }
+        Ok(())
     }
 }
 

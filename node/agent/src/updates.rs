@@ -21,8 +21,6 @@ use tokio::sync::watch;
 use crate::recorder::Recorder;
 use crate::{quotas, routes};
 
-/// Maximum time after the start in which requests wait for the current policies.
-const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of publishing this node's load.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of polling for opened circuit breakers.
@@ -43,24 +41,6 @@ const OVERLOAD_THRESHOLD: u32 = 700;
 const MIN_CPU_CHANGE: u32 = 50;
 /// Each sample has the weight 1/4, so the average follows within about four seconds.
 const CPU_SMOOTHING: u32 = 4;
-
-/// Holds requests until the policies are current, because those on disk may be outdated. The first node of a mesh
-/// serves its own programs at once, but a request from another node proves that it has peers. `in_effect`: the
-/// documents whose policies are applied.
-pub(crate) async fn open_start_gate(
-    proxy: Arc<ProxyState>,
-    membership: Membership,
-    mut in_effect: watch::Receiver<Arc<Store>>,
-    has_seeds: bool,
-) {
-    if !has_seeds && !membership.has_previous_members() {
-        proxy.start_gate.open_for_own();
-    }
-    let _ = tokio::time::timeout(POLICY_TIMEOUT, membership.documents().confirmed()).await;
-    // An error means that the node is stopping.
-    let _ = in_effect.wait_for(|store| Arc::ptr_eq(store, &membership.documents().load())).await;
-    proxy.start_gate.open();
-}
 
 /// Updates clusters and DNS names from each new view, and from the routes in `documents`. Runs until the membership ends.
 pub(crate) async fn follow_services(

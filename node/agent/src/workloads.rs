@@ -57,6 +57,11 @@ impl Workloads {
         self.state.proxy.local_services.policies().protects(service, further_port)
     }
 
+    /// Returns true if this node has never had the policies of its mesh, so that no service seems protected.
+    pub fn lacks_policies(&self) -> bool {
+        self.state.proxy.start_gate.is_locked()
+    }
+
     /// Notifies when [`Workloads::is_protected`] may have changed.
     pub fn policy_changes(&self) -> watch::Receiver<()> {
         self.state.proxy.local_services.policy_changes()

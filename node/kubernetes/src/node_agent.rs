@@ -263,8 +263,12 @@ impl Running {
         let is_known = |pod: &WaitingPod| {
             self.plan.workloads.get(&pod.uid).is_some_and(|pod| has_addresses || pod.account.is_none())
         };
-        for pod in self.waiting.extract_if(.., |pod| is_known(pod) || pod.since.elapsed() > UNKNOWN_POD_TIMEOUT) {
-            let result = match self.pods.failure(&pod.uid) {
+        let blocker = self.pods.blocker();
+        let is_blocked = |pod: &WaitingPod| blocker.is_some() && self.plan.must_wait(&pod.uid, &pod.namespace);
+        let is_decided = |pod: &WaitingPod| is_known(pod) && !is_blocked(pod);
+
+        for pod in self.waiting.extract_if(.., |pod| is_decided(pod) || pod.since.elapsed() > UNKNOWN_POD_TIMEOUT) {
+            let result = match self.pods.failure(&pod.uid).or(blocker.as_ref()) {
                 _ if !self.plan.must_wait(&pod.uid, &pod.namespace) => Ok(()),
                 _ if !is_known(&pod) => Err("the node agent has not got this pod from the API server".to_owned()),
                 Some(cause) => Err(cause.clone()),

@@ -58,6 +58,7 @@ pub(crate) struct Pods {
     /// Why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
     refused_aliases: BTreeMap<String, String>,
     node_rules: InstalledNodeRules,
+    lacks_policies: bool,
     /// The addresses that every captured pod calls through the mesh.
     pub(crate) redirects: watch::Sender<Arc<Redirects>>,
     retired: Vec<RetiredPod>,
@@ -106,6 +107,7 @@ impl Pods {
             refusals: BTreeMap::new(),
             refused_aliases: BTreeMap::new(),
             node_rules: InstalledNodeRules::default(),
+            lacks_policies: false,
             redirects: watch::Sender::default(),
             retired: Vec::new(),
         }
@@ -281,6 +283,12 @@ impl Pods {
     }
 
     async fn update_rules(&mut self, plan: &Plan) {
+        // New rules would open the ports that an earlier agent has shut.
+        self.lacks_policies = self.workloads.lacks_policies();
+        if self.lacks_policies && !self.captures.is_empty() {
+            return;
+        }
+
         let mut protected = HashMap::new();
         let mut is_protected = |service: &ServiceName, further_port: Option<Protocol>| {
             let entry = protected.entry((service.clone(), further_port));
@@ -326,6 +334,11 @@ impl Pods {
         capture.verified = Instant::now();
         let listed = capture.run(Redirects::verify).await.and(capture.run(PodRules::list).await).ok();
         capture.rules.take_if(|(_, installed)| listed.as_ref() != Some(installed)).map(|_| uid.clone())
+    }
+
+    /// Why the last [`Pods::apply`] has installed no rules at all.
+    pub(crate) fn blocker(&self) -> Option<String> {
+        self.lacks_policies.then(|| "the node agent has not received the mesh's policies yet".to_owned())
     }
 
     /// Why a pod is not captured.

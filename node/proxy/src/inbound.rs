@@ -201,7 +201,9 @@ async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<Dr
     let (drain, start_gate) = (&context.state.drain, &context.state.start_gate);
     if !start_gate.is_open() {
         let is_own = peer.spiffe == *context.state.identity.load().spiffe();
-        Box::pin(start_gate.opened(is_own)).await;
+        if !Box::pin(start_gate.opened(is_own)).await {
+            return Err(Failure::new(ErrorCode::NotServedHere, "this node has not received the mesh's policies yet"));
+        }
     }
     if drain.is_closing() && !Box::pin(drain.clone().reopened()).await {
         return Err(Failure::new(ErrorCode::Draining, "this node stops"));

@@ -46,7 +46,8 @@ impl Running {
             self.reported = checks;
         }
         let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
-        let not_ready = self.review_probation(self.cni.problem.clone().or_else(starting));
+        let not_ready =
+            self.review_probation(self.cni.problem.clone().or_else(starting).or_else(|| self.pods.blocker()));
         self.workloads.set_status(self.reported.clone(), not_ready);
     }
 
