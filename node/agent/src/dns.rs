@@ -12,8 +12,8 @@ use starling_admin::ListenerReport;
 use starling_config::{Config, ConfigError, Listen, Listener, Loaded};
 use starling_host::capture::{self, Registrar};
 use starling_host::dns::{
-    DnsCounts, DnsServer, LeadsIntoMesh, ListenerRequest, OnDemandListeners, RebindingGuard, Upstreams, VirtualIpTable,
-    Zone,
+    Aliases, DnsCounts, DnsServer, LeadsIntoMesh, ListenerRequest, OnDemandListeners, RebindingGuard, Upstreams,
+    VirtualIpTable, Zone,
 };
 use starling_host::fd_store::FdStore;
 use starling_host::loopback::listen_hint;
@@ -173,14 +173,14 @@ impl DnsServers {
         Ok(server.with_on_demand_listeners(Arc::clone(&self.on_demand)))
     }
 
-    /// Starts the DNS servers and the listeners on virtual IPs. Returns the counters for the DNS servers of pods.
+    /// Starts the DNS servers and the listeners on virtual IPs.
     pub(crate) fn serve(
         self,
         state: &Arc<State>,
         tcp: Vec<mpsc::Sender<VipConnection>>,
         udp: Vec<mpsc::Sender<UdpSocketConfig>>,
         stop: &CancellationToken,
-    ) -> Arc<DnsCounts> {
+    ) -> DnsHandles {
         let (proxy, status) = (&state.proxy, &state.capture);
         status.set_install_command(self.install);
         let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
@@ -210,11 +210,21 @@ impl DnsServers {
                 state.capture.publish(&state.listener_reports());
             }
         });
+
+        let aliases = Arc::<Aliases>::default();
         for server in self.servers {
-            tokio::spawn(server.with_guard(Arc::clone(&guard)).run(stop.clone()));
+            tokio::spawn(server.with_guard(Arc::clone(&guard)).with_aliases(Arc::clone(&aliases)).run(stop.clone()));
         }
-        of_pods
+        DnsHandles { pod_counts: of_pods, aliases, on_demand: self.on_demand }
     }
+}
+
+/// The parts of the running DNS servers that pods need.
+#[derive(Clone)]
+pub(crate) struct DnsHandles {
+    pub(crate) pod_counts: Arc<DnsCounts>,
+    pub(crate) aliases: Arc<Aliases>,
+    pub(crate) on_demand: Arc<OnDemandListeners>,
 }
 
 /// The programs whose calls a node carries.

@@ -170,8 +170,8 @@ impl Node {
             ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock), Arc::clone(&recorder)));
         let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
         let identity = Arc::new(IdentityManager::new(&state));
-        let dns_counts = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
-        let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns_counts };
+        let dns = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
+        let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
         let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity));
         start_gate::open_when_current(&state, policies);

@@ -3,13 +3,14 @@
 pub(crate) mod cluster_ips;
 mod direct;
 mod pod_ips;
+mod sidecar;
 
 use std::io;
 use std::sync::Arc;
 
 use starling_admin::CheckReport;
 use starling_host::capture::{InboundRules, PodRules, PodSockets};
-use starling_host::dns::{DnsCounts, DnsServer, Zone};
+use starling_host::dns::{DnsServer, Zone};
 use starling_host::netns::Netns;
 use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
@@ -17,6 +18,7 @@ use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::dns::DnsHandles;
 use crate::registry::Registry;
 use crate::state::State;
 
@@ -26,7 +28,7 @@ pub struct Workloads {
     pub(crate) state: Arc<State>,
     pub(crate) registry: Registry,
     pub(crate) shards: Vec<mpsc::Sender<BoundListener>>,
-    pub(crate) dns_counts: Arc<DnsCounts>,
+    pub(crate) dns: DnsHandles,
 }
 
 impl Workloads {
@@ -70,7 +72,12 @@ impl Workloads {
     /// The capture rules of a pod without shut ports.
     pub fn pod_rules(&self) -> PodRules {
         let proxy = &self.state.proxy;
-        PodRules { range: proxy.vips.range(), suffix: proxy.suffix.clone(), inbound: InboundRules::default() }
+        PodRules {
+            range: proxy.vips.range(),
+            suffix: proxy.suffix.clone(),
+            search_namespace: None,
+            inbound: InboundRules::default(),
+        }
     }
 
     /// Serves the connections and DNS queries of a pod until the result is dropped. Its requests are sent as `source`.
@@ -84,7 +91,7 @@ impl Workloads {
         let guard = stop.clone().drop_guard();
         let zone = Zone::try_new(&proxy.suffix, Arc::clone(&proxy.vips)).map_err(io::Error::other)?;
         for socket in &sockets.dns {
-            let server = DnsServer::for_pod(socket.try_clone()?, netns, zone.clone(), &self.dns_counts).await?;
+            let server = DnsServer::for_pod(socket.try_clone()?, netns, zone.clone(), &self.dns.pod_counts).await?;
             tokio::spawn(server.run(stop.clone()));
         }
         let (source, netns) = (Some(source.clone()), Some(Arc::clone(netns)));

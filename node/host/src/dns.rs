@@ -8,6 +8,7 @@
 //! - [`OnDemandListeners`]: opens listeners when a service is looked up
 //! - [`DnsServer`]: the sockets
 
+mod aliases;
 mod host_resolver;
 mod range;
 mod rebinding;
@@ -16,6 +17,7 @@ mod upstream;
 mod virtual_ip;
 mod zone;
 
+pub use aliases::{AliasLookup, Aliases};
 pub use host_resolver::HostResolver;
 pub use range::{VirtualIpRange, VirtualIpRangeError};
 pub use rebinding::{LeadsIntoMesh, RebindingGuard};

@@ -55,6 +55,8 @@ pub(crate) struct Workload {
     /// It is an import gateway. Meshed pods must not call with its identity.
     pub(crate) is_gateway: bool,
     pub(crate) open_ports: Vec<u16>,
+    /// The headless Services of its namespace. Their pods have DNS names below theirs.
+    pub(crate) subdomains: Vec<String>,
     /// Why it is not in the mesh as its labels and annotations ask.
     pub(crate) problem: Option<String>,
     /// Settings of its Services that the mesh does not follow.
@@ -157,6 +159,10 @@ impl Workload {
             is_terminating: metadata.deletion_timestamp.is_some(),
             version: pod.version().map(str::to_owned),
             open_ports: pod.open_ports(),
+            subdomains: in_namespace(sources.services, &metadata.namespace)
+                .filter(|service| service.spec.cluster_ip == "None")
+                .map(|service| service.metadata.name.clone())
+                .collect(),
             ..workload
         }
     }

@@ -300,6 +300,7 @@ impl Pods {
         for (uid, capture) in &mut self.captures {
             let (Some(pod), Some(sandbox)) = (plan.workloads.get(uid), self.sandboxes.get(uid)) else { continue };
             let mut rules = self.workloads.pod_rules();
+            rules.search_namespace = (!pod.subdomains.contains(&rules.suffix)).then(|| pod.namespace.clone());
             rules.inbound.uncounted_ports = pod.open_ports.iter().copied().collect();
             rules.inbound.shut_ports = instances::shut_ports(pod, &mut is_protected);
             rules.inbound.shut_all_except = instances::shut_all_except(pod, &mut is_protected);

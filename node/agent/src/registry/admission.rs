@@ -79,7 +79,7 @@ impl RefusalCause {
 /// An instance that the node offers.
 #[derive(Debug)]
 pub(super) struct Entry {
-    source: InstanceSource,
+    pub(super) source: InstanceSource,
     pub(super) instance: Instance,
     pub(super) number: u32,
     bytes: usize,

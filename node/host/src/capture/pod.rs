@@ -32,6 +32,8 @@ const TABLE: &str = "inet starling-pod";
 const NAME_OFFSET: usize = 8 + 12;
 /// Maximum size of the labels before the suffix, in bytes: `_PORT._tcp._instances.SERVICE.NAMESPACE`.
 const MAX_PREFIX: usize = 3 * 64 + "._tcp._instances".len();
+/// The same before a search domain: `SERVICE.NAMESPACE`. Longer names resolve at the end of the search.
+const MAX_SEARCHED_PREFIX: usize = 2 * 64;
 /// Connections that wait in the kernel, also while one agent replaces another.
 const BACKLOG: i32 = 4096;
 
@@ -42,6 +44,8 @@ pub struct PodRules {
     pub range: VirtualIpRange,
     /// Domain of the mesh.
     pub suffix: String,
+    /// Mesh names are also redirected if the search domain of this Kubernetes namespace follows them.
+    pub search_namespace: Option<String>,
     /// The rules for direct connections to the pod.
     pub inbound: InboundRules,
 }
@@ -93,11 +97,14 @@ table {TABLE} {{
     /// A DNS connection that finds no agent suspends its redirect. Connection tracking has seen the reset and forgotten the
     /// connection, so the client's next SYN reaches the real server.
     fn script(&self, redirects: &Redirects) -> String {
-        let names = (2..=MAX_PREFIX).fold(String::new(), |mut rules, prefix| {
-            let matches = bytes_at(NAME_OFFSET + prefix, &wire_name(&self.suffix));
-            let _ = writeln!(rules, "    {matches}udp dport set {DNS_PORT} accept");
-            rules
-        });
+        let mut names = name_rules(&wire_name(&self.suffix), MAX_PREFIX);
+        if let Some(namespace) = &self.search_namespace {
+            let mut labels = wire_name(&format!("{}.{namespace}.svc", self.suffix));
+            // The cluster's domain follows.
+            labels.pop();
+            names += &name_rules(&labels, MAX_SEARCHED_PREFIX);
+        }
+
         format!(
             "{removal}
 table {TABLE} {{
@@ -150,6 +157,15 @@ table {TABLE} {{
 /// Deleting a missing table is an error; adding an existing one is not.
 fn removal() -> String {
     format!("add table {TABLE}\ndelete table {TABLE}")
+}
+
+/// Redirects the queries whose name has these labels after at most `max_prefix` bytes.
+fn name_rules(labels: &[u8], max_prefix: usize) -> String {
+    (2..=max_prefix).fold(String::new(), |mut rules, prefix| {
+        let matches = bytes_at(NAME_OFFSET + prefix, labels);
+        let _ = writeln!(rules, "    {matches}udp dport set {DNS_PORT} accept");
+        rules
+    })
 }
 
 /// A domain as DNS messages end with it (RFC 1035, section 3.1).

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::upstream::{Answered, Forwarded};
-use super::{RebindingGuard, Upstreams, Zone, ZoneResponse};
+use super::{Aliases, RebindingGuard, Upstreams, Zone, ZoneResponse};
 use crate::netns::Netns;
 use crate::{capture, loopback};
 
@@ -85,6 +85,7 @@ impl DnsServer {
             upstreams: upstreams.excluding(own),
             openings: None,
             pod: None,
+            aliases: Arc::default(),
             serves_others: !own.ip().is_loopback(),
             forwarding: TaskLimit::new(MAX_FORWARDED),
             connections: TaskLimit::new(MAX_TCP_CONNECTIONS),
@@ -108,6 +109,15 @@ impl DnsServer {
     pub fn with_guard(mut self, guard: Arc<RebindingGuard>) -> Self {
         if let Some(handler) = Arc::get_mut(&mut self.handler) {
             handler.guard = guard;
+        }
+        self
+    }
+
+    /// Answers these names instead of forwarding them.
+    #[must_use]
+    pub fn with_aliases(mut self, aliases: Arc<Aliases>) -> Self {
+        if let Some(handler) = Arc::get_mut(&mut self.handler) {
+            handler.aliases = aliases;
         }
         self
     }
@@ -226,6 +236,7 @@ struct QueryHandler {
     openings: Option<Arc<OnDemandListeners>>,
     /// The network namespace of the pod that it serves.
     pod: Option<Arc<Netns>>,
+    aliases: Arc<Aliases>,
     guard: Arc<RebindingGuard>,
     /// Clients on other hosts get the names of the mesh.
     serves_others: bool,
@@ -257,7 +268,13 @@ impl QueryHandler {
 
     fn handle(&self, query: &[u8], is_local: bool) -> HandledQuery {
         let reply = |reply: Option<Vec<u8>>| reply.map_or(HandledQuery::Nothing, HandledQuery::Reply);
-        match self.zone.handle(query, SystemTime::now()) {
+        let now = SystemTime::now();
+        let mut response = self.zone.handle(query, now);
+        if self.pod.is_some() && response == ZoneResponse::Forward {
+            response = self.zone.handle_searched(query, now).unwrap_or(response);
+        }
+
+        match response {
             ZoneResponse::Reply(reply, code) => {
                 self.counts.on(QueryResult::of(code));
                 HandledQuery::Reply(reply)
@@ -362,6 +379,11 @@ impl QueryHandler {
             let found = self.upstreams.ask_expanded(forwarded).await;
             return found.and_then(|reply| self.guarded(reply)).or_else(|| Zone::refuse(query, ResponseCode::NXDomain));
         }
+        if let Some(reply) = self.aliases.respond(query).await {
+            self.counts.on(QueryResult::Answered);
+            return Some(reply);
+        }
+
         match self.upstreams.ask(forwarded).await {
             Answered::Reply(reply) => {
                 self.counts.on(QueryResult::Forwarded);
@@ -513,7 +535,7 @@ impl OnDemandListeners {
     }
 
     /// Waits until the state is known; `None` after a timeout.
-    async fn open(&self, name: &MeshName) -> Option<bool> {
+    pub async fn open(&self, name: &MeshName) -> Option<bool> {
         let (done, told) = oneshot::channel();
         if self.wanted.try_send(ListenerRequest { name: name.clone(), done }).is_err() {
             return None;
@@ -690,6 +712,7 @@ mod tests {
                 upstreams: Upstreams::Refuse,
                 openings: None,
                 pod: None,
+                aliases: Arc::default(),
                 guard: Arc::new(RebindingGuard::new(&[], Box::new(|_| false))),
                 serves_others: false,
                 forwarding: TaskLimit::new(1),

@@ -1,5 +1,6 @@
 //! The mesh's DNS zone: finds the entry at a name, and builds the response. No I/O.
 
+mod cluster_names;
 mod instances;
 
 use std::net::Ipv4Addr;

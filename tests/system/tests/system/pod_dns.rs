@@ -59,8 +59,12 @@ fn pod_resolves_the_longest_names_over_udp_and_tcp_and_other_names_without_an_ag
         pod.run("dig", [&["@10.78.0.2", "+short", "+tries=1", "+time=30"], arguments].concat()).stdout
     };
 
-    let rules =
-        PodRules { range: VirtualIpRange::default(), suffix: "mesh".to_owned(), inbound: InboundRules::default() };
+    let rules = PodRules {
+        range: VirtualIpRange::default(),
+        suffix: "mesh".to_owned(),
+        search_namespace: None,
+        inbound: InboundRules::default(),
+    };
     let installed = pod.in_network(|| rules.install()).unwrap();
     let sockets = pod.in_network(PodSockets::bind).unwrap();
     let netns = Arc::new(pod.in_network(|| Netns::enter(Path::new("/proc/thread-self/ns/net"))).unwrap());

@@ -36,7 +36,8 @@ fn dual_stack(name: &str) -> Net {
 fn protect(net: &Net) {
     let inbound =
         InboundRules { shut_all_except: Some([9090].into()), node: addresses(NODE).into(), ..InboundRules::default() };
-    let rules = PodRules { range: VirtualIpRange::default(), suffix: "mesh".to_owned(), inbound };
+    let rules =
+        PodRules { range: VirtualIpRange::default(), suffix: "mesh".to_owned(), search_namespace: None, inbound };
     net.host(POD).in_network(|| rules.install()).unwrap();
 }
 

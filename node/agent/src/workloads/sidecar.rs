@@ -1,0 +1,59 @@
+//! Lets a sidecar answer the names of Kubernetes Services with virtual IPs.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use starling_host::capture;
+use starling_host::dns::AliasLookup;
+use starling_host::sock_diag::{self, Transport};
+use starling_proto::{Endpoint, MeshName, Port, ServiceName};
+
+use super::Workloads;
+
+impl Workloads {
+    /// Makes the node's DNS server answer further names.
+    pub fn set_dns_aliases(&self, lookup: AliasLookup) {
+        self.dns.aliases.set(lookup);
+    }
+
+    /// False shortly after the start, when services may still be missing.
+    pub fn knows_all_services(&self) -> bool {
+        self.state.proxy.vips.is_complete()
+    }
+
+    /// The pods that offer all these TCP ports of a service. `None` if no instance does, in a pod or elsewhere.
+    pub fn pods_offering(&self, service: &ServiceName, ports: &[u16]) -> Option<BTreeSet<IpAddr>> {
+        let has_all_ports = |instance: &&Endpoint| {
+            ports.iter().all(|port| instance.all_ports().any(|endpoint| endpoint.client_port() == Port::tcp(*port)))
+        };
+
+        let services = self.state.proxy.services.borrow();
+        let mut instances = services.get(service)?.iter().filter(has_all_ports).peekable();
+        instances.peek()?;
+        Some(instances.filter_map(Endpoint::pod_address).map(|address| address.ip()).collect())
+    }
+
+    /// The virtual IP of a service, if all these TCP ports lead into the mesh there. Opens no listener on `reserved` ports:
+    /// it would keep a local program from binding them.
+    pub async fn open_virtual_ip(&self, service: &ServiceName, ports: &[u16], reserved: &[u16]) -> Option<Ipv4Addr> {
+        let vips = &self.state.proxy.vips;
+        let vip = vips.address_of(service)?;
+
+        // The redirect is installed after the sidecar has started.
+        if self.state.capture.redirects().0 || capture::redirect_works(vips.range()).await {
+            return Some(vip);
+        }
+        if ports.iter().any(|port| reserved.contains(port)) {
+            return None;
+        }
+
+        let name = MeshName::from(service.clone());
+        if self.dns.on_demand.get(&name).is_none() {
+            self.dns.on_demand.open(&name).await?;
+        }
+
+        let listeners = sock_diag::receivers(Transport::Tcp);
+        let is_open = |port: &u16| listeners.iter().any(|listener| listener.address == SocketAddr::from((vip, *port)));
+        ports.iter().all(is_open).then_some(vip)
+    }
+}
