@@ -3,22 +3,23 @@
 //!
 //! All replicas compute the same ports and slices, so none has to lead.
 
+mod listeners;
+mod ports;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
-use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
+use anyhow::Context;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_host::accept::next_connection;
 use starling_host::capture::agent_name;
-use starling_proto::{MeshName, NodeId};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use starling_proto::MeshName;
 
+use self::listeners::Listeners;
+pub(crate) use self::listeners::listen;
 use crate::api::{self, Cluster, Kind, Objects};
 use crate::objects::{IMPORT, Service};
 
@@ -29,8 +30,6 @@ const NAME: &str = "starling-gateway";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "gateway.starling.mesh";
-/// Ports of imports: below those that Linux gives to outgoing connections.
-const PORTS: Range<u16> = 10_000..30_000;
 /// Accepts connections once the gateway is ready.
 const READY_PORT: u16 = 4191;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -77,52 +76,60 @@ pub async fn run(suffix: &str, terminated: impl Future<Output = ()>) -> anyhow::
     let mut replicas = api::mirror::<Slice>(own, "", &format!("{SERVICE_LABEL}={NAME}"));
     let mut written =
         api::mirror::<Slice>(cluster.api(ENDPOINT_SLICE, None), "", &format!("{MANAGER_LABEL}={MANAGER}"));
-    let (connections, mut listeners, mut ready) = (TaskTracker::new(), BTreeMap::new(), None);
+
+    let mut listeners = Listeners::new(listeners::connection_limit());
+    let mut assigned = BTreeMap::new();
+    let mut is_ready = false;
     let mut terminated = pin!(terminated);
     loop {
         let mut is_done = true;
         let imports = services.borrow().objects.as_ref().map(|services| imports(services, suffix));
-        if let Some(imports) = imports {
-            listeners.retain(|port, (target, _)| imports.get(port).is_some_and(|import| import.target == *target));
-            for (port, import) in imports.iter().filter(|(port, _)| !listeners.contains_key(*port)).collect::<Vec<_>>()
-            {
-                match listen(*port).await {
-                    Ok(listener) => {
-                        let task = tokio::spawn(accept(listener, Some(import.target.clone()), connections.clone()));
-                        listeners.insert(*port, (import.target.clone(), AbortOnDropHandle::new(task)));
-                    }
-                    // The previous listener of the port closes in a moment.
-                    Err(_) => is_done = false,
-                }
+        let slices = written.borrow().objects.clone();
+        if let (Some(imports), Some(slices)) = (imports, slices) {
+            assigned = ports::assign(imports, &slices, &assigned);
+            is_done = listeners.update(&assigned).await;
+
+            if !is_ready && tokio::net::lookup_host((agent_name(suffix), 0)).await.is_ok() {
+                accept_probes().await?;
+                is_ready = true;
             }
-            if ready.is_none() && tokio::net::lookup_host((agent_name(suffix), 0)).await.is_ok() {
-                ready = Some(tokio::spawn(accept(listen(READY_PORT).await?, None, connections.clone())));
-                tracing::info!("ready");
-            }
-            let slices = (replicas.borrow().objects.clone(), written.borrow().objects.clone());
-            if let (Some(replicas), Some(written)) = slices
-                && let Err(error) = write_slices(&cluster, &wanted_slices(&imports, &replicas), &written).await
+
+            let wanted = replicas.borrow().objects.as_ref().map(|replicas| wanted_slices(&assigned, replicas));
+            if let Some(wanted) = wanted
+                && let Err(error) = write_slices(&cluster, &wanted, &slices).await
             {
                 tracing::warn!(%error, "cannot write an EndpointSlice");
                 is_done = false;
             }
         }
+
         tokio::select! {
             () = &mut terminated => break,
             Ok(()) = services.changed() => {}
             Ok(()) = replicas.changed() => {}
             Ok(()) = written.changed() => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !is_done || ready.is_none() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_done || !is_ready => {}
         }
     }
-    connections.close();
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
+
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, listeners.drain()).await;
     Ok(())
 }
 
-/// The imports by the gateway's port. A port follows from the name of its Service, so it rarely changes when others do.
-fn imports(services: &Objects<Service>, suffix: &str) -> BTreeMap<u16, Import> {
-    let mut imports = BTreeMap::new();
+async fn accept_probes() -> anyhow::Result<()> {
+    let listener = listen(READY_PORT).await.with_context(|| format!("cannot listen on port {READY_PORT}"))?;
+    tokio::spawn(async move {
+        loop {
+            next_connection(&listener, "the gateway").await;
+        }
+    });
+
+    tracing::info!("ready");
+    Ok(())
+}
+
+fn imports(services: &Objects<Service>, suffix: &str) -> Vec<Import> {
+    let mut imports = Vec::new();
     for (key, service) in services {
         let Some(text) = service.metadata.annotation(IMPORT) else { continue };
         let name = text.strip_suffix(&format!(".{suffix}")).unwrap_or(text).parse::<MeshName>();
@@ -137,12 +144,11 @@ fn imports(services: &Objects<Service>, suffix: &str) -> BTreeMap<u16, Import> {
         };
 
         for port in service.spec.ports.iter().filter(|port| port.protocol == "TCP") {
-            let hash = NodeId::from_public_key(format!("{}/{}/{}", key.0, key.1, port.name).as_bytes());
-            let start = usize::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) % PORTS.len();
-            let free = PORTS.cycle().skip(start).take(PORTS.len()).find(|port| !imports.contains_key(port));
-            let target = (host.clone(), port.port);
-            imports
-                .extend(free.map(|free| (free, Import { service: key.clone(), port_name: port.name.clone(), target })));
+            imports.push(Import {
+                service: key.clone(),
+                port_name: port.name.clone(),
+                target: (host.clone(), port.port),
+            });
         }
     }
     imports
@@ -163,12 +169,17 @@ fn wanted_slices(imports: &BTreeMap<u16, Import>, replicas: &Objects<Slice>) -> 
     slices
 }
 
+/// Namespace and name of the slice of a Service.
+fn slice_key((namespace, service): &(String, String)) -> (String, String) {
+    (namespace.clone(), format!("{service}-starling"))
+}
+
 /// The gateway's `ClusterRole` owns the slices, so that they are removed with the chart. One that fails does not hold up
 /// the others.
 async fn write_slices(cluster: &Cluster, wanted: &Objects<Slice>, written: &Objects<Slice>) -> kube::Result<()> {
     let (mut names, mut result) = (BTreeSet::new(), Ok(()));
-    for ((namespace, service), slice) in wanted {
-        let key = (namespace.clone(), format!("{service}-starling"));
+    for (name @ (namespace, service), slice) in wanted {
+        let key = slice_key(name);
         if written.get(&key) != Some(slice) {
             let (group, version, kind) = CLUSTER_ROLE;
             let uid = cluster.api(CLUSTER_ROLE, None).get(NAME).await?.metadata.uid;
@@ -193,44 +204,6 @@ async fn write_slices(cluster: &Cluster, wanted: &Objects<Slice>, written: &Obje
     result
 }
 
-/// Listens on all addresses of the pod.
-pub(crate) async fn listen(port: u16) -> io::Result<TcpListener> {
-    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
-        listener => listener,
-    }
-}
-
-/// Forwards each connection to `target`; without one, closes it.
-async fn accept(listener: TcpListener, target: Option<(String, u16)>, connections: TaskTracker) {
-    loop {
-        let client = next_connection(&listener, "the gateway").await;
-        if let Some(target) = &target {
-            connections.spawn(forward(client, target.clone()));
-        }
-    }
-}
-
-/// An error on one side resets both, so that neither takes the data for complete.
-async fn forward(mut client: TcpStream, target: (String, u16)) {
-    let reset = |stream: &TcpStream| rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
-    let mut server = match TcpStream::connect((&*target.0, target.1)).await {
-        Ok(server) => server,
-        Err(error) => {
-            tracing::debug!(service = target.0, %error, "cannot reach an imported service");
-            let _ = reset(&client);
-            return;
-        }
-    };
-    let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    if let Ok(peer) = client.peer_addr() {
-        starling_host::dial::keep_alive(&client, peer.ip());
-    }
-    if tokio::io::copy_bidirectional(&mut client, &mut server).await.is_err() {
-        let _ = (reset(&client), reset(&server));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -251,21 +224,19 @@ mod tests {
         let service = json!({"metadata": {"annotations": {IMPORT: "db-0.db.shop"}}, "spec": {"ports": ports}});
         let services = Objects::from([(("old".to_owned(), "db".to_owned()), from_manifest(&service).unwrap())]);
 
-        let targets: BTreeSet<_> = imports(&services, "mesh").into_values().map(|import| import.target).collect();
+        let targets: BTreeSet<_> = imports(&services, "mesh").into_iter().map(|import| import.target).collect();
         assert_eq!(targets, BTreeSet::from([80, 5432].map(|port| ("db-0.db.shop.mesh.".to_owned(), port))));
     }
 
     #[test]
-    fn port_of_an_import_stays_when_another_one_is_added() {
-        let before = imports(&services(&["b"], &Value::Null), "mesh");
-        let after = imports(&services(&["a", "b", "c"], &Value::Null), "mesh");
-        let (port, import) = before.first_key_value().unwrap();
-        assert_eq!((before.len(), after.len(), &after[port]), (1, 3, import));
-        assert_eq!(import.target, ("web.default.mesh.".to_owned(), 80));
+    fn only_tcp_ports_are_imported() {
+        let imports = imports(&services(&["a"], &Value::Null), "mesh");
+        assert_eq!(imports.len(), 1);
+        assert_eq!(imports[0].target, ("web.default.mesh.".to_owned(), 80));
     }
 
     #[test]
     fn service_with_a_selector_is_not_imported() {
-        assert_eq!(imports(&services(&["a"], &json!({"app": "a"})), "mesh"), BTreeMap::new());
+        assert_eq!(imports(&services(&["a"], &json!({"app": "a"})), "mesh"), []);
     }
 }
