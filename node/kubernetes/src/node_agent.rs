@@ -29,7 +29,7 @@ use self::ending::ending_of;
 pub(crate) use self::probation::Probation;
 pub(crate) use self::takeover::Takeover;
 use self::watches::Watches;
-use crate::addresses::Addresses;
+use crate::addresses::{AddressWatches, Addresses};
 use crate::api::{Cluster, Kind};
 use crate::cni::{NodeDirs, STOPPED, install};
 use crate::direct::DirectCalls;
@@ -218,6 +218,18 @@ struct Running {
 }
 
 impl Running {
+    /// Call it before any pod is served: connections may wait in the sockets of the previous agent.
+    async fn capture_addresses(&mut self, watches: AddressWatches) {
+        self.pods.update_instances(&self.plan).await;
+        self.workloads.update_pod_ips(self.plan.cluster).await;
+
+        let redirects = self.pods.redirects.clone();
+        let was_capturing = self.plan.cluster.is_some();
+        let starting =
+            Addresses::start(self.workloads.clone(), watches, redirects, &self.dirs.state_dir, was_capturing);
+        self.addresses = Some(starting.await);
+    }
+
     async fn set_plan(&mut self, plan: Option<Plan>) {
         let Some(plan) = plan.filter(|plan| *plan != self.plan) else { return };
         self.plan.clone_from(&plan);

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::address_sets::AddressSets;
 pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
-use self::retired::RetiredPod;
+use self::retired::RetiredPods;
 use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
 use crate::plan::{Plan, Workload};
@@ -61,7 +61,7 @@ pub(crate) struct Pods {
     lacks_policies: bool,
     /// The addresses that every captured pod calls through the mesh.
     pub(crate) redirects: watch::Sender<Arc<Redirects>>,
-    retired: Vec<RetiredPod>,
+    retired: RetiredPods,
 }
 
 /// A pod whose traffic this agent serves.
@@ -76,7 +76,7 @@ struct Capture {
     direct: Arc<Mutex<DirectMonitor>>,
     address_sets: Arc<AddressSets>,
     _following: AbortOnDropHandle<()>,
-    _serving: DropGuard,
+    serving: DropGuard,
 }
 
 /// The part of the plan that an instance comes from.
@@ -109,7 +109,7 @@ impl Pods {
             node_rules: InstalledNodeRules::default(),
             lacks_policies: false,
             redirects: watch::Sender::default(),
-            retired: Vec::new(),
+            retired: RetiredPods::default(),
         }
     }
 
@@ -241,6 +241,23 @@ impl Pods {
         ))
     }
 
+    async fn retire_unlabelled(&mut self, plan: &Plan) {
+        let is_unlabelled = |uid: &String, _: &mut Capture| {
+            plan.cluster.is_some() && plan.workloads.get(uid).is_some_and(|pod| pod.account.is_none())
+        };
+
+        let leaving: Vec<_> = self.captures.extract_if(.., is_unlabelled).collect();
+        for (uid, capture) in leaving {
+            self.retired.add(uid, capture.netns, capture.serving, self.workloads.pod_rules()).await;
+        }
+        self.retired.release(plan).await;
+    }
+
+    /// The connections of retired pods end with this agent, and the next one does not know these pods.
+    pub(crate) async fn release_retired(&mut self) {
+        self.retired.release(&Plan::default()).await;
+    }
+
     async fn release_unwanted(&mut self, plan: &Plan) {
         let is_unwanted = |uid: &String, capture: &mut Capture| {
             plan.workloads.get(uid).is_none_or(|pod| pod.account.is_none())
@@ -278,7 +295,7 @@ impl Pods {
             direct: Arc::default(),
             address_sets,
             _following: following,
-            _serving: serving,
+            serving,
         })
     }
 

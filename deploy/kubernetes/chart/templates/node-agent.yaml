@@ -2,12 +2,6 @@
 {{- if $v.nodeAgent.enabled }}
 {{- $captureAddresses := toString $v.nodeAgent.captureAddresses }}
 {{- if not (has $captureAddresses (list "true" "false" "auto")) }}{{ fail "nodeAgent.captureAddresses must be true, false or auto" }}{{ end }}
-apiVersion: v1
-kind: ConfigMap
-{{ include "starling.metadata" (list . "capture-addresses" true) }}
-data:
-  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
----
 {{ include "starling.account" (list . "node") }}
 ---
 # A node agent only reads: a node that is broken into changes nothing on others.

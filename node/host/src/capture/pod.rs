@@ -21,13 +21,13 @@ use starling_proto::SOCKET_MARK;
 pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, IpProtocol};
 pub use self::inbound::{InboundRules, NodeRules};
 pub use self::redirects::Redirects;
+use self::set_elements::TABLE;
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
 use super::{CAPTURE_PORT, DNS_PORT, find_nft};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
 
-const TABLE: &str = "inet starling-pod";
 /// Offset of the name in a DNS query over UDP: after the headers of UDP and DNS.
 const NAME_OFFSET: usize = 8 + 12;
 /// Maximum size of the labels before the suffix, in bytes: `_PORT._tcp._instances.SERVICE.NAMESPACE`.

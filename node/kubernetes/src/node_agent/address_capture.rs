@@ -1,9 +1,7 @@
-//! Decides whether pods call cluster IPs and pod IPs through the mesh, and starts that.
+//! Decides whether pods call cluster IPs and pod IPs through the mesh by default.
 
 use std::time::Duration;
 
-use super::{API_TIMEOUT, Running};
-use crate::addresses::{AddressWatches, Addresses};
 use crate::api::{self, Cluster, Kind};
 use crate::plan::Plan;
 
@@ -12,6 +10,7 @@ const DAEMON_SET: Kind = ("apps", "v1", "DaemonSet");
 const MARKER: &str = "starling-capture-addresses";
 /// Allows for tools that create objects in parallel, in seconds.
 const MAX_MARKER_DELAY: i64 = 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether the installation began with a chart that captures addresses. A template cannot know that under `helm template`.
@@ -32,23 +31,9 @@ pub(super) async fn is_default(cluster: &Cluster, stored: &Plan) -> bool {
 /// In seconds; `None` if the object or the right to read it is missing.
 async fn creation_time(cluster: &Cluster, kind: Kind, name: &str) -> anyhow::Result<Option<i64>> {
     let api = cluster.api(kind, Some(cluster.namespace()));
-    match tokio::time::timeout(API_TIMEOUT, api.get(name)).await? {
+    match tokio::time::timeout(REQUEST_TIMEOUT, api.get(name)).await? {
         Ok(object) => Ok(object.metadata.creation_timestamp.map(|time| time.0.as_second())),
         Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Ok(None),
         Err(error) => Err(error.into()),
-    }
-}
-
-impl Running {
-    /// Call it before any pod is served: connections may wait in the sockets of the previous agent.
-    pub(super) async fn capture_addresses(&mut self, watches: AddressWatches) {
-        self.pods.update_instances(&self.plan).await;
-        self.workloads.update_pod_ips(self.plan.cluster).await;
-
-        let redirects = self.pods.redirects.clone();
-        let was_capturing = self.plan.cluster.is_some();
-        let starting =
-            Addresses::start(self.workloads.clone(), watches, redirects, &self.dirs.state_dir, was_capturing);
-        self.addresses = Some(starting.await);
     }
 }

@@ -132,7 +132,7 @@ impl<'s> NamespaceServices<'s> {
         if service.spec.internal_traffic_policy == "Local" {
             offers.warn(
                 service,
-                "the mesh ignores internalTrafficPolicy: Local; call its cluster IP to stay on the node",
+                "the mesh ignores internalTrafficPolicy: Local for its mesh name; call its cluster IP to stay on the node",
             );
         }
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use starling_host::capture::PodRules;
 use starling_host::netns::Netns;
+use tokio_util::sync::DropGuard;
 
-use super::{Capture, Pods};
 use crate::plan::Plan;
 
 /// Time to accept the connections that were redirected last.
@@ -14,52 +14,39 @@ const ACCEPT_PERIOD: Duration = Duration::from_secs(1);
 /// Time for the kernel to deliver the rest of the last connection.
 const LINGER_PERIOD: Duration = Duration::from_secs(5);
 
-pub(super) struct RetiredPod {
+#[derive(Default)]
+pub(super) struct RetiredPods(Vec<RetiredPod>);
+
+struct RetiredPod {
     uid: String,
     /// Each open connection holds a reference.
     netns: Arc<Netns>,
     /// Dropping it closes the listener, and ends HTTP connections after their current response.
-    capture: Option<Capture>,
+    serving: Option<DropGuard>,
     last_used: Instant,
 }
 
-impl Pods {
-    /// Retires the pods that leave the mesh, and removes the rules of those without connections.
-    pub(super) async fn retire_unlabelled(&mut self, plan: &Plan) {
-        let is_unlabelled = |uid: &String| {
-            plan.cluster.is_some()
-                && plan.workloads.get(uid).is_some_and(|pod| pod.account.is_none())
-                && self.sandboxes.contains_key(uid)
-        };
+impl RetiredPods {
+    pub(super) async fn add(&mut self, uid: String, netns: Arc<Netns>, serving: DropGuard, rules: PodRules) {
+        let retired = netns.run_async(move || rules.retire()).await;
 
-        let leaving: Vec<_> = self.captures.extract_if(.., |uid, _| is_unlabelled(uid)).collect();
-        for (uid, capture) in leaving {
-            let rules = self.workloads.pod_rules();
-            let is_retired = capture.run(move || rules.retire()).await.is_ok();
-
-            let netns = Arc::clone(&capture.netns);
-            let pod = RetiredPod { uid, netns, capture: Some(capture), last_used: Instant::now() };
-            if is_retired {
-                self.retired.push(pod);
-            } else {
-                pod.remove_rules().await;
-            }
-        }
-
-        for mut pod in std::mem::take(&mut self.retired) {
-            if is_unlabelled(&pod.uid) && pod.poll_in_use() {
-                self.retired.push(pod);
-            } else if plan.workloads.get(&pod.uid).is_none_or(|pod| pod.account.is_none()) {
-                // A pod that is labelled again gets new rules instead, and keeps its connections.
-                pod.remove_rules().await;
-            }
+        let pod = RetiredPod { uid, netns, serving: Some(serving), last_used: Instant::now() };
+        match retired {
+            Ok(Ok(())) => self.0.push(pod),
+            _ => pod.remove_rules().await,
         }
     }
 
-    /// The connections of retired pods end with this agent, and the next one does not know these pods.
-    pub(crate) async fn release_retired(&mut self) {
-        for pod in std::mem::take(&mut self.retired) {
-            pod.remove_rules().await;
+    /// Removes the rules of the pods that have no connections left, or that the plan lacks.
+    pub(super) async fn release(&mut self, plan: &Plan) {
+        for mut pod in std::mem::take(&mut self.0) {
+            let is_in_use = pod.poll_in_use();
+            match plan.workloads.get(&pod.uid) {
+                // It is labelled again, and gets new rules.
+                Some(workload) if workload.account.is_some() => {}
+                Some(_) if is_in_use => self.0.push(pod),
+                _ => pod.remove_rules().await,
+            }
         }
     }
 }
@@ -67,9 +54,9 @@ impl Pods {
 impl RetiredPod {
     fn poll_in_use(&mut self) -> bool {
         if self.last_used.elapsed() >= ACCEPT_PERIOD {
-            self.capture = None;
+            self.serving = None;
         }
-        if self.capture.is_none() && Arc::strong_count(&self.netns) > 1 {
+        if self.serving.is_none() && Arc::strong_count(&self.netns) > 1 {
             self.last_used = Instant::now();
         }
         self.last_used.elapsed() < LINGER_PERIOD

@@ -6,8 +6,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
-use super::TABLE;
 use crate::netlink::{self, MAX_LIST_PART, NLM_F_REQUEST, encode_attribute};
+
+pub(super) const TABLE: &str = "inet starling-pod";
 
 const NFNL_MSG_BATCH_BEGIN: u16 = 16;
 const NFNL_MSG_BATCH_END: u16 = 17;

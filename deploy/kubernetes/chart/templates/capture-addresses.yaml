@@ -1,0 +1,5 @@
+apiVersion: v1
+kind: ConfigMap
+{{ include "starling.metadata" (list . "capture-addresses" true) }}
+data:
+  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
