@@ -25,6 +25,7 @@ mod other_users;
 mod pod_direct;
 mod pod_dns;
 mod pod_inbound;
+mod pod_redirects;
 mod policy;
 mod quotas;
 mod reach;
