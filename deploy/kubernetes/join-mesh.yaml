@@ -45,6 +45,18 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: starling-capture-addresses
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: capture-addresses
+    app.kubernetes.io/version: "0.2.0"
+data:
+  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
+---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -176,6 +188,7 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 rules:
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [starling], verbs: [get] }
 ---
@@ -275,6 +288,7 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.2.0"
 rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
