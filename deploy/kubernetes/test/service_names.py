@@ -59,7 +59,7 @@ def check_partly_meshed(mesh: Mesh) -> None:
 
     assert responses(mesh, "front", "web:8080", 80) == {"web-1:8080", "web-2:8080", "plain:8080"}
     assert responses(mesh, "web-1", "second.shop.svc.cluster.local:8080") == {"403"}
-    mesh.until("starling edges --mesh | grep front.shop | grep web.shop")
+    mesh.until("starling edges | grep front.shop | grep web.shop")
 
 
 def check_applications(mesh: Mesh) -> None:
@@ -101,7 +101,7 @@ def check_without_selector(mesh: Mesh) -> None:
 
 def check_labelling(mesh: Mesh) -> None:
     """labelling and unlabelling a namespace fails no request, and ends no TCP connection"""
-    sign(mesh, "delete AuthorizationPolicy greeter --namespace shop")
+    sign(mesh, "delete AuthorizationPolicy shop/greeter")
     mesh.apply(pod("echo", "late", "", {"app": "echo"}, nodeName="node2", **app("serve")), service("echo", "late", {"app": "echo"}, http=8080, tcp=8082))
     ip = wait("an address", lambda: mesh.get("pod -n late echo")["status"].get("podIP"))
     host = "echo.late.svc.cluster.local"

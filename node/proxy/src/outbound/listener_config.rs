@@ -65,7 +65,7 @@ impl ListenerRoute {
         match self {
             Self::Ingress(connection) => connection.removed().await,
             Self::Service { destination: Destination { called_address: Some(address), .. }, .. } => {
-                address.outdated().await
+                address.outdated().await;
             }
             _ => std::future::pending().await,
         }
