@@ -9,6 +9,7 @@ use starling_agent::{ConfigSource, Node, Programs, StartError, Unfinished};
 use starling_config::{self as config, Config, ConfigError, Host, Loaded, Sources};
 use starling_host::fd_limit;
 use starling_identity::{Identity, IdentityFiles};
+use starling_kubernetes::sidecar::SidecarOptions;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -28,19 +29,25 @@ pub(super) struct Arguments {
     /// Join with this token first, if the host has no identity yet; `-` reads it from stdin
     #[arg(long, value_name = "TOKEN", env = "STARLING_JOIN", hide_env_values = true)]
     join: Option<String>,
+    #[command(flatten)]
+    sidecar: SidecarOptions,
 }
 
-pub(super) fn run(Arguments { configuration, join }: Arguments) -> Result<(), Failure> {
+pub(super) fn run(Arguments { configuration, join, sidecar }: Arguments) -> Result<(), Failure> {
     join::hide_token(join.as_deref());
-    run_for(Programs::Host, configuration.sources(), join.as_deref())
+    block_on(serve(Programs::Host, prepare(configuration.sources(), join.as_deref())?, sidecar))
 }
 
 /// Runs an agent, which first joins with `token` if it has no identity.
 pub(super) fn run_for(programs: Programs, sources: Sources, token: Option<&str>) -> Result<(), Failure> {
+    block_on(serve(programs, prepare(sources, token)?, SidecarOptions::default()))
+}
+
+fn prepare(sources: Sources, token: Option<&str>) -> Result<Prepared, Failure> {
     let host = Host::detect();
     let config = config::load(&sources, &host)?.config;
     let unwritten = block_on(join::before_start(&config, token))?;
-    block_on(serve(programs, Prepared::new(sources, host, unwritten)?))
+    Prepared::new(sources, host, unwritten)
 }
 
 /// A valid configuration with its identity. The log has started.
@@ -109,13 +116,15 @@ fn log_start(loaded: &Loaded, identity: &Identity) {
 }
 
 /// Runs the node until SIGTERM or SIGINT. A second signal aborts the drain.
-async fn serve(programs: Programs, prepared: Prepared) -> Result<(), Failure> {
+async fn serve(programs: Programs, prepared: Prepared, sidecar: SidecarOptions) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen()?;
     let mut hangup = signal(SignalKind::hangup())?;
     unblock_hangup();
 
     let (name, advertised) = (prepared.loaded.config.node.name.clone(), prepared.loaded.config.mesh.advertise);
     let (node, _log_writer) = prepared.start(programs).await?;
+    sidecar.start(node.workloads());
+
     let mut ready = false;
     let mut moved = pin!(node.moved());
     loop {

@@ -143,6 +143,16 @@ pub(super) struct SidecarArguments {
     /// Configuration of the sidecars, as TOML
     #[arg(long, value_name = "TOML", default_value = "")]
     config_text: String,
+    /// The Helm chart's webhook, which tells sidecars about Services and readiness
+    #[arg(long, value_name = "HOST", value_parser = webhook_host)]
+    webhook: Option<String>,
+}
+
+fn webhook_host(text: &str) -> Result<String, &'static str> {
+    match text.split('.').collect::<Vec<_>>()[..] {
+        [_, _, "svc", domain, ..] if !domain.is_empty() => Ok(text.to_owned()),
+        _ => Err("write the full name of its Service, such as starling-webhook.starling.svc.cluster.local"),
+    }
 }
 
 #[derive(Debug, Args)]
@@ -159,6 +169,9 @@ pub(super) struct WebhookArguments {
     /// Port that the API server connects to
     #[arg(long, default_value_t = 10250)]
     port: u16,
+    /// Whether sidecars send calls to Service names through the mesh [default: true in a new installation]
+    #[arg(long, value_name = "BOOL")]
+    capture_addresses: Option<bool>,
     #[command(flatten)]
     sidecar: SidecarArguments,
 }
@@ -352,7 +365,14 @@ impl SidecarArguments {
         if seeds.is_empty() {
             seeds.push(Seed::Addr(client.status().await.map_err(|_| missing("--seed"))?.node.address));
         }
-        Ok(Sidecar { image: self.image, seeds, fingerprint, suffix: self.suffix, config: self.config_text })
+        Ok(Sidecar {
+            image: self.image,
+            seeds,
+            fingerprint,
+            suffix: self.suffix,
+            config: self.config_text,
+            webhook: self.webhook,
+        })
     }
 }
 
@@ -377,7 +397,8 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
 
 pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Result<(), Failure> {
     let (sidecar, _log) = (arguments.sidecar.resolve(global).await?, start_log(LevelFilter::INFO));
-    until_terminated(webhook::run(sidecar, arguments.port)).await
+    starling_host::fd_limit::raise_fd_limit();
+    until_terminated(Box::pin(webhook::run(sidecar, arguments.port, arguments.capture_addresses))).await
 }
 
 /// The runtime reads results and errors from stdout.

@@ -3,7 +3,7 @@
 
 mod offered;
 mod resolver;
-mod table;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 

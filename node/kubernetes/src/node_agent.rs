@@ -1,7 +1,7 @@
 //! The node agent: one node of the mesh for all labelled pods of a Kubernetes node. Watches the API server, serves the
 //! CNI plugin, and passes its pods to the next agent.
 
-mod address_capture;
+pub(crate) mod address_capture;
 mod cni_entry;
 mod drain;
 mod ending;

@@ -2,6 +2,7 @@
 
 mod default_ports;
 mod offers;
+mod probes;
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,8 @@ use starling_proto::serde_error;
 
 pub(crate) use self::default_ports::DefaultPorts;
 pub(crate) use self::offers::{NamespaceServices, Offer, OfferedPort, Offers};
+use self::probes::Probe;
+pub(crate) use self::probes::{HealthProbe, ProbeRequest};
 
 const PREFIX: &str = "starling.mesh/";
 /// Label of pods and namespaces: `enabled` for the node agent, `sidecar` for the webhook. That of a pod comes first.
@@ -112,6 +115,8 @@ struct ReadinessGate {
 struct Container {
     ports: Vec<ContainerPort>,
     readiness_probe: Option<Probe>,
+    startup_probe: Option<Probe>,
+    liveness_probe: Option<Probe>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -119,20 +124,6 @@ struct Container {
 struct ContainerPort {
     name: String,
     container_port: u16,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Probe {
-    http_get: Option<HttpProbe>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-struct HttpProbe {
-    path: String,
-    port: Option<Port>,
-    scheme: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -194,14 +185,6 @@ impl Pod {
         }
     }
 
-    /// Path of the readiness probe over HTTP at a port.
-    pub(crate) fn probe_path(&self, port: u16) -> Option<&str> {
-        let mut probes = self.spec.containers.iter().filter_map(|one| one.readiness_probe.as_ref()?.http_get.as_ref());
-        let is_for_port = |probe: &&HttpProbe| probe.port.as_ref().and_then(|named| self.resolve(named)) == Some(port);
-        let probe = probes.find(is_for_port).filter(|probe| probe.scheme != "HTTPS")?;
-        Some(if probe.path.starts_with('/') { &probe.path } else { "/" })
-    }
-
     /// The ports of [`OPEN_PORTS`]. Entries that are no port are ignored: that port stays shut.
     pub(crate) fn open_ports(&self) -> Vec<u16> {
         let list = self.metadata.annotation(OPEN_PORTS).unwrap_or_default();
@@ -241,7 +224,7 @@ pub(crate) struct ServicePort {
 }
 
 impl Service {
-    fn selects(&self, pod: &Pod) -> bool {
+    pub(crate) fn selects(&self, pod: &Pod) -> bool {
         let selector = &self.spec.selector;
         !selector.is_empty() && selector.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
     }

@@ -3,15 +3,24 @@
 //! Without privileges there are no redirects. The other containers get a `resolv.conf` that names the agent, which
 //! listens on the virtual IP of each service that they look up.
 
+mod names;
+pub(crate) mod protocol;
+mod runtime;
 mod services;
 
 use serde_json::{Value, json};
 use starling_proto::Seed;
 
+pub use self::runtime::SidecarOptions;
 use self::services::{offers, service_config};
-use crate::objects::{INJECT, Offer, Pod, SIDECAR, Service, from_manifest};
+use crate::objects::{INJECT, Offer, Offers, Pod, SIDECAR, Service, from_manifest};
 
 const CONTAINER: &str = "starling";
+const CAPTURE_CONTAINER: &str = "starling-capture";
+const TOKEN_VOLUME: &str = "starling-token";
+const DATA_VOLUME: &str = "starling-data";
+/// The Cluster Autoscaler keeps the node of a pod with an `emptyDir` on disk, unless this annotation lists the volume.
+const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 /// Annotation of a pod: `nftables` adds an init container with `NET_ADMIN` that redirects virtual IPs.
 const CAPTURE: &str = "starling.mesh/capture";
 /// User of the image.
@@ -33,6 +42,8 @@ pub struct Sidecar {
     pub suffix: String,
     /// TOML that is added to the configuration.
     pub config: String,
+    /// Full DNS name of the chart's webhook, which reports Services and readiness.
+    pub webhook: Option<String>,
 }
 
 /// Result of [`Sidecar::inject_all`].
@@ -82,29 +93,43 @@ impl Sidecar {
         namespace: &str,
         services: impl Iterator<Item = &'s Service>,
     ) -> Result<Vec<String>, String> {
-        let mut pod: Pod = from_manifest(manifest)?;
-        namespace.clone_into(&mut pod.metadata.namespace);
-        if pod.metadata.label(INJECT) == Some("disabled") {
+        let original: Pod = from_manifest(manifest)?;
+        if original.metadata.label(INJECT) == Some("disabled") {
             return Ok(Vec::new());
         }
-        if pod.spec.host_network {
+        if original.spec.host_network {
             return Ok(vec!["no sidecar: the pod has the network of its node".to_owned()]);
         }
-        let is_own = |one: &Value| one["name"] == CONTAINER || one["name"] == "starling-capture";
-        let is_taken = |key: &str| manifest["spec"][key].as_array().is_some_and(|all| all.iter().any(is_own));
-        if is_taken("containers") || (is_taken("initContainers") && pod.metadata.label(SIDECAR).is_none()) {
-            return Err(format!("the pod has another container called {CONTAINER}"));
-        }
-        let offers = offers(&pod, services.collect())?;
-        let mut added = vec![self.container(&pod, &offers.services)];
-        match pod.metadata.annotation(CAPTURE) {
-            None => {}
-            Some("nftables") => added.push(self.capture_container()),
+
+        // `kubectl debug --copy-to` removes labels and annotations, so that the copy gets no calls.
+        let has_label = original.metadata.label(SIDECAR).is_some();
+        let has_volumes = [TOKEN_VOLUME, DATA_VOLUME].iter().all(|volume| has_entry(manifest, "volumes", volume));
+        let is_copy = has_volumes && !has_label;
+        let has_capture = match original.metadata.annotation(CAPTURE) {
+            None => is_copy && has_entry(manifest, "initContainers", CAPTURE_CONTAINER),
+            Some("nftables") => true,
             Some(other) => return Err(format!("{CAPTURE}: '{other}' is not valid; write \"nftables\"")),
+        };
+        remove_sidecar(manifest, has_label || is_copy)?;
+
+        let mut pod: Pod = from_manifest(manifest)?;
+        namespace.clone_into(&mut pod.metadata.namespace);
+        let services: Vec<_> = services.collect();
+        let mut offers = if is_copy { Offers::default() } else { offers(&pod, services.clone())? };
+        if is_copy {
+            offers.warnings.push(format!("it offers no service: it is a copy of a pod, without the label {SIDECAR}"));
         }
-        *field(field(field(manifest, "metadata")?, "labels")?, SIDECAR)? = "injected".into();
+        if self.webhook.is_none() && needs_readiness(&pod, &offers.services) {
+            let warning =
+                "it can get calls while it is not ready, because a sidecar cannot repeat its probes; add --webhook";
+            offers.warnings.push(warning.to_owned());
+        }
+
+        let mut added = vec![self.container(&pod, &offers.services, &services)];
+        added.extend(has_capture.then(|| self.capture_container()));
+        mark(field(manifest, "metadata")?)?;
+
         let spec = field(manifest, "spec")?;
-        list(spec, "initContainers")?.retain(|one| !is_own(one));
         let resolver = json!({"name": "starling-run", "mountPath": "/etc/resolv.conf", "subPath": "resolv.conf", "readOnly": true});
         for key in ["initContainers", "containers"] {
             for container in list(spec, key)? {
@@ -121,7 +146,23 @@ impl Sidecar {
         Ok(offers.warnings)
     }
 
-    fn container(&self, pod: &Pod, offers: &[Offer]) -> Value {
+    fn arguments(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Vec<String> {
+        let config = offers.iter().fold(self.config.clone(), |config, offer| config + &service_config(pod, offer));
+        let mut arguments = vec!["agent".to_owned(), "--config-text".to_owned(), config];
+        let Some(webhook) = &self.webhook else { return arguments };
+        arguments.push(format!("--webhook={webhook}"));
+
+        let mut ports = pod.declared_ports();
+        ports.extend(services.iter().flat_map(|service| service.target_ports(pod)));
+        arguments.extend(ports.iter().map(|port| format!("--pod-ports={port}")));
+
+        if needs_readiness(pod, offers) {
+            arguments.extend(["--readiness-of", "$(POD_NAMESPACE)", "$(POD_UID)"].map(str::to_owned));
+        }
+        arguments
+    }
+
+    fn container(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Value {
         let seeds = self.seeds.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let admin = format!("0.0.0.0:{ADMIN_PORT}");
         let variables = [
@@ -134,15 +175,16 @@ impl Sidecar {
             ("DNS_SUFFIX", &self.suffix),
             ("NODE_SHARDS", "1"),
         ];
+        let fields = [("POD_NAMESPACE", "metadata.namespace"), ("POD_UID", "metadata.uid")];
         let mut env =
-            vec![json!({"name": "POD_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})];
+            fields.map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})).to_vec();
         env.extend(variables.map(|(key, value)| json!({"name": format!("STARLING_{key}"), "value": value})));
-        let config = offers.iter().fold(self.config.clone(), |config, offer| config + &service_config(pod, offer));
+
         json!({
             "name": CONTAINER,
             "image": self.image,
             "restartPolicy": "Always",
-            "args": ["agent", "--config-text", config],
+            "args": self.arguments(pod, offers, services),
             "env": env,
             "startupProbe": {"httpGet": {"path": "/ready", "port": ADMIN_PORT}, "periodSeconds": 1, "failureThreshold": 120},
             "livenessProbe": {"httpGet": {"path": "/live", "port": ADMIN_PORT}, "failureThreshold": 6},
@@ -159,17 +201,17 @@ impl Sidecar {
                 "seccompProfile": {"type": "RuntimeDefault"},
             },
             "volumeMounts": [
-                {"name": "starling-token", "mountPath": "/var/run/secrets/starling", "readOnly": true},
+                {"name": TOKEN_VOLUME, "mountPath": "/var/run/secrets/starling", "readOnly": true},
                 {"name": "starling-identity", "mountPath": "/etc/starling/identity"},
                 {"name": "starling-run", "mountPath": "/run/starling"},
-                {"name": "starling-data", "mountPath": "/var/lib/starling"},
+                {"name": DATA_VOLUME, "mountPath": "/var/lib/starling"},
             ],
         })
     }
 
     fn capture_container(&self) -> Value {
         json!({
-            "name": "starling-capture",
+            "name": CAPTURE_CONTAINER,
             "image": self.image,
             "args": ["capture", "install", "--no-resolver", "--agent-user", USER.to_string(), "--config-text", self.config],
             "env": [{"name": "STARLING_DNS_SUFFIX", "value": self.suffix}],
@@ -181,12 +223,46 @@ impl Sidecar {
     fn volumes(&self) -> [Value; 4] {
         let token = json!({"audience": format!("starling:{}", self.fingerprint), "path": "token"});
         [
-            json!({"name": "starling-token", "projected": {"sources": [{"serviceAccountToken": token}]}}),
+            json!({"name": TOKEN_VOLUME, "projected": {"sources": [{"serviceAccountToken": token}]}}),
             json!({"name": "starling-identity", "emptyDir": {"medium": "Memory"}}),
             json!({"name": "starling-run", "emptyDir": {"medium": "Memory"}}),
-            json!({"name": "starling-data", "emptyDir": {}}),
+            json!({"name": DATA_VOLUME, "emptyDir": {}}),
         ]
     }
+}
+
+/// Whether a pod has a complete sidecar.
+pub(crate) fn is_injected(manifest: &Value) -> bool {
+    manifest["metadata"]["labels"][SIDECAR].is_string() && has_entry(manifest, "initContainers", CONTAINER)
+}
+
+fn has_entry(manifest: &Value, key: &str, name: &str) -> bool {
+    manifest["spec"][key].as_array().is_some_and(|entries| entries.iter().any(|entry| entry["name"] == name))
+}
+
+fn remove_sidecar(manifest: &mut Value, was_injected: bool) -> Result<(), String> {
+    for name in [CONTAINER, CAPTURE_CONTAINER] {
+        if has_entry(manifest, "containers", name) || (!was_injected && has_entry(manifest, "initContainers", name)) {
+            return Err(format!("the pod has another container called {name}"));
+        }
+        list(field(manifest, "spec")?, "initContainers")?.retain(|container| container["name"] != name);
+    }
+    Ok(())
+}
+
+/// Whether only Kubernetes knows when the pod may get calls.
+fn needs_readiness(pod: &Pod, offers: &[Offer]) -> bool {
+    !pod.has_simple_readiness() && offers.iter().any(|offer| !offer.ignores_readiness)
+}
+
+fn mark(metadata: &mut Value) -> Result<(), String> {
+    *field(field(metadata, "labels")?, SIDECAR)? = "injected".into();
+
+    let annotation = field(field(metadata, "annotations")?, EVICTABLE_VOLUMES)?;
+    let listed = annotation.as_str().unwrap_or_default().split(',');
+    let volumes: Vec<_> = listed.filter(|name| !name.is_empty() && *name != DATA_VOLUME).chain([DATA_VOLUME]).collect();
+    *annotation = volumes.join(",").into();
+    Ok(())
 }
 
 /// A quota may demand limits.
@@ -229,7 +305,7 @@ mod tests {
     fn sidecar() -> Sidecar {
         let seeds = vec!["10.0.0.1:7947".parse().unwrap()];
         let (image, suffix) = ("starling:1".to_owned(), "mesh".to_owned());
-        Sidecar { image, seeds, fingerprint: "ab".repeat(32), suffix, config: String::new() }
+        Sidecar { image, seeds, fingerprint: "ab".repeat(32), suffix, config: String::new(), webhook: None }
     }
 
     fn manifests(account: &str) -> Vec<Value> {
@@ -282,6 +358,40 @@ mod tests {
     }
 
     #[test]
+    fn probe_with_a_command_needs_the_webhook() {
+        let mut manifests = manifests("orders");
+        manifests[0]["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"exec": {}});
+        assert!(sidecar().inject_all(&mut manifests).unwrap().warnings[0].contains("--webhook"));
+
+        let sidecar = Sidecar { webhook: Some("webhook.starling.svc.example".to_owned()), ..sidecar() };
+        assert_eq!(sidecar.inject_all(&mut manifests).unwrap().warnings, [""; 0]);
+        assert!(manifests[0].to_string().contains(r#""--pod-ports=8080","--readiness-of""#), "{}", manifests[0]);
+    }
+
+    #[test]
+    fn debug_copy_gets_a_sidecar_that_offers_nothing() {
+        let spec = json!({"serviceAccountName": "orders", "containers": [{"ports": [{"containerPort": 80}]}]});
+        let mut pods = [json!({"kind": "Pod", "metadata": {"annotations": {CAPTURE: "nftables"}}, "spec": spec})];
+        sidecar().inject_all(&mut pods).unwrap();
+        assert!(pods[0].to_string().contains("[[service]]"));
+
+        pods[0]["metadata"] = json!({"name": "debug"});
+        sidecar().inject_all(&mut pods).unwrap();
+        assert!(is_injected(&pods[0]) && !pods[0].to_string().contains("[[service]]"));
+        assert_eq!(pods[0]["spec"]["initContainers"].as_array().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn volume_on_disk_does_not_block_the_autoscaler() {
+        for (before, after) in [(Value::Null, "starling-data"), ("cache".into(), "cache,starling-data")] {
+            let metadata = json!({"annotations": {EVICTABLE_VOLUMES: before}});
+            let mut pods = [json!({"kind": "Pod", "metadata": metadata, "spec": {"containers": [{}]}})];
+            sidecar().inject_all(&mut pods).unwrap();
+            assert_eq!(pods[0]["metadata"]["annotations"][EVICTABLE_VOLUMES], after);
+        }
+    }
+
+    #[test]
     fn second_injection_changes_nothing() {
         let mut once = manifests("orders");
         sidecar().inject_all(&mut once).unwrap();
@@ -313,6 +423,7 @@ mod tests {
     fn malformed_pod_is_an_error() {
         for spec in [
             json!({"containers": 1}),
+            json!({"containers": [{}], "initContainers": [{"name": CONTAINER}]}),
             json!({"containers": [{}], "securityContext": 1}),
             json!({"containers": [{}], "volumes": {}}),
         ] {

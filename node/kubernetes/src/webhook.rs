@@ -3,6 +3,8 @@
 //! Each replica makes a certificate of its own, and adds it to the `caBundle` of the webhook's configuration. So no key
 //! leaves a pod, and the chart renders the same each time.
 
+mod queries;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -22,9 +24,11 @@ use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
+use self::queries::QueryServer;
 use crate::api::{self, Cluster, Kind, Mirror, Objects, in_namespace};
-use crate::objects::{SIDECAR, Service};
-use crate::sidecar::Sidecar;
+use crate::node_agent::address_capture;
+use crate::objects::Service;
+use crate::sidecar::{Sidecar, is_injected, protocol};
 
 const CONFIGURATION: Kind = ("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration");
 /// Name of the configuration and of the Service.
@@ -44,12 +48,21 @@ const MAX_CONNECTIONS: usize = 256;
 type Injector = (Sidecar, watch::Receiver<Mirror<Service>>);
 
 /// Serves until an error. The port opens when the API server can use it.
-pub async fn run(sidecar: Sidecar, port: u16) -> anyhow::Result<()> {
+pub async fn run(sidecar: Sidecar, port: u16, capture_addresses: Option<bool>) -> anyhow::Result<()> {
     let cluster = Cluster::connect()?;
     let mut services = api::mirror(cluster.api(api::SERVICE, None), "", "");
     let mut bundle = Bundle::new(&cluster);
     let (certificate, tls) = bundle.new_certificate().await?;
     services.wait_for(|services| services.objects.is_some()).await?;
+
+    let captures_addresses = match capture_addresses {
+        Some(value) => value,
+        None => Box::pin(address_capture::is_default_for_sidecars(&cluster)).await,
+    };
+    let queries = QueryServer::new(&cluster, services.clone(), sidecar.suffix.clone(), captures_addresses).await?;
+    let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
+    tokio::spawn(queries.run(listener));
+
     let router = Router::new().route("/inject", post(review)).layer(DefaultBodyLimit::max(MAX_REQUEST));
     let listener = crate::gateway::listen(port).await.with_context(|| format!("cannot listen on port {port}"))?;
     tracing::info!(port, "ready");
@@ -83,7 +96,7 @@ async fn review(State(injector): State<Arc<Injector>>, Json(review): Json<Value>
 /// A pod with wrong annotations is refused: its controller then shows the cause.
 fn respond(sidecar: &Sidecar, services: &Objects<Service>, request: &Value) -> Value {
     let (mut pod, namespace) = (request["object"].clone(), request["namespace"].as_str().unwrap_or_default());
-    if pod["metadata"]["labels"][SIDECAR].is_string() {
+    if is_injected(&pod) {
         return json!({"uid": request["uid"], "allowed": true});
     }
     match sidecar.inject(&mut pod, namespace, in_namespace(services, namespace)) {

@@ -18,7 +18,8 @@ use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment
 use starling_proto::{Seed, TransportMode, frame};
 
 use crate::backend::Backend;
-use crate::nodes::{TestMesh, TestNode, wait_for};
+use crate::client::{call, get};
+use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
 use crate::peers::header;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -339,4 +340,30 @@ async fn service_outside_the_rights_of_the_enroller_is_refused() {
         };
         assert_eq!(status, expected, "{service}");
     }
+}
+
+#[tokio::test]
+async fn enrolled_host_serves_nothing_until_it_has_the_policies() {
+    let backend = Backend::fixed("served").await;
+    let (mesh, seed, store) = enroller(backend.address);
+    let (setup, _) = mesh.node("web-1").offers("web", backend.address).with_listener("web").write();
+
+    let dir = setup.dir.join("identity");
+    std::fs::remove_dir_all(&dir).unwrap();
+    let token = token(&mesh, &store, 1);
+    let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
+    client.join(&JoinRequest { token: &token, name: "web-1", dir: &dir, replace_revoked_key: false }).await.unwrap();
+
+    let seed_setup = seed.setup().clone();
+    seed.stop().await.unwrap();
+    let web = TestMesh::restart(&setup);
+    web.wait_for_endpoints("web", 1).await;
+
+    assert!(call(web.listener("web"), get("/")).await.error().0 >= 500);
+    assert!(web.source.ready().is_err());
+    assert_eq!(backend.requests().len(), 0);
+
+    let _seed = TestMesh::restart(&seed_setup);
+    eventually("the policies arrive", || web.source.ready().is_ok()).await;
+    wait_for("a served call", async { while call(web.listener("web"), get("/")).await.status != 200 {} }).await;
 }

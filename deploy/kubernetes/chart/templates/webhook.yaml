@@ -4,11 +4,16 @@
 {{ include "starling.account" (list . "webhook") }}
 ---
 {{ include "starling.role" (list . "webhook" "ClusterRole") }}
-  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [starling-webhook]
     verbs: [get, list, watch, update]
+---
+{{ include "starling.role" (list . "webhook" "Role") }}
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
+  - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
 ---
 apiVersion: v1
 kind: Service
@@ -16,7 +21,7 @@ kind: Service
 spec:
   selector:
     {{- include "starling.selector" "webhook" | nindent 4 }}
-  ports: [{ name: https, port: 443, targetPort: {{ $v.webhook.port }} }]
+  ports: [{ name: https, port: 443, targetPort: {{ $v.webhook.port }} }, { name: sidecars, port: 4190 }]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -43,6 +48,10 @@ spec:
             - --seed={{ join "," $v.seeds }}
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix={{ $v.suffix }}
+            - --webhook=starling-webhook.{{ .Release.Namespace }}.svc.{{ $v.clusterDomain }}
+            {{- if ne (toString $v.nodeAgent.captureAddresses) "auto" }}
+            - --capture-addresses={{ $v.nodeAgent.captureAddresses }}
+            {{- end }}
             {{- with $v.config }}
             - {{ printf "--config-text=%s" . | toJson }}
             {{- end }}

@@ -41,17 +41,17 @@ pub(super) struct TablePort {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Backend {
-    pub(super) address: SocketAddrV4,
+pub(crate) struct Backend {
+    pub(crate) address: SocketAddrV4,
     pub(super) pod: String,
     /// The kube-proxy of this node would send it new connections.
-    pub(super) is_active: bool,
+    pub(crate) is_active: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(super) struct EndpointSlice {
-    metadata: Metadata,
+pub(crate) struct EndpointSlice {
+    pub(crate) metadata: Metadata,
     endpoints: Option<Vec<SliceEndpoint>>,
     ports: Option<Vec<SlicePort>>,
 }
@@ -151,7 +151,7 @@ impl AddressTable {
     }
 }
 
-fn import(service: &Service, suffix: &str) -> Option<MeshName> {
+pub(crate) fn import(service: &Service, suffix: &str) -> Option<MeshName> {
     if !service.spec.selector.is_empty() {
         return None;
     }
@@ -161,7 +161,7 @@ fn import(service: &Service, suffix: &str) -> Option<MeshName> {
 }
 
 /// Like kube-proxy, falls back to terminating endpoints that still serve if none is ready.
-fn backends(slices: &[&EndpointSlice], port_name: &str, only_node: Option<&str>) -> Vec<Backend> {
+pub(crate) fn backends(slices: &[&EndpointSlice], port_name: &str, only_node: Option<&str>) -> Vec<Backend> {
     let mut endpoints = BTreeMap::new();
     for slice in slices {
         let port = slice.ports.iter().flatten().find(|port| port.name == port_name);

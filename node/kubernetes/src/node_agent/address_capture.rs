@@ -28,6 +28,24 @@ pub(super) async fn is_default(cluster: &Cluster, stored: &Plan) -> bool {
     }
 }
 
+/// The same for sidecars. An installation without node agents is as old as its webhook.
+pub(crate) async fn is_default_for_sidecars(cluster: &Cluster) -> bool {
+    loop {
+        let marker = creation_time(cluster, api::CONFIG_MAP, MARKER);
+        let agents = creation_time(cluster, DAEMON_SET, "starling-node");
+        let webhook = creation_time(cluster, ("apps", "v1", "Deployment"), "starling-webhook");
+        match tokio::try_join!(marker, agents, webhook) {
+            Ok((marker, agents, webhook)) => {
+                return marker
+                    .zip(agents.or(webhook))
+                    .is_some_and(|(marker, first)| marker <= first + MAX_MARKER_DELAY);
+            }
+            Err(error) => tracing::warn!(%error, "waiting for the API server"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
 /// In seconds; `None` if the object or the right to read it is missing.
 async fn creation_time(cluster: &Cluster, kind: Kind, name: &str) -> anyhow::Result<Option<i64>> {
     let api = cluster.api(kind, Some(cluster.namespace()));

@@ -205,6 +205,14 @@ impl<'s> NamespaceServices<'s> {
 }
 
 impl Service {
+    /// The ports of a pod that it leads to.
+    pub(crate) fn target_ports(&self, pod: &Pod) -> Vec<u16> {
+        if !self.selects(pod) {
+            return Vec::new();
+        }
+        self.ports().filter_map(|port| Some(port.at(Some(pod))?.target)).collect()
+    }
+
     fn offer(&self, name: String, port: OfferedPort) -> Offer {
         Offer {
             ignores_readiness: self.spec.publish_not_ready_addresses,

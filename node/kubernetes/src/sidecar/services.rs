@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 use starling_proto::Protocol;
 
 use super::ADMIN_PORT;
-use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferedPort, Offers, Pod, SERVICE, Service};
+use crate::objects::{
+    DefaultPorts, HealthProbe, NamespaceServices, Offer, OfferedPort, Offers, Pod, ProbeRequest, SERVICE, Service,
+};
 
 /// Ports of the sidecar itself. A Service may list them, for example for metrics, but the agent refuses to offer them.
 const AGENT_PORTS: [u16; 6] = [53, 4140, 4141, 4150, ADMIN_PORT, 7947];
@@ -88,15 +90,30 @@ fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
     lines
 }
 
-/// Readiness applies to the whole pod, so a port without a probe uses that of the default port.
+/// Readiness applies to the whole pod, so a port without a probe uses that of another port.
 fn health_check(pod: &Pod, offer: &Offer, port: &OfferedPort) -> String {
-    let default_target = offer.default_port.target;
+    let rank = |probe: &HealthProbe| (probe.port != port.target, probe.port != offer.default_port.target);
+    let probe = if offer.ignores_readiness { None } else { pod.health_probes().into_iter().min_by_key(rank) };
+    let Some(probe) = probe else { return "tcp = true".to_owned() };
 
-    match (pod.probe_path(port.target), pod.probe_path(default_target)) {
-        (Some(path), _) => format!("http = {}", quoted(path)),
-        (None, Some(path)) => format!("http = {}, port = {default_target}", quoted(path)),
-        (None, None) => "tcp = true".to_owned(),
+    let mut keys = Vec::new();
+    match &probe.request {
+        ProbeRequest::Tcp => keys.push("tcp = true".to_owned()),
+        ProbeRequest::Grpc { service } => keys.push(format!("grpc = {}", quoted(service))),
+        ProbeRequest::Http { path, host, headers } => {
+            keys.push(format!("http = {}", quoted(path)));
+            keys.extend(host.iter().map(|host| format!("host = {}", quoted(host))));
+            keys.extend(headers.iter().map(|(name, value)| format!("headers.{} = {}", quoted(name), quoted(value))));
+        }
     }
+
+    if probe.timeout_seconds > 1 {
+        keys.push(format!("timeout = \"{}s\"", probe.timeout_seconds));
+    }
+    if probe.port != port.target {
+        keys.push(format!("port = {}", probe.port));
+    }
+    keys.join(", ")
 }
 
 /// A TOML string. The kubelet replaces `$(NAME)` with a variable, and `$$` with `$`.
@@ -108,6 +125,32 @@ fn quoted(text: &str) -> Value {
 mod tests {
     use super::*;
     use crate::objects::from_manifest;
+
+    #[test]
+    fn health_check_repeats_the_readiness_probe_where_it_can() {
+        let headers = json!([{"name": "Host", "value": "shop.example"}, {"name": "X-Probe", "value": "1"}]);
+        let cases = [
+            (
+                json!({"httpGet": {"path": "up", "port": "web", "httpHeaders": headers}, "timeoutSeconds": 5}),
+                Some(r#"http = "/up", host = "shop.example", headers."x-probe" = "1", timeout = "5s""#),
+            ),
+            (json!({"httpGet": {"port": 9090}}), Some(r#"http = "/", port = 9090"#)),
+            (json!({"grpc": {"port": 80}}), Some(r#"grpc = """#)),
+            (json!({"tcpSocket": {"port": 81}}), Some("tcp = true, port = 81")),
+            (json!({"httpGet": {"port": 80, "path": "/a b"}}), None),
+            (json!({"httpGet": {"port": 80, "scheme": "HTTPS"}}), None),
+            (json!({"exec": {"command": ["false"]}}), None),
+        ];
+
+        for (probe, expected) in cases {
+            let container = json!({"ports": [{"name": "web", "containerPort": 80}], "readinessProbe": probe});
+            let pod: Pod = from_manifest(&json!({"spec": {"containers": [container]}})).unwrap();
+            let offer = pod.annotated_offer().unwrap();
+
+            assert_eq!(health_check(&pod, &offer, &offer.default_port), expected.unwrap_or("tcp = true"));
+            assert_eq!(pod.has_simple_readiness(), expected.is_some(), "{probe}");
+        }
+    }
 
     #[test]
     fn annotation_chooses_the_source_address() {

@@ -62,7 +62,7 @@ fn pod_resolves_the_longest_names_over_udp_and_tcp_and_other_names_without_an_ag
     let rules = PodRules {
         range: VirtualIpRange::default(),
         suffix: "mesh".to_owned(),
-        search_namespace: None,
+        search_namespace: Some("x".repeat(63)),
         inbound: InboundRules::default(),
     };
     let installed = pod.in_network(|| rules.install()).unwrap();
@@ -78,6 +78,9 @@ fn pod_resolves_the_longest_names_over_udp_and_tcp_and_other_names_without_an_ag
     let instance = format!("n7.{service}.mesh");
     let vip = dig(&[&instance]);
     assert!(vip.starts_with("127.77."), "{vip}");
+
+    let searched = dig(&[&format!("{service}.mesh.{}.svc.cluster.local", "x".repeat(63))]);
+    assert!(searched.starts_with(&format!("{service}.mesh.\n127.77.")), "{searched}");
 
     let list = dig(&[&format!("_{port_name}._tcp._instances.{service}.mesh"), "SRV"]);
     assert_eq!(list.matches(".mesh.").count(), 111, "{list}");

@@ -1,0 +1,155 @@
+//! Responds to the queries of sidecars, which have no rights at the API server.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use starling_connection::Admission;
+use starling_host::accept::next_connection;
+use starling_proto::ServiceName;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use crate::addresses::table::{self, EndpointSlice};
+use crate::api::{self, Cluster, Mirror, Objects, in_namespace};
+use crate::objects::{Pod, SIDECAR, Service};
+use crate::sidecar::protocol::{MAX_WAIT, Query, ServiceEntry, read_line, write_line};
+
+/// A mesh has at most 500 sidecars.
+const MAX_CONNECTIONS: usize = 4096;
+/// In bytes.
+const MAX_QUERY: u64 = 1024;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const DNS_PORT: u16 = 53;
+
+#[derive(Clone)]
+pub(super) struct QueryServer {
+    services: watch::Receiver<Mirror<Service>>,
+    /// `None` if all Service names stay direct.
+    slices: Option<watch::Receiver<Mirror<EndpointSlice>>>,
+    /// Only those with a sidecar.
+    pods: watch::Receiver<Mirror<Pod>>,
+    suffix: String,
+}
+
+impl QueryServer {
+    /// Returns once it has all objects.
+    pub(super) async fn new(
+        cluster: &Cluster,
+        services: watch::Receiver<Mirror<Service>>,
+        suffix: String,
+        captures_addresses: bool,
+    ) -> anyhow::Result<Self> {
+        let mut pods = api::mirror(cluster.api(api::POD, None), "", SIDECAR);
+        let mut slices = captures_addresses
+            .then(|| api::mirror(cluster.api(api::ENDPOINT_SLICE, None), "", "!service.kubernetes.io/headless"));
+
+        pods.wait_for(|pods| pods.objects.is_some()).await?;
+        if let Some(slices) = &mut slices {
+            slices.wait_for(|slices| slices.objects.is_some()).await?;
+        }
+        Ok(Self { services, slices, pods, suffix })
+    }
+
+    pub(super) async fn run(self, listener: TcpListener) {
+        let admission = Admission::new(MAX_CONNECTIONS);
+        loop {
+            let stream = next_connection(&listener, "the webhook").await;
+            let Some(slot) = stream.peer_addr().ok().and_then(|peer| admission.try_enter(peer.ip())) else { continue };
+
+            let server = self.clone();
+            tokio::spawn(async move {
+                slot.run(tokio::time::timeout(CONNECTION_TIMEOUT, server.respond(stream))).await;
+            });
+        }
+    }
+
+    async fn respond(mut self, mut stream: TcpStream) -> io::Result<()> {
+        let response = match read_line(&mut stream, MAX_QUERY).await? {
+            Query::Service(name) => serde_json::to_vec(&self.service(&name))?,
+            Query::Readiness { namespace, uid, known } => {
+                let readiness = |pods: &Mirror<Pod>| {
+                    in_namespace(pods.objects.as_ref()?, &namespace)
+                        .find(|pod| pod.metadata.uid == uid)
+                        .map(Pod::is_ready)
+                };
+                let _ = tokio::time::timeout(MAX_WAIT, self.pods.wait_for(|pods| readiness(pods) != known)).await;
+                let is_ready = readiness(&self.pods.borrow());
+                serde_json::to_vec(&is_ready)?
+            }
+        };
+        write_line(&mut stream, response).await
+    }
+
+    fn service(&self, name: &ServiceName) -> Option<ServiceEntry> {
+        let slices = self.slices.as_ref()?.borrow();
+        let services = self.services.borrow();
+        let pods = self.pods.borrow();
+
+        let service = services.objects.as_ref()?.get(&(name.namespace().to_owned(), name.name().to_owned()))?;
+        entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, &self.suffix)
+    }
+}
+
+/// A DNS response covers all ports of a Service, so the mesh must be able to carry each of them.
+fn entry(
+    service: &Service,
+    slices: &Objects<EndpointSlice>,
+    pods: &Objects<Pod>,
+    suffix: &str,
+) -> Option<ServiceEntry> {
+    let Service { metadata, spec } = service;
+    let has_only_tcp = spec.ports.iter().all(|port| port.protocol == "TCP" && port.port != DNS_PORT);
+    let has_ipv4 = spec.cluster_ip.parse::<Ipv4Addr>().is_ok();
+    if !has_only_tcp || !has_ipv4 || spec.internal_traffic_policy == "Local" {
+        return None;
+    }
+
+    let ports = spec.ports.iter().map(|port| port.port).collect();
+    if spec.selector.is_empty() {
+        let target = table::import(service, suffix).filter(|name| name.instance.is_none())?.service;
+        return Some(ServiceEntry { target, ports, ready_pods: BTreeSet::new(), other_pods: BTreeSet::new() });
+    }
+
+    let is_own = |slice: &&EndpointSlice| slice.metadata.label("kubernetes.io/service-name") == Some(&metadata.name);
+    let slices: Vec<_> = in_namespace(slices, &metadata.namespace).filter(is_own).collect();
+    let backends = spec.ports.iter().flat_map(|port| table::backends(&slices, &port.name, None));
+    let others = in_namespace(pods, &metadata.namespace).filter(|pod| !service.selects(pod) && !pod.has_finished());
+
+    Some(ServiceEntry {
+        target: ServiceName::try_new(&metadata.namespace, &metadata.name).ok()?,
+        ports,
+        ready_pods: backends
+            .filter(|backend| backend.is_active)
+            .map(|backend| (*backend.address.ip()).into())
+            .collect(),
+        other_pods: others.filter_map(|pod| pod.status.ip.parse().ok()).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::objects::from_manifest;
+
+    #[test]
+    fn service_that_a_virtual_ip_cannot_replace_stays_direct() {
+        let with = |key: &str, value: Value| {
+            let mut spec =
+                json!({"clusterIP": "10.96.0.2", "selector": {"app": "a"}, "ports": [{"port": 80, "protocol": "TCP"}]});
+            spec[key] = value;
+            let service =
+                from_manifest(&json!({"metadata": {"name": "a", "namespace": "shop"}, "spec": spec})).unwrap();
+            entry(&service, &Objects::new(), &Objects::new(), "mesh")
+        };
+
+        assert_eq!(with("type", "NodePort".into()).unwrap().ports, [80]);
+        assert_eq!(with("clusterIP", "None".into()), None);
+        assert_eq!(with("selector", Value::Null), None);
+        assert_eq!(with("internalTrafficPolicy", "Local".into()), None);
+        assert_eq!(with("ports", json!([{"port": 80, "protocol": "TCP"}, {"port": 80, "protocol": "UDP"}])), None);
+    }
+}
