@@ -66,13 +66,15 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* Replicas of a component prefer different nodes. */}}
+{{/* Replicas of a component run on different nodes. Pods that a rollout replaces and tainted nodes do not count. */}}
 {{- define "starling.spread" -}}
 nodeSelector: { kubernetes.io/os: linux }
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
-    whenUnsatisfiable: ScheduleAnyway
+    whenUnsatisfiable: DoNotSchedule
+    nodeTaintsPolicy: Honor
+    matchLabelKeys: [pod-template-hash]
     labelSelector:
       matchLabels:
         {{- include "starling.selector" . | nindent 8 }}
