@@ -8,6 +8,16 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
   name: starling-controller
   namespace: starling
   labels:
@@ -28,34 +38,12 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: starling-node
-  namespace: starling
-  labels:
-    app.kubernetes.io/name: starling
-    app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
   name: starling-webhook
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: starling-capture-addresses
-  namespace: starling
-  labels:
-    app.kubernetes.io/name: starling
-    app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.2.0"
-data:
-  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -201,7 +189,8 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
 rules:
-  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [starling-webhook]
@@ -292,6 +281,19 @@ rules:
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
+  - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: starling-controller
@@ -314,6 +316,18 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
+subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
 # The replicas read each other's addresses from its EndpointSlices.
 apiVersion: v1
@@ -344,7 +358,7 @@ spec:
   selector:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-  ports: [{ name: https, port: 443, targetPort: 10250 }]
+  ports: [{ name: https, port: 443, targetPort: 10250 }, { name: sidecars, port: 4190 }]
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -460,7 +474,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -532,7 +548,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -583,7 +601,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -607,6 +627,7 @@ spec:
             - --seed=SEEDS
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
+            - --webhook=starling-webhook.starling.svc.cluster.local
           env:
             - name: STARLING_IDENTITY_FINGERPRINT
               value: "FINGERPRINT"

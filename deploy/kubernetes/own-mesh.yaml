@@ -8,6 +8,16 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
   name: starling-controller
   namespace: starling
   labels:
@@ -48,34 +58,12 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: starling-node
-  namespace: starling
-  labels:
-    app.kubernetes.io/name: starling
-    app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
   name: starling-webhook
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: starling-capture-addresses
-  namespace: starling
-  labels:
-    app.kubernetes.io/name: starling
-    app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.2.0"
-data:
-  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -221,7 +209,8 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
 rules:
-  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [starling-webhook]
@@ -312,6 +301,19 @@ rules:
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
+  - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: starling-controller
@@ -346,6 +348,18 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: starling-webhook
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: webhook
+    app.kubernetes.io/version: "0.2.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
+subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
 apiVersion: v1
 kind: Service
@@ -392,7 +406,7 @@ spec:
   selector:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-  ports: [{ name: https, port: 443, targetPort: 10250 }]
+  ports: [{ name: https, port: 443, targetPort: 10250 }, { name: sidecars, port: 4190 }]
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -508,7 +522,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -580,7 +596,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -631,7 +649,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
@@ -655,6 +675,7 @@ spec:
             - --seed=dns:starling-enroller-0.starling-enroller.starling.svc.cluster.local:7960,dns:starling-enroller-1.starling-enroller.starling.svc.cluster.local:7961
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
+            - --webhook=starling-webhook.starling.svc.cluster.local
           env:
             - name: STARLING_IDENTITY_FINGERPRINT
               valueFrom: { secretKeyRef: { name: starling-enrollers, key: fingerprint } }
@@ -692,7 +713,9 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: starling
