@@ -20,10 +20,9 @@ use starling_proto::MeshName;
 
 use self::listeners::Listeners;
 pub(crate) use self::listeners::listen;
-use crate::api::{self, Cluster, Kind, Objects};
+use crate::api::{self, Cluster, ENDPOINT_SLICE, Kind, Objects};
 use crate::objects::{IMPORT, Service};
 
-const ENDPOINT_SLICE: Kind = ("discovery.k8s.io", "v1", "EndpointSlice");
 const CLUSTER_ROLE: Kind = ("rbac.authorization.k8s.io", "v1", "ClusterRole");
 /// Name of the gateway's Service and of its `ClusterRole`.
 const NAME: &str = "starling-gateway";
