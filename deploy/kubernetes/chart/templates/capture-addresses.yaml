@@ -1,4 +1,5 @@
-{{- $v := include "starling.values" . | fromYaml }}
-{{- $captureAddresses := toString $v.nodeAgent.captureAddresses }}
-{{- if not (has $captureAddresses (list "true" "false" "auto")) }}{{ fail "nodeAgent.captureAddresses must be true, false or auto" }}{{ end }}
-{{ include "starling.account" (list . "node") }}
+apiVersion: v1
+kind: ConfigMap
+{{ include "starling.metadata" (list . "capture-addresses" true) }}
+data:
+  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.

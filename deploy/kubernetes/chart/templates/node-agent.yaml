@@ -1,6 +1,9 @@
 {{- $v := include "starling.values" . | fromYaml }}
 {{- if $v.nodeAgent.enabled }}
 {{- $captureAddresses := toString $v.nodeAgent.captureAddresses }}
+{{- if not (has $captureAddresses (list "true" "false" "auto")) }}{{ fail "nodeAgent.captureAddresses must be true, false or auto" }}{{ end }}
+{{ include "starling.account" (list . "node") }}
+---
 # A node agent only reads: a node that is broken into changes nothing on others.
 {{ include "starling.role" (list . "node" "ClusterRole") }}
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
