@@ -8,16 +8,6 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: starling-node
-  namespace: starling
-  labels:
-    app.kubernetes.io/name: starling
-    app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
   name: starling-controller
   namespace: starling
   labels:
@@ -58,12 +48,34 @@ metadata:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
   name: starling-webhook
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.2.0"
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: starling-capture-addresses
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: capture-addresses
+    app.kubernetes.io/version: "0.2.0"
+data:
+  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
