@@ -11,7 +11,7 @@ mod rollout;
 mod takeover;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
@@ -96,6 +96,11 @@ impl NodeAgent {
     /// Zone of the Kubernetes node.
     pub(crate) fn zone(&self) -> Option<&str> {
         self.zone.as_deref()
+    }
+
+    /// See [`rollout::wait_for_turn`].
+    pub(crate) async fn wait_for_turn(&self) -> anyhow::Result<BTreeSet<u16>> {
+        rollout::wait_for_turn(&self.cluster, &self.node_name).await
     }
 
     /// Serves the pods until `terminated` or until the next agent starts, and then stops the node.

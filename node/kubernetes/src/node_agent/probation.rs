@@ -5,7 +5,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{io, process, thread};
 
-use super::Running;
 use super::takeover::has_standby;
 
 /// Shorter than the time for which the probes of the chart let the previous pod fail.
@@ -14,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 /// Ends the process unless it is dropped in time, so that the previous agent serves again.
 pub(crate) struct Probation {
     problems: mpsc::Sender<String>,
-    had_pods: bool,
+    pub(super) had_pods: bool,
 }
 
 impl Probation {
@@ -33,6 +32,11 @@ impl Probation {
         })?;
         Ok(Self { problems, had_pods })
     }
+
+    /// Sets the cause that is logged if the probation fails.
+    pub(super) fn on_problem(&self, problem: &str) {
+        let _ = self.problems.send(problem.to_owned());
+    }
 }
 
 /// The last problem before the deadline; `None` if the sender is dropped earlier.
@@ -44,31 +48,6 @@ fn problem_at(deadline: Instant, problems: &mpsc::Receiver<String>) -> Option<St
             Err(RecvTimeoutError::Timeout) => return Some(last),
             Err(RecvTimeoutError::Disconnected) => return None,
         }
-    }
-}
-
-impl Running {
-    /// Returns why the agent is not ready. On probation, it must also reach other members and be able to capture pods.
-    pub(super) fn review_probation(&mut self, not_ready: Option<String>) -> Option<String> {
-        let Some(probation) = &self.probation else { return not_ready };
-
-        let mut problem = not_ready.or_else(|| self.workloads.mesh_problem());
-        if probation.had_pods {
-            problem = problem.or_else(|| self.failure_of_all_pods());
-        }
-
-        match &problem {
-            Some(problem) => drop(probation.problems.send(problem.clone())),
-            None => self.probation = None,
-        }
-        problem
-    }
-
-    /// A single pod that cannot be captured must not block an upgrade.
-    fn failure_of_all_pods(&self) -> Option<String> {
-        let running = self.plan.workloads.iter().filter(|(_, pod)| pod.account.is_some() && pod.ip.is_some());
-        let failures = running.map(|(uid, _)| self.pods.failure(uid)).collect::<Option<Vec<_>>>()?;
-        failures.first().map(|cause| format!("no pod is captured: {cause}"))
     }
 }
 

@@ -51,6 +51,29 @@ impl Running {
         self.workloads.set_status(self.reported.clone(), not_ready);
     }
 
+    /// Returns why the agent is not ready. On probation, it must also reach other members and be able to capture pods.
+    fn review_probation(&mut self, not_ready: Option<String>) -> Option<String> {
+        let Some(probation) = &self.probation else { return not_ready };
+
+        let mut problem = not_ready.or_else(|| self.workloads.mesh_problem());
+        if probation.had_pods {
+            problem = problem.or_else(|| self.failure_of_all_pods());
+        }
+
+        match &problem {
+            Some(problem) => probation.on_problem(problem),
+            None => self.probation = None,
+        }
+        problem
+    }
+
+    /// A single pod that cannot be captured must not block an upgrade.
+    fn failure_of_all_pods(&self) -> Option<String> {
+        let running = self.plan.workloads.iter().filter(|(_, pod)| pod.account.is_some() && pod.ip.is_some());
+        let failures = running.map(|(uid, _)| self.pods.failure(uid)).collect::<Option<Vec<_>>>()?;
+        failures.first().map(|cause| format!("no pod is captured: {cause}"))
+    }
+
     /// Reports each Service once, however many pods it has.
     fn service_warnings(&self) -> impl Iterator<Item = CheckReport> {
         let mut settings = BTreeSet::new();

@@ -11,8 +11,7 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use super::NodeAgent;
-use crate::api::{self, Mirror};
+use crate::api::{self, Cluster, Mirror};
 
 const AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component=node";
 const REVISION_LABEL: &str = "controller-revision-hash";
@@ -24,21 +23,18 @@ const STABLE_TIME: Duration = Duration::from_secs(10);
 const MEMORY_LIMIT_FILES: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
 const MIN_MEMORY_MIB: u64 = 64;
 
-impl NodeAgent {
-    /// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
-    pub(crate) async fn wait_for_turn(&self) -> anyhow::Result<BTreeSet<u16>> {
-        let api = || self.cluster.api(api::POD, Some(self.cluster.namespace()));
-        let mut previous =
-            listed(&mut api::mirror(api(), &format!("spec.nodeName={}", self.node_name), AGENTS)).await?;
-        previous.sort_by(|a, b| a.order().cmp(&b.order()));
-        let own = previous.pop().context("the API server lists no agent on this node")?;
+/// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
+pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow::Result<BTreeSet<u16>> {
+    let api = || cluster.api(api::POD, Some(cluster.namespace()));
+    let mut previous = listed(&mut api::mirror(api(), &format!("spec.nodeName={node_name}"), AGENTS)).await?;
+    previous.sort_by(|a, b| a.order().cmp(&b.order()));
+    let own = previous.pop().context("the API server lists no agent on this node")?;
 
-        if !previous.iter().all(AgentPod::outlasts_handover) {
-            check_memory_limit()?;
-            wait_for_earlier_agents(&own, api::mirror(api(), "", AGENTS)).await?;
-        }
-        Ok(previous.iter().flat_map(AgentPod::ports).collect())
+    if !previous.iter().all(AgentPod::outlasts_handover) {
+        check_memory_limit()?;
+        wait_for_earlier_agents(&own, api::mirror(api(), "", AGENTS)).await?;
     }
+    Ok(previous.iter().flat_map(AgentPod::ports).collect())
 }
 
 async fn listed(pods: &mut watch::Receiver<Mirror<AgentPod>>) -> anyhow::Result<Vec<AgentPod>> {
