@@ -53,9 +53,14 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Copies this program to the directory of the main plugin. Hosts have other C libraries than the image, so its loader
-/// and libraries go along, and a script starts it with them.
-pub(crate) fn install_plugin(dirs: &NodeDirs) -> anyhow::Result<()> {
+/// Fails if the directories are not those of the runtime. Changes nothing.
+pub(crate) fn check(dirs: &NodeDirs) -> anyhow::Result<()> {
+    let (path, text) = main_config(dirs)?;
+    with_entry(&text).with_context(|| path.display().to_string())?;
+    main_bin_dir(dirs).map(drop)
+}
+
+fn main_bin_dir(dirs: &NodeDirs) -> anyhow::Result<&PathBuf> {
     let (path, text) = main_config(dirs)?;
     let config: Value = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
     let main = config["plugins"][0]["type"].as_str().or_else(|| config["type"].as_str()).unwrap_or_default();
@@ -63,6 +68,13 @@ pub(crate) fn install_plugin(dirs: &NodeDirs) -> anyhow::Result<()> {
         let searched: Vec<_> = dirs.cni_bin_dir.iter().map(|dir| dir.display().to_string()).collect();
         bail!("the CNI plugin '{main}' is not in {}; the chart's cni.binDir sets it", searched.join(" or "));
     };
+    Ok(bin_dir)
+}
+
+/// Copies this program to the directory of the main plugin. Hosts have other C libraries than the image, so its loader
+/// and libraries go along, and a script starts it with them.
+pub(crate) fn install_plugin(dirs: &NodeDirs) -> anyhow::Result<()> {
+    let bin_dir = main_bin_dir(dirs)?;
     let copies = bin_dir.join(PLUGIN_FILES);
     fs::create_dir_all(&copies).with_context(|| copies.display().to_string())?;
     let mut command = vec![copies.join("starling")];
