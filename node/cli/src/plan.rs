@@ -7,7 +7,6 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
-use starling_apply::authorizer;
 use starling_documents::Store;
 use starling_policy::{Call, Decision, Policies};
 use starling_proto::DirectResult;

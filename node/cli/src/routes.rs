@@ -11,9 +11,7 @@ use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
 use starling_proto::{Protocol, RouteSettings, ServiceName, duration, nearest};
-use starling_routes::{
-    Authorizer, Fault, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side,
-};
+use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};

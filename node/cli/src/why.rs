@@ -76,7 +76,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let table = store.as_ref().map(table_of).unwrap_or_default();
     let find = async |service: &ServiceName| match client.why(service).await {
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
-        Err(ClientError::NotFound(_)) if is_request && has_pods(global, service).await => Ok((service.clone(), None)),
+        Err(ClientError::NotFound(_)) if is_request && protects_pods(global, service).await => {
+            Ok((service.clone(), None))
+        }
         report => report.map(|report| (service.clone(), Some(report))),
     };
     let (service, report) = look_up(&arguments.name.service, find).await?;
@@ -105,7 +107,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// Whether the service protects pods, although it may declare no port.
-async fn has_pods(global: &Global, service: &ServiceName) -> bool {
+async fn protects_pods(global: &Global, service: &ServiceName) -> bool {
     global.client().pods().await.is_ok_and(|pods| pods.iter().any(|pod| pod.services.contains(service)))
 }
 
