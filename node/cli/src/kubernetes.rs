@@ -21,7 +21,7 @@ use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
-use starling_kubernetes::{controller, gateway, webhook};
+use starling_kubernetes::{cleanup, controller, gateway, webhook};
 use starling_proto::{Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
@@ -64,6 +64,15 @@ pub(super) enum Verb {
     /// Run the node agent; the Helm chart does this on each node
     #[command(hide = true)]
     Node(NodeArguments),
+    /// Run a pod on each node after an uninstall, and wait for them; the Helm chart runs it
+    #[command(hide = true)]
+    Cleanup {
+        /// The pod, as JSON
+        template: String,
+    },
+    /// Remove the rules and files that a node agent has left on this node; those pods run it
+    #[command(hide = true)]
+    CleanNode(NodeDirs),
     /// Forward connections of pods outside the mesh to imported services; the Helm chart runs it
     #[command(hide = true)]
     Gateway {
@@ -195,6 +204,14 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         }),
         Verb::Relay => block_on(async { Ok(relay::run(&global.admin).await?) }),
         Verb::Node(arguments) => run_node_agent(arguments),
+        Verb::Cleanup { template } => block_on(async {
+            let _log = start_log(LevelFilter::INFO);
+            for node in Box::pin(cleanup::run(&template)).await? {
+                tracing::warn!("{node} is not ready: its CNI plugin cleans it when a labelled pod starts there");
+            }
+            Ok(())
+        }),
+        Verb::CleanNode(dirs) => Ok(cni::clean_node(&dirs)?),
         Verb::Gateway { suffix } => block_on(async {
             let (_log, mut signals) = (start_log(LevelFilter::INFO), ShutdownSignals::listen()?);
             starling_host::fd_limit::raise_fd_limit();

@@ -249,7 +249,8 @@ pub fn run() -> ExitCode {
 
 /// Exits after a usage error. Only `edges` takes a graph format.
 fn parse() -> Cli {
-    let matches = help::grouped(Cli::command()).try_get_matches().unwrap_or_else(|error| {
+    let arguments = starling_kubernetes::cni::script_arguments().unwrap_or_else(|| std::env::args_os().collect());
+    let matches = help::grouped(Cli::command()).try_get_matches_from(arguments).unwrap_or_else(|error| {
         // The message quotes the argument, which may be a token in the wrong place.
         let text = error.to_string();
         let shown = starling_config::without_secrets(&text);

@@ -22,11 +22,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) type Kind = (&'static str, &'static str, &'static str);
 
 pub(crate) const POD: Kind = ("", "v1", "Pod");
+pub(crate) const NODE: Kind = ("", "v1", "Node");
 pub(crate) const SERVICE: Kind = ("", "v1", "Service");
 pub(crate) const ENDPOINT_SLICE: Kind = ("discovery.k8s.io", "v1", "EndpointSlice");
 pub(crate) const CONFIG_MAP: Kind = ("", "v1", "ConfigMap");
 pub(crate) const SECRET: Kind = ("", "v1", "Secret");
 pub(crate) const NAMESPACE: Kind = ("", "v1", "Namespace");
+pub(crate) const DAEMON_SET: Kind = ("apps", "v1", "DaemonSet");
+
+/// The `DaemonSet` of the node agents.
+pub(crate) const DAEMON_SET_NAME: &str = "starling-node";
 
 /// Objects by namespace and name.
 pub(crate) type Objects<T> = BTreeMap<(String, String), T>;

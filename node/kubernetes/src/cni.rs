@@ -1,7 +1,9 @@
 //! The chained CNI plugin (CNI specification 1.1): holds a new pod back until the node agent has captured it. It has no
 //! credentials, and talks only to the agent's socket.
 
+mod executable;
 pub(crate) mod install;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -11,10 +13,14 @@ use std::{env, fs, thread};
 
 use serde_json::{Value, json};
 
-use crate::cni::install::{result_files, uninstall};
+pub use self::executable::script_arguments;
+use self::install::result_files;
+pub use self::removal::clean_node;
 use crate::node_socket::{self, Request, Sandbox};
 use crate::plan::Plan;
 
+/// The network namespaces of pods, on the node and in the agent's container.
+pub(crate) const NETNS_DIR: &str = "/run/netns";
 /// Maximum wait for the agent. The kubelet then tries again, but only after ten seconds or more.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout of a request; longer than the agent's own wait for an unknown pod.
@@ -117,8 +123,9 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
             agent_seen = Instant::now();
         } else if agent_seen.elapsed() > ABSENCE {
             // This node was off when the chart was uninstalled.
-            uninstall(dirs);
-            let _ = fs::remove_dir_all(&dirs.state_dir);
+            if let Err(error) = clean_node(dirs) {
+                eprintln!("starling: {error:#}");
+            }
             return Ok(());
         }
         if started.elapsed() > AGENT_TIMEOUT {

@@ -7,12 +7,15 @@
 //! - [`gateway`]: lets pods outside the mesh call its services
 //! - [`access`]: lets the command line reach an agent with a kubeconfig
 //! - [`controller`]: signs and publishes the routes, policies and quotas that are Kubernetes resources
+//! - [`cleanup`]: cleans the nodes after an uninstall
 //! - [`bootstrap`]: creates a mesh for a cluster without seeds
 
 pub mod access;
 mod addresses;
+mod agent_pods;
 mod api;
 pub mod bootstrap;
+pub mod cleanup;
 pub mod cni;
 pub mod controller;
 mod direct;

@@ -30,14 +30,13 @@ pub(crate) use self::probation::Probation;
 pub(crate) use self::takeover::Takeover;
 use self::watches::Watches;
 use crate::addresses::{AddressWatches, Addresses};
-use crate::api::{Cluster, Kind};
+use crate::api::{Cluster, NODE};
 use crate::cni::{NodeDirs, STOPPED, install};
 use crate::direct::DirectCalls;
 use crate::node_socket::{self, Client, Request};
 use crate::plan::Plan;
 use crate::pods::Pods;
 
-const NODE: Kind = ("", "v1", "Node");
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// Timeout of single requests to the API server. The agent starts and stops without it.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +71,7 @@ impl NodeAgent {
         captures_addresses: Option<bool>,
     ) -> anyhow::Result<Self> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dirs.state_dir);
-        created.with_context(|| dirs.state_dir.display().to_string())?;
+        created.map_err(|error| install::unwritable(&dirs.state_dir, &error))?;
         let cluster = Cluster::connect()?;
         let stored = Plan::load(&dirs.state_dir);
 

@@ -137,9 +137,15 @@ pub(crate) struct PodStatus {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-struct Condition {
+pub(crate) struct Condition {
     r#type: String,
     status: String,
+}
+
+impl Condition {
+    pub(crate) fn is_true(&self, kind: &str) -> bool {
+        self.r#type == kind && self.status == "True"
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -166,7 +172,7 @@ impl Pod {
 
     /// The condition `Ready` is not used: the control plane clears it for all pods of a node that it cannot reach.
     pub(crate) fn is_ready(&self) -> bool {
-        let is_true = |kind: &str| self.status.conditions.iter().any(|one| one.r#type == kind && one.status == "True");
+        let is_true = |kind: &str| self.status.conditions.iter().any(|one| one.is_true(kind));
         is_true("ContainersReady") && self.spec.readiness_gates.iter().all(|gate| is_true(&gate.condition_type))
     }
 

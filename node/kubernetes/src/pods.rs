@@ -31,8 +31,6 @@ use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
 use crate::plan::{Plan, Workload};
 
-/// Mount of the host's `/var/run/netns`.
-const NETNS_DIR: &str = "/run/netns";
 /// Maximum number of `nft` processes at a time.
 const MAX_CONCURRENT_NFT: usize = 4;
 /// Minimum time between two comparisons of the rules of one pod.
@@ -403,7 +401,7 @@ impl Capture {
 }
 
 fn netns_path(name: &str) -> PathBuf {
-    Path::new(NETNS_DIR).join(name)
+    Path::new(cni::NETNS_DIR).join(name)
 }
 
 fn exists(sandbox: &Sandbox) -> bool {

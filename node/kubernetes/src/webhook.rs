@@ -1,8 +1,9 @@
-//! The admission webhook that adds sidecars to new pods.
+//! The admission webhook that adds sidecars to new pods, and keeps other labelled pods off nodes without an agent.
 //!
 //! Each replica makes a certificate of its own, and adds it to the `caBundle` of the webhook's configuration. So no key
 //! leaves a pod, and the chart renders the same each time.
 
+mod placement;
 mod queries;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
+use self::placement::Placement;
 use self::queries::QueryServer;
 use crate::api::{self, Cluster, Kind, Mirror, Objects, in_namespace};
 use crate::node_agent::address_capture;
@@ -63,7 +65,9 @@ pub async fn run(sidecar: Sidecar, port: u16, capture_addresses: Option<bool>) -
     let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
     tokio::spawn(queries.run(listener));
 
-    let router = Router::new().route("/inject", post(review)).layer(DefaultBodyLimit::max(MAX_REQUEST));
+    let place = post(placement::review).with_state(Placement::new(&cluster).await?);
+    let router =
+        Router::new().route("/inject", post(review)).route("/place", place).layer(DefaultBodyLimit::max(MAX_REQUEST));
     let listener = crate::gateway::listen(port).await.with_context(|| format!("cannot listen on port {port}"))?;
     tracing::info!(port, "ready");
     tokio::select! {

@@ -87,8 +87,8 @@ table {TABLE} {{
     }
 
     /// Removes the rules, if there are any.
-    pub fn remove() -> Result<(), NftError> {
-        nftables::run_script(&find_nft(), &removal())
+    pub fn remove() -> io::Result<()> {
+        set_elements::delete_table(TABLE)
     }
 
     /// A query for the mesh gets another port before connection tracking sees it, and its response gets port 53 back. A

@@ -3,24 +3,23 @@
 //! Its files on a node are the plugin, its entry in the configuration of the main plugin, and the results that the
 //! container runtime keeps.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::unistd::{AccessFlags, access};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::cni::NodeDirs;
+use crate::cni::executable::{self, PLUGIN};
 use crate::replace_file;
 
-/// File name and `type` of the plugin.
-const PLUGIN: &str = "starling-cni";
-/// Directory beside it with the program and its libraries.
-const PLUGIN_FILES: &str = "starling-cni.d";
 /// Text that is added to the list of plugins. All other bytes of the file stay as they are.
 const ENTRY: &str = r#", {"type": "starling-cni"}"#;
 
@@ -47,65 +46,51 @@ fn config_files(dirs: &NodeDirs) -> Vec<PathBuf> {
 }
 
 /// The entries of a directory, by name.
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     paths
 }
 
-/// Fails if the directories are not those of the runtime. Changes nothing.
-pub(crate) fn check(dirs: &NodeDirs) -> anyhow::Result<()> {
+/// Returns the directory for the plugin, or why it cannot work on this node. Changes nothing.
+pub(crate) fn check(dirs: &NodeDirs) -> anyhow::Result<PathBuf> {
     let (path, text) = main_config(dirs)?;
     with_entry(&text).with_context(|| path.display().to_string())?;
-    main_bin_dir(dirs).map(drop)
-}
 
-fn main_bin_dir(dirs: &NodeDirs) -> anyhow::Result<&PathBuf> {
-    let (path, text) = main_config(dirs)?;
-    let config: Value = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
-    let main = config["plugins"][0]["type"].as_str().or_else(|| config["type"].as_str()).unwrap_or_default();
-    let Some(bin_dir) = dirs.cni_bin_dir.iter().find(|dir| dir.join(main).is_file()) else {
+    let config: Value = serde_json::from_str(&text)?;
+    let main = config["plugins"][0]["type"].as_str().unwrap_or_default();
+    // On k3s, a plugin is a link to a directory that the agent's container lacks.
+    let Some(bin_dir) = dirs.cni_bin_dir.iter().find(|dir| dir.join(main).symlink_metadata().is_ok()) else {
         let searched: Vec<_> = dirs.cni_bin_dir.iter().map(|dir| dir.display().to_string()).collect();
         bail!("the CNI plugin '{main}' is not in {}; the chart's cni.binDir sets it", searched.join(" or "));
     };
-    Ok(bin_dir)
+
+    for dir in [&dirs.cni_conf_dir, bin_dir] {
+        access(dir, AccessFlags::W_OK).map_err(|error| unwritable(dir, &error.into()))?;
+    }
+    ensure!(!statvfs(bin_dir)?.flags().contains(FsFlags::ST_NOEXEC), "{} is mounted noexec", bin_dir.display());
+    Ok(bin_dir.clone())
 }
 
-/// Copies this program to the directory of the main plugin. Hosts have other C libraries than the image, so its loader
-/// and libraries go along, and a script starts it with them.
+/// Explains why the agent cannot write to a directory of its node.
+pub(crate) fn unwritable(dir: &Path, error: &io::Error) -> anyhow::Error {
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    let hint = if is_denied { "; with SELinux, set the chart's nodeAgent.seLinuxOptions.type=spc_t" } else { "" };
+    anyhow!("cannot write to {}: {error}{hint}", dir.display())
+}
+
+/// Installs the plugin beside the main one, and starts it once: a plugin that cannot start would fail every new pod.
 pub(crate) fn install_plugin(dirs: &NodeDirs) -> anyhow::Result<()> {
-    let bin_dir = main_bin_dir(dirs)?;
-    let copies = bin_dir.join(PLUGIN_FILES);
-    fs::create_dir_all(&copies).with_context(|| copies.display().to_string())?;
-    let mut command = vec![copies.join("starling")];
-    update_file(&command[0], &fs::read("/proc/self/exe")?)?;
-    let maps = fs::read_to_string("/proc/self/maps")?;
-    let libraries = maps.lines().filter(|line| line.contains(" r-xp ") && line.contains(".so"));
-    for library in libraries.filter_map(|line| line.split_whitespace().nth(5)) {
-        let name = library.rsplit('/').next().unwrap_or_default();
-        update_file(&copies.join(name), &fs::read(library)?)?;
-        if name.starts_with("ld-") {
-            command.splice(..0, [copies.join(name), "--library-path".into(), copies.clone()]);
-        }
-    }
-    command.push("cni".into());
+    let bin_dir = check(dirs)?;
     let options = [
-        ("--state-dir", &dirs.state_dir),
+        ("--state-dir", dirs.state_dir.as_path()),
         ("--cni-conf-dir", &dirs.cni_conf_dir),
-        ("--cni-bin-dir", bin_dir),
+        ("--cni-bin-dir", &bin_dir),
         ("--kubelet-dir", &dirs.kubelet_dir),
     ];
-    command.extend(options.into_iter().flat_map(|(option, value)| [option.into(), value.clone()]));
-    let quoted = command.iter().map(|word| format!("'{}'", word.to_string_lossy().replace('\'', r"'\''")));
-    let script = format!("#!/bin/sh\nexec {}\n", quoted.collect::<Vec<_>>().join(" "));
-    update_file(&bin_dir.join(PLUGIN), script.as_bytes())
-}
+    executable::write(&bin_dir, &options)?;
 
-fn update_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    if fs::read(path).is_ok_and(|present| present == content) {
-        return Ok(());
-    }
-    replace_file(path, content, 0o755).with_context(|| path.display().to_string())
+    executable::try_out(&bin_dir).inspect_err(|_| remove_entries(dirs))
 }
 
 /// Appends the plugin to the configuration that the runtime uses, unless it is there.
@@ -116,7 +101,7 @@ pub(crate) fn add_entry(dirs: &NodeDirs) -> anyhow::Result<Entry> {
     Ok(Entry::Added)
 }
 
-fn rewrite(path: &Path, text: &str) -> std::io::Result<()> {
+fn rewrite(path: &Path, text: &str) -> io::Result<()> {
     replace_file(path, text.as_bytes(), fs::metadata(path)?.permissions().mode())
 }
 
@@ -128,7 +113,10 @@ fn with_entry(text: &str) -> anyhow::Result<Option<String>> {
         plugins: Vec<&'t RawValue>,
     }
     let plugins = serde_json::from_str::<List<'_>>(text)?.plugins;
-    let last = plugins.last().context("the file has no list of plugins to append to")?.get();
+    let last = plugins
+        .last()
+        .context("the file has no list of plugins to append to, as with Multus; use sidecars on such nodes")?
+        .get();
     if plugins.iter().any(|raw| serde_json::from_str(raw.get()).is_ok_and(|plugin: Value| plugin["type"] == PLUGIN)) {
         return Ok(None);
     }
@@ -169,9 +157,15 @@ pub(crate) fn remove_entries(dirs: &NodeDirs) {
 pub(crate) fn uninstall(dirs: &NodeDirs) {
     remove_entries(dirs);
     for dir in &dirs.cni_bin_dir {
-        // Only one of the directories has them.
-        let _ = (fs::remove_file(dir.join(PLUGIN)), fs::remove_dir_all(dir.join(PLUGIN_FILES)));
+        executable::remove(dir);
     }
+}
+
+/// A configuration that names the plugin, or the plugin itself.
+pub(super) fn leftover(dirs: &NodeDirs) -> Option<PathBuf> {
+    let has_entry = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| without_entry(&text).is_some());
+    let mut plugins = dirs.cni_bin_dir.iter().map(|dir| dir.join(PLUGIN));
+    config_files(dirs).into_iter().find(has_entry).or_else(|| plugins.find(|path| path.exists()))
 }
 
 pub(super) fn result_files(dirs: &NodeDirs) -> Vec<PathBuf> {
@@ -222,13 +216,33 @@ mod tests {
     }
 
     #[test]
-    fn running_plugin_keeps_its_file_while_it_is_replaced() {
+    fn main_plugin_may_be_a_link_that_leaves_the_container() {
         let (_root, dirs) = node();
-        let path = dirs.cni_bin_dir[0].join(PLUGIN);
-        update_file(&path, b"old").unwrap();
-        // Writing to the file of a running program would fail with ETXTBSY.
-        let running = fs::File::open(&path).unwrap();
-        update_file(&path, b"new").unwrap();
-        assert_eq!([std::io::read_to_string(running).unwrap(), fs::read_to_string(path).unwrap()], ["old", "new"]);
+        fs::write(dirs.cni_conf_dir.join("10-a.conflist"), CONFIG).unwrap();
+        std::os::unix::fs::symlink("/missing/k3s/bin/cni", dirs.cni_bin_dir[0].join("bridge")).unwrap();
+        assert_eq!(check(&dirs).unwrap(), dirs.cni_bin_dir[0]);
+    }
+
+    #[test]
+    fn node_with_a_single_plugin_is_left_unchanged() {
+        let (_root, dirs) = node();
+        fs::write(dirs.cni_conf_dir.join("00-multus.conf"), r#"{"type": "multus-shim"}"#).unwrap();
+        fs::write(dirs.cni_bin_dir[0].join("multus-shim"), "").unwrap();
+
+        assert!(format!("{:#}", install_plugin(&dirs).unwrap_err()).contains("use sidecars"));
+        assert_eq!(leftover(&dirs), None);
+    }
+
+    #[test]
+    fn plugin_that_does_not_respond_loses_its_entry() {
+        let (_root, dirs) = node();
+        let config = dirs.cni_conf_dir.join("10-a.conflist");
+        fs::write(&config, CONFIG).unwrap();
+        fs::write(dirs.cni_bin_dir[0].join("bridge"), "").unwrap();
+        add_entry(&dirs).unwrap();
+
+        // The program of this test is no plugin.
+        assert!(install_plugin(&dirs).unwrap_err().to_string().contains("does not start"));
+        assert_eq!(fs::read_to_string(config).unwrap(), CONFIG);
     }
 }

@@ -2,10 +2,7 @@
 
 use super::API_TIMEOUT;
 use super::watches::Watches;
-use crate::api::{self, Cluster, Kind};
-
-const DAEMON_SET: Kind = ("apps", "v1", "DaemonSet");
-const DAEMON_SET_NAME: &str = "starling-node";
+use crate::api::{self, Cluster, DAEMON_SET, DAEMON_SET_NAME};
 
 /// Why an agent has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

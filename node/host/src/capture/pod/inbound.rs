@@ -106,8 +106,8 @@ impl NodeRules {
     }
 
     /// Removes the rules, if there are any.
-    pub fn remove() -> Result<(), NftError> {
-        Self::default().install()
+    pub fn remove() -> std::io::Result<()> {
+        super::set_elements::delete_table(NODE_TABLE)
     }
 
     /// The chain runs after source NAT. It also flags the node's own calls to a cluster IP, which an exported Service causes.

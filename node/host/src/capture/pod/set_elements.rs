@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
 use crate::netlink::{self, MAX_LIST_PART, NLM_F_REQUEST, encode_attribute};
@@ -16,6 +17,8 @@ const NFNL_MSG_BATCH_END: u16 = 17;
 const BATCH_HEADER: [u8; 4] = [0, 0, 0, 10];
 /// `nfgenmsg` with `NFPROTO_INET`.
 pub(super) const FAMILY_HEADER: [u8; 4] = [1, 0, 0, 0];
+const NFT_MSG_DELTABLE: u16 = 0x0a02;
+const NFTA_TABLE_NAME: u16 = 1;
 const NFT_MSG_NEWSETELEM: u16 = 0x0a0c;
 pub(super) const NFT_MSG_GETSETELEM: u16 = 0x0a0d;
 const NFT_MSG_DELSETELEM: u16 = 0x0a0e;
@@ -54,11 +57,15 @@ impl SetWriter {
 
     fn change(&self, kind: u16, set: &str, keys: &[Vec<u8>]) -> io::Result<()> {
         for keys in keys.chunks(MAX_KEYS_PER_REQUEST) {
-            let begin = netlink::message(NFNL_MSG_BATCH_BEGIN, NLM_F_REQUEST, &BATCH_HEADER);
-            let end = netlink::message(NFNL_MSG_BATCH_END, NLM_F_REQUEST, &BATCH_HEADER);
-            self.send(&[begin, request(kind, set, keys), end].concat())?;
+            self.commit(request(kind, set, keys))?;
         }
         Ok(())
+    }
+
+    fn commit(&self, request: Vec<u8>) -> io::Result<()> {
+        let begin = netlink::message(NFNL_MSG_BATCH_BEGIN, NLM_F_REQUEST, &BATCH_HEADER);
+        let end = netlink::message(NFNL_MSG_BATCH_END, NLM_F_REQUEST, &BATCH_HEADER);
+        self.send(&[begin, request, end].concat())
     }
 
     /// The kernel has queued its acknowledgement when `sendto` returns.
@@ -72,6 +79,21 @@ impl SetWriter {
                 return Ok(());
             }
         }
+    }
+}
+
+/// Deletes a table, if it exists. The CNI plugin does this on hosts that may lack `nft`.
+pub(super) fn delete_table(table: &str) -> io::Result<()> {
+    let name = format!("{}\0", table.trim_start_matches("inet "));
+    let mut body = FAMILY_HEADER.to_vec();
+    body.extend(encode_attribute(NFTA_TABLE_NAME, name.as_bytes()));
+
+    let request = netlink::message(NFT_MSG_DELTABLE, NLM_F_REQUEST | NLM_F_ACK, &body);
+    let Err(error) = SetWriter::open().and_then(|writer| writer.commit(request)) else { return Ok(()) };
+    match error.raw_os_error().map(Errno::from_raw) {
+        // The last two come from a kernel without nftables.
+        Some(Errno::ENOENT | Errno::EPROTONOSUPPORT | Errno::EOPNOTSUPP) => Ok(()),
+        _ => Err(error),
     }
 }
 

@@ -1,0 +1,62 @@
+//! The pods of the node agents, as the other components see them.
+
+use serde::Deserialize;
+use tokio::sync::watch;
+
+use crate::api::{self, Cluster, Mirror};
+use crate::objects::Condition;
+
+const SELECTOR: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component=node";
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct AgentPod {
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    node_name: String,
+}
+
+/// The status of a pod or a node.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    conditions: Vec<Condition>,
+}
+
+impl Status {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.conditions.iter().any(|condition| condition.is_true("Ready"))
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct AgentPods(watch::Receiver<Mirror<AgentPod>>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AgentState {
+    Absent,
+    NotReady,
+    Ready,
+}
+
+impl AgentPods {
+    /// Returns once the pods are known.
+    pub(crate) async fn watch(cluster: &Cluster) -> anyhow::Result<Self> {
+        let mut pods = api::mirror(cluster.api(api::POD, Some(cluster.namespace())), "", SELECTOR);
+        pods.wait_for(|pods| pods.objects.is_some()).await?;
+        Ok(Self(pods))
+    }
+
+    /// During an upgrade a node has two agents, and one that is ready is enough.
+    pub(crate) fn state_on(&self, node: &str) -> AgentState {
+        let pods = self.0.borrow();
+        let on_node = pods.objects.iter().flat_map(|pods| pods.values()).filter(|pod| pod.spec.node_name == node);
+        let states = on_node.map(|pod| if pod.status.is_ready() { AgentState::Ready } else { AgentState::NotReady });
+        states.max().unwrap_or(AgentState::Absent)
+    }
+}
