@@ -61,16 +61,23 @@ def occupy(mesh: Mesh, node: str, address: str) -> None:
 
 @contextlib.contextmanager
 def stopped_upgrade(mesh: Mesh, command: str, undo: str = ROLLBACK) -> Iterator[tuple[str, str]]:
-    """Yields the old and the new pod of the first node. Then expects no other new pod, and the old containers still in place."""
+    """Yields the old and the new pod of the first node. Then expects the other node untouched, and the old containers still in place."""
     before = agents(mesh)
-    mesh.run(command)
-    (new,) = wait("a new pod", lambda: agents(mesh).keys() - before.keys())
-    node = wait("its node", lambda: agents(mesh)[new]["spec"].get("nodeName"))
-    yield next(name for name, agent in before.items() if agent["spec"]["nodeName"] == node), new
+    drains = {name: log_of(mesh, name).count("Replaced") for name in before}
+    mesh.run(f"""{command}
+        generation=$(kubectl -n starling get daemonset/starling-node -o jsonpath={{.metadata.generation}})
+        kubectl -n starling wait daemonset/starling-node --for=jsonpath={{.status.observedGeneration}}=$generation --timeout=90s""")
 
-    assert agents(mesh).keys() == {new, *before}
+    # Each node whose pod is younger than `minReadySeconds` gets a new pod at once.
+    _, new = min(wait("a new pod", lambda: [(agent["metadata"]["creationTimestamp"], name) for name, agent in agents(mesh).items() if name not in before]))
+    node = wait("its node", lambda: agents(mesh)[new]["spec"].get("nodeName"))
+    old, other = sorted(before, key=lambda name: before[name]["spec"]["nodeName"] != node)
+    yield old, new
+
+    assert log_of(mesh, other).count("Replaced") == drains[other]
     both_serve(mesh)
-    mesh.run(f"{undo} && kubectl -n starling wait pod/{new} --for=delete --timeout=90s")
+    mesh.run(undo)
+    finish_rollout(mesh)
     after = agents(mesh)
     assert after.keys() == before.keys()
     for agent in after.values():

@@ -1,7 +1,8 @@
 //! What a new agent learns from the other pods of its `DaemonSet` before it asks for the handover.
 //!
-//! Kubernetes deletes a previous pod as soon as it is not ready, and then starts on the next node. Pods of older charts
-//! become unready during their drain. Their successors therefore take turns by themselves, and check their memory limit.
+//! New agents take turns by themselves, because `maxSurge` does not count two kinds of nodes: those whose previous pod has
+//! been ready for less than `minReadySeconds`, and those whose previous pod is from an older chart. The latter becomes
+//! unready during its drain and is deleted, so there is no fallback to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
-use tokio::sync::watch;
 
 use crate::api::{self, Cluster, Mirror};
 
@@ -17,7 +17,7 @@ const AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/componen
 const REVISION_LABEL: &str = "controller-revision-hash";
 /// `failureThreshold` of a readiness probe that outlasts a handover.
 const MIN_FAILURE_THRESHOLD: u32 = 30;
-/// Time for which the agents that started earlier must have been ready.
+/// Time for which earlier agents must have been ready, if there is no fallback.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 /// The limit of this container, for both versions of control groups.
 const MEMORY_LIMIT_FILES: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
@@ -25,40 +25,50 @@ const MIN_MEMORY_MIB: u64 = 64;
 
 /// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
 pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow::Result<BTreeSet<u16>> {
-    let api = || cluster.api(api::POD, Some(cluster.namespace()));
-    let mut previous = listed(&mut api::mirror(api(), &format!("spec.nodeName={node_name}"), AGENTS)).await?;
+    let mut pods = api::mirror::<AgentPod>(cluster.api(api::POD, Some(cluster.namespace())), "", AGENTS);
+    pods.wait_for(|mirror| mirror.objects.is_some()).await?;
+
+    let mut previous: Vec<_> = all(&pods.borrow()).filter(|pod| pod.spec.node_name == node_name).cloned().collect();
     previous.sort_by(|a, b| a.order().cmp(&b.order()));
     let own = previous.pop().context("the API server lists no agent on this node")?;
 
-    if !previous.iter().all(AgentPod::outlasts_handover) {
+    let has_fallback = previous.iter().all(AgentPod::outlasts_handover);
+    if !has_fallback {
         check_memory_limit()?;
-        wait_for_earlier_agents(&own, api::mirror(api(), "", AGENTS)).await?;
-    }
-    Ok(previous.iter().flat_map(AgentPod::ports).collect())
-}
-
-async fn listed(pods: &mut watch::Receiver<Mirror<AgentPod>>) -> anyhow::Result<Vec<AgentPod>> {
-    let mirror = pods.wait_for(|mirror| mirror.objects.is_some()).await?;
-    Ok(mirror.objects.iter().flat_map(BTreeMap::values).cloned().collect())
-}
-
-async fn wait_for_earlier_agents(own: &AgentPod, mut pods: watch::Receiver<Mirror<AgentPod>>) -> anyhow::Result<()> {
-    let unready = |mirror: &Mirror<AgentPod>| {
-        let mut all = mirror.objects.iter().flat_map(BTreeMap::values);
-        all.find(|pod| pod.precedes(own) && !pod.is_ready()).map(|pod| pod.metadata.name.clone())
-    };
-    if !listed(&mut pods).await?.iter().any(|pod| pod.precedes(own)) {
-        return Ok(());
     }
 
+    let is_first = !all(&pods.borrow()).any(|pod| pod.precedes(&own));
+    let stable_time = if has_fallback || is_first { Duration::ZERO } else { STABLE_TIME };
+    let unfinished = |pods: &Mirror<AgentPod>| unfinished_upgrade(pods, &own, has_fallback);
     loop {
-        let pod = match tokio::time::timeout(STABLE_TIME, pods.wait_for(|mirror| unready(mirror).is_some())).await {
-            Ok(mirror) => unready(&*mirror?),
-            Err(_) => return Ok(()),
-        };
-        tracing::info!(pod, "the previous agent keeps serving until the new agent of another node is ready");
-        pods.wait_for(|mirror| unready(mirror).is_none()).await?;
+        let pod = unfinished(&pods.borrow());
+        if pod.is_some() {
+            tracing::info!(pod, "waiting for the upgrade of another node");
+            pods.wait_for(|pods| unfinished(pods).is_none()).await?;
+        }
+
+        match tokio::time::timeout(stable_time, pods.wait_for(|pods| unfinished(pods).is_some())).await {
+            Ok(changed) => drop(changed?),
+            Err(_) => return Ok(previous.iter().flat_map(AgentPod::ports).collect()),
+        }
     }
+}
+
+fn all(pods: &Mirror<AgentPod>) -> impl Iterator<Item = &AgentPod> {
+    pods.objects.iter().flat_map(BTreeMap::values)
+}
+
+/// The name of an earlier pod of this rollout that has not proved itself. Kubernetes deletes the previous pod of a node that
+/// is off or broken, so such a node does not count.
+fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, has_fallback: bool) -> Option<String> {
+    let outdated =
+        all(pods).filter(|pod| pod.revision() != own.revision() && pod.metadata.deletion_timestamp.is_none());
+    let outdated_nodes: BTreeSet<_> = outdated.map(|pod| &pod.spec.node_name).collect();
+
+    let mut earlier = all(pods).filter(|pod| pod.precedes(own));
+    let found =
+        earlier.find(|pod| outdated_nodes.contains(&pod.spec.node_name) || (!has_fallback && pod.runs_unready()));
+    found.map(|pod| pod.metadata.name.clone())
 }
 
 fn check_memory_limit() -> anyhow::Result<()> {
@@ -84,17 +94,19 @@ impl AgentPod {
         (&self.metadata.creation_timestamp, &self.metadata.name)
     }
 
-    /// Whether this pod has started earlier in the same rollout. On a node that is off, a pod stays pending.
+    fn revision(&self) -> Option<&String> {
+        self.metadata.labels.get(REVISION_LABEL)
+    }
+
     fn precedes(&self, other: &Self) -> bool {
-        self.metadata.labels.get(REVISION_LABEL) == other.metadata.labels.get(REVISION_LABEL)
+        self.revision() == other.revision()
             && self.metadata.deletion_timestamp.is_none()
-            && self.status.phase == "Running"
             && self.order() < other.order()
     }
 
-    /// Unlike the pod's condition, this stays true if its node fails later.
-    fn is_ready(&self) -> bool {
-        self.status.container_statuses.iter().all(|container| container.ready)
+    /// Unlike the pod's condition, the status of a container stays if its node fails.
+    fn runs_unready(&self) -> bool {
+        self.status.phase == "Running" && self.status.container_statuses.iter().any(|container| !container.ready)
     }
 
     fn outlasts_handover(&self) -> bool {
@@ -127,8 +139,9 @@ struct Metadata {
 }
 
 #[derive(Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Spec {
+    node_name: String,
     containers: Vec<Container>,
 }
 
@@ -171,21 +184,35 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn only_running_earlier_pods_of_the_same_rollout_are_waited_for() {
-        let pod = |name: &str, second: u8, revision: &str, phase: &str| -> AgentPod {
-            let created = format!("2026-01-01T00:00:0{second}Z");
-            let metadata = json!({"name": name, "creationTimestamp": created, "labels": {REVISION_LABEL: revision}});
-            serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap()
-        };
-        let own = pod("b", 5, "new", "Running");
+    fn pod(name: &str, revision: &str, phase: &str, is_ready: bool) -> AgentPod {
+        let metadata = json!({"name": name, "labels": {REVISION_LABEL: revision}});
+        let status = json!({"phase": phase, "containerStatuses": [{"ready": is_ready}]});
+        serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "node1"}, "status": status})).unwrap()
+    }
 
-        assert!(pod("c", 4, "new", "Running").precedes(&own));
-        assert!(pod("a", 5, "new", "Running").precedes(&own));
-        assert!(!own.precedes(&own));
-        assert!(!pod("c", 5, "new", "Running").precedes(&own));
-        assert!(!pod("a", 4, "old", "Running").precedes(&own));
-        assert!(!pod("a", 4, "new", "Pending").precedes(&own));
+    fn must_wait(others: &[&AgentPod], has_fallback: bool) -> bool {
+        let objects = others.iter().map(|&pod| ((String::new(), pod.metadata.name.clone()), pod.clone())).collect();
+        let pods = Mirror { objects: Some(objects), error: None };
+        unfinished_upgrade(&pods, &pod("m", "new", "Running", false), has_fallback).is_some()
+    }
+
+    #[test]
+    fn agent_waits_while_an_earlier_node_has_both_pods() {
+        let old = pod("a", "old", "Running", true);
+        let earlier = pod("b", "new", "Running", true);
+
+        assert!(must_wait(&[&old, &earlier], true));
+        assert!(!must_wait(&[&earlier], true));
+        assert!(!must_wait(&[&old, &pod("z", "new", "Running", false)], true));
+    }
+
+    #[test]
+    fn agent_without_a_fallback_also_waits_for_a_failed_one_but_not_for_a_node_that_is_off() {
+        let failed = pod("b", "new", "Running", false);
+
+        assert!(must_wait(&[&failed], false));
+        assert!(!must_wait(&[&failed], true));
+        assert!(!must_wait(&[&pod("b", "new", "Pending", false)], false));
     }
 
     #[test]
