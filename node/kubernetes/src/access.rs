@@ -47,12 +47,20 @@ pub struct AccessOptions {
 impl AccessOptions {
     /// Reads a Secret of the namespace. `hint` applies if that is forbidden.
     pub async fn secret(&self, name: &str, hint: &str) -> Result<Option<serde_json::Value>, TunnelError> {
-        ApiServer::log_in(KubeContext::load(self)?, self).await?.secret(name, hint).await
+        self.log_in(self.load_context()?).await?.secret(name, hint).await
     }
 
     /// Reads the issuer and the keys of the cluster's pod tokens.
     pub async fn trust(&self) -> Result<ClusterTrust, TunnelError> {
-        ApiServer::log_in(KubeContext::load(self)?, self).await?.trust().await
+        self.log_in(self.load_context()?).await?.trust().await
+    }
+
+    fn load_context(&self) -> Result<KubeContext, TunnelError> {
+        KubeContext::load(self.kubeconfig.clone(), self.context.clone())
+    }
+
+    async fn log_in(&self, context: KubeContext) -> Result<ApiServer, TunnelError> {
+        ApiServer::log_in(context, self.namespace.clone(), self.timeout).await
     }
 }
 
@@ -124,8 +132,8 @@ impl fmt::Debug for ClusterTunnel {
 
 impl Dialer {
     async fn dial(self: Arc<Self>) -> Result<Arc<Session>, TunnelError> {
-        let context = self.context.get_or_init(|| KubeContext::load(&self.options)).clone()?;
-        let server = ApiServer::log_in(context, &self.options).await?;
+        let context = self.context.get_or_init(|| self.options.load_context()).clone()?;
+        let server = self.options.log_in(context).await?;
 
         let previous = self.last_agent.lock().as_ref().map(|agent| agent.name().to_owned());
         let session = match &previous {

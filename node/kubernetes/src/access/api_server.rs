@@ -15,7 +15,6 @@ use serde_json::Value;
 use starling_admin::{TunnelError, TunnelErrorKind};
 use tower::BoxError;
 
-use super::AccessOptions;
 use super::kubeconfig::KubeContext;
 use crate::bootstrap::ClusterTrust;
 
@@ -33,7 +32,11 @@ pub(super) struct ApiServer {
 
 impl ApiServer {
     /// Runs the credential plugin, if there is one. That has no timeout, because it may wait for the user.
-    pub(super) async fn log_in(context: KubeContext, options: &AccessOptions) -> Result<Self, TunnelError> {
+    pub(super) async fn log_in(
+        context: KubeContext,
+        namespace: String,
+        timeout: Duration,
+    ) -> Result<Self, TunnelError> {
         let config = context.config.clone();
         let client = tokio::task::spawn_blocking(|| build_client(config)).await;
         let client = client.map_err(|error| TunnelErrorKind::Failed.error(error.to_string(), ""))?;
@@ -42,7 +45,7 @@ impl ApiServer {
             kube::Error::Auth(error) => credential_error(&context, &error),
             error => TunnelErrorKind::Failed.error(format!("context {}: {error}", context.name), LOGIN_HINT),
         })?;
-        Ok(Self { client, context, namespace: options.namespace.clone(), timeout: options.timeout })
+        Ok(Self { client, context, namespace, timeout })
     }
 
     pub(super) fn context_name(&self) -> &str {

@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use kube::config::{Kubeconfig, KubeconfigError};
 use starling_admin::{TunnelError, TunnelErrorKind};
 
-use super::AccessOptions;
-
 const FILE_HINT: &str = "name a valid kubeconfig with --kubeconfig FILE or KUBECONFIG";
 
 /// The server and the credentials of one context.
@@ -18,8 +16,8 @@ pub(super) struct KubeContext {
 }
 
 impl KubeContext {
-    pub(super) fn load(options: &AccessOptions) -> Result<Self, TunnelError> {
-        let files = options.kubeconfig.clone().map_or_else(default_files, |file| vec![file]);
+    pub(super) fn load(file: Option<PathBuf>, name: Option<String>) -> Result<Self, TunnelError> {
+        let files = file.map_or_else(default_files, |file| vec![file]);
         let mut kubeconfig = merge(&files)?;
 
         let known: Vec<&str> = kubeconfig.contexts.iter().map(|context| context.name.as_str()).collect();
@@ -28,7 +26,7 @@ impl KubeContext {
         }
 
         let hint = format!("choose one with --context: {}", known.join(", "));
-        let Some(name) = options.context.clone().or(kubeconfig.current_context.take()) else {
+        let Some(name) = name.or(kubeconfig.current_context.take()) else {
             return Err(TunnelErrorKind::Failed.error("the kubeconfig has no current context", hint));
         };
         if !known.contains(&name.as_str()) {
