@@ -64,10 +64,12 @@ def test_debug_copy(mesh: Mesh) -> None:
 def test_service_names(mesh: Mesh) -> None:
     with step("a pod of the account `app.worker` calls a Service name through the mesh, from its first call on"):
         script = "wget -O- http://orders.shop/; sleep 1000"
-        mesh.apply(account("app.worker", "jobs"), pod("worker", "jobs", script, serviceAccountName="app.worker"))
+        worker = pod("worker", "jobs", script, serviceAccountName="app.worker")
+        worker["spec"]["containers"][0]["ports"] = [{"containerPort": 9000}]
+        mesh.apply(account("app.worker", "jobs"), worker)
         mesh.until("kubectl -n jobs logs worker -c main | grep 'orders on'")
         assert "(127.77." in mesh.run("kubectl -n jobs logs worker -c main")
-        mesh.until("starling edges | grep 'app-worker--f0abcb232ff1f805.jobs.*orders.shop'")
+        mesh.until("kubectl -n jobs exec worker -c starling -- starling edges | grep 'app-worker--f0abcb232ff1f805.jobs.*orders.shop'")
         mesh.until(connects_to("worker", "host", "127.77."))
     with step("a pod that uses the port itself calls directly, unless it has `capture: nftables`"):
         mesh.run(connects_to("host", "orders.shop", "10.96."))
