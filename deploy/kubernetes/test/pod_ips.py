@@ -66,7 +66,7 @@ def check_plan(mesh: Mesh) -> None:
     """`plan` shows a call to an undeclared port that the policy of another Service of the pod would deny"""
     expect(mesh, "other", "db-1.peers:9090", "db-1:9090")
     (mesh.files / "peers.json").write_text(policy("peers", "db"))
-    mesh.until(f"(starling plan -f {mesh.files}/peers.json || :) | tee /dev/stderr | grep other.shop | grep 9090 | grep denied")
+    mesh.until(f"(starling --kube-node node2 plan -f {mesh.files}/peers.json || :) | tee /dev/stderr | grep other.shop | grep 9090 | grep denied")
 
 
 def check_gateway(mesh: Mesh) -> None:
