@@ -451,7 +451,7 @@ spec:
       priorityClassName: "system-node-critical"
       nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations: [{"operator":"Exists"}]
-      terminationGracePeriodSeconds: 35
+      terminationGracePeriodSeconds: 55
       containers:
         - name: agent
           image: "localhost/starling:0.2.0"

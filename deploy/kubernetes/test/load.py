@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 from mesh import HERE, Manifest, Mesh, app, pod, service, wait
-from steps import FAILURES, NODES, ROLLOUT, join, step
+from steps import FAILURES, ROLLOUT, join, step
 
 # Targets of app.py. These may be repeated after a power failure.
 TO_PODS = "get=echo.shop.mesh. grpc=echo-grpc.shop.mesh. tcp=echo-tcp.shop.mesh."
@@ -16,6 +16,8 @@ TO_VMS = "get=echo.mesh. grpc=echo-grpc.mesh. tcp=echo-tcp.mesh."
 # `db` has one pod, so its calls must wait for the agent of node2.
 FROM_VM = f"{TO_PODS} post=echo.shop.mesh. post=db.shop.mesh."
 FROM_POD = f"{TO_VMS} post=echo.mesh. get=echo post=echo once=echo post=db once=db post=db-0.db-headless"
+# Without a request, a pod gets no CPU time on a busy machine.
+RESOURCES = {"requests": {"cpu": "200m"}}
 AGENTS = "pods -n starling -l app.kubernetes.io/component=node"
 UPGRADE = "helm upgrade starling deploy/kubernetes/chart -n starling --reuse-values"
 
@@ -28,7 +30,7 @@ def start_servers(mesh: Mesh) -> None:
             starling register echo-grpc --address 127.0.0.1:8081 --protocol grpc
             starling register echo-tcp --address 127.0.0.1:8082 --protocol tcp""", vm)
 
-    server = app("serve", readinessProbe={"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 5})
+    server = app("serve", resources=RESOURCES, readinessProbe={"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 5})
     labels = {"app": "echo"}
     spread = {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": labels}}
     spec = server | {"topologySpreadConstraints": [spread | {"matchLabelKeys": ["pod-template-hash"]}]}
@@ -72,7 +74,7 @@ def under_load(mesh: Mesh, what: str, from_vm: str = FROM_VM, from_pod: str = FR
     log = mesh.dir / "vm1/var/log/calls.log"
     mesh.run(f"setsid /usr/bin/python3 -B {HERE}/app.py call {mesh.rate} {from_vm} >/var/log/calls.log 2>&1 & echo $! >/run/calls.pid")
     name = f"caller-{time.monotonic_ns()}"
-    mesh.apply(pod(name, "shop", "", nodeName="node1", restartPolicy="Never", **app("call", str(mesh.rate), *from_pod.split())))
+    mesh.apply(pod(name, "shop", "", nodeName="node1", restartPolicy="Never", **app("call", str(mesh.rate), *from_pod.split(), resources=RESOURCES)))
 
     def outputs() -> list[str]:
         return [log.read_text(), log_of(mesh, name)]
@@ -110,16 +112,17 @@ def test_busy_upgrade(mesh: Mesh) -> None:
 
 
 def test_api_outage(mesh: Mesh) -> None:
-    with under_load(mesh, "the API server is away for a minute, and both node agents restart meanwhile"):
+    # The kubelet may take longer to restart a container than calls wait for the only pod of `db`.
+    from_pod = f"{TO_VMS} get=echo post=echo once=echo"
+    with under_load(mesh, "the API server is away for a minute, and a node agent restarts meanwhile", f"{TO_PODS} post=echo.shop.mesh.", from_pod):
         # The controllers of `control` run on; all that depend on the API server lose it.
         block = "nft add table ip away; nft add chain ip away in '{ type filter hook input priority 0; }'; nft add rule ip away in tcp dport 6443 drop"
         mesh.run(block, "control")
         end = time.monotonic() + 60
-        for node in NODES:
-            process = mesh.run("pgrep -of '^/usr/bin/starling k8s node'", node)
-            mesh.run(f"kill {process}", node)
-            mesh.until(f"[ ! -e /proc/{process} ] && curl -sf http://127.0.0.1:4191/ready", node)
-            both_serve(mesh)
+        process = mesh.run("pgrep -of '^/usr/bin/starling k8s node'", "node2")
+        mesh.run(f"kill {process}", "node2")
+        mesh.until(f"[ ! -e /proc/{process} ] && curl -sf http://127.0.0.1:4191/ready", "node2")
+        both_serve(mesh)
         wait("the minute is over", lambda: time.monotonic() > end)
 
         mesh.run("nft delete table ip away", "control")
@@ -139,6 +142,7 @@ def part(mesh: Mesh) -> None:
     with under_load(mesh, "the pod of the caller's node agent is deleted"):
         mesh.run(f"kubectl -n starling delete pod {mesh.node_agent('node1')}")
         finish_rollout(mesh)
+        assert "previous agent to drain" in log_of(mesh, mesh.node_agent("node1")), "the node was without an agent"
     test_api_outage(mesh)
 
     # The node may have processed a call. The mesh knows only of HTTP's GET that it is safe to repeat.

@@ -83,6 +83,9 @@ pub use workloads::cluster_ips::MeshSnapshot;
 
 /// Maximum time for the shards to close their connections to peers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum drain before a planned restart. A client that calls within it gets `Connection: close`, so none of its requests can
+/// cross the close of an idle connection.
+const MIN_RESTART_DRAIN: Duration = Duration::from_secs(2);
 const STOP_REASON: &str = "this node stops";
 
 /// A running node.
@@ -280,6 +283,9 @@ impl Node {
         self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
         let _ = membership.go_away(STOP_REASON).await;
         drain.start();
+        if successor != Successor::Unknown {
+            tokio::time::sleep(MIN_RESTART_DRAIN.min(timeout)).await;
+        }
         let (mut finished, ()) = tokio::join!(drain.settle(deadline), drain.exhaust_pools(deadline));
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;

@@ -155,26 +155,34 @@ impl NodeAgent {
         }
 
         let mut terminated = pin!(terminated);
-        let mut is_terminated = false;
+        let mut terminated_at: Option<Instant> = None;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let ending = loop {
             agent.pods.apply(&agent.plan).await;
             agent.respond_to_waiting();
             agent.report(watches.error());
+            if let Some(since) = terminated_at {
+                if agent.pods.sockets().len() == 0 {
+                    drain.start(Successor::Unknown);
+                } else if takeover::has_standby(&agent.dirs.state_dir)
+                    || since.elapsed() >= drain::delay(watches.has_next_agent(cluster.namespace()))
+                {
+                    drain.start(Successor::Expected);
+                }
+            }
+
             tokio::select! {
-                () = &mut terminated, if !is_terminated => {
-                    is_terminated = true;
-                    match ending_of(&cluster, &watches).await {
-                        Ending::Uninstalled => break Ending::Uninstalled,
-                        _ if agent.pods.sockets().len() == 0 => drain.start(Successor::Unknown),
-                        _ => drain.start(Successor::Expected),
+                () = &mut terminated, if terminated_at.is_none() => {
+                    terminated_at = Some(Instant::now());
+                    if ending_of(&cluster, &watches).await == Ending::Uninstalled {
+                        break Ending::Uninstalled;
                     }
                 }
                 pause = drain.next_pause() => match pause {
                     // A successor accepts the connections in the backlog.
                     Some(pause) => agent.set_paused(pause.is_paused && agent.successors.is_empty()),
-                    None if is_terminated => break Ending::Terminated,
+                    None if terminated_at.is_some() => break Ending::Terminated,
                     None => break Ending::Replaced,
                 },
                 () = watches.changed() => {

@@ -37,7 +37,7 @@ spec:
       priorityClassName: {{ $v.nodeAgent.priorityClassName | quote }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $v.nodeAgent.nodeSelector | toJson }}
       tolerations: {{ toJson $v.nodeAgent.tolerations }}
-      terminationGracePeriodSeconds: 35
+      terminationGracePeriodSeconds: 55
       containers:
         - name: agent
           image: {{ $v.image | quote }}

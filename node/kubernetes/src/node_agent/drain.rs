@@ -8,6 +8,12 @@ use tokio::sync::{mpsc, oneshot};
 /// Time for connections in the backlog to be accepted, after new ones are held back.
 const BACKLOG_TIME: Duration = Duration::from_millis(50);
 
+/// Time between SIGTERM and the drain, unless the next agent asks earlier. Kubernetes replaces a deleted pod at once, so the node
+/// need not be without an agent. The chart's grace period covers this time and the drain.
+pub(super) const fn delay(has_next_pod: bool) -> Duration {
+    Duration::from_secs(if has_next_pod { 20 } else { 2 })
+}
+
 /// Controls the drain of a node.
 pub(super) struct Drain {
     start: Option<oneshot::Sender<Successor>>,

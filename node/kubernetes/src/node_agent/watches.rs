@@ -70,6 +70,15 @@ impl Watches {
         agents.peek().is_some() && agents.all(|pod| pod.metadata.deletion_timestamp.is_some())
     }
 
+    /// True if a pod of the agent on this node is in its grace period, and another one is not.
+    pub(super) fn has_next_agent(&self, own_namespace: &str) -> bool {
+        let pods = self.pods.borrow();
+        let own = pods.objects.iter().flat_map(|pods| api::in_namespace(pods, own_namespace));
+        let agents = own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node"));
+        let terminate: Vec<_> = agents.map(|pod| pod.metadata.deletion_timestamp.is_some()).collect();
+        terminate.contains(&true) && terminate.contains(&false)
+    }
+
     pub(super) fn error(&self) -> Option<String> {
         let error = self.pods.borrow().error.clone();
         error.or_else(|| self.services.borrow().error.clone()).or_else(|| self.namespaces.borrow().error.clone())
