@@ -1,8 +1,9 @@
 //! The chained CNI plugin (CNI specification 1.1): holds a new pod back until the node agent has captured it. It has no
 //! credentials, and talks only to the agent's socket.
 
-mod executable;
+pub(crate) mod executable;
 pub(crate) mod install;
+pub(crate) mod kernel;
 mod removal;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ABSENCE: Duration = Duration::from_secs(20);
 /// and the same after an agent has stopped for a successor.
 const ABSENCE_AFTER_STOP: Duration = Duration::from_mins(5);
+/// File that the active agent has locked.
+pub(crate) const LOCK: &str = "agent.lock";
 /// File that an agent writes when it stops for a successor.
 pub(crate) const STOPPED: &str = "stopped";
 /// A volume that only pods of the agent have, below their directory of the kubelet.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use starling_agent::Node;
 
-use crate::cni::{NodeDirs, install};
+use crate::cni::{NodeDirs, executable, install, kernel};
 use crate::node_agent::{Ending, NodeAgent, Probation, Served, Takeover};
 
 /// Exists once an agent of this pod has been active, or has asked to be. Its volume outlives a container.
@@ -142,8 +142,11 @@ async fn pass_checks<L: NodeLauncher>(launcher: &mut L, prepared: &L::Prepared, 
         let checks = async {
             let own_ports = agent.wait_for_turn().await?;
             let dirs = dirs.clone();
-            tokio::task::spawn_blocking(move || install::check(&dirs)).await??;
-            launcher.check(prepared, &own_ports).await
+            let bin_dir = tokio::task::spawn_blocking(move || install::check(&dirs)).await??;
+            launcher.check(prepared, &own_ports).await?;
+
+            tokio::task::spawn_blocking(kernel::check).await??;
+            tokio::task::spawn_blocking(move || executable::try_out_copy(&bin_dir)).await?
         };
         let Err(error) = Box::pin(checks).await else { return };
 

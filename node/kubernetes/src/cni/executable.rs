@@ -4,12 +4,15 @@
 //! libraries of the image.
 
 use std::ffi::OsString;
-use std::fs;
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use starling_proto::atomic_file::{self, Draft};
 
 use crate::replace_file;
 
@@ -27,7 +30,7 @@ pub(super) fn write(bin_dir: &Path, options: &[(&str, &Path)]) -> anyhow::Result
     fs::create_dir_all(&copies).with_context(|| copies.display().to_string())?;
 
     let program = copies.join("starling");
-    update_file(&program, &fs::read("/proc/self/exe")?)?;
+    copy_file(Path::new("/proc/self/exe"), &program).with_context(|| program.display().to_string())?;
 
     let interpreter = match copy_libraries(&copies)? {
         Some(loader) => {
@@ -66,6 +69,42 @@ fn update_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     replace_file(path, content, 0o755).with_context(|| path.display().to_string())
 }
 
+/// Like [`update_file`], for a file that may exceed the container's memory limit.
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+    if has_same_content(from, to).unwrap_or(false) {
+        return Ok(());
+    }
+
+    let draft = Draft::new(to, atomic_file::PRIVATE)?;
+    draft.file().set_permissions(Permissions::from_mode(0o755))?;
+    io::copy(&mut File::open(from)?, &mut draft.file())?;
+    draft.replace(&[])
+}
+
+fn has_same_content(first: &Path, second: &Path) -> io::Result<bool> {
+    let mut first = BufReader::new(File::open(first)?);
+    let mut second = BufReader::new(File::open(second)?);
+    loop {
+        let chunk = first.fill_buf()?;
+        let is_same = chunk == second.fill_buf()?;
+        let length = chunk.len();
+        if !is_same || length == 0 {
+            return Ok(is_same);
+        }
+
+        first.consume(length);
+        second.consume(length);
+    }
+}
+
+/// Starts a temporary copy of the plugin. The installed one stays unchanged.
+pub(crate) fn try_out_copy(bin_dir: &Path) -> anyhow::Result<()> {
+    let dir = bin_dir.join(PLUGIN_FILES).join("trial");
+    let result = write(&dir, &[]).and_then(|()| try_out(&dir));
+    let _ = fs::remove_dir_all(dir);
+    result
+}
+
 /// Asks the plugin for its versions, as the runtime would. The container has its directory at the same path as the node.
 pub(super) fn try_out(bin_dir: &Path) -> anyhow::Result<()> {
     let plugin = bin_dir.join(PLUGIN);
@@ -98,6 +137,29 @@ pub fn script_arguments() -> Option<Vec<OsString>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn copy_that_differs_only_at_its_end_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
+        fs::write(&from, vec![7; 65_537]).unwrap();
+        fs::write(&to, vec![7; 65_536]).unwrap();
+
+        copy_file(&from, &to).unwrap();
+        assert_eq!(fs::read(to).unwrap(), fs::read(from).unwrap());
+    }
+
+    #[test]
+    fn failed_trial_keeps_the_installed_plugin() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(PLUGIN), "old").unwrap();
+
+        // The program of this test is no plugin.
+        assert!(try_out_copy(dir.path()).unwrap_err().to_string().contains("does not start"));
+        assert_eq!(fs::read_to_string(dir.path().join(PLUGIN)).unwrap(), "old");
+        assert_eq!(fs::read_dir(dir.path().join(PLUGIN_FILES)).unwrap().count(), 0);
+    }
 
     #[test]
     fn running_plugin_keeps_its_file_while_it_is_replaced() {

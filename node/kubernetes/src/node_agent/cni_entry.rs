@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::cni::NodeDirs;
 use crate::cni::install::{self, Entry};
+use crate::cni::{NodeDirs, kernel};
 
 /// An entry in the CNI configuration that was added this often within the window does not last.
 const MAX_REWRITES: usize = 4;
@@ -34,7 +34,12 @@ impl CniEntry {
     async fn install(&mut self, dirs: &NodeDirs) -> anyhow::Result<()> {
         if !self.has_plugin {
             let dirs = dirs.clone();
-            tokio::task::spawn_blocking(move || install::install_plugin(&dirs)).await??;
+            let installation = tokio::task::spawn_blocking(move || {
+                install::check(&dirs)?;
+                kernel::check()?;
+                install::install_plugin(&dirs)
+            });
+            installation.await??;
             self.has_plugin = true;
         }
         if install::add_entry(dirs)? == Entry::Added {

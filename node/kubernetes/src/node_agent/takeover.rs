@@ -12,11 +12,9 @@ use anyhow::Context;
 use starling_host::capture::PodSockets;
 use tokio::sync::oneshot;
 
-use crate::cni::STOPPED;
+use crate::cni::{LOCK, STOPPED};
 use crate::node_socket;
 
-/// File that the active agent has locked.
-const LOCK: &str = "agent.lock";
 /// File on which replaced agents hold a shared lock.
 const STANDBY_LOCK: &str = "standby.lock";
 const LOCK_INTERVAL: Duration = Duration::from_millis(10);
