@@ -207,7 +207,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Cleanup { template } => block_on(async {
             let _log = start_log(LevelFilter::INFO);
             for node in Box::pin(cleanup::run(&template)).await? {
-                tracing::warn!("{node} is not ready: its CNI plugin cleans it when a labelled pod starts there");
+                tracing::warn!("{node} is not ready: a pod stays to clean it when it returns");
             }
             Ok(())
         }),

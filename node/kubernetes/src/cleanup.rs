@@ -2,10 +2,10 @@
 //! keeps crashing cannot remove its own rules.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use kube::api::{DynamicObject, PostParams};
+use kube::api::{DeleteParams, DynamicObject, PostParams};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -13,6 +13,10 @@ use crate::agent_pods::{AgentPods, AgentState, Status};
 use crate::api::{self, Cluster};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum wait for an agent's pod to disappear. A finalizer can keep it.
+const AGENT_TIMEOUT: Duration = Duration::from_mins(1);
+/// Shorter than the Job's deadline, so that the log names the remaining nodes.
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -20,7 +24,8 @@ struct Node {
     status: Status,
 }
 
-/// Runs `template` once on each ready node that it selects. Returns the nodes that are not ready.
+/// Runs `template` once on each node that it selects. Returns the nodes that are not ready: their pods stay, and run
+/// when the node returns.
 pub async fn run(template: &str) -> anyhow::Result<Vec<String>> {
     let template: DynamicObject = serde_json::from_str(template).context("the pod template")?;
     let cluster = Cluster::connect()?;
@@ -36,32 +41,61 @@ pub async fn run(template: &str) -> anyhow::Result<Vec<String>> {
     let mut nodes = api::mirror::<Node>(cluster.api(api::NODE, None), "", &node_selector(&template));
     nodes.wait_for(|nodes| nodes.objects.is_some()).await?;
 
-    let mut started = BTreeMap::new();
+    let started = Instant::now();
+    let mut created = BTreeMap::<String, (String, String)>::new();
+    let mut finished = BTreeMap::new();
     loop {
-        let names = |is_ready: bool| -> Vec<String> {
-            let nodes = nodes.borrow();
-            let matching = nodes.objects.iter().flatten().filter(|(_, node)| node.status.is_ready() == is_ready);
-            matching.map(|((_, name), _)| name.clone()).collect()
-        };
+        let readiness: Vec<_> = nodes
+            .borrow()
+            .objects
+            .iter()
+            .flatten()
+            .map(|((_, name), node)| (name.clone(), node.status.is_ready()))
+            .collect();
+        let mut offline = Vec::new();
+        let mut problems = Vec::new();
 
-        let ready = names(true);
-        for node in &ready {
-            if !started.contains_key(node) && agents.state_on(node) == AgentState::Absent {
-                let mut pod = template.clone();
-                pod.data["spec"]["nodeName"] = json!(node);
-                let pod = pod_api.create(&PostParams::default(), &pod).await?;
-                started.insert(node.clone(), (namespace.to_owned(), pod.metadata.name.unwrap_or_default()));
+        for (node, is_ready) in readiness {
+            if finished.contains_key(&node) {
+                continue;
+            }
+
+            let Some(key) = created.get(&node) else {
+                problems.push(format!("{node} has no cleanup pod"));
+                if !is_ready || agents.state_on(&node) == AgentState::Absent || started.elapsed() > AGENT_TIMEOUT {
+                    match create_pod(&pod_api, template.clone(), &node).await {
+                        Ok(name) => drop(created.insert(node, (namespace.to_owned(), name))),
+                        Err(error) => problems.push(error.to_string()),
+                    }
+                }
+                continue;
+            };
+
+            let result = pods.borrow().objects.as_ref().and_then(|pods| outcome(pods.get(key)?));
+            match result {
+                Some(result) => {
+                    // A finished pod that stays does no harm.
+                    let _ = pod_api.delete(&key.1, &DeleteParams::default()).await;
+                    finished.insert(node, result);
+                }
+                None if is_ready => problems.push(format!("{node} is not clean: see the pod {}", key.1)),
+                None => offline.push(node),
             }
         }
 
-        let outcome_on = |node: &String| outcome(pods.borrow().objects.as_ref()?.get(started.get(node)?)?);
-        if let Some(outcomes) = ready.iter().map(outcome_on).collect::<Option<Vec<_>>>() {
-            let failures: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
-            ensure!(failures.is_empty(), "{}", failures.join("; "));
-            return Ok(names(false));
+        if problems.is_empty() || started.elapsed() > TIMEOUT {
+            problems.extend(finished.into_values().filter_map(Result::err));
+            ensure!(problems.is_empty(), "{}", problems.join("; "));
+            return Ok(offline);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the pod's name.
+async fn create_pod(api: &kube::Api<DynamicObject>, mut pod: DynamicObject, node: &str) -> kube::Result<String> {
+    pod.data["spec"]["nodeName"] = json!(node);
+    Ok(api.create(&PostParams::default(), &pod).await?.metadata.name.unwrap_or_default())
 }
 
 fn node_selector(pod: &DynamicObject) -> String {
