@@ -178,6 +178,9 @@ pub(super) struct WebhookArguments {
     /// Port that the API server connects to
     #[arg(long, default_value_t = 10250)]
     port: u16,
+    /// Remove this taint from nodes whose agent is ready
+    #[arg(long, value_name = "KEY")]
+    startup_taint: Option<String>,
     /// Whether sidecars send calls to Service names through the mesh [default: true in a new installation]
     #[arg(long, value_name = "BOOL")]
     capture_addresses: Option<bool>,
@@ -415,7 +418,13 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
 pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Result<(), Failure> {
     let (sidecar, _log) = (arguments.sidecar.resolve(global).await?, start_log(LevelFilter::INFO));
     starling_host::fd_limit::raise_fd_limit();
-    until_terminated(Box::pin(webhook::run(sidecar, arguments.port, arguments.capture_addresses))).await
+    until_terminated(Box::pin(webhook::run(
+        sidecar,
+        arguments.port,
+        arguments.capture_addresses,
+        arguments.startup_taint,
+    )))
+    .await
 }
 
 /// The runtime reads results and errors from stdout.

@@ -52,6 +52,10 @@ impl AgentPods {
         Ok(Self(pods))
     }
 
+    pub(crate) fn is_any_ready(&self) -> bool {
+        self.0.borrow().objects.iter().flatten().any(|(_, pod)| pod.status.is_ready())
+    }
+
     /// During an upgrade a node has two agents, and one that is ready is enough.
     pub(crate) fn state_on(&self, node: &str) -> AgentState {
         let pods = self.0.borrow();

@@ -3,8 +3,10 @@
 //! Each replica makes a certificate of its own, and adds it to the `caBundle` of the webhook's configuration. So no key
 //! leaves a pod, and the chart renders the same each time.
 
+mod nodes;
 mod placement;
 mod queries;
+mod startup_taint;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -50,7 +52,12 @@ const MAX_CONNECTIONS: usize = 256;
 type Injector = (Sidecar, watch::Receiver<Mirror<Service>>);
 
 /// Serves until an error. The port opens when the API server can use it.
-pub async fn run(sidecar: Sidecar, port: u16, capture_addresses: Option<bool>) -> anyhow::Result<()> {
+pub async fn run(
+    sidecar: Sidecar,
+    port: u16,
+    capture_addresses: Option<bool>,
+    startup_taint: Option<String>,
+) -> anyhow::Result<()> {
     let cluster = Cluster::connect()?;
     let mut services = api::mirror(cluster.api(api::SERVICE, None), "", "");
     let mut bundle = Bundle::new(&cluster);
@@ -65,7 +72,12 @@ pub async fn run(sidecar: Sidecar, port: u16, capture_addresses: Option<bool>) -
     let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
     tokio::spawn(queries.run(listener));
 
-    let place = post(placement::review).with_state(Placement::new(&cluster).await?);
+    let placement = Placement::new(&cluster).await?;
+    if let Some(key) = startup_taint {
+        tokio::spawn(startup_taint::remove_from_ready_nodes(cluster.clone(), placement.clone(), key));
+    }
+
+    let place = post(placement::review).with_state(placement);
     let router =
         Router::new().route("/inject", post(review)).route("/place", place).layer(DefaultBodyLimit::max(MAX_REQUEST));
     let listener = crate::gateway::listen(port).await.with_context(|| format!("cannot listen on port {port}"))?;

@@ -3,22 +3,19 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
+use super::nodes::NodeSelection;
 use crate::agent_pods::{AgentPods, AgentState};
 use crate::api::{self, Cluster};
 use crate::objects::{INJECT, SIDECAR};
 
-/// An older node without a pod of the agent is not selected by its `DaemonSet`.
-const NEW_NODE_AGE: SignedDuration = SignedDuration::from_mins(1);
-
 #[derive(Clone)]
 pub(super) struct Placement {
     cluster: Cluster,
-    agents: AgentPods,
+    pub(super) agents: AgentPods,
 }
 
 /// Reviews the scheduler's binding of a pod, or a new pod that names its node. After an error, the failure policy decides.
@@ -70,16 +67,22 @@ impl Placement {
         Ok(json!({"allowed": false, "status": {"code": 503, "message": message}}))
     }
 
-    async fn awaits_agent(&self, node: &str) -> kube::Result<bool> {
+    pub(super) async fn awaits_agent(&self, node: &str) -> anyhow::Result<bool> {
         match self.agents.state_on(node) {
             AgentState::Ready => Ok(false),
             AgentState::NotReady => Ok(true),
-            AgentState::Absent => {
-                let node = self.cluster.api(api::NODE, None).get_opt(node).await?;
-                let created = node.and_then(|node| node.metadata.creation_timestamp);
-                Ok(created.is_none_or(|created| Timestamp::now().duration_since(created.0) < NEW_NODE_AGE))
-            }
+            AgentState::Absent => self.is_selected(node).await,
         }
+    }
+
+    /// Whether the `DaemonSet` should have a pod on this node. A node that has not registered yet may get one.
+    async fn is_selected(&self, node: &str) -> anyhow::Result<bool> {
+        let daemon_sets = self.cluster.api(api::DAEMON_SET, Some(self.cluster.namespace()));
+        let Some(daemon_set) = daemon_sets.get_opt(api::DAEMON_SET_NAME).await? else { return Ok(false) };
+        let selection: NodeSelection = serde_json::from_value(daemon_set.data["spec"]["template"]["spec"].clone())?;
+
+        let Some(node) = self.cluster.api(api::NODE, None).get_opt(node).await? else { return Ok(true) };
+        Ok(selection.selects(&serde_json::from_value(serde_json::to_value(node)?)?))
     }
 }
 
