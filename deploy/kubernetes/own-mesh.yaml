@@ -5,6 +5,21 @@ metadata:
   name: starling
   labels: { pod-security.kubernetes.io/enforce: privileged }
 ---
+# GKE admits this priority class only in a namespace with a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: starling-node
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  hard: { pods: 1M }
+  scopeSelector:
+    matchExpressions: [{ scopeName: PriorityClass, operator: In, values: [system-node-critical] }]
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -223,6 +238,7 @@ metadata:
 rules:
   - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [pods, namespaces, nodes], verbs: [get] }
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [starling-webhook]
@@ -443,6 +459,8 @@ spec:
       labels:
         app.kubernetes.io/name: starling
         app.kubernetes.io/component: node
+        # The image has `starling k8s cleanup`.
+        starling.mesh/cleanup: supported
     spec:
       serviceAccountName: starling-node
       enableServiceLinks: false
@@ -834,3 +852,23 @@ webhooks:
     rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }]
     namespaceSelector: { matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}] }
     objectSelector: { matchExpressions: [{"key":"starling.mesh/inject","operator":"In","values":["sidecar"]}] }
+  - name: namespace.placement.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 10
+    clientConfig: { service: { name: starling-webhook, namespace: starling, path: /place } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
+    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    namespaceSelector:
+      matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}, { key: starling.mesh/inject, operator: In, values: [enabled] }]
+  - name: pod.placement.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 2
+    clientConfig: { service: { name: starling-webhook, namespace: starling, path: /place } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
+    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    namespaceSelector:
+      matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}, { key: starling.mesh/inject, operator: NotIn, values: [enabled] }]

@@ -18,6 +18,8 @@ nodeAgent:
   adminAddress: 127.0.0.1
   shards: 2
   minReadySeconds: 10
+  startupTaint: ""
+  seLinuxOptions: {}
   priorityClassName: system-node-critical
   nodeSelector: {}
   tolerations:
@@ -30,6 +32,7 @@ cni:
   kubeletDir: /var/lib/kubelet
 webhook:
   enabled: true
+  placementFailurePolicy: Ignore
   port: 10250
   replicas: 2
 gateway:

@@ -33,6 +33,10 @@ nodeAgent:
   shards: 2
   # Seconds for which a new agent must be ready before an upgrade continues. Until then, the old one can take the node back.
   minReadySeconds: 10
+  # Key of a taint with which your nodes register. The webhook removes it once the node's agent is ready.
+  startupTaint: ""
+  # On nodes that enforce SELinux: { type: spc_t }.
+  seLinuxOptions: {}
   priorityClassName: system-node-critical
   nodeSelector: {}
   tolerations:
@@ -48,8 +52,11 @@ cni:
   kubeletDir: /var/lib/kubelet
 
 # Adds sidecars to pods with the label starling.mesh/inject=sidecar; without node agents also to those with `enabled`.
+# With node agents, it keeps labelled pods off nodes whose agent is not ready.
 webhook:
   enabled: true
+  # While no replica responds, pods of labelled namespaces go to any node (Ignore) or to none (Fail).
+  placementFailurePolicy: Ignore
   # The API server must reach this port of the pods. Private GKE clusters allow only 443 and 10250.
   port: 10250
   replicas: 2

@@ -64,6 +64,10 @@ enableServiceLinks: false
 {{- with (index . 0).imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
+{{- /* These pods must run before the startup taint can be removed. */}}
+{{- if and (index . 0).nodeAgent.startupTaint (has (index . 1) (list "bootstrap" "enroller" "webhook")) }}
+tolerations: [{ key: {{ (index . 0).nodeAgent.startupTaint | quote }}, operator: Exists }]
+{{- end }}
 {{- end }}
 
 {{/* Replicas of a component run on different nodes. Pods that a rollout replaces and tainted nodes do not count. */}}

@@ -14,6 +14,17 @@
 {{ include "starling.role" (list . "node" "Role") }}
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
+{{- if hasPrefix "system-" $v.nodeAgent.priorityClassName }}
+---
+# GKE admits this priority class only in a namespace with a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+{{ include "starling.metadata" (list . "node" true) }}
+spec:
+  hard: { pods: 1M }
+  scopeSelector:
+    matchExpressions: [{ scopeName: PriorityClass, operator: In, values: [{{ $v.nodeAgent.priorityClassName }}] }]
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -30,13 +41,17 @@ spec:
     metadata:
       labels:
         {{- include "starling.selector" "node" | nindent 8 }}
+        # The image has `starling k8s cleanup`.
+        starling.mesh/cleanup: supported
     spec:
       {{- include "starling.pod" (list $v "node") | nindent 6 }}
       hostNetwork: true
       dnsPolicy: {{ if $v.ownMesh }}ClusterFirstWithHostNet{{ else }}Default{{ end }}
       priorityClassName: {{ $v.nodeAgent.priorityClassName | quote }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $v.nodeAgent.nodeSelector | toJson }}
-      tolerations: {{ toJson $v.nodeAgent.tolerations }}
+      {{- $tolerations := $v.nodeAgent.tolerations | default list }}
+      {{- with $v.nodeAgent.startupTaint }}{{ $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}{{ end }}
+      tolerations: {{ toJson $tolerations }}
       terminationGracePeriodSeconds: 55
       containers:
         - name: agent
@@ -81,6 +96,9 @@ spec:
             capabilities: { drop: [ALL], add: [SYS_ADMIN, NET_ADMIN, NET_BIND_SERVICE, DAC_OVERRIDE] }
             seccompProfile: { type: RuntimeDefault }
             appArmorProfile: { type: Unconfined }
+            {{- with $v.nodeAgent.seLinuxOptions }}
+            seLinuxOptions: {{ toJson . }}
+            {{- end }}
           volumeMounts:
             - { name: starling-node-token, mountPath: /var/run/secrets/starling, readOnly: true }
             - { name: run, mountPath: /run/starling }

@@ -1,4 +1,5 @@
 {{- $v := include "starling.values" . | fromYaml }}
+{{- if and $v.nodeAgent.startupTaint (not $v.webhook.enabled) }}{{ fail "nodeAgent.startupTaint needs the webhook, which removes the taint" }}{{ end }}
 {{- if $v.webhook.enabled }}
 {{- $modes := ternary (list "sidecar") (list "sidecar" "enabled") $v.nodeAgent.enabled }}
 {{ include "starling.account" (list . "webhook") }}
@@ -6,6 +7,10 @@
 {{ include "starling.role" (list . "webhook" "ClusterRole") }}
   - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [pods, namespaces, nodes], verbs: [get] }
+  {{- if $v.nodeAgent.startupTaint }}
+  - { apiGroups: [""], resources: [nodes], verbs: [list, watch, update] }
+  {{- end }}
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [starling-webhook]
@@ -52,6 +57,9 @@ spec:
             {{- if ne (toString $v.nodeAgent.captureAddresses) "auto" }}
             - --capture-addresses={{ $v.nodeAgent.captureAddresses }}
             {{- end }}
+            {{- with $v.nodeAgent.startupTaint }}
+            - --startup-taint={{ . }}
+            {{- end }}
             {{- with $v.config }}
             - {{ printf "--config-text=%s" . | toJson }}
             {{- end }}
@@ -80,5 +88,20 @@ webhooks:
     rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }]
     namespaceSelector: { matchExpressions: {{ first $selectors | toJson }} }
     objectSelector: { matchExpressions: [{{ last $selectors | toJson }}] }
+  {{- end }}
+  {{- if $v.nodeAgent.enabled }}
+  {{- /* A binding lacks the labels of its pod, so the webhook also sees those of unlabelled namespaces. */}}
+  {{- range $name, $operator := dict "namespace" "In" "pod" "NotIn" }}
+  - name: {{ $name }}.placement.starling.mesh
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: {{ eq $name "namespace" | ternary $v.webhook.placementFailurePolicy "Ignore" }}
+    timeoutSeconds: {{ eq $name "namespace" | ternary 10 2 }}
+    clientConfig: { service: { name: starling-webhook, namespace: {{ $.Release.Namespace }}, path: /place } }
+    rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
+    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    namespaceSelector:
+      matchExpressions: [{{ toJson $others }}, { key: starling.mesh/inject, operator: {{ $operator }}, values: [enabled] }]
+  {{- end }}
   {{- end }}
 {{- end }}
