@@ -42,6 +42,7 @@ def create_pods(mesh: Mesh) -> None:
     replicas = [server(f"db-{n}", DB, nodeName=node, serviceAccountName="db", hostname=f"db-{n}", subdomain="peers") for n, node in enumerate(NODES)]
     replicas[0]["spec"]["containers"][0]["ports"] = [{"containerPort": 8080, "hostPort": HOST_PORT}]
     replicas[1]["spec"]["terminationGracePeriodSeconds"] = 600
+    replicas[1]["spec"]["containers"][0]["command"][-1] += " & until [ -e /exit ]; do sleep 1; done"
     peers = service("peers", "shop", DB)
     peers["spec"] |= {"clusterIP": "None", "publishNotReadyAddresses": True}
     db = service("db", "shop", DB, **DB_PORTS)
@@ -87,7 +88,7 @@ def check_ports(mesh: Mesh) -> None:
     sign(mesh, "apply -f -", policy("db", "db", "front"))
     for port, denial in {8080: "403", 5432: "refused", 9090: "403"}.items():
         expect(mesh, "outside", f"db-1.peers:{port}", "refused")
-        assert responses(mesh, "other", f"db-1.peers:{port}") <= {denial, "refused"}
+        assert responses(mesh, "other", f"db-1.peers:{port}") == {denial}
         assert responses(mesh, "db-0", f"db-1.peers:{port}") == {f"db-1:{port}"}
     assert responses(mesh, "db-0", "db-0.peers:9090") == {"db-0:9090"}
 
@@ -171,7 +172,8 @@ def check_end_of_pod(mesh: Mesh) -> None:
     for port in (8080, 9090):
         assert responses(mesh, "front", f"{ip}:{port}") == {f"db-1:{port}"}
 
-    mesh.run("kubectl -n shop delete pod db-1 --grace-period=1")
+    mesh.attempt("kubectl -n shop exec db-1 -- touch /exit")
+    mesh.run("kubectl -n shop delete pod db-1 --ignore-not-found --timeout=90s")
     mesh.run(f"printf {ip_address(ip) - 1} >/var/lib/cni/networks/pods/last_reserved_ip.0", "node2")
     mesh.apply(server("successor", OUTSIDE, nodeName="node2"))
     expect(mesh, "other", f"{ip}:9090", "successor:9090")
