@@ -185,9 +185,9 @@ pub(crate) async fn probe_members(
     let mut asking = JoinSet::new();
     for member in &targets {
         let (peers, at, node) = (Arc::clone(&shared.peers), member.address.quic(), member.id);
-        let up = member.state.is_up();
+        let can_dial = member.state.is_up() && !peers.tunnels.is_behind_nat(node);
         asking.spawn(async move {
-            let tcp = async { if up { peers.tcp_error(at).await } else { None } };
+            let tcp = async { if can_dial { peers.tcp_error(at).await } else { None } };
             (node, tokio::join!(ping_member(&peers, at, node, started), tcp))
         });
     }

@@ -93,6 +93,10 @@ impl Tunnels {
         tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
     }
 
+    pub(crate) fn is_behind_nat(&self, node: NodeId) -> bool {
+        self.open.lock().get(&node).is_some_and(|tunnel| tunnel.is_translated)
+    }
+
     /// Whether a connection is a tunnel. It must stay open then: only one side can dial.
     pub(crate) fn uses(&self, connection: &Connection) -> bool {
         self.open.lock().values().any(|tunnel| tunnel.connection.id() == connection.id())
