@@ -175,6 +175,16 @@ def test_deletions(mesh: Mesh) -> None:
         mesh.run("""kubectl patch namespace preview --type=merge -p '{"metadata": {"finalizers": null}}'""")
         mesh.until("! starling get AuthorizationPolicy preview/app")
 
+    with step("a renamed policy stays until its successor is valid"):
+        mesh.apply(policy("before", GET_ONLY))
+        expect(mesh, "meshpolicy/before", "Accepted")
+        mesh.apply(policy("after", {"form": []}))
+        mesh.run("kubectl -n shop delete meshpolicy/before")
+        wait("the status says so", lambda: "shop/before waits" in expect(mesh, "meshpolicy/after", "Invalid"))
+        mesh.run("starling get AuthorizationPolicy shop/before")
+        mesh.apply(policy("after", GET_ONLY))
+        mesh.until("! starling get AuthorizationPolicy shop/before")
+
     with step("deleting the CRD opens no service, and `helm upgrade` installs it"):
         held_policy = policy("held", GET_ONLY)
         held_policy["metadata"]["finalizers"] = ["example.com/hold"]

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde_json::json;
 use starling_admin::TokenReport;
 use starling_documents::{Administrator, Change, DefaultAction, Document, MeshSpec, REVOCATION_KIND, Role, Store};
 use starling_identity::ca::{self, CaError, MeshChange};
+use starling_manifest::services_of_allow;
 use starling_policy::KIND;
 
 use crate::args::{Global, path};
@@ -304,17 +305,4 @@ fn restricts_access(store: &Store, after: &MeshSpec, document: &Document) -> boo
         others.filter_map(|other| services_of_allow(store.effective_after(other, after)?.body()?)).flatten().collect();
     let is_closed = |service: &String| left.iter().any(|other| other == service || other == "*");
     after.authorization.default != DefaultAction::Deny && !selected.iter().all(is_closed)
-}
-
-/// The services that an enforced `Allow` policy restricts; `None` for a `Deny` or unreadable policy.
-fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
-    let spec: Value = serde_json::from_slice(body).ok()?;
-    match (spec.get("action").and_then(Value::as_str), spec.get("mode").and_then(Value::as_str)) {
-        (None | Some("Allow"), None | Some("Enforce")) => {
-            let services = spec.get("services")?.as_array()?;
-            services.iter().map(|service| Some(service.as_str()?.to_owned())).collect()
-        }
-        (None | Some("Allow"), Some("Audit")) => Some(Vec::new()),
-        _ => None,
-    }
 }

@@ -74,6 +74,19 @@ pub fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Refusal> {
     Err(Refusal::new(RefusalKind::Denied, message, hint))
 }
 
+/// The services that an enforced `Allow` policy restricts; `None` for a `Deny` or unreadable policy.
+pub fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
+    let spec: Value = serde_json::from_slice(body).ok()?;
+    match (spec.get("action").and_then(Value::as_str), spec.get("mode").and_then(Value::as_str)) {
+        (None | Some("Allow"), None | Some("Enforce")) => {
+            let services = spec.get("services")?.as_array()?;
+            services.iter().map(|service| Some(service.as_str()?.to_owned())).collect()
+        }
+        (None | Some("Allow"), Some("Audit")) => Some(Vec::new()),
+        _ => None,
+    }
+}
+
 /// Fails if `replaces` names no policy: the audit would then report no differences.
 pub fn check_replaced(store: &Store, manifests: &[Manifest], manifest: &Manifest) -> Result<(), Refusal> {
     let Some(replaced) = manifest.policy().and_then(|policy| policy.replaces.as_ref()) else { return Ok(()) };

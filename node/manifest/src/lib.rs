@@ -10,7 +10,7 @@ mod normalize;
 mod resource;
 mod yaml;
 
-pub use checks::{check_mode, check_replaced, test_all};
+pub use checks::{check_mode, check_replaced, services_of_allow, test_all};
 pub use file::{read_kubernetes, read_one, read_yaml, refuse_file};
 pub use known_names::KnownNames;
 pub use manifest::{API_VERSION, Manifest, Metadata, REPLACE_REVISION, has_namespace, read, to_manifest};

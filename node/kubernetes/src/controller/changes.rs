@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use starling_apply::managed::administrator_name;
 use starling_apply::{Instances, authorizer, check_rights, merge_checked};
-use starling_documents::{Author, Document, DocumentName, MAX_NAMES, PublicKey, Refusal, Signer, Store};
+use starling_documents::{Author, DefaultAction, Document, DocumentName, MAX_NAMES, PublicKey, Refusal, Signer, Store};
 use starling_identity::SigningKey;
-use starling_manifest::{Manifest, REPLACE_REVISION, check_mode, check_replaced, test_all};
+use starling_manifest::{Manifest, REPLACE_REVISION, check_mode, check_replaced, services_of_allow, test_all};
 use starling_proto::clock;
 
 use super::ownership::Ownership;
-use super::resource::Resource;
+use super::resource::{POLICY, Resource};
 use super::status::{Finding, Reason, describe};
 
 /// Maximum number of changes among which the one that breaks a test is searched.
@@ -21,6 +21,43 @@ const MAX_SEARCHED_CHANGES: usize = 32;
 pub(super) struct Changes {
     pub(super) signed: Vec<Document>,
     pub(super) rejected: BTreeMap<DocumentName, Finding>,
+}
+
+impl Changes {
+    /// A refused policy may be the successor of a deleted one. So deletions that would open a service wait for it.
+    pub(super) fn add_deletions(&mut self, store: &Store, deletions: Vec<Document>) {
+        for deletion in deletions {
+            let name = deletion.name();
+            let is_neighbor = |other: &DocumentName| other.kind == POLICY && other.namespace == name.namespace;
+
+            if name.kind == POLICY && self.rejected.keys().any(is_neighbor) && self.opens_service(store, name) {
+                for (_, finding) in self.rejected.iter_mut().filter(|(other, _)| is_neighbor(other)) {
+                    finding.add(&format!("the deletion of {name} waits for this policy"));
+                }
+            } else {
+                self.signed.push(deletion);
+            }
+        }
+    }
+
+    /// Whether this is a Deny policy, or the last Allow policy of a service that is otherwise open.
+    fn opens_service(&self, store: &Store, deleted: &DocumentName) -> bool {
+        let Some(services) = store.ordinary(deleted).body.and_then(|body| services_of_allow(&body)) else {
+            return true;
+        };
+        if store.mesh().is_some_and(|mesh| mesh.spec.authorization.default == DefaultAction::Deny) {
+            return false;
+        }
+
+        let mut remaining = BTreeMap::new();
+        for version in store.effective_of(POLICY).map(|found| found.document).chain(&self.signed) {
+            let name = version.name();
+            if name.kind == POLICY && name.namespace == deleted.namespace && name != deleted {
+                remaining.insert(name, version.body().and_then(services_of_allow).unwrap_or_default());
+            }
+        }
+        !services.iter().all(|service| remaining.values().flatten().any(|other| other == service || other == "*"))
+    }
 }
 
 pub(super) struct NamespaceEditor<'m> {

@@ -7,9 +7,8 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use starling_documents::DocumentName;
 
-use crate::api::{Cluster, Kind};
+use crate::api::{CONFIG_MAP, Cluster};
 
-const CONFIG_MAP: Kind = ("", "v1", "ConfigMap");
 const NAME: &str = "starling-controller";
 
 pub(super) type Inventory = BTreeMap<DocumentName, String>;

@@ -109,7 +109,7 @@ impl Reconciler {
         let instances = instances.context("the controller's agent does not respond")?;
 
         let mut changes = changes(&resources, &store, &instances, &keys);
-        changes.signed.extend(self.deletions(&resources, &mut inventory, &store, &keys).await?);
+        changes.add_deletions(&store, self.deletions(&resources, &mut inventory, &store, &keys).await?);
 
         // The inventory is written first, so that no crash leaves a document that it lacks.
         for resource in resources.iter().filter(|resource| !changes.rejected.contains_key(&resource.name)) {

@@ -6,6 +6,8 @@ use starling_documents::{DocumentName, Problem};
 use starling_manifest::{Manifest, REPLACE_REVISION, read_resource};
 use starling_routes::{GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
+pub(super) const POLICY: &str = "AuthorizationPolicy";
+
 /// Any object is a `Resource`, so an invalid one never looks like a deleted one.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(from = "Value")]

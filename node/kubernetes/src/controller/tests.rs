@@ -203,6 +203,23 @@ fn two_clusters_share_a_document_until_both_delete_it() {
 }
 
 #[test]
+fn refused_policy_holds_back_only_deletions_that_open_a_service() {
+    let mut mesh = Mesh::new();
+    let deny = policy("deny", json!({"action": "Deny", "rules": [{"from": [{"service": "other"}]}]}));
+    let deleted = [&allow("front"), &policy("last", json!({})), &deny];
+    assert_eq!(mesh.reconcile(EAST, &deleted).signed.len(), 3);
+
+    let key = keys(EAST).signing_key("shop");
+    let deletions = deleted.map(|resource| {
+        Document::sign(mesh.0.draft(key.public_key(), resource.name.clone(), None, 0), mesh.0.domain(), &key).unwrap()
+    });
+
+    let mut changes = mesh.reconcile(EAST, &[&policy("renamed", json!({"rulez": []}))]);
+    changes.add_deletions(&mesh.0, deletions.to_vec());
+    assert_eq!(changes.signed, deletions[..1]);
+}
+
+#[test]
 fn full_namespace_refuses_new_names_but_edits_and_deletes() {
     let mut mesh = Mesh::new();
     let front = allow("front");

@@ -7,14 +7,14 @@ use starling_documents::DocumentName;
 use starling_routes::{GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 use tokio::sync::watch;
 
-use super::resource::Resource;
+use super::resource::{POLICY, Resource};
 use crate::api::{self, Cluster, Kind, Mirror, NAMESPACE};
 use crate::objects::{INJECT, Namespace};
 
 const DEFINITION: Kind = ("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
 /// Group, kind and plural.
 const KINDS: [(&str, &str, &str); 4] = [
-    ("starling.mesh", "AuthorizationPolicy", "authorizationpolicies"),
+    ("starling.mesh", POLICY, "authorizationpolicies"),
     ("starling.mesh", "Quota", "quotas"),
     (GATEWAY_API_GROUP, HTTP_ROUTE, "httproutes"),
     (GATEWAY_API_GROUP, GRPC_ROUTE, "grpcroutes"),
