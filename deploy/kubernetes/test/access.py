@@ -155,7 +155,8 @@ def test_without_node_agents(mesh: Mesh, laptop: Laptop) -> None:
     with step("an installation in another namespace, without node agents, is reached through an enroller or a sidecar"):
         wait("the agents are gone", lambda: not mesh.get("pods -n starling -l 'app.kubernetes.io/component in (node,enroller)'")["items"])
         mesh.run("""kubectl cordon node1 node2
-            helm install starling deploy/kubernetes/chart -n mesh --create-namespace --set nodeAgent.enabled=false --set enroller.hostNetwork=false""")
+            helm install starling deploy/kubernetes/chart -n mesh --create-namespace --take-ownership \\
+                --set nodeAgent.enabled=false --set enroller.hostNetwork=false""")
         mesh.until("kubectl -n mesh get pod starling-enroller-0")
         laptop.fails(f"{starling} status", 3, "no agent is installed in the namespace starling", "found: mesh")
         laptop.fails(f"{starling} status --kube-namespace mesh", 3, "no agent in the namespace mesh is ready")
