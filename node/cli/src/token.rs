@@ -8,7 +8,7 @@ use starling_admin::{ClientError, MemberState, TokenReport};
 use starling_config as config;
 use starling_documents::Revocation;
 use starling_identity::{JoinToken, TokenRequest};
-use starling_proto::{NodeId, Seed, ServicePattern, clock};
+use starling_proto::{NodeId, POD_SUFFIX, Seed, ServicePattern, clock};
 
 use crate::args::{Global, duration};
 use crate::documents::sign::{OutArguments, SignerArguments};
@@ -80,7 +80,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     }
     let mut seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
     if seeds.is_empty() {
-        let members = global.client().members().await.map_err(|error| match error {
+        let mut members = global.client().members().await.map_err(|error| match error {
             ClientError::Tunnel(error) => error.into(),
             _ => Failure::new(
                 Exit::Failed,
@@ -88,6 +88,9 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
                 "name a node with --seed 10.0.0.1:7947",
             ),
         })?;
+
+        // Pods come last: their addresses change, and a host outside the cluster may not reach them.
+        members.sort_by_key(|member| member.name.ends_with(POD_SUFFIX));
         let up = members.iter().filter(|member| member.state == MemberState::Alive);
         seeds = up.map(|member| member.address.to_string()).take(DEFAULT_SEEDS).collect();
     }
