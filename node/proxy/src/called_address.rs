@@ -1,8 +1,10 @@
 //! Ends the HTTP connections to a pod IP or a cluster IP when the address no longer leads to their destination.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use starling_proto::Pod;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -15,11 +17,13 @@ pub(crate) struct CalledAddress {
     /// Not empty.
     changes: Vec<CancellationToken>,
     called_at: Instant,
+    /// The pod to which the connection is pinned.
+    pub(crate) pod: Option<Arc<Pod>>,
 }
 
 impl CalledAddress {
-    pub(crate) fn new(change: CancellationToken) -> Self {
-        Self { changes: vec![change], called_at: Instant::now() }
+    pub(crate) fn new(change: CancellationToken, pod: Option<Arc<Pod>>) -> Self {
+        Self { changes: vec![change], called_at: Instant::now(), pod }
     }
 
     pub(crate) fn also_end_at(&mut self, change: CancellationToken) {

@@ -122,9 +122,14 @@ impl ProxyState {
     /// Pods that leave the mesh keep their addresses. Their nodes serve them until the callers have switched to direct
     /// connections.
     fn former_cluster(&self, to: &Destination, protocol: Protocol) -> Option<Arc<Cluster>> {
-        to.called_address.as_ref()?;
-
+        let address = to.called_address.as_ref()?;
         let now = Instant::now();
+
+        if to.is_undeclared_port {
+            let pods = Services::from([(to.service.clone(), vec![address.pod.as_ref()?.endpoint.clone()].into())]);
+            return to.cluster(&Clusters::new(now).with_pods(&pods, now), protocol).ok();
+        }
+
         let endpoints = self.gone.lock().running_instances(&to.service, now);
         if endpoints.is_empty() {
             return None;

@@ -51,7 +51,7 @@ pub(super) async fn select(
 
     match &mut destination.called_address {
         Some(pod) => pod.also_end_at(known.outdated.clone()),
-        None => destination.called_address = Some(CalledAddress::new(known.outdated.clone())),
+        None => destination.called_address = Some(CalledAddress::new(known.outdated.clone(), None)),
     }
     Some(Selected::Mesh(destination))
 }

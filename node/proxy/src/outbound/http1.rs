@@ -42,6 +42,8 @@ use crate::state::{NonHttpBehavior, ProxyState};
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
 /// close at once could lose a request that is on its way.
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_millis(250);
+/// The same for an outdated address whose pods keep running. It ends before their nodes stop serving them.
+const OUTDATED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Time that a stopping node waits for the first request of a new connection, since it was accepted. A client on a busy
 /// host may be slow to send it.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -196,7 +198,7 @@ impl Connection {
                         return Ok(None);
                     }
                 }
-                () = wait_for_outdated_address(&self.route), if self.route.called_address().is_some() => {
+                () = wait_for_outdated_address(&self.context.state, &self.route), if self.route.called_address().is_some() => {
                     if !self.reader.has_partial_head() {
                         return Ok(None);
                     }
@@ -560,9 +562,12 @@ async fn wait_for_drain(
 }
 
 /// Returns when an idle connection to an address is to be closed. A busy one gets `Connection: close` before.
-async fn wait_for_outdated_address(route: &ListenerRoute) {
+async fn wait_for_outdated_address(state: &ProxyState, route: &ListenerRoute) {
     Box::pin(route.removed()).await;
-    tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
+
+    let pod = route.called_address().and_then(|address| state.pods.find(address.pod.as_ref()?.info.ip));
+    let is_terminating = pod.is_some_and(|known| known.pod.info.is_terminating);
+    tokio::time::sleep(if is_terminating { DRAIN_GRACE_PERIOD } else { OUTDATED_GRACE_PERIOD }).await;
 }
 
 /// Chooses one of the protocols that `Upgrade` lists, since the hop carries only one: `WebSocket`, or else the client's
