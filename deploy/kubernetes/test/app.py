@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import select
 import signal
 import sys
 import time
@@ -67,8 +68,13 @@ async def serve() -> None:
     await server.stop(1)
 
 
+def is_closed(writer: asyncio.StreamWriter) -> bool:
+    """Asks the kernel about an idle connection, as connection pools do. The event loop may lag."""
+    return writer.is_closing() or bool(select.select([writer.get_extra_info("socket")], [], [], 0)[0])
+
+
 async def request(method: str, host: str, idle: list[Connection] | None) -> None:
-    while idle and idle[-1][0].at_eof():
+    while idle and is_closed(idle[-1][1]):
         idle.pop()[1].close()
     reader, writer = idle.pop() if idle else await asyncio.open_connection(host, 8080)
 

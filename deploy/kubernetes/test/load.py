@@ -17,7 +17,7 @@ TO_VMS = "get=echo.mesh. grpc=echo-grpc.mesh. tcp=echo-tcp.mesh."
 FROM_VM = f"{TO_PODS} post=echo.shop.mesh. post=db.shop.mesh."
 FROM_POD = f"{TO_VMS} post=echo.mesh. get=echo post=echo once=echo post=db once=db post=db-0.db-headless"
 # Without a request, a pod gets no CPU time on a busy machine.
-RESOURCES = {"requests": {"cpu": "200m"}}
+RESOURCES = {"requests": {"cpu": "50m"}}
 AGENTS = "pods -n starling -l app.kubernetes.io/component=node"
 UPGRADE = "helm upgrade starling deploy/kubernetes/chart -n starling --reuse-values"
 

@@ -31,7 +31,7 @@ def install(mesh: Mesh, chart: str, values: str = "") -> None:
     mesh.create_mesh()
     for vm in ("vm1", "vm2"):
         mesh.run(guide("Join the mesh of your VMs")[0].splitlines()[0], vm)
-    mesh.run(f"""helm install starling {chart} -n starling --create-namespace --wait {values} \\
+    mesh.run(f"""helm install starling {chart} -n starling --create-namespace --wait {values} --set nodeAgent.resources.requests.cpu=500m \\
             --set "seeds={{$SEEDS}},fingerprint=$(starling identity --fingerprint),webhook.enabled=false,gateway.enabled=false"
         kubectl create namespace shop && kubectl label namespace shop starling.mesh/inject=enabled""")
     mesh.until("kubectl -n shop get serviceaccount default")
