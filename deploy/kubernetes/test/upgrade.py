@@ -86,7 +86,7 @@ def stopped_upgrade(mesh: Mesh, command: str, undo: str = ROLLBACK) -> Iterator[
 
 
 def test_refused(mesh: Mesh, values: str, cause: str) -> None:
-    with step(f"no handover with {values}"), stopped_upgrade(mesh, f"{UPGRADE} --set image.tag= {values}") as (old, new):
+    with step(f"no handover with {values}"), stopped_upgrade(mesh, f"{UPGRADE} --set image.tag=,controller.enabled=false {values}") as (old, new):
         if cause == "ImagePull":
             mesh.until(f"kubectl -n starling get pod {new} | grep {cause}")
         else:

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
 
 use starling_proto::{Endpoint, InstancePin, Protocol, ServiceName};
 
@@ -47,7 +48,12 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
     let target = SocketAddr::new(pod.target.map_or(known.pod.info.ip.into(), |target| target.ip()), port);
 
     let clusters = state.clusters.load();
+    let drained;
     let mut declared: Vec<&Endpoint> = clusters.at_address(target).iter().map(AsRef::as_ref).collect();
+    if declared.is_empty() && !known.pod.info.is_terminating {
+        drained = state.gone.lock().drained_at(target, Instant::now());
+        declared.extend(&drained);
+    }
     declared.retain(|endpoint| endpoint.key.node == pod.key.node && endpoint.instance == pod.instance);
 
     let destination = match choose(state, &declared, port, source) {
