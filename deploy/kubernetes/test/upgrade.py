@@ -166,8 +166,7 @@ def part_fallback(mesh: Mesh) -> None:
         container = agent["status"]["containerStatuses"][0]["containerID"].split("//")[1]
         mesh.run(f"ctr --namespace=k8s.io tasks kill --signal=KILL {container}", agent["spec"]["nodeName"])
 
-    capabilities = {"add": ["SYS_ADMIN", "NET_BIND_SERVICE", "DAC_OVERRIDE"]}
-    patch = {"spec": {"template": {"spec": {"containers": [{"name": "agent", "securityContext": {"capabilities": capabilities}}]}}}}
+    patch = {"spec": {"template": {"spec": {"volumes": [{"name": "netns", "hostPath": {"path": "/run/no-netns"}}]}}}}
     command = f"kubectl -n starling patch daemonset/starling-node -p '{json.dumps(patch)}'"
     with step("the new agent runs, but cannot capture"), fallback(mesh, command, "kubectl -n starling rollout undo daemonset/starling-node") as new:
         wait("the end of its probation", lambda: "so the previous agent serves again" in log_of(mesh, new), 120)
