@@ -153,7 +153,6 @@ def test_policies(mesh: Mesh) -> None:
 
         mesh.run(f"{UPGRADE} --set controller.enabled=true --set controller.replicas=2")
         assert REPLACE.split()[-1] in expect(mesh, "meshpolicy/orders", "Conflict")
-        mesh.until("! starling get AuthorizationPolicy shop/old")
         assert status_of(mesh, "GET") == "403"
         assert mesh.run("starling members | grep starling-controller | grep -c alive") == "1"
         assert "revision 1 is in effect" in expect(mesh, "meshquota/orders", "Accepted")
@@ -161,6 +160,7 @@ def test_policies(mesh: Mesh) -> None:
         mesh.run(REPLACE)
         expect(mesh, "meshpolicy/orders", "Accepted")
         assert status_of(mesh, "GET") == "200"
+        mesh.until("! starling get AuthorizationPolicy shop/old")
 
 
 def test_deletions(mesh: Mesh) -> None:
