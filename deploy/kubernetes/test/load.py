@@ -112,6 +112,9 @@ def test_busy_upgrade(mesh: Mesh) -> None:
 
 
 def test_api_outage(mesh: Mesh) -> None:
+    # After the outage, Kubernetes marks all pods as unready for a moment, which would interrupt its own DNS.
+    mesh.run("""kubectl -n kube-system patch service kube-dns -p '{"spec": {"publishNotReadyAddresses": true}}'""")
+
     # The kubelet may take longer to restart a container than calls wait for the only pod of `db`.
     from_pod = f"{TO_VMS} get=echo post=echo once=echo"
     with under_load(mesh, "the API server is away for a minute, and a node agent restarts meanwhile", f"{TO_PODS} post=echo.shop.mesh.", from_pod):
