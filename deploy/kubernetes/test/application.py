@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import uuid
+from typing import Any
 
 from mesh import HERE, ROOT, Mesh, guide, pod, wait
 from steps import NODES, ROLLOUT, check_of, step
@@ -110,7 +111,7 @@ def call_node_port(mesh: Mesh) -> bool:
     return mesh.succeeds(f"curl -sf -m 20 http://{node_ips(mesh)[1]}:{NODE_PORT}/")
 
 
-def planned(mesh: Mesh) -> list[dict]:
+def planned(mesh: Mesh) -> list[dict[str, Any]]:
     return list(json.loads(mesh.run(f"cd {mesh.files}; starling plan -f policies.yaml --remote-key CA/admin.key -o json")))
 
 

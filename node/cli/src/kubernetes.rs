@@ -286,7 +286,7 @@ fn run_node_agent(
     let stopped = block_on(async {
         let mut signals = ShutdownSignals::listen()?;
         Box::pin(lifecycle::run(launcher, dirs, node_name, capture_addresses, standby, async {
-            _ = signals.next().await
+            _ = signals.next().await;
         }))
         .await
     })?;
