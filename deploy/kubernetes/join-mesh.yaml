@@ -448,7 +448,7 @@ spec:
           # Kubernetes deletes a replaced pod that is not ready, so it must stay ready until its successor has served or failed.
           readinessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /ready }, periodSeconds: 2, failureThreshold: 30 }
           livenessProbe: { httpGet: { host: 127.0.0.1, port: 4191, path: /live }, failureThreshold: 6 }
-          resources: {"requests":{"cpu":"50m","memory":"96Mi"}}
+          resources: {"requests":{"cpu":"200m","memory":"96Mi"}}
           securityContext:
             runAsUser: 0
             runAsGroup: 0

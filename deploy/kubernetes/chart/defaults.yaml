@@ -25,7 +25,7 @@ nodeAgent:
   tolerations:
     - operator: Exists
   resources:
-    requests: { cpu: 50m, memory: 96Mi }
+    requests: { cpu: 200m, memory: 96Mi }
 cni:
   confDir: /etc/cni/net.d
   binDir: ""

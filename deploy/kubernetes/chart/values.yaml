@@ -42,7 +42,7 @@ nodeAgent:
   tolerations:
     - operator: Exists
   resources:
-    requests: { cpu: 50m, memory: 96Mi }
+    requests: { cpu: 200m, memory: 96Mi }
 
 # Directories of the nodes.
 cni:
