@@ -655,3 +655,12 @@ fn stopping_agent_asks_systemd_for_its_drain_timeout() {
 
     assert_eq!(receive("STOPPING=1"), "STOPPING=1\nEXTEND_TIMEOUT_USEC=7220000000\n");
 }
+
+#[test]
+fn controller_refuses_a_bad_configuration_at_its_start() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+    let output = command.args(["k8s", "controller", "pod", "--config-text=bogus = 1"]).env_clear().output().unwrap();
+
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("bogus"), "{output:?}");
+}

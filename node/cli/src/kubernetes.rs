@@ -193,11 +193,12 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
         Verb::Allow(arguments) => block_on(Box::pin(allow::run(global, arguments))),
         Verb::Controller { configuration, agent: true, .. } => {
-            let mut sources = configuration.sources();
-            sources.set.extend(NO_LISTENERS.map(str::to_owned));
-            agent::run_for(Programs::Pods, sources, None)
+            agent::run_for(Programs::Pods, without_listeners(&configuration), None)
         }
-        Verb::Controller { name, .. } => block_on(async {
+        Verb::Controller { configuration, name, .. } => block_on(async {
+            // Its agent starts only with the lease. By then a rollout has removed the controller that worked.
+            config::load(&without_listeners(&configuration), &Host::detect())?;
+
             let _log = start_log(LevelFilter::INFO);
             let mut signals = ShutdownSignals::listen()?;
 
@@ -232,6 +233,12 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             agent::run_for(Programs::Pods, sources, None)
         }
     }
+}
+
+fn without_listeners(configuration: &Configuration) -> Sources {
+    let mut sources = configuration.sources();
+    sources.set.extend(NO_LISTENERS.map(str::to_owned));
+    sources
 }
 
 /// The first process of a container ignores SIGTERM unless it handles it.

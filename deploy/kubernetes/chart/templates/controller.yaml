@@ -30,6 +30,8 @@ kind: Deployment
 {{ include "starling.metadata" (list . "controller" true) }}
 spec:
   replicas: {{ $v.controller.replicas }}
+  # A controller that refuses its configuration must not replace one that works.
+  minReadySeconds: 5
   selector:
     matchLabels:
       {{- include "starling.selector" "controller" | nindent 6 }}
