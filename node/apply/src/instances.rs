@@ -147,7 +147,9 @@ impl Instances {
             (None, Some(first)) if usable == 0 => Some(format!("{} on {}: {}", first.state, first.node, first.why)),
             (None, Some(_)) => None,
         };
-        let (name, service, version) = (backend.service.clone(), service.clone(), version.map(str::to_owned));
+        let name = backend.service.clone();
+        let service = service.clone();
+        let version = version.map(str::to_owned);
         BackendReport { name, service, version, instances: endpoints.len(), usable, share, left_out }
     }
 
@@ -180,7 +182,8 @@ impl Instances {
 
     /// Warnings of a route for one of its parents.
     pub fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
-        let (mut found, service) = (Vec::new(), &parent.service);
+        let mut found = Vec::new();
+        let service = &parent.service;
         let called = parent.port.unwrap_or(0);
 
         if let Some(ports) = self.other_ports(service, parent.port) {
@@ -194,7 +197,8 @@ impl Instances {
             let versions =
                 || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
             for backend in rule.destinations() {
-                let (report, name) = (self.backend(service, called, backend, rule.share(backend)), &backend.service);
+                let report = self.backend(service, called, backend, rule.share(backend));
+                let name = &backend.service;
                 let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
                 let label = backend.version_label(service);
                 if report.instances == 0 && backend.weight > 0 && backend.is_service {

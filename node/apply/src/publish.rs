@@ -118,7 +118,8 @@ fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Resul
         match found {
             Some(found) if found.hash() == document.hash() || found.has_seen(document.hash()) => {}
             Some(found) => {
-                let (revision, signer) = (found.revision(), found.signer());
+                let revision = found.revision();
+                let signer = found.signer();
                 let message = format!(
                     "{name}: revision {revision} of {signer} is in effect, not revision {}",
                     document.revision()

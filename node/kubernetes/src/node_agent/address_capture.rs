@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::api::{self, Cluster, Kind};
+use crate::api::{self, Cluster, DAEMON_SET, Kind};
 use crate::plan::Plan;
 
-const DAEMON_SET: Kind = ("apps", "v1", "DaemonSet");
 /// A `ConfigMap` that older charts lack.
 const MARKER: &str = "starling-capture-addresses";
 /// Allows for tools that create objects in parallel, in seconds.
