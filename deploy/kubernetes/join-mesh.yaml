@@ -487,6 +487,8 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 spec:
   replicas: 1
+  # A controller that refuses its configuration must not replace one that works.
+  minReadySeconds: 5
   selector:
     matchLabels:
       app.kubernetes.io/name: starling
