@@ -658,9 +658,8 @@ fn stopping_agent_asks_systemd_for_its_drain_timeout() {
 
 #[test]
 fn controller_refuses_a_bad_configuration_at_its_start() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
-    let output = command.args(["k8s", "controller", "pod", "--config-text=bogus = 1"]).env_clear().output().unwrap();
+    let (code, _, stderr) = run(&["k8s", "controller", "pod", "--config-text=bogus = 1"]);
 
-    assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("bogus"), "{output:?}");
+    assert_ne!(code, 0);
+    assert!(stderr.contains("bogus: unknown key"), "{stderr}");
 }

@@ -193,11 +193,11 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
         Verb::Allow(arguments) => block_on(Box::pin(allow::run(global, arguments))),
         Verb::Controller { configuration, agent: true, .. } => {
-            agent::run_for(Programs::Pods, without_listeners(&configuration), None)
+            agent::run_for(Programs::Pods, without_listeners(configuration), None)
         }
         Verb::Controller { configuration, name, .. } => block_on(async {
             // Its agent starts only with the lease. By then a rollout has removed the controller that worked.
-            config::load(&without_listeners(&configuration), &Host::detect())?;
+            config::load(&without_listeners(configuration), &Host::detect())?;
 
             let _log = start_log(LevelFilter::INFO);
             let mut signals = ShutdownSignals::listen()?;
@@ -235,7 +235,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-fn without_listeners(configuration: &Configuration) -> Sources {
+fn without_listeners(configuration: Configuration) -> Sources {
     let mut sources = configuration.sources();
     sources.set.extend(NO_LISTENERS.map(str::to_owned));
     sources
