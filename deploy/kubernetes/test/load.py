@@ -133,6 +133,12 @@ def test_api_outage(mesh: Mesh) -> None:
         finish_rollout(mesh)
 
 
+def test_uninstall(mesh: Mesh) -> None:
+    from_pod = "get=echo post=echo once=echo post=db post=db-0.db-headless"
+    with under_load(mesh, "an uninstall moves HTTP clients to direct connections", TO_VMS, from_pod, may_bypass=True):
+        mesh.run("helm uninstall starling -n starling --wait")
+
+
 def part(mesh: Mesh) -> None:
     join(mesh)
     mesh.run("kubectl -n shop delete deployment orders")
@@ -157,3 +163,7 @@ def part(mesh: Mesh) -> None:
         mesh.cluster("start", "node2")
         mesh.until("starling members | grep 'node2.* alive'", seconds=180)
         both_serve(mesh)
+
+    mesh.until("curl -sf -m 2 http://db.shop.mesh:8080/")
+    mesh.run("kubectl -n shop wait pod/db-0 --for=condition=Ready --timeout=2m")
+    test_uninstall(mesh)

@@ -328,7 +328,7 @@ impl Running {
         match ending {
             Ending::Uninstalled => {
                 install::remove_entries(&self.dirs);
-                self.pods.apply(&Plan::default()).await;
+                self.pods.retire_all().await;
             }
             Ending::Terminated => drop(fs::write(self.dirs.state_dir.join(STOPPED), "")),
             Ending::Replaced => {}

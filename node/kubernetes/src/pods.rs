@@ -251,6 +251,19 @@ impl Pods {
         self.retired.release(plan).await;
     }
 
+    /// Takes all pods out of the mesh. Their open connections work until [`Pods::release_retired`].
+    pub(crate) async fn retire_all(&mut self) {
+        let mut retired = std::mem::take(&mut self.retired);
+        for (uid, capture) in std::mem::take(&mut self.captures) {
+            retired.add(uid, capture.netns, capture.serving, self.workloads.pod_rules()).await;
+        }
+        retired.end_http_connections().await;
+
+        // An empty plan would also release the retired pods, so they are kept aside.
+        self.apply(&Plan::default()).await;
+        self.retired = retired;
+    }
+
     /// The connections of retired pods end with this agent, and the next one does not know these pods.
     pub(crate) async fn release_retired(&mut self) {
         self.retired.release(&Plan::default()).await;

@@ -11,6 +11,8 @@ use crate::plan::Plan;
 
 /// Time to accept the connections that were redirected last.
 const ACCEPT_PERIOD: Duration = Duration::from_secs(1);
+/// Time for a last request on each HTTP connection.
+const RECONNECT_PERIOD: Duration = Duration::from_secs(3);
 /// Time for the kernel to deliver the rest of the last connection.
 const LINGER_PERIOD: Duration = Duration::from_secs(5);
 
@@ -35,6 +37,15 @@ impl RetiredPods {
             Ok(Ok(())) => self.0.push(pod),
             _ => pod.remove_rules().await,
         }
+    }
+
+    /// Closes the listeners, and gives the HTTP clients on all nodes time to reconnect directly.
+    pub(super) async fn end_http_connections(&mut self) {
+        tokio::time::sleep(ACCEPT_PERIOD).await;
+        for pod in &mut self.0 {
+            pod.serving = None;
+        }
+        tokio::time::sleep(RECONNECT_PERIOD).await;
     }
 
     /// Removes the rules of the pods that have no connections left, or that the plan lacks.
