@@ -124,7 +124,9 @@ impl Certificates {
 
     /// A credential of a member arrived. A newer one replaces the known one, so that changed service permissions take
     /// effect everywhere. False if it is refused.
-    pub(crate) fn update(&self, cx: &mut Context, node: NodeId, credential: &Bytes) -> bool {
+    ///
+    /// Of two credentials from the same second, only their owner knows the current one.
+    pub(crate) fn update(&self, cx: &mut Context, node: NodeId, credential: &Bytes, is_from_owner: bool) -> bool {
         if !is_other_credential(cx, node, credential) {
             return true;
         }
@@ -134,7 +136,8 @@ impl Certificates {
         };
         // A new name takes effect only by a join, which checks whether the name is free.
         if let Some(known) = cx.admission.get_mut(node)
-            && proof.verified.issued_at > known.verified.issued_at
+            && (proof.verified.issued_at > known.verified.issued_at
+                || (is_from_owner && proof.verified.issued_at == known.verified.issued_at))
             && proof.verified.spiffe == known.verified.spiffe
         {
             known.credential = proof.credential;
@@ -147,7 +150,7 @@ impl Certificates {
     /// A signed packet arrived, which may carry a renewed credential. False if the sender's certificate has expired.
     pub(crate) fn check_sender(&mut self, cx: &mut Context, sender: NodeId, credential: &Bytes) -> bool {
         if is_other_credential(cx, sender, credential) && self.allow_check(cx.now) {
-            self.update(cx, sender, credential);
+            self.update(cx, sender, credential, true);
         }
         let Some(peer) = cx.admission.get(sender).filter(|peer| cx.has_expired(&peer.verified)) else { return true };
         if peer.request_certificate_after <= cx.now {

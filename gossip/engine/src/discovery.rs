@@ -105,7 +105,7 @@ impl DiscoveredNodes {
             if rank(&identity) > rank(&peer.identity) {
                 self.discover(cx, by, identity, None, at);
             }
-            let is_valid = certificates.update(cx, node, &member.credential);
+            let is_valid = certificates.update(cx, node, &member.credential, false);
             return if is_valid { DiscoveryResult::Accepted } else { DiscoveryResult::Refused };
         }
         if self.get(node).is_some_and(|known| rank(&known.identity) >= rank(&identity)) {

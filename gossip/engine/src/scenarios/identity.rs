@@ -570,6 +570,16 @@ fn member_with_expired_certificate_is_down_until_renewal() {
 }
 
 #[test]
+fn service_is_withdrawn_by_a_certificate_from_the_same_second() {
+    let mut world = mesh();
+    let is_offered = |world: &World| !world.nodes[0].engine.view().services.is_empty();
+    world.expect_within(secs(10), is_offered);
+
+    world.input(2, Input::Credential(credential_for(&key(2), "n2", &["stock"], 1)));
+    world.expect_within(secs(10), |world| !is_offered(world));
+}
+
+#[test]
 fn renewed_certificate_is_requested_before_expiry() {
     let mut world = mesh();
     run_from(&mut world, LIFETIME - 600, 60);

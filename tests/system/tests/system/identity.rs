@@ -186,6 +186,8 @@ fn pod_joins_with_its_service_account_token_and_serves() {
     wait_until(WAIT_TIMEOUT, "its UID is used", || mesh.agent(2).log().contains("this pod has joined already"));
     start_pod(&mut mesh, 2, &fingerprint, &cluster.token("orders-1"));
     wait_until(WAIT_TIMEOUT, "another pod is a member", || is_up(&mesh, "orders-1.default.pod"));
+    let _other_program = mesh.host(2).web_server("127.0.0.1:8080", "ok");
+    wait_until(WAIT_TIMEOUT, "both pods offer the service", || mesh.instances(0, "orders") == 2);
 
     // Each renewal applies the current rules of the account.
     let config = fs::read_to_string(mesh.node(0).config()).unwrap();
