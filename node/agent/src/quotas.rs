@@ -17,7 +17,7 @@ use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName, atomic_file, clock};
 use starling_proxy::ProxyState;
 use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
-use starling_routes::{Filter, Route, RouteTable, Rule};
+use starling_routes::RouteTable;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
@@ -56,19 +56,10 @@ pub(crate) fn apply(quotas: &Quotas, store: &Store, routes: &RouteTable) {
     let read = |document: &Document| Some((document.name().clone(), Quota::of_document(document)?));
     let documents = store.effective_of(QUOTA_KIND).filter_map(|found| read(found.document));
     let known = quotas.unreadable();
-    quotas.set_documents(documents, |service| routes.routes().any(|route| mirrors_to(route, service)), Instant::now());
+    quotas.set_documents(documents, |service| routes.is_mirror(service), Instant::now());
     for (name, problem) in quotas.unreadable().into_iter().filter(|found| !known.contains(found)) {
         tracing::warn!(document = %name, %problem, "this version cannot read a quota; its previous version stays in effect");
     }
-}
-
-/// Does the route send copies of requests to this service, or to a version of it?
-fn mirrors_to(route: &Route, service: &ServiceName) -> bool {
-    route.rules.iter().flat_map(Rule::all_filters).any(|filter| {
-        let Filter::Mirror(mirror) = filter else { return false };
-        let is_parent = route.parents.iter().any(|parent| parent.service == *service);
-        mirror.backend.service == *service || (is_parent && mirror.backend.version_label(service).is_some())
-    })
 }
 
 /// Runs the steps of all quotas and their exchange of reports, until the membership ends. `documents` changes after

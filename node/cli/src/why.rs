@@ -239,8 +239,14 @@ async fn has_pods(global: &Global, service: &ServiceName) -> bool {
     global.client().endpoints(service).await.is_ok_and(|endpoints| endpoints.iter().any(is_pod))
 }
 
-/// The limits that select a call: those of the called service, and those of its backends.
+/// The limits that select a call: those of the called service, of its backends, and of their siblings.
 fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
+    let quotas: Vec<_> =
+        store.effective_of(QUOTA_KIND).filter_map(|found| Quota::of_document(found.document)?.ok()).collect();
+    let is_enforced = |service: &ServiceName| {
+        quotas.iter().any(|quota| quota.service == *service && quota.limits.iter().any(|limit| !limit.is_audited))
+    };
+
     let mut calls: Vec<_> = arrivals
         .iter()
         .map(|arrival| Call { to: &arrival.service, target: &arrival.target, port: arrival.port, ..*call })
@@ -249,8 +255,13 @@ fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<Stri
         calls.push(*call);
     }
 
+    for Arrival { target, quota_siblings, .. } in arrivals.iter().filter(|arrival| !is_enforced(&arrival.service)) {
+        let siblings = quota_siblings.iter().filter(|sibling| sibling.service != *call.to);
+        calls.extend(siblings.map(|sibling| Call { to: &sibling.service, target, port: sibling.number, ..*call }));
+    }
+
     let mut names = BTreeSet::new();
-    for quota in store.effective_of(QUOTA_KIND).filter_map(|found| Quota::of_document(found.document)?.ok()) {
+    for quota in &quotas {
         for request in calls.iter().filter(|call| *call.to == quota.service).map(Call::request) {
             for limit in quota.limits.iter().filter(|limit| limit.selects(request.caller, || request.clone())) {
                 names.insert(format!(

@@ -143,7 +143,7 @@ async fn serve_stream(
     match admitted {
         Ok((AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold)) => {
             // More requests would follow, which no policy or quota sees.
-            let is_protected = || endpoint.policy.exists() || endpoint.quota().is_some() || parent_call.is_some();
+            let is_protected = || endpoint.policy.exists() || endpoint.has_limits() || parent_call.is_some();
             if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
                 head.upgrade.clear();
             }

@@ -23,7 +23,7 @@ type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
 pub struct PolicyTrial {
     /// Does the policy concern a service? `None`: the default of the mesh is on trial.
     pub concerns: Option<Selector>,
-    /// Whether it is a quota, which siblings do not inherit.
+    /// Whether it is a quota, which siblings inherit by other rules than a policy.
     pub is_quota: bool,
     /// Requests that met it.
     pub requests: Arc<AtomicU64>,
@@ -44,15 +44,16 @@ pub(crate) struct LivePolicy {
 }
 
 impl LivePolicy {
+    /// `counted_for`: the services whose quotas may count its requests.
     pub(crate) fn set<'t>(
         &self,
-        service: &ServiceName,
+        counted_for: &[&ServiceName],
         policy: PortPolicy,
         trials: impl IntoIterator<Item = &'t PolicyTrial>,
     ) {
         let is_met = |trial: &&PolicyTrial| match &trial.concerns {
             None => true,
-            Some(concerns) if trial.is_quota => concerns(service),
+            Some(concerns) if trial.is_quota => counted_for.iter().any(|service| concerns(service)),
             Some(concerns) => policy.sources().any(&**concerns),
         };
         let trials: Vec<_> = trials.into_iter().filter(is_met).cloned().collect();
@@ -138,7 +139,7 @@ impl Parents {
         live.retain(|_, policy| Arc::strong_count(policy) > 1);
         let index = PolicyIndex::new(policies.clone());
         for (service, policy) in &*live {
-            policy.set(service, index.for_parent(service), trials.iter().filter(|trial| trial.concerns.is_some()));
+            policy.set(&[service], index.for_parent(service), trials.iter().filter(|trial| trial.concerns.is_some()));
         }
 
         self.current.store(Arc::new(parents));

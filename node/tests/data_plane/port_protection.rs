@@ -210,3 +210,51 @@ async fn route_between_two_ports_of_a_service_keeps_the_rules_of_the_called_one(
     assert_eq!(call(node.proxy(), get("http://db.mesh:9090/")).await.body, "main");
     assert_eq!(call(node.proxy(), get("http://db.mesh:9090/")).await.status, 429);
 }
+
+fn monthly(service: &str, requests: u64, rest: &str) -> String {
+    quota(&format!("{{ requests: {requests}, per: month }}"), rest).replace("orders", service)
+}
+
+async fn statuses<const N: usize>(node: &TestNode, names: [&str; N]) -> Vec<u16> {
+    let mut statuses = Vec::new();
+    for name in names {
+        statuses.push(call(node.proxy(), get(&format!("http://{name}.mesh/"))).await.error().0);
+    }
+    statuses
+}
+
+async fn limits_of(node: &TestNode, name: &str) -> Value {
+    node.starling(&format!("why {name} GET / -o json")).await.json()["quotas"].take()
+}
+
+#[tokio::test]
+async fn quota_counts_the_calls_under_each_name_of_its_program() {
+    let (mesh, node) = database().await;
+    mesh.apply_text(&node, &[monthly("db", 3, ""), monthly("headless", 9, ", mode: Audit")].join("---\n"))
+        .await
+        .succeeds();
+
+    assert_eq!(statuses(&node, ["headless", "db-metrics", "db"]).await, [200; 3]);
+    assert_eq!(statuses(&node, ["headless", "db-metrics", "db", "db-1.headless.default"]).await, [429; 4]);
+    assert_eq!(limits_of(&node, "db-metrics").await, json!(["default/db: 3 per month"]));
+}
+
+#[tokio::test]
+async fn name_with_its_own_quota_or_its_own_allow_policy_inherits_no_quota() {
+    let (mesh, node) = database().await;
+    let documents = [monthly("db", 0, ""), monthly("headless", 1, ""), policy("db-metrics", "rules: [{}]")];
+    mesh.apply_text(&node, &documents.join("---\n")).await.succeeds();
+
+    assert_eq!(statuses(&node, ["db", "headless", "headless", "db-metrics"]).await, [429, 200, 429, 200]);
+    assert_eq!(limits_of(&node, "headless").await, json!(["default/headless: 1 per month"]));
+    assert_eq!(limits_of(&node, "db-metrics").await, Value::Null);
+}
+
+#[tokio::test]
+async fn request_counts_once_if_the_parent_of_its_route_is_also_a_sibling() {
+    let (mesh, node) = database().await;
+    let to_headless = route("db", "", "{ backendRefs: [{ name: headless, port: 80 }] }");
+    mesh.apply_text(&node, &[to_headless, monthly("db", 2, "")].join("---\n")).await.succeeds();
+
+    assert_eq!(statuses(&node, ["db"; 3]).await, [200, 200, 429]);
+}

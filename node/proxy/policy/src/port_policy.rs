@@ -101,6 +101,20 @@ impl PolicyIndex {
         self.combine(self.steps(port, siblings, false), self.steps(port, siblings, true))
     }
 
+    /// The siblings whose quotas count the calls to `service`, unless that enforces its own. Each service appears once.
+    ///
+    /// An Allow policy that singles out `service` makes it a separate entrance, such as one for internal callers.
+    pub fn quota_siblings<'s>(&self, service: &ServiceName, siblings: &'s [ServedPort]) -> Vec<&'s ServedPort> {
+        let mut found: Vec<&ServedPort> = Vec::new();
+        for sibling in siblings.iter().filter(|sibling| sibling.service != *service) {
+            let is_known = found.iter().any(|other| other.service == sibling.service);
+            if !is_known && !self.policies.allows_separately(service, &sibling.service, false) {
+                found.push(sibling);
+            }
+        }
+        found
+    }
+
     /// The policies of an undeclared port of a pod: a call must pass the rules of all its `services`. The default of the mesh
     /// applies if none of them has an Allow policy.
     ///

@@ -98,6 +98,7 @@ impl Admission<'_> {
 #[derive(Debug)]
 pub struct ServiceQuota {
     has_limits: AtomicBool,
+    is_enforced: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -144,13 +145,18 @@ impl ServiceQuota {
             gateway_until: 0,
             charges: Vec::new(),
         };
-        Self { has_limits: AtomicBool::new(false), state: Mutex::new(state) }
+        Self { has_limits: AtomicBool::new(false), is_enforced: AtomicBool::new(false), state: Mutex::new(state) }
     }
 
     /// If not, all requests pass.
     #[inline]
     pub fn has_limits(&self) -> bool {
         self.has_limits.load(Relaxed)
+    }
+
+    /// Whether it has a limit that is not only audited.
+    pub fn is_enforced(&self) -> bool {
+        self.is_enforced.load(Relaxed)
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
@@ -177,6 +183,7 @@ impl ServiceQuota {
         }
         state.is_mirror = is_mirror;
         self.has_limits.store(!state.limits.is_empty(), Relaxed);
+        self.is_enforced.store(state.limits.iter().any(|one| !one.limit().is_audited), Relaxed);
         let counts = |one: &Counters| one.counted_keys().filter_map(|key| one.all_counts(key, &state.group)).collect();
         before.iter().map(|one| LimitReport { limit: one.limit().id, counters: counts(one) }).collect()
     }

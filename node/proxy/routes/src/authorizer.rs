@@ -33,6 +33,8 @@ pub struct Arrival {
     pub port: u16,
     /// Its siblings whose policies apply there.
     pub inherited: BTreeSet<ServiceName>,
+    /// Its siblings whose quotas count the call, unless it enforces its own.
+    pub quota_siblings: Vec<ServedPort>,
     /// Path and query, after the filters.
     pub target: Vec<u8>,
     /// The decision of all policies on its way; `None` if none concerns it.
@@ -45,6 +47,7 @@ impl Arrival {
             service: call.to.clone(),
             port: call.port,
             inherited: policy.guards().filter(|guard| *guard != call.to).cloned().collect(),
+            quota_siblings: Vec::new(),
             target: call.target.to_vec(),
             decision: policy.decide(|| call.request()),
         }
@@ -285,7 +288,8 @@ impl Authorizer {
     }
 
     fn arrive(&self, call: &Call<'_>, group: &PortGroup) -> Arrival {
-        Arrival::new(call, &self.policy(group))
+        let quota_siblings = self.index.quota_siblings(call.to, &group.siblings).into_iter().cloned().collect();
+        Arrival { quota_siblings, ..Arrival::new(call, &self.policy(group)) }
     }
 
     fn policy(&self, group: &PortGroup) -> Arc<PortPolicy> {

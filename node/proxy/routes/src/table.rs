@@ -9,6 +9,7 @@ use starling_proto::{IndexMap, ServiceName};
 
 use crate::baggage;
 use crate::fault::{FAULT_KIND, Fault};
+use crate::filter::Filter;
 use crate::matching::{MatchIndex, Request};
 use crate::rights::Rights;
 use crate::route::{GRPC_ROUTE, HTTP_ROUTE, Route};
@@ -36,6 +37,17 @@ pub struct RouteTable {
 }
 
 impl RouteTable {
+    /// Whether a route sends copies of requests to this service, or to a version of it.
+    pub fn is_mirror(&self, service: &ServiceName) -> bool {
+        self.routes().any(|route| {
+            let is_parent = route.parents.iter().any(|parent| parent.service == *service);
+            route.rules.iter().flat_map(Rule::all_filters).any(|filter| {
+                let Filter::Mirror(mirror) = filter else { return false };
+                mirror.backend.service == *service || (is_parent && mirror.backend.version_label(service).is_some())
+            })
+        })
+    }
+
     /// The table of the documents in effect. Unchanged documents are not read again. `is_running`: whether the time of a
     /// [fault](Fault::period) is not over.
     #[must_use]

@@ -1,4 +1,4 @@
-//! Keeps the policy of each local endpoint current, as documents and siblings change.
+//! Keeps the policy and the inherited quotas of each local endpoint current, as documents and siblings change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -7,14 +7,16 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_policy::{Policies, PolicyIndex, ServedPort, Siblings};
 use starling_proto::{Port, ServiceName};
+use starling_quota::Quotas;
 use tokio::sync::watch;
 
-use super::local_endpoint::LocalEndpoint;
+use super::local_endpoint::{LocalEndpoint, SiblingQuota};
 use crate::protection::PolicyTrial;
 
 /// The authorization policies in effect, and the endpoints that they apply to.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct EndpointPolicies {
+    quotas: Arc<Quotas>,
     state: Mutex<State>,
     /// Replaced only while `state` is locked.
     policies: ArcSwap<Policies>,
@@ -46,18 +48,45 @@ impl Guarded {
         }
     }
 
-    fn apply(&self, index: &PolicyIndex, trials: &[PolicyTrial]) {
+    fn apply(&self, index: &PolicyIndex, trials: &[PolicyTrial], quotas: &Quotas) {
         let Some(endpoint) = self.endpoint.upgrade() else { return };
 
         let policy = match &self.pod_services {
             Some(services) => index.for_pod(services, &self.siblings),
             None => index.for_port(&served_port(&endpoint), &self.siblings),
         };
-        endpoint.policy.set(&endpoint.service, policy, trials);
+        let inherited = self.sibling_quotas(&endpoint, index, quotas);
+
+        let counted_for: Vec<_> = inherited.iter().map(|sibling| &sibling.service).chain([&endpoint.service]).collect();
+        endpoint.policy.set(&counted_for, policy, trials);
+        endpoint.sibling_quotas.store(Arc::new(inherited));
+    }
+
+    fn sibling_quotas(&self, endpoint: &LocalEndpoint, index: &PolicyIndex, quotas: &Quotas) -> Vec<SiblingQuota> {
+        let of = |service: &ServiceName, port| SiblingQuota {
+            service: service.clone(),
+            port,
+            quota: quotas.service(service),
+        };
+
+        match &self.pod_services {
+            Some(services) if self.siblings.is_empty() => {
+                let others = services.iter().filter(|service| **service != endpoint.service);
+                others.map(|service| of(service, endpoint.port)).collect()
+            }
+            _ => {
+                let siblings = index.quota_siblings(&endpoint.service, &self.siblings);
+                siblings.into_iter().map(|sibling| of(&sibling.service, sibling.number)).collect()
+            }
+        }
     }
 }
 
 impl EndpointPolicies {
+    pub(super) fn new(quotas: Arc<Quotas>) -> Self {
+        Self { quotas, state: Mutex::default(), policies: ArcSwap::default(), changes: watch::Sender::default() }
+    }
+
     /// Call it with all offered endpoints before a request can find a new one. `refused` ones count only as siblings.
     pub(super) fn set_endpoints<'e>(
         &self,
@@ -91,7 +120,7 @@ impl EndpointPolicies {
             if is_offered && (siblings != guarded.siblings || pod_services != guarded.pod_services.as_ref()) {
                 guarded.siblings = siblings;
                 guarded.pod_services = pod_services.cloned();
-                guarded.apply(&index, trials);
+                guarded.apply(&index, trials, &self.quotas);
                 has_changed = true;
             }
             true
@@ -100,7 +129,7 @@ impl EndpointPolicies {
         for endpoint in offered {
             endpoints.entry(Arc::as_ptr(endpoint).addr()).or_insert_with(|| {
                 let guarded = Guarded::new(endpoint, &sockets);
-                guarded.apply(&index, trials);
+                guarded.apply(&index, trials, &self.quotas);
                 guarded
             });
         }
@@ -115,7 +144,7 @@ impl EndpointPolicies {
     pub(super) fn add_undeclared(&self, endpoint: &Arc<LocalEndpoint>) {
         let mut state = self.state.lock();
         let guarded = Guarded::new(endpoint, &state.sockets);
-        guarded.apply(&PolicyIndex::new(Policies::clone(&self.policies())), &state.trials);
+        guarded.apply(&PolicyIndex::new(Policies::clone(&self.policies())), &state.trials, &self.quotas);
 
         state.endpoints.retain(|_, guarded| guarded.endpoint.strong_count() > 0);
         state.endpoints.insert(Arc::as_ptr(endpoint).addr(), guarded);
@@ -126,7 +155,7 @@ impl EndpointPolicies {
         let mut state = self.state.lock();
         let index = PolicyIndex::new(policies.clone());
         for guarded in state.endpoints.values() {
-            guarded.apply(&index, &trials);
+            guarded.apply(&index, &trials, &self.quotas);
         }
 
         self.policies.store(Arc::new(policies));
@@ -151,6 +180,17 @@ fn served_port(endpoint: &LocalEndpoint) -> ServedPort {
         number: endpoint.port,
         protocol: endpoint.protocol,
         further_name: further_port.map(|_| Arc::clone(&endpoint.port_name)),
+    }
+}
+
+#[cfg(test)]
+impl Default for EndpointPolicies {
+    fn default() -> Self {
+        use std::time::{Duration, Instant};
+
+        let node = starling_proto::NodeId::from_bytes([0; 16]);
+        let saved = starling_proto::mesh::v1::SavedQuotas::default();
+        Self::new(Arc::new(Quotas::new(node, 0, saved, Instant::now(), Duration::ZERO)))
     }
 }
 

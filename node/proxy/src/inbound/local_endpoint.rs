@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
@@ -53,11 +54,22 @@ pub struct LocalEndpoint {
     has_served_http: AtomicBool,
     /// Shared by all endpoints of the service. Set when the endpoint is offered.
     quota: Option<Arc<ServiceQuota>>,
+    /// Those of the other names of its program.
+    pub(super) sibling_quotas: ArcSwap<Vec<SiblingQuota>>,
     pub(super) meter: LoadMeter,
     /// The results of its health checks.
     pub status: Arc<HealthStatus>,
     /// For an application with protocol `detect`: it accepted a connection, but does not support HTTP/2.
     is_http1: AtomicBool,
+}
+
+/// The quota of another service that leads to the same socket.
+#[derive(Debug)]
+pub(super) struct SiblingQuota {
+    pub(super) service: ServiceName,
+    /// The port under that name.
+    pub(super) port: u16,
+    pub(super) quota: Arc<ServiceQuota>,
 }
 
 /// State of an endpoint according to its orchestrator.
@@ -125,6 +137,7 @@ impl LocalEndpoint {
             tunnels: Mutex::default(),
             has_served_http: AtomicBool::new(false),
             quota: None,
+            sibling_quotas: ArcSwap::default(),
             meter: LoadMeter::new(timeline()),
             status: Arc::default(),
             is_http1: AtomicBool::new(false),
@@ -144,6 +157,11 @@ impl LocalEndpoint {
     /// The quota of its service, if that has limits.
     pub(crate) fn quota(&self) -> Option<&ServiceQuota> {
         self.quota.as_deref().filter(|quota| quota.has_limits())
+    }
+
+    /// Whether its own quota or that of a sibling has limits.
+    pub(super) fn has_limits(&self) -> bool {
+        self.quota().is_some() || self.sibling_quotas.load().iter().any(|sibling| sibling.quota.has_limits())
     }
 
     /// Remembers that an endpoint of protocol `detect` gets HTTP.

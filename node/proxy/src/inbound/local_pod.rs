@@ -87,6 +87,16 @@ mod tests {
     }
 
     #[test]
+    fn open_port_counts_for_all_services_of_its_pod() {
+        let port = pod(&["all", "db"]).at_port(9090, Arc::new).unwrap();
+        EndpointPolicies::default().add_undeclared(&port);
+
+        let inherited: Vec<_> =
+            port.sibling_quotas.load().iter().map(|one| (one.service.to_string(), one.port)).collect();
+        assert_eq!(inherited, [("db".to_owned(), 9090)]);
+    }
+
+    #[test]
     fn port_scan_leaves_few_endpoints() {
         let pod = pod(&["all"]);
         let scanned: Vec<_> = (1..1000).map(|port| Arc::downgrade(&pod.at_port(port, Arc::new).unwrap())).collect();

@@ -48,7 +48,7 @@ impl LocalServices {
         Self {
             current: ArcSwap::default(),
             writing: Mutex::default(),
-            policies: EndpointPolicies::default(),
+            policies: EndpointPolicies::new(Arc::clone(&quotas)),
             parents: Parents::default(),
             quotas,
             changes: watch::Sender::default(),

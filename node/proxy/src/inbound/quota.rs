@@ -1,4 +1,4 @@
-//! The quotas of the serving service and of a route's parent, and the response to a request that they refuse.
+//! The quotas of the serving service, of its siblings and of a route's parent, and the response to a request that they refuse.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use starling_quota::{Admission, Refusal, Request, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
 
 use crate::inbound::authorization::ParentCall;
+use crate::inbound::local_endpoint::SiblingQuota;
 use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -44,7 +45,7 @@ pub(super) fn admit<T>(
     observer: &mut RequestObserver,
     next: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
-    if inbound.endpoint.quota().is_none() && inbound.parent_call.is_none() {
+    if !inbound.endpoint.has_limits() && inbound.parent_call.is_none() {
         return next().map_err(NotAdmitted::Failed);
     }
     admit_within_quotas(inbound, observer, next)
@@ -72,20 +73,39 @@ fn admit_within_quotas<T>(
         port: endpoint.port,
     });
 
-    // An admission holds a lock, and two services may have routes to each other.
-    let mut charges = [own, parent_charge(inbound)];
-    charges.sort_unstable_by_key(|charge| charge.as_ref().map(|charge| charge.service));
+    let mut charges: Vec<_> = own.into_iter().chain(parent_charge(inbound)).collect();
 
-    let mut admissions = [None, None];
-    for (charge, admission) in charges.iter().flatten().zip(&mut admissions) {
-        *admission = Some(check(charge, inbound, observer)?);
+    let siblings = endpoint.sibling_quotas.load();
+    if counts_for_siblings(inbound) {
+        let limited = siblings.iter().filter(|sibling| sibling.quota.has_limits());
+        charges.extend(limited.map(|SiblingQuota { service, port, quota }| Charge {
+            service,
+            quota,
+            target: &head.target,
+            port: *port,
+        }));
     }
+
+    // An admission holds a lock, so all requests take them in one order. A parent that is also a sibling counts as the parent.
+    charges.sort_by_key(|charge| charge.service);
+    charges.dedup_by_key(|charge| charge.service);
+
+    let admissions: Vec<_> = charges.iter().map(|charge| check(charge, inbound, observer)).collect::<Result<_, _>>()?;
     let admitted = next().map_err(NotAdmitted::Failed)?;
 
-    for limit in admissions.into_iter().flatten().filter_map(Admission::commit) {
+    for limit in admissions.into_iter().filter_map(Admission::commit) {
         observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
     }
     Ok(admitted)
+}
+
+/// A service with an enforced quota of its own inherits none, and the copies for a mirror never count.
+fn counts_for_siblings(InboundRequest { context, endpoint, head, .. }: &InboundRequest) -> bool {
+    let is_copy = head.mirrored
+        && matches!(head.protocol(), v1::Protocol::Http | v1::Protocol::Http2)
+        && context.state.routes.load().is_mirror(&endpoint.service);
+
+    !is_copy && !endpoint.quota().is_some_and(ServiceQuota::is_enforced)
 }
 
 /// The quota of the route's parent. Other nodes accept this node's counts only if its certificate names that service.
