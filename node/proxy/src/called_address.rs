@@ -8,6 +8,8 @@ use starling_proto::Pod;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::pod_directory::KnownPod;
+
 /// Minimum lifetime of a connection, so that its client can send requests to a pod that is leaving.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
@@ -19,11 +21,17 @@ pub(crate) struct CalledAddress {
     called_at: Instant,
     /// The pod to which the connection is pinned.
     pub(crate) pod: Option<Arc<Pod>>,
+    /// Set if the client has dialed this port at the pod's own address.
+    pub(crate) pod_port: Option<u16>,
 }
 
 impl CalledAddress {
-    pub(crate) fn new(change: CancellationToken, pod: Option<Arc<Pod>>) -> Self {
-        Self { changes: vec![change], called_at: Instant::now(), pod }
+    pub(crate) fn new(change: CancellationToken) -> Self {
+        Self { changes: vec![change], called_at: Instant::now(), pod: None, pod_port: None }
+    }
+
+    pub(crate) fn of_pod(known: KnownPod, port: u16) -> Self {
+        Self { pod: Some(known.pod), pod_port: Some(port), ..Self::new(known.leaving) }
     }
 
     pub(crate) fn also_end_at(&mut self, change: CancellationToken) {

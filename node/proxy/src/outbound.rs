@@ -9,6 +9,7 @@ mod destination;
 mod detect;
 mod dispatch;
 mod failover;
+mod headless;
 mod http1;
 mod http2;
 pub(crate) mod listener;

@@ -50,8 +50,11 @@ pub(super) async fn select(
     };
 
     match &mut destination.called_address {
-        Some(pod) => pod.also_end_at(known.outdated.clone()),
-        None => destination.called_address = Some(CalledAddress::new(known.outdated.clone(), None)),
+        Some(pod) => {
+            pod.also_end_at(known.outdated.clone());
+            pod.pod_port = None;
+        }
+        None => destination.called_address = Some(CalledAddress::new(known.outdated.clone())),
     }
     Some(Selected::Mesh(destination))
 }

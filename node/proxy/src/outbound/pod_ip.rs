@@ -60,7 +60,7 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
         Some(endpoint) => pinned(endpoint),
         None => Destination { port, is_undeclared_port: true, ..pinned(pod) },
     };
-    Destination { called_address: Some(CalledAddress::new(known.leaving, Some(known.pod))), ..destination }
+    Destination { called_address: Some(CalledAddress::of_pod(known, port)), ..destination }
 }
 
 /// Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.

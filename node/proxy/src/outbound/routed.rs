@@ -27,6 +27,7 @@ use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::failover::Failover;
+use crate::outbound::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;
@@ -115,9 +116,13 @@ async fn send_without_rule(
     mut observer: RequestObserver,
 ) -> ProxyResponse {
     let state = &call.context.state;
-    let cluster = match state.cluster(call.to, Protocol::Http).await {
-        Ok(cluster) => cluster,
-        Err(failure) => return call.fail(observer, &failure),
+    let headless = HeadlessCall::new(call, parts);
+    let cluster = match headless.as_ref().and_then(HeadlessCall::any_cluster) {
+        Some(cluster) => cluster,
+        None => match state.cluster(call.to, Protocol::Http).await {
+            Ok(cluster) => cluster,
+            Err(failure) => return call.fail(observer, &failure),
+        },
     };
 
     for fault in faults {
@@ -125,9 +130,14 @@ async fn send_without_rule(
             return end.respond(call, observer);
         }
     }
+
+    let body = replayable(body, &mut observer);
+    if let Some(headless) = headless {
+        return Box::pin(headless.forward(cluster, parts, body, observer)).await;
+    }
+
     // Endpoints may have changed during a delay.
     let cluster = call.to.cluster(&state.clusters.load(), Protocol::Http).unwrap_or(cluster);
-    let body = replayable(body, &mut observer);
     call.forward(Target::service(call.to, cluster), parts, body, observer).await.into_response()
 }
 
