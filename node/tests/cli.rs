@@ -663,3 +663,17 @@ fn controller_refuses_a_bad_configuration_at_its_start() {
     assert_ne!(code, 0);
     assert!(stderr.contains("bogus: unknown key"), "{stderr}");
 }
+
+#[test]
+fn sidecars_are_not_injected_with_a_bad_configuration() {
+    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kubernetes/example.yaml");
+    let mesh = ["--seed=192.0.2.7:7947", &format!("--fingerprint={}", "ab".repeat(32))];
+
+    for command in [&["inject", "-f", example][..], &["webhook"]] {
+        let (code, stdout, stderr) = run(&[command, &mesh, &["--config-text=log.level = 'loud'"]].concat());
+        assert!(code != 0 && stdout.is_empty() && stderr.contains("log.level"), "{stderr}");
+    }
+
+    let valid = "--config-text=node.zone = '$(POD_NAMESPACE)'";
+    assert!(stdout_of(run(&[&["inject", "-f", example, valid][..], &mesh].concat())).contains("node.zone"));
+}

@@ -54,9 +54,10 @@ def test_probes(mesh: Mesh) -> None:
 
 
 def test_debug_copy(mesh: Mesh) -> None:
-    with step("a copy by `kubectl debug` calls the mesh, and gets no calls"):
+    with step("a copy by `kubectl debug` calls the mesh as its service account, and gets no calls"):
         mesh.run("kubectl -n jobs debug host --copy-to=copy --image=busybox:1 --container=debug --profile=general -- sleep 1000")
         mesh.until("kubectl -n jobs exec copy -c debug -- sh -c 'http_proxy=http://127.0.0.1:4140 wget -T 5 -qO- http://web.mesh/'")
+        mesh.until("kubectl -n jobs exec copy -c starling -- starling edges | grep 'host.jobs.*web'")
         assert len(mesh.endpoints("host.jobs")) == 1
         mesh.run("kubectl -n jobs delete pod copy --wait=false")
 

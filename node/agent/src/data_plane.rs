@@ -155,7 +155,7 @@ pub(crate) fn proxy_state(
     let now = clock::since_epoch(SystemTime::now());
     ProxyState {
         identity: identity.clone(),
-        attestor: ArcSwap::from_pointee(Attestor::new(config)),
+        attestor: ArcSwap::from_pointee(Attestor::new(config, &identity.load())),
         unknown: ArcSwap::from_pointee(config.capture.unknown),
         passthrough_counts,
         suffix: config.dns.suffix.clone(),

@@ -153,7 +153,7 @@ impl Reloader {
         proxy.unknown.store(Arc::new(config.capture.unknown));
         proxy.expected.store(Arc::new(data_plane::expected_services(config)));
         if config.services != current.services {
-            proxy.attestor.store(Arc::new(Attestor::new(config)));
+            proxy.attestor.store(Arc::new(Attestor::new(config, &proxy.identity.load())));
         }
         if config.log.level != current.log.level {
             set_log_level(config.log.level);

@@ -3,6 +3,7 @@
 mod allow;
 
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -392,15 +393,35 @@ impl SidecarArguments {
         if seeds.is_empty() {
             seeds.push(Seed::Addr(client.status().await.map_err(|_| missing("--seed"))?.node.address));
         }
-        Ok(Sidecar {
+
+        let sidecar = Sidecar {
             image: self.image,
             seeds,
             fingerprint,
             suffix: self.suffix,
             config: self.config_text,
             webhook: self.webhook,
-        })
+        };
+        check_configuration(&sidecar)?;
+        Ok(sidecar)
     }
+}
+
+/// A mistake would otherwise keep every new pod from starting.
+fn check_configuration(sidecar: &Sidecar) -> Result<(), Failure> {
+    // The kubelet replaces these variables.
+    let text = sidecar.config.replace("$(POD_NAMESPACE)", "default").replace("$(POD_UID)", "uid");
+    let sources =
+        Sources { file: Some("/dev/null".into()), text: Some(text), env: sidecar.environment(), set: Vec::new() };
+    let pod = Host {
+        name: Some("pod".to_owned()),
+        address: Some([192, 0, 2, 1].into()),
+        source_address: |_| None,
+        cores: NonZeroUsize::MIN,
+    };
+
+    config::load(&sources, &pod)?;
+    Ok(())
 }
 
 pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Result<(), Failure> {

@@ -162,7 +162,8 @@ impl Sidecar {
         arguments
     }
 
-    fn container(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Value {
+    /// The variables that configure each sidecar.
+    pub fn environment(&self) -> Vec<(String, String)> {
         let seeds = self.seeds.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let admin = format!("0.0.0.0:{ADMIN_PORT}");
         let variables = [
@@ -175,10 +176,14 @@ impl Sidecar {
             ("DNS_SUFFIX", &self.suffix),
             ("NODE_SHARDS", "1"),
         ];
+        variables.map(|(key, value)| (format!("STARLING_{key}"), value.to_owned())).to_vec()
+    }
+
+    fn container(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Value {
         let fields = [("POD_NAMESPACE", "metadata.namespace"), ("POD_UID", "metadata.uid")];
         let mut env =
             fields.map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})).to_vec();
-        env.extend(variables.map(|(key, value)| json!({"name": format!("STARLING_{key}"), "value": value})));
+        env.extend(self.environment().into_iter().map(|(name, value)| json!({"name": name, "value": value})));
 
         json!({
             "name": CONTAINER,

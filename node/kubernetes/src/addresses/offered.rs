@@ -58,6 +58,17 @@ impl<'m> Offered<'m> {
         }
     }
 
+    /// Whether the mesh service would send calls to a pod that the Service does not list. A sidecar offers its service whatever
+    /// the selector says, as in the idle half of a blue-green deployment.
+    pub(super) fn has_sidecars_besides(&self, backends: &[Backend]) -> bool {
+        let is_sidecar = |endpoint: &Endpoint| endpoint.target.is_some_and(|target| target.ip().is_loopback());
+        let is_listed = |pod: SocketAddr| backends.iter().any(|backend| pod.ip() == *backend.address.ip());
+
+        let serving =
+            self.pool.iter().filter(|endpoint| is_sidecar(endpoint) && endpoint.healthy && !endpoint.draining);
+        serving.filter_map(|endpoint| endpoint.pod_address()).any(|pod| pod.is_ipv4() && !is_listed(pod))
+    }
+
     pub(super) fn find(&self, backend: &'m Backend) -> Option<&'m Endpoint> {
         let address = SocketAddr::from(backend.address);
         let keys = [PodKey::Target(address), PodKey::Name(&backend.pod), PodKey::Member(address.ip())];

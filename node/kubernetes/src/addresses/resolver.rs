@@ -49,6 +49,7 @@ struct PortFacts<'f> {
     port: &'f TablePort,
     mesh: &'f MeshSnapshot,
     offered: Offered<'f>,
+    has_unselected_sidecars: bool,
     /// The TCP targets of all pods in the catalog.
     targets: &'f BTreeSet<SocketAddr>,
     now: Instant,
@@ -70,7 +71,10 @@ impl Resolver {
         let mut captured = BTreeMap::new();
         for (&address, port) in &table.ports {
             let offered = Offered::new(&mesh.services, port, address.port());
-            let facts = PortFacts { address, port, mesh, offered, targets, now };
+            // Routes of the service take the place of its selector.
+            let has_unselected_sidecars =
+                !mesh.routed_ports.contains_key(&port.service) && offered.has_sidecars_besides(&port.backends);
+            let facts = PortFacts { address, port, mesh, offered, has_unselected_sidecars, targets, now };
 
             let mut history = facts.updated(before.remove(&address));
             let upstreams = facts.upstreams(&history);
@@ -159,6 +163,9 @@ impl PortFacts<'_> {
     fn upstream(&self, backend: &Backend, offer: Option<&LastOffer>) -> Upstream {
         let pod = self.mesh.pods.get(backend.address.ip());
         let can_pin = pod.is_some() || self.targets.contains(&backend.address.into());
+        if can_pin && self.has_unselected_sidecars {
+            return Upstream::Pod(backend.address);
+        }
 
         if let Some(offer) = offer
             && self.is_mesh_service()
@@ -185,7 +192,9 @@ impl PortFacts<'_> {
     }
 
     fn can_balance(&self) -> bool {
-        self.is_mesh_service() && self.offered.pool.iter().any(|endpoint| endpoint.healthy)
+        self.is_mesh_service()
+            && !self.has_unselected_sidecars
+            && self.offered.pool.iter().any(|endpoint| endpoint.healthy)
     }
 
     /// Captures a Service before its first endpoint is listed, so that no connection wins a race against the agent.

@@ -225,3 +225,17 @@ fn service_without_selector_is_captured_for_a_route_at_its_port_or_an_import() {
     fixture.service["metadata"]["annotations"] = json!({IMPORT: "web.mesh"});
     assert_eq!(fixture.upstreams(), Some(vec![service("web")]));
 }
+
+#[test]
+fn sidecar_that_the_selector_has_dropped_gets_no_calls_to_the_cluster_ip() {
+    let sidecar = |pod| Endpoint {
+        address: (*address(pod).ip(), 7947).into(),
+        target: "127.0.0.1:8080".parse().ok(),
+        ..meshed(pod)
+    };
+    let mut fixture = Fixture::new(&[1, 2], &[sidecar(1), sidecar(2)]);
+    assert_eq!(fixture.upstreams(), Some(vec![orders(), orders()]));
+
+    fixture.endpoints.remove(0);
+    assert_eq!(fixture.upstreams(), Some(vec![Upstream::Pod(address(2))]));
+}

@@ -12,7 +12,8 @@ use starling_config::Config;
 use starling_host::netns::Netns;
 use starling_host::sock_diag::{SocketOwner, Tuple, control_groups, is_within};
 use starling_host::{capture, sock_diag};
-use starling_proto::ServiceName;
+use starling_identity::Identity;
+use starling_proto::{POD_SUFFIX, ServiceName};
 use tokio::net::TcpStream;
 
 /// Maximum number of control groups in the cache.
@@ -43,9 +44,17 @@ fn only_service<'s>(mut services: impl Iterator<Item = &'s ServiceName>) -> Opti
     services.all(|other| other == first).then(|| first.clone())
 }
 
+/// A sidecar that offers nothing, as in a Job, calls as the only service of its certificate: by default, its service account.
+fn service_of_pod(identity: &Identity) -> Option<ServiceName> {
+    match &identity.services()[..] {
+        [only] if identity.spiffe().node().ends_with(POD_SUFFIX) => only.service(),
+        _ => None,
+    }
+}
+
 impl Attestor {
     /// Selectors for the services in a configuration.
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, identity: &Identity) -> Self {
         let root = control_groups().unwrap_or_default();
         let group = |path: &PathBuf| root.join(path.strip_prefix("/").unwrap_or(path));
         let has_selector = |service: &&starling_config::Service| service.user.is_some() || service.cgroup.is_some();
@@ -58,6 +67,8 @@ impl Attestor {
         // On a node with one service, every caller belongs to it. With several services, the caller is unknown.
         let default_service = if config.services.iter().any(|service| has_selector(&service)) {
             None
+        } else if config.services.is_empty() {
+            service_of_pod(identity)
         } else {
             only_service(config.services.iter().map(|service| &service.name))
         };
