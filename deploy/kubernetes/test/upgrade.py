@@ -140,6 +140,7 @@ def fallback(mesh: Mesh, command: str, undo: str = ROLLBACK) -> Iterator[str]:
         wait("the new agent gives up", lambda: "this container has restarted" in log_of(mesh, new))
         mesh.until(f"kubectl -n starling exec {old} -- starling status")
         assert log_of(mesh, old).count("serves again") == resumed[old] + 1
+        mesh.until(f"(kubectl -n starling exec {old} -- starling check || :) | grep '{new} has not taken over'")
 
         node = agents(mesh)[old]["spec"]["nodeName"]
         mesh.apply(pod(f"after-{new}", "shop", "wget -qO- http://web.mesh/", nodeName=node, restartPolicy="Never"))

@@ -161,7 +161,7 @@ impl NodeAgent {
         let ending = loop {
             agent.pods.apply(&agent.plan).await;
             agent.respond_to_waiting();
-            agent.report(watches.error());
+            agent.report(&watches, cluster.namespace());
             if let Some(since) = terminated_at {
                 if agent.pods.sockets().len() == 0 {
                     drain.start(Successor::Unknown);

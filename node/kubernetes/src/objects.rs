@@ -44,6 +44,7 @@ pub(crate) struct Metadata {
     /// Only those of the mesh: others can be large.
     #[serde(deserialize_with = "own_annotations")]
     pub(crate) annotations: BTreeMap<String, String>,
+    pub(crate) creation_timestamp: Option<String>,
     pub(crate) deletion_timestamp: Option<String>,
 }
 

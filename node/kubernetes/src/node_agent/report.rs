@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use starling_agent::CheckReport;
 
 use super::Running;
+use super::takeover::has_standby;
+use super::watches::Watches;
 use crate::addresses::Addresses;
 
 /// Maximum number of pods, and of Services, with problems that `starling check` lists.
 const MAX_REPORTED_OBJECTS: usize = 20;
 
 impl Running {
-    pub(super) fn report(&mut self, api_error: Option<String>) {
+    pub(super) fn report(&mut self, watches: &Watches, own_namespace: &str) {
         let problems = self.plan.workloads.iter().filter_map(|(uid, pod)| {
             let found = |text: &str| format!("{}/{}: {text}", pod.namespace, pod.name);
             if let Some(problem) = pod.problem.as_ref().or_else(|| self.pods.problem(uid)) {
@@ -30,13 +32,14 @@ impl Running {
         checks.extend(self.addresses.iter().flat_map(Addresses::warnings));
         checks.extend(problems.take(MAX_REPORTED_OBJECTS));
         checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
-        checks.extend(api_error.map(|error| {
+        checks.extend(watches.error().map(|error| {
             CheckReport::warning(
                 "kubernetes",
                 format!("changes of pods are not seen: {error}"),
                 "known pods keep working",
             )
         }));
+        checks.extend(self.upgrade_warning(watches, own_namespace));
         let hint = "until then, new pods are captured some seconds after their start";
         checks.extend(self.cni.problem.clone().map(|problem| CheckReport::failed("cni", problem, hint)));
         if checks != self.reported {
@@ -49,6 +52,14 @@ impl Running {
         let not_ready =
             self.review_probation(self.cni.problem.clone().or_else(starting).or_else(|| self.pods.blocker()));
         self.workloads.set_status(self.reported.clone(), not_ready);
+    }
+
+    /// An agent that has taken over has its predecessor as a standby. So without one, this agent is the old one.
+    fn upgrade_warning(&self, watches: &Watches, own_namespace: &str) -> Option<CheckReport> {
+        let pod = watches.upgrading_agent(own_namespace).filter(|_| !has_standby(&self.dirs.state_dir))?;
+
+        let hint = format!("if this lasts, `kubectl logs --namespace {own_namespace} {pod}` has the cause");
+        Some(CheckReport::warning("upgrade", format!("the new agent {pod} has not taken over this node"), hint))
     }
 
     /// Returns why the agent is not ready. On probation, it must also reach other members and be able to capture pods.

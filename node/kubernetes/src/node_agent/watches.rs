@@ -65,22 +65,35 @@ impl Watches {
     /// True if this node has pods of the agent, and all are in their grace period. An open watch outlives its token.
     pub(super) fn agents_terminate(&self, own_namespace: &str) -> bool {
         let pods = self.pods.borrow();
-        let own = pods.objects.iter().flat_map(|pods| api::in_namespace(pods, own_namespace));
-        let mut agents = own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node")).peekable();
+        let mut agents = agents(&pods, own_namespace).peekable();
         agents.peek().is_some() && agents.all(|pod| pod.metadata.deletion_timestamp.is_some())
     }
 
     /// True if a pod of the agent on this node is in its grace period, and another one is not.
     pub(super) fn has_next_agent(&self, own_namespace: &str) -> bool {
         let pods = self.pods.borrow();
-        let own = pods.objects.iter().flat_map(|pods| api::in_namespace(pods, own_namespace));
-        let agents = own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node"));
-        let terminate: Vec<_> = agents.map(|pod| pod.metadata.deletion_timestamp.is_some()).collect();
+        let terminate: Vec<_> =
+            agents(&pods, own_namespace).map(|pod| pod.metadata.deletion_timestamp.is_some()).collect();
         terminate.contains(&true) && terminate.contains(&false)
+    }
+
+    /// The name of the newest agent pod, while this node has several.
+    pub(super) fn upgrading_agent(&self, own_namespace: &str) -> Option<String> {
+        let pods = self.pods.borrow();
+        let running: Vec<_> =
+            agents(&pods, own_namespace).filter(|pod| pod.metadata.deletion_timestamp.is_none()).collect();
+
+        let newest = running.iter().max_by_key(|pod| &pod.metadata.creation_timestamp)?;
+        (running.len() > 1).then(|| newest.metadata.name.clone())
     }
 
     pub(super) fn error(&self) -> Option<String> {
         let error = self.pods.borrow().error.clone();
         error.or_else(|| self.services.borrow().error.clone()).or_else(|| self.namespaces.borrow().error.clone())
     }
+}
+
+fn agents<'p>(pods: &'p Mirror<Pod>, own_namespace: &'p str) -> impl Iterator<Item = &'p Pod> {
+    let own = pods.objects.iter().flat_map(move |pods| api::in_namespace(pods, own_namespace));
+    own.filter(|pod| pod.metadata.label(COMPONENT_LABEL) == Some("node"))
 }
