@@ -17,7 +17,7 @@ CNI_FILE = "/etc/cni/net.d/00-pods.conflist"
 CNI_ENTRY = ', {"type": "starling-cni"}'
 # Everything that a node agent leaves on its node.
 TRACES = """grep -rl starling /etc/cni/net.d || :; find /opt/lib/cni /var/lib/cni -name '*starling*'
-    for netns in /run/netns/*; do nsenter --net=$netns nft list tables 2>/dev/null || :; done"""
+    for netns in /run/netns/*; do nsenter --net=$netns sh -c 'nft list tables; ip rule | grep fwmark' 2>/dev/null || :; done"""
 # Steps with failed calls. The following ones still run.
 FAILURES: list[str] = []
 

@@ -14,13 +14,13 @@ use starling_host::fd_limit;
 use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
 use starling_proto::{Liveness, NodeStatus, ServiceDirectory, ServiceName, clock};
-use starling_proxy::inbound::LocalServices;
+use starling_proxy::inbound::{Http1Pools, LocalServices};
 use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
 use starling_proxy::{
-    ClusterIps, DownEndpoints, DownstreamRetries, NonHttpClients, PodDirectory, ProxyState, SharedRoutes,
+    ClusterIps, DownEndpoints, DownstreamRetries, NonHttpClients, PodDirectory, PodNetworks, ProxyState, SharedRoutes,
 };
 use starling_telemetry::Telemetry;
 use tokio::sync::mpsc::{self, Sender};
@@ -164,7 +164,9 @@ pub(crate) fn proxy_state(
         local_services: LocalServices::new(crate::quotas::open(&config.node.data_dir, membership.id())),
         start_gate: Arc::default(),
         down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
+        http1_pools: Http1Pools::default(),
         pods: PodDirectory::default(),
+        pod_networks: PodNetworks::default(),
         cluster_ips: ClusterIps::default(),
         gone: parking_lot::Mutex::default(),
         context_propagation: Arc::default(),

@@ -26,7 +26,7 @@ pub use conntrack::is_loopback_untracked;
 pub use nftables::NftError;
 pub use pod::{
     DirectFlow, DirectMonitor, DirectReading, DirectTraffic, InboundRules, IpProtocol, NodeRules, PodRules, PodSockets,
-    Redirects,
+    Redirects, ReturnRoute, connect_as,
 };
 pub use redirect::{
     CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,

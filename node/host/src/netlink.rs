@@ -13,6 +13,7 @@ pub(crate) const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLMSG_MIN_TYPE: u16 = 16;
 pub(crate) const NLM_F_REQUEST: u16 = 1;
+pub(crate) const NLM_F_ACK: u16 = 4;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 
@@ -29,6 +30,11 @@ pub(crate) fn list(protocol: SockProtocol, request: &[u8], mut on_message: impl 
             return Ok(());
         }
     }
+}
+
+/// Sends a request with [`NLM_F_ACK`] to the current network namespace.
+pub(crate) fn execute(protocol: SockProtocol, request: &[u8]) -> io::Result<()> {
+    list(protocol, request, |_| {})
 }
 
 /// Reads a part of a list. Returns true after the last part.

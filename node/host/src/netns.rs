@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use nix::sched::{CloneFlags, setns};
+use socket2::{Domain, Socket, Type};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -13,6 +14,7 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Debug)]
 pub struct Netns {
     path: PathBuf,
+    file: File,
     jobs: mpsc::Sender<Job>,
 }
 
@@ -24,10 +26,11 @@ impl Netns {
     /// If it does not exist, or may not be entered.
     pub fn enter(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
+        let of_thread = file.try_clone()?;
         let (jobs, asked) = mpsc::channel::<Job>();
         let (entered, result) = mpsc::channel();
         std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
-            let outcome = setns(&file, CloneFlags::CLONE_NEWNET);
+            let outcome = setns(of_thread, CloneFlags::CLONE_NEWNET);
             let within = outcome.is_ok();
             let _ = entered.send(outcome);
             if within {
@@ -37,12 +40,26 @@ impl Netns {
             }
         })?;
         result.recv().map_err(|_| gone())??;
-        Ok(Self { path: path.to_owned(), jobs })
+        Ok(Self { path: path.to_owned(), file, jobs })
     }
 
     /// Path of the namespace.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Creates a socket in the namespace, on the calling thread. The namespace's own thread may be waiting for `nft`.
+    pub(crate) fn socket(&self, domain: Domain, kind: Type) -> io::Result<Socket> {
+        let home = File::open("/proc/thread-self/ns/net")?;
+        setns(&self.file, CloneFlags::CLONE_NEWNET)?;
+        let socket = Socket::new(domain, kind, None);
+
+        if let Err(error) = setns(home, CloneFlags::CLONE_NEWNET) {
+            // The thread would open all further sockets in the wrong namespace.
+            eprintln!("cannot leave the network namespace {}: {error}", self.path.display());
+            std::process::abort();
+        }
+        socket
     }
 
     /// Runs a short function in the namespace and waits for its result.

@@ -1,6 +1,7 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
 mod address_sets;
+mod caller_addresses;
 mod direct;
 mod instances;
 mod node_rules;
@@ -24,6 +25,7 @@ use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::address_sets::AddressSets;
+use self::caller_addresses::ReturnPath;
 pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
 use self::retired::RetiredPods;
@@ -70,6 +72,7 @@ struct Capture {
     source: ServiceName,
     /// The installed rules, and their listing.
     rules: Option<(PodRules, Vec<u8>)>,
+    return_path: ReturnPath,
     verified: Instant,
     direct: Arc<Mutex<DirectMonitor>>,
     address_sets: Arc<AddressSets>,
@@ -143,7 +146,7 @@ impl Pods {
         for (uid, pod) in &plan.workloads {
             let Some(account) = pod.account.as_ref().filter(|_| !self.captures.contains_key(uid)) else { continue };
             let captured = match self.sandboxes.get(uid).cloned() {
-                Some(sandbox) => self.capture(&pod.namespace, account, sandbox.netns).await,
+                Some(sandbox) => self.capture(pod, account, sandbox).await,
                 None if pod.is_ready && !pod.is_terminating => Err(format!(
                     "it runs outside the mesh, or has not started since a boot: {} does not name its network \
                      namespace. If this lasts, replace the pod",
@@ -156,7 +159,10 @@ impl Pods {
                 Err(cause) => drop(self.failures.insert(uid.clone(), cause)),
             }
         }
+
+        self.publish_networks(plan);
         self.update_rules(plan).await;
+        self.publish_networks(plan);
     }
 
     /// Closes the sockets of the previous agent that no pod needs. Call it once the plan is current.
@@ -166,6 +172,8 @@ impl Pods {
 
     /// The first step of [`Pods::apply`]: offers and withdraws services.
     pub(crate) async fn update_instances(&mut self, plan: &Plan) {
+        self.publish_networks(plan);
+
         let mut wanted = Vec::new();
         let mut origins = Vec::new();
         let mut refused = Vec::new();
@@ -283,8 +291,11 @@ impl Pods {
         stream::iter(unwanted).for_each_concurrent(MAX_CONCURRENT_NFT, remove).await;
     }
 
-    async fn capture(&mut self, namespace: &str, account: &str, netns_name: String) -> Result<Capture, String> {
-        let source = self.allowed(namespace, account).map_err(|cause| format!("service account {account}: {cause}"))?;
+    async fn capture(&mut self, pod: &Workload, account: &str, sandbox: Sandbox) -> Result<Capture, String> {
+        let source =
+            self.allowed(&pod.namespace, account).map_err(|cause| format!("service account {account}: {cause}"))?;
+        let pod_ip = instances::pod_ip(pod, &sandbox.ips);
+        let netns_name = sandbox.netns;
         let path = netns_path(&netns_name);
         let failed = |error: io::Error| format!("network namespace {}: {error}", path.display());
         let netns = Arc::new(Netns::enter(&path).map_err(failed)?);
@@ -292,7 +303,8 @@ impl Pods {
             Some(sockets) => sockets,
             None => netns.run_async(PodSockets::bind).await.flatten().map_err(failed)?,
         };
-        let serving = self.workloads.serve_pod(&sockets, &netns, &source).await.map_err(failed)?;
+        let return_path = netns.run_async(ReturnPath::inherited).await.map_err(failed)?;
+        let serving = self.workloads.serve_pod(&sockets, &netns, &source, pod_ip).await.map_err(failed)?;
 
         let address_sets = AddressSets::new(self.redirects.subscribe());
         let following = Arc::clone(&address_sets).follow(Arc::clone(&netns));
@@ -302,6 +314,7 @@ impl Pods {
             sockets,
             source,
             rules: None,
+            return_path,
             verified: Instant::now(),
             direct: Arc::default(),
             address_sets,
@@ -358,9 +371,14 @@ impl Pods {
             }
         }
 
-        let due = self.captures.iter_mut().filter(|(_, capture)| capture.verified.elapsed() >= VERIFY_INTERVAL);
+        let is_due = |capture: &Capture| capture.rules.is_some() && capture.verified.elapsed() >= VERIFY_INTERVAL;
+        let due = self.captures.iter_mut().filter(|(_, capture)| is_due(capture));
         let (uid, capture) = due.min_by_key(|(_, capture)| capture.verified)?;
         capture.verified = Instant::now();
+        if let Ok(return_path) = capture.netns.run_async(ReturnPath::install).await {
+            capture.return_path = return_path;
+        }
+
         let listed = capture.run(Redirects::verify).await.and(capture.run(PodRules::list).await).ok();
         capture.rules.take_if(|(_, installed)| listed.as_ref() != Some(installed)).map(|_| uid.clone())
     }
@@ -377,8 +395,9 @@ impl Pods {
 
     /// Why a pod is not captured, or does not offer all its services.
     pub(crate) fn problem(&self, uid: &str) -> Option<&String> {
-        let of_node = self.captures.get(uid).and(self.node_rules.problem.as_ref());
-        self.failure(uid).or_else(|| self.refusals.get(uid)).or(of_node)
+        let of_rules = |capture| self.node_rules.problem.as_ref().or_else(|| ReturnPath::problem(capture));
+        let return_path = self.captures.get(uid).map(|capture| &capture.return_path);
+        self.failure(uid).or_else(|| self.refusals.get(uid)).or_else(|| return_path.and_then(of_rules))
     }
 
     /// The aliases that some pod does not offer, with the cause.
@@ -407,6 +426,7 @@ impl Capture {
         let sets = Arc::clone(&self.address_sets);
         let installed = self.run(move || sets.install(&rules).map(|listing| (rules, listing))).await?;
         self.direct.lock().on_installed(inbound);
+        self.return_path = self.netns.run_async(ReturnPath::install).await.map_err(|error| error.to_string())?;
 
         (self.rules, self.verified) = (Some(installed), Instant::now());
         Ok(())

@@ -32,16 +32,17 @@ use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, Protocol, frame};
+use starling_proto::{CallerAddress, ErrorCode, Protocol, frame};
 
 use self::authorization::ParentCall;
 use self::context::{IncomingStream, Slot};
 use self::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
-use crate::protection;
 use crate::relay::{http2_ends, relay_switched, stream_ends};
+use crate::{pod_networks, protection};
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
 pub use health_status::{CurrentCheck, HealthState, HealthStatus};
+pub use http1_client::Http1Pools;
 pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};
 pub use local_services::{EndpointChange, LocalServices};
 
@@ -147,12 +148,17 @@ async fn serve_stream(
             if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
                 head.upgrade.clear();
             }
+            let application_for_caller = match CallerAddress::of_stream(&head) {
+                Some(caller) => Box::pin(application_for(context, &peer, caller, &endpoint.application)).await,
+                None => None,
+            };
             let versions = context.state.routes.versions_of(&head, &endpoint.service);
             let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
             let inbound = InboundRequest {
                 context: Arc::clone(context),
                 peer,
                 endpoint,
+                application_for_caller,
                 permit,
                 head,
                 parent_call,
@@ -179,6 +185,22 @@ async fn serve_stream(
             send_error(&mut send, failure, None).await;
         }
     }
+}
+
+/// `None` unless the application runs in a pod that should see the caller's address.
+async fn application_for(
+    context: &Context,
+    peer: &PeerIdentity,
+    caller: CallerAddress,
+    application: &Application,
+) -> Option<Box<Application>> {
+    let state = &context.state;
+    if !pod_networks::may_name_caller(&peer.spiffe, state.identity.load().spiffe()) {
+        return None;
+    }
+
+    let netns = state.pod_networks.for_call(caller, application.address()?.ip()).await?;
+    Some(Box::new(application.called_from(caller.ip, netns)))
 }
 
 /// Whether the stream was opened for protocol detection. It leaves no record until it is used.

@@ -159,7 +159,7 @@ fn is_same_instance(old: &Pod, new: &Pod) -> bool {
     old.info == new.info && old.endpoint.key == new.endpoint.key && old.endpoint.instance == new.endpoint.instance
 }
 
-fn namespace_of(node: &SpiffeId) -> Option<&str> {
+pub(crate) fn namespace_of(node: &SpiffeId) -> Option<&str> {
     node.node().strip_suffix(POD_SUFFIX)?.rsplit('.').next()
 }
 

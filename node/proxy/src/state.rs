@@ -26,9 +26,10 @@ use tokio::sync::{Notify, watch};
 use crate::cluster_ips::ClusterIps;
 use crate::destination::Destination;
 use crate::down_endpoints::DownEndpoints;
-use crate::inbound::LocalServices;
+use crate::inbound::{Http1Pools, LocalServices};
 use crate::outbound::Attestor;
 use crate::pod_directory::PodDirectory;
+use crate::pod_networks::PodNetworks;
 use crate::withdrawn::Withdrawn;
 
 /// Time in which requests wait for an unknown service, after the start of this node or after the last node has withdrawn the
@@ -58,6 +59,8 @@ pub struct ProxyState {
     pub limits: ArcSwap<config::Limits>,
     /// The services that this node offers.
     pub local_services: LocalServices,
+    /// The idle connections to those services.
+    pub http1_pools: Http1Pools,
     /// Closed until the authorization policies are current.
     pub start_gate: Arc<StartGate>,
     /// Deadlines and priorities that requests inherit from the request they are made for.
@@ -78,6 +81,8 @@ pub struct ProxyState {
     pub down_endpoints: DownEndpoints,
     /// The pods that are served at their own address.
     pub pods: PodDirectory,
+    /// The pods of this node that see the addresses of their callers.
+    pub pod_networks: PodNetworks,
     /// The cluster IPs that pods call through the mesh.
     pub cluster_ips: ClusterIps,
     /// Virtual IPs of the services.

@@ -129,6 +129,7 @@ impl Heads {
             pinned: "",
             parent_target: &[],
             parent_port: 0,
+            caller_address: None,
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

@@ -9,6 +9,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 pub use self::header_compression::HeaderCompression;
 use self::header_compression::HeaderEncoding;
+use crate::CallerAddress;
 use crate::decode::{self, DecodeError, MAX_FIELDS};
 use crate::mesh::v1;
 
@@ -62,6 +63,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub parent_target: &'a [u8],
     pub pinned: &'a str,
     pub parent_port: u16,
+    pub caller_address: Option<CallerAddress>,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -94,6 +96,10 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         bytes(buffer, 29, self.parent_target);
         bytes(buffer, 31, self.pinned.as_bytes());
         number(buffer, 32, self.parent_port.into());
+        if let Some(CallerAddress { cluster, ip }) = self.caller_address {
+            number(buffer, 33, ip.to_bits().into());
+            number(buffer, 34, cluster);
+        }
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -241,6 +247,8 @@ impl DecodeHeader for v1::StreamHeader {
                 30 => head.speculative = parts.long(part)? != 0,
                 31 => head.pinned = parts.text(part)?,
                 32 => head.parent_port = parts.number(part)?,
+                33 => head.caller_ip = parts.number(part)?,
+                34 => head.caller_cluster = parts.long(part)?,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -495,6 +503,7 @@ mod tests {
             (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
             (upgrade, parent, parent_target) in (some_bytes(), "[a-z/]{0,20}", some_bytes()),
             (pinned, parent_port) in ("[a-z]{0,9}", any::<u16>()),
+            (caller_ip, caller_cluster) in (0x0a00_0000..0x0b00_0000_u32, any::<u64>()),
         ) -> v1::StreamHeader {
             v1::StreamHeader {
                 protocol: v1::Protocol::Http2.into(),
@@ -527,6 +536,8 @@ mod tests {
                 speculative: false,
                 pinned,
                 parent_port: parent_port.into(),
+                caller_ip,
+                caller_cluster,
             }
         }
     }
@@ -559,6 +570,7 @@ mod tests {
             parent_target: &message.parent_target,
             pinned: &message.pinned,
             parent_port: u16::try_from(message.parent_port).unwrap(),
+            caller_address: CallerAddress::of_stream(message),
         };
         encoded(head, compression)
     }

@@ -44,7 +44,7 @@ pub use node::{
     Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
     POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
-pub use pod::{Pod, PodInfo, PodsByNode};
+pub use pod::{CallerAddress, Pod, PodInfo, PodsByNode};
 pub use rejected::Rejected;
 pub use route::{
     Balance, Breaker, Priority, RetryOn, RouteError, RouteSettings, SPLIT_BY_LABEL, SplitBy, SplitByError, SplitKey,

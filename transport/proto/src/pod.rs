@@ -22,6 +22,25 @@ pub struct Pod {
     pub endpoint: Endpoint,
 }
 
+/// The address of a calling pod. It has a meaning only within its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallerAddress {
+    /// As in [`PodInfo`].
+    pub cluster: u64,
+    /// The address that other pods call.
+    pub ip: Ipv4Addr,
+}
+
+impl CallerAddress {
+    /// `None` if the stream names no address that a pod can have.
+    #[must_use]
+    pub fn of_stream(head: &v1::StreamHeader) -> Option<Self> {
+        let ip = Ipv4Addr::from(head.caller_ip);
+        let is_special = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip.is_broadcast();
+        (!is_special).then_some(Self { cluster: head.caller_cluster, ip })
+    }
+}
+
 /// A pod as its node describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodInfo {

@@ -1,10 +1,11 @@
 //! The pod addresses that the mesh serves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_proxy::PodNetwork;
 use tokio::sync::watch;
 
 use super::Workloads;
@@ -28,6 +29,11 @@ impl Workloads {
         let own = self.registry.pod_ips();
         let mut known = self.pod_ips();
         let _ = tokio::time::timeout(VIEW_TIMEOUT, known.wait_for(|known| own.is_subset(known))).await;
+    }
+
+    /// Sets the pods of this node that see the addresses of their callers in `cluster`.
+    pub fn set_pod_networks(&self, cluster: Option<u64>, pods: BTreeMap<IpAddr, PodNetwork>) {
+        self.state.proxy.pod_networks.set(cluster, pods);
     }
 
     /// Keeps late calls for earlier pods away from a new pod with these addresses.

@@ -7,6 +7,7 @@
 mod direct;
 mod inbound;
 mod redirects;
+mod return_route;
 mod set_counters;
 mod set_elements;
 
@@ -21,6 +22,7 @@ use starling_proto::SOCKET_MARK;
 pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, IpProtocol};
 pub use self::inbound::{InboundRules, NodeRules};
 pub use self::redirects::Redirects;
+pub use self::return_route::{ReturnRoute, connect_as};
 use self::set_elements::TABLE;
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
@@ -62,8 +64,8 @@ impl PodRules {
         Self::list()
     }
 
-    /// Ends the capture, but keeps open connections to cluster IPs and pod IPs. The kernel translates their packets only
-    /// while a NAT chain exists and some rule needs connection tracking.
+    /// Ends the capture, but keeps open connections in both directions. The kernel translates their packets only while a
+    /// NAT chain exists and some rule needs connection tracking.
     pub fn retire(&self) -> Result<(), NftError> {
         let script = format!(
             "{removal}
@@ -73,9 +75,11 @@ table {TABLE} {{
     type filter hook output priority 0; policy accept;
     ct original ip daddr {range} tcp flags & rst == 0 reject with tcp reset
   }}
+  {responses}
 }}
 ",
             removal = removal(),
+            responses = return_route::chain(),
             range = self.range,
         );
         nftables::run_script(&find_nft(), &script)
@@ -86,9 +90,10 @@ table {TABLE} {{
         nftables::list_table(&find_nft(), TABLE)
     }
 
-    /// Removes the rules, if there are any.
+    /// Removes the rules and the [`ReturnRoute`], if there are any.
     pub fn remove() -> io::Result<()> {
-        set_elements::delete_table(TABLE)
+        set_elements::delete_table(TABLE)?;
+        ReturnRoute::remove()
     }
 
     /// A query for the mesh gets another port before connection tracking sees it, and its response gets port 53 back. A
@@ -130,6 +135,7 @@ table {TABLE} {{
     tcp sport {DNS_PORT} tcp flags == rst | ack tcp sequence 0 ct status dnat update @no_agent {{ meta nfproto }} drop
     {refusal}
   }}
+  {responses}
   chain direct {{
     {counting}
     {rejections}
@@ -143,6 +149,7 @@ table {TABLE} {{
 ",
             removal = removal(),
             range = self.range,
+            responses = return_route::chain(),
             input = self.inbound.input(),
             address_sets = redirects.sets(),
             redirection = redirects::redirection(),

@@ -1,7 +1,7 @@
 //! Translates the offers of a pod into instances for the registry, and into the ports that policies shut.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use starling_agent::{Instance, InstancePort, Readiness};
 use starling_proto::{
@@ -39,14 +39,18 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
 
 /// `None` unless the pod is served at all its ports. `sandbox_ips`: the addresses of its network namespace.
 pub(super) fn pod_info(cluster: u64, pod: &Workload, sandbox_ips: &[IpAddr]) -> Option<PodInfo> {
-    let reported = pod.ip.filter(|ip| sandbox_ips.contains(ip));
-    let ip = reported.iter().chain(sandbox_ips).find_map(|ip| match ip {
-        IpAddr::V4(ip) if !ip.is_loopback() => Some(*ip),
-        _ => None,
-    })?;
-
+    let ip = pod_ip(pod, sandbox_ips)?;
     let services: BTreeSet<_> = services(pod).collect();
     (!services.is_empty()).then_some(PodInfo { cluster, ip, services, is_terminating: pod.is_terminating })
+}
+
+/// The IPv4 address that other pods know.
+pub(super) fn pod_ip(pod: &Workload, sandbox_ips: &[IpAddr]) -> Option<Ipv4Addr> {
+    let reported = pod.ip.filter(|ip| sandbox_ips.contains(ip));
+    reported.iter().chain(sandbox_ips).find_map(|ip| match ip {
+        IpAddr::V4(ip) if !ip.is_loopback() => Some(*ip),
+        _ => None,
+    })
 }
 
 /// Announces a pod that has no other instance.

@@ -2,14 +2,16 @@
 //! outside the mesh.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
 use starling_connection::edge::EdgeClient;
-use starling_host::dial;
 use starling_host::dns::HostResolver;
+use starling_host::netns::Netns;
+use starling_host::{capture, dial};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::{InvalidFraming, InvalidResponse};
 use starling_http::{Failure, Stream};
@@ -30,7 +32,7 @@ const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// cache nothing and go on at once.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
 
-/// An application. Connection pools use [`Application::id`] as their key.
+/// An application. Connection pools use [`Application::id`] and [`Application::caller_ip`] as their key.
 #[derive(Debug, Clone)]
 pub struct Application {
     id: u64,
@@ -39,6 +41,15 @@ pub struct Application {
     tls: Option<EdgeClient>,
     /// Value of `Host` for an external host.
     authority: Option<Bytes>,
+    caller: Option<CallingPod>,
+}
+
+/// The pod whose address an application in another pod sees.
+#[derive(Debug, Clone)]
+struct CallingPod {
+    ip: Ipv4Addr,
+    /// That of the application. The reference keeps the rules of a pod that leaves the mesh.
+    netns: Arc<Netns>,
 }
 
 #[derive(Debug, Clone)]
@@ -65,13 +76,23 @@ impl Application {
 
     fn new(location: Location, tls: Option<EdgeClient>, authority: Option<Bytes>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), location, source: None, tls, authority }
+        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), location, source: None, tls, authority, caller: None }
     }
 
     /// Connects from this address; `None` leaves the choice to the kernel.
     #[must_use]
     pub fn with_source(self, source: Option<IpAddr>) -> Self {
         Self { source, ..self }
+    }
+
+    /// The same application, for connections that begin in its network namespace and have the address of a calling pod.
+    pub(super) fn called_from(&self, ip: Ipv4Addr, netns: Arc<Netns>) -> Self {
+        Self { caller: Some(CallingPod { ip, netns }), ..self.clone() }
+    }
+
+    /// The address of [`Self::called_from`].
+    pub(super) fn caller_ip(&self) -> Option<Ipv4Addr> {
+        self.caller.as_ref().map(|caller| caller.ip)
     }
 
     /// The address to connect from, if one is configured.
@@ -136,7 +157,7 @@ impl Application {
         if let (Location::Address(address), None) = (&self.location, &self.tls) {
             let timeouts =
                 if self.is_local() { LOCAL_CONNECT_TIMEOUTS.as_slice() } else { &[EXTERNAL_CONNECT_TIMEOUT] };
-            return Ok(dial(self.source, *address, timeouts).await.map_err(connect_error)?.into());
+            return Ok(self.dial(*address, timeouts).await.map_err(connect_error)?.into());
         }
         let connecting = async {
             let addresses = match &self.location {
@@ -144,8 +165,7 @@ impl Application {
                 Location::Host { name, port } => resolver.resolve(name, *port).await?,
             };
             let stream =
-                dial::connect_first(&addresses, |address| dial(self.source, address, &[EXTERNAL_CONNECT_TIMEOUT]))
-                    .await?;
+                dial::connect_first(&addresses, |address| self.dial(address, &[EXTERNAL_CONNECT_TIMEOUT])).await?;
             match &self.tls {
                 Some(tls) => tls.connect(stream).await.map(Stream::from),
                 None => Ok(stream.into()),
@@ -154,17 +174,24 @@ impl Application {
         let connected = tokio::time::timeout(EXTERNAL_CONNECT_TIMEOUT, connecting).await;
         connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(connect_error)
     }
-}
 
-/// Tries to connect once for each timeout, until the host accepts or refuses.
-async fn dial(source: Option<IpAddr>, address: SocketAddr, timeouts: &[Duration]) -> io::Result<TcpStream> {
-    for timeout in timeouts {
-        if let Ok(connected) = tokio::time::timeout(*timeout, dial::connect_from(source, address)).await {
-            // Small messages must not wait for an acknowledgement.
-            return connected.inspect(|stream| drop(stream.set_nodelay(true)));
+    /// Tries to connect once for each timeout, until the host accepts or refuses.
+    async fn dial(&self, address: SocketAddr, timeouts: &[Duration]) -> io::Result<TcpStream> {
+        let connect = || async move {
+            match &self.caller {
+                Some(caller) => capture::connect_as(&caller.netns, caller.ip, address).await,
+                None => dial::connect_from(self.source, address).await,
+            }
+        };
+
+        for timeout in timeouts {
+            if let Ok(connected) = tokio::time::timeout(*timeout, connect()).await {
+                // Small messages must not wait for an acknowledgement.
+                return connected.inspect(|stream| drop(stream.set_nodelay(true)));
+            }
         }
+        Err(io::ErrorKind::TimedOut.into())
     }
-    Err(io::ErrorKind::TimedOut.into())
 }
 
 impl fmt::Display for Application {
@@ -286,12 +313,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         // The paused clock advances only while nothing else happens: a connection that was not accepted by then never
         // is.
+        let application = Application::local(address);
         let mut queue = Vec::new();
-        while let Ok(stream) = dial(None, address, &[Duration::from_millis(1)]).await {
+        while let Ok(stream) = application.dial(address, &[Duration::from_millis(1)]).await {
             queue.push(stream);
         }
 
-        let application = Application::local(address);
         let make_room = async {
             for _ in &queue {
                 listener.accept().await.unwrap();

@@ -30,7 +30,7 @@ const MAX_IDLE_TASKS: usize = 256;
 /// State of a shard for requests from other nodes.
 pub(crate) struct Context {
     pub(crate) state: Arc<ProxyState>,
-    pub(crate) http1_pool: Http1Pool,
+    pub(crate) http1_pool: Arc<Http1Pool>,
     pub(crate) http2_pool: Http2Pool,
     /// Resolves names of hosts outside the mesh.
     pub(crate) resolver: Resolver,
@@ -42,8 +42,8 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(state: Arc<ProxyState>) -> Self {
         Self {
+            http1_pool: state.http1_pools.add_pool(),
             state,
-            http1_pool: Http1Pool::default(),
             http2_pool: Http2Pool::default(),
             resolver: Resolver::default(),
             service_names: NameCache::default(),

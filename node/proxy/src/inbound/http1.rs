@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::OptionFuture;
 use http::StatusCode;
 use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
 use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
@@ -80,7 +81,7 @@ pub(super) async fn exchange(
     };
     if user != ConnectionUser::Anybody || !authenticates_connection() {
         let timeout = inbound.context.state.limits.load().body_timeout;
-        inbound.context.http1_pool.put_back(&inbound.endpoint.application, user, exchange, timeout).await;
+        inbound.context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
 }
@@ -104,9 +105,9 @@ async fn send_request(
     writer: RequestWriter,
     expected: ResponseExpectation,
 ) -> Result<Exchange, LocalError> {
-    let InboundRequest { context, endpoint, .. } = inbound;
+    let context = &inbound.context;
     let is_repeatable = is_repeatable(inbound);
-    context.http1_pool.send(&endpoint.application, &context.resolver, user, is_repeatable, writer, expected).await
+    context.http1_pool.send(inbound.application(), &context.resolver, user, is_repeatable, writer, expected).await
 }
 
 fn is_repeatable(inbound: &InboundRequest) -> bool {
@@ -138,6 +139,10 @@ async fn await_response(
     send: &mut SendHalf,
 ) -> Result<ResponseHead, Failure> {
     let mut interim_responses = 0;
+    let application = inbound.application();
+    let may_be_queued = !exchange.is_pooled() && application.is_local();
+    let mut making_room = may_be_queued.then(|| Box::pin(inbound.context.state.http1_pools.make_room(application)));
+
     loop {
         let head = tokio::select! {
             biased;
@@ -149,6 +154,7 @@ async fn await_response(
                 continue;
             }
             _ = send.stopped() => return Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
+            Some(never) = OptionFuture::from(making_room.as_mut()) => match never {},
         };
         if head.has_unsupported_coding {
             return Err(exchange_failure(inbound, InvalidResponse::TransferCoding.into()));

@@ -3,6 +3,7 @@
 //! `docs/decisions/0015-http1-client.md` gives the reasons.
 
 mod pool;
+mod pools;
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -22,6 +23,7 @@ use crate::MAX_REPLAY_BYTES;
 use crate::inbound::application::{Application, ExchangeError, LocalError, Resolver};
 use crate::inbound::request_body::LocalBody;
 pub(crate) use pool::{ConnectionUser, Http1Pool};
+pub use pools::Http1Pools;
 
 /// Maximum time between sending a request and receiving a response that the application had sent before. It covers
 /// hosts outside the mesh.
@@ -119,6 +121,11 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
 
     fn mark_pooled(self) -> Self {
         Self { is_pooled: true, ..self }
+    }
+
+    /// Whether its connection has carried a request before.
+    pub(crate) const fn is_pooled(&self) -> bool {
+        self.is_pooled
     }
 
     /// Whether the application may have sent this response before it read the request, which arrived at `started`.

@@ -52,7 +52,7 @@ pub(super) async fn exchange(
     let head = &inbound.head;
     let allows_switch = !head.upgrade.is_empty() && head.no_body;
     let request = request(inbound, allows_switch, observer).map_err(ExchangeFailure::BeforeResponse)?;
-    let application = &inbound.endpoint.application;
+    let application = inbound.application();
     let sharing = Sharing::of(&request);
     let lease = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing).await;
     inbound.endpoint.on_connect_result(!matches!(lease, Err(LocalError::Connect { .. })));
@@ -106,8 +106,8 @@ pub(super) async fn exchange(
 
 /// Whether an upgrade must use HTTP/1.1, because the application lacks extended CONNECT (RFC 8441). Most HTTP/2 servers speak both.
 pub(super) async fn cannot_upgrade(inbound: &InboundRequest) -> bool {
-    let InboundRequest { context, endpoint, head, .. } = inbound;
-    let lease = context.http2_pool.lease(&endpoint.application, &context.resolver, Sharing::Shared);
+    let InboundRequest { context, head, .. } = inbound;
+    let lease = context.http2_pool.lease(inbound.application(), &context.resolver, Sharing::Shared);
     head.no_body && lease.await.is_ok_and(|lease| !lease.sender.is_extended_connect_protocol_enabled())
 }
 

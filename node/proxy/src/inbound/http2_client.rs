@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -53,8 +54,12 @@ const MAX_RESPONSE_GAP: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(crate) struct Http2Pool(Mutex<BTreeMap<PoolKey, Connections>>);
 
-/// Number of an application, and the kind of its connections.
-type PoolKey = (u64, Sharing);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    application: u64,
+    sharing: Sharing,
+    caller_ip: Option<Ipv4Addr>,
+}
 
 /// Connections to one application.
 #[derive(Default)]
@@ -83,7 +88,7 @@ impl Http2Pool {
         resolver: &Resolver,
         sharing: Sharing,
     ) -> Result<Lease, LocalError> {
-        let key = (application.id(), sharing);
+        let key = PoolKey { application: application.id(), sharing, caller_ip: application.caller_ip() };
         match self.take(key) {
             Ok(lease) => Ok(lease),
             // Boxed: this is rare, and would enlarge the future of every request.
@@ -140,7 +145,7 @@ impl Http2Pool {
         let mut connections = self.0.lock();
         let all = connections.entry(key).or_default();
         let now = Instant::now();
-        let is_shared = key.1 == Sharing::Shared;
+        let is_shared = key.sharing == Sharing::Shared;
         let max_streams = if is_shared { MAX_SHARED_STREAMS } else { 1 };
         let max_connections = if is_shared { MAX_CONNECTIONS } else { MAX_EXCLUSIVE_CONNECTIONS };
 
@@ -164,8 +169,8 @@ impl Http2Pool {
     /// Closes connections that were idle for too long. Call it every few seconds.
     pub(crate) fn expire(&self) {
         let mut connections = self.0.lock();
-        for all in connections.values_mut() {
-            let mut timeout = IDLE_TIMEOUT;
+        for (key, all) in connections.iter_mut() {
+            let mut timeout = if key.caller_ip.is_some() { EXTRA_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
             all.open.retain_mut(|connection| {
                 let is_kept = connection.is_open()
                     && (connection.active_requests() > 0 || connection.last_used.elapsed() < timeout);

@@ -16,6 +16,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest};
 
+use crate::inbound::application::Application;
 use crate::inbound::authorization::ParentCall;
 use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
@@ -35,6 +36,8 @@ pub(crate) struct InboundRequest {
     pub(crate) context: Arc<Context>,
     pub(crate) peer: Arc<PeerIdentity>,
     pub(crate) endpoint: Arc<LocalEndpoint>,
+    /// Replaces the application of the endpoint if that should see the address of the calling pod.
+    pub(crate) application_for_caller: Option<Box<Application>>,
     /// Proof that the caller may act for its service, and that this node may serve the destination.
     pub(crate) permit: Permit,
     pub(crate) head: v1::StreamHeader,
@@ -50,6 +53,11 @@ pub(crate) struct InboundRequest {
 }
 
 impl InboundRequest {
+    /// The application to connect to.
+    pub(super) fn application(&self) -> &Application {
+        self.application_for_caller.as_deref().unwrap_or(&self.endpoint.application)
+    }
+
     /// Starts recording metrics, access log and trace.
     pub(super) fn observe(&self) -> RequestObserver {
         let protocol = self.upstream_protocol();
@@ -136,11 +144,8 @@ impl InboundRequest {
     pub(super) async fn detect_http2(&self) {
         let detects = self.endpoint.protocol == Protocol::Detect && self.upstream_protocol() == Protocol::Http2;
         if detects && !self.is_grpc() {
-            let result = self
-                .context
-                .http2_pool
-                .lease(&self.endpoint.application, &self.context.resolver, Sharing::Shared)
-                .await;
+            let result =
+                self.context.http2_pool.lease(self.application(), &self.context.resolver, Sharing::Shared).await;
             if result.is_err_and(|error| error.is_http2_unsupported()) {
                 self.endpoint.set_http1_only(true);
             }

@@ -152,7 +152,7 @@ fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<Concu
 
 /// Connects to the application, and tells the caller.
 async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream, Failure> {
-    let connected = inbound.endpoint.application.connect(&inbound.context.resolver).await;
+    let connected = inbound.application().connect(&inbound.context.resolver).await;
     inbound.endpoint.on_connect_result(connected.is_ok());
     let local = connected?;
 

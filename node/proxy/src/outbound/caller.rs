@@ -11,7 +11,7 @@ use http::uri::PathAndQuery;
 use starling_connection::Activity;
 use starling_host::netns::Netns;
 use starling_http::error_response::ErrorFormat;
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{CallerAddress, Protocol, ServiceName};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
 use tokio::net::TcpStream;
 
@@ -27,6 +27,8 @@ pub(crate) struct Caller {
     pub(crate) peer: Option<SocketAddr>,
     /// Network namespace in which the connection was accepted; `None`: the node's own.
     pub(crate) netns: Option<Arc<Netns>>,
+    /// Set for a pod of this node, so that the serving pod sees its address.
+    pub(crate) address: Option<CallerAddress>,
     /// Whether its connection waits for it.
     pub(crate) activity: Activity,
     pub(crate) authenticated: Arc<AuthenticatedConnection>,
@@ -47,6 +49,7 @@ impl Caller {
             source,
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),
+            address: listener.pod_ip.and_then(|ip| context.state.pod_networks.caller_address(ip)),
             activity,
             authenticated: Arc::default(),
         }

@@ -10,9 +10,9 @@ use http::{Method, StatusCode, Version};
 use starling_http::headers;
 use starling_http::headers::ForwardedHeaders;
 use starling_http::http1::RawTarget;
-use starling_proto::Priority;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
+use starling_proto::{CallerAddress, Priority};
 use starling_telemetry::{Hop, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
@@ -22,6 +22,7 @@ use crate::outbound::{Caller, Context, Destination};
 /// Encodes the head of a request, anew for each attempt.
 pub(super) struct RequestHeadBuilder<'r> {
     source: &'r str,
+    caller_address: Option<CallerAddress>,
     to: &'r Destination,
     /// Path of the service that the client called, if its route leads to another service or port.
     parent: &'r str,
@@ -75,6 +76,7 @@ impl<'r> RequestHeadBuilder<'r> {
     ) -> Self {
         Self {
             source: caller.source_path(),
+            caller_address: caller.address,
             to,
             parent: "",
             parent_port: 0,
@@ -178,6 +180,7 @@ impl<'r> RequestHeadBuilder<'r> {
             parent_port: self.parent_port,
             parent_target: self.parent_target(),
             pinned: self.to.pinned(),
+            caller_address: self.caller_address,
         }
     }
 

@@ -274,6 +274,8 @@ impl Opener {
             relay: self.context.rng().next_u64(),
             speculative: self.is_speculative,
             pinned: self.to.pinned().to_owned(),
+            caller_ip: self.caller.address.map_or(0, |address| address.ip.to_bits()),
+            caller_cluster: self.caller.address.map_or(0, |address| address.cluster),
             ..Default::default()
         }
     }

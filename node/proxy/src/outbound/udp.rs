@@ -179,6 +179,7 @@ async fn serve_flow(
         source,
         peer: Some(socket.peer),
         netns: None,
+        address: None,
         activity: Activity::default(),
         authenticated: Arc::default(),
     };

@@ -26,6 +26,7 @@ mod pod_direct;
 mod pod_dns;
 mod pod_inbound;
 mod pod_redirects;
+mod pod_source;
 mod policy;
 mod quotas;
 mod reach;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::inbound::{InboundRules, set};
@@ -219,10 +219,21 @@ fn open_flows(rules: &InboundRules) -> BTreeSet<DirectFlow> {
     for Tuple { local, remote } in sock_diag::connections() {
         let source = remote.ip();
         let is_internal = source.is_loopback() || local.ip().is_loopback() || source == local.ip();
-        if ports.contains(&local.port()) && !is_internal && !rules.node.contains(&source) && flows.len() < MAX_ELEMENTS
-        {
-            flows.insert(DirectFlow { source, protocol: IpProtocol::Tcp, port: local.port() });
+        if !ports.contains(&local.port()) || is_internal || rules.node.contains(&source) {
+            continue;
+        }
+
+        let flow = DirectFlow { source, protocol: IpProtocol::Tcp, port: local.port() };
+        if flows.len() < MAX_ELEMENTS && !flows.contains(&flow) && has_remote_client(local, remote) {
+            flows.insert(flow);
         }
     }
     flows
+}
+
+/// The agent connects with the address of the caller, but its socket is inside the pod. That socket is also missing if the
+/// connection has just ended, so the server's socket is looked up afterwards.
+fn has_remote_client(server: SocketAddr, client: SocketAddr) -> bool {
+    let owner = |local, remote| sock_diag::owner_of(Tuple::new(local, remote)).ok().flatten();
+    owner(client, server).is_none() && owner(server, client).is_some_and(|owner| !owner.orphaned)
 }

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
-use crate::netlink::{self, MAX_LIST_PART, NLM_F_REQUEST, encode_attribute};
+use crate::netlink::{self, MAX_LIST_PART, NLM_F_ACK, NLM_F_REQUEST, encode_attribute};
 
 pub(super) const TABLE: &str = "inet starling-pod";
 
@@ -29,7 +29,6 @@ const NFTA_LIST_ELEM: u16 = 1;
 pub(super) const NFTA_SET_ELEM_KEY: u16 = 1;
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 const NLA_F_NESTED: u16 = 0x8000;
-const NLM_F_ACK: u16 = 4;
 /// An error response repeats its request, and must fit into [`MAX_LIST_PART`].
 const MAX_KEYS_PER_REQUEST: usize = 1000;
 

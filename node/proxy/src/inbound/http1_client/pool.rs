@@ -1,6 +1,7 @@
 //! The pool of idle HTTP/1.1 connections to local applications.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -27,9 +28,22 @@ const ASSUMED_KEEP_ALIVE: Duration = Duration::from_millis(20);
 /// Idle connections to local applications, kept for reuse. One pool per shard.
 #[derive(Default)]
 pub(crate) struct Http1Pool {
+    idle: Mutex<BTreeMap<PoolKey, Vec<Idle>>>,
     /// By the number of the application.
-    idle: Mutex<BTreeMap<(u64, ConnectionUser), Vec<Idle>>>,
     keep_alive: Mutex<BTreeMap<u64, KeepAlive>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    application: u64,
+    user: ConnectionUser,
+    caller_ip: Option<Ipv4Addr>,
+}
+
+impl PoolKey {
+    fn new(application: &Application, user: ConnectionUser) -> Self {
+        Self { application: application.id(), user, caller_ip: application.caller_ip() }
+    }
 }
 
 impl Http1Pool {
@@ -77,7 +91,7 @@ impl Http1Pool {
         now: Instant,
     ) -> Option<LocalConnection> {
         let mut idle = self.idle.lock();
-        let connections = idle.get_mut(&(application.id(), user))?;
+        let connections = idle.get_mut(&PoolKey::new(application, user))?;
         while let Some(Idle { connection, since }) = connections.pop() {
             let age = now.saturating_duration_since(since);
             if age >= user.idle_timeout() || connection.has_expired(now) {
@@ -112,9 +126,27 @@ impl Http1Pool {
     {
         let Some(connection) = exchange.into_connection(timeout).await else { return };
         let mut idle = self.idle.lock();
-        let connections = idle.entry((application.id(), user)).or_default();
+        let connections = idle.entry(PoolKey::new(application, user)).or_default();
         if connections.len() < MAX_IDLE_CONNECTIONS {
             connections.push(Idle { connection, since: Instant::now() });
+        }
+    }
+
+    /// Closes the connection to the application that has been idle longest, if that is at least `min_idle`. It may be one of
+    /// any caller, but not an authenticated one.
+    pub(super) fn close_idle(&self, application: &Application, min_idle: Duration) -> bool {
+        let key = |caller_ip| PoolKey { application: application.id(), user: ConnectionUser::Anybody, caller_ip };
+        let mut idle = self.idle.lock();
+
+        let of_callers = idle.range_mut(key(None)..=key(Some(Ipv4Addr::BROADCAST)));
+        let by_age =
+            of_callers.filter_map(|(_, connections)| Some((connections.first()?.since.elapsed(), connections)));
+        match by_age.max_by_key(|(age, _)| *age) {
+            Some((age, connections)) if age >= min_idle => {
+                connections.remove(0);
+                true
+            }
+            _ => false,
         }
     }
 
@@ -122,7 +154,7 @@ impl Http1Pool {
     pub(crate) fn expire(&self) {
         let now = Instant::now();
         let mut idle = self.idle.lock();
-        for ((_, user), connections) in idle.iter_mut() {
+        for (PoolKey { user, .. }, connections) in idle.iter_mut() {
             connections.retain(|Idle { connection, since }| {
                 since.elapsed() < user.idle_timeout() && !connection.has_expired(now) && connection.is_ready()
             });
@@ -216,7 +248,7 @@ mod tests {
         fn reuses(&self, connection: LocalConnection, is_repeatable: bool, idle_ms: u64) -> bool {
             let user = ConnectionUser::Anybody;
             let idle = Idle { connection, since: self.idle_since };
-            self.pool.idle.lock().entry((self.application.id(), user)).or_default().push(idle);
+            self.pool.idle.lock().entry(PoolKey::new(&self.application, user)).or_default().push(idle);
             let now = self.idle_since + Duration::from_millis(idle_ms);
             self.pool.take(&self.application, user, is_repeatable, now).is_some()
         }
@@ -255,6 +287,26 @@ mod tests {
         let (connection, _accepted) = fixture.connect().await;
         assert!(!fixture.reuses(LocalConnection { expires_at: Some(fixture.idle_since), ..connection }, GET, 1));
         assert!(fixture.reuses_open(POST, 10).await);
+    }
+
+    #[tokio::test]
+    async fn idle_connection_of_another_shard_makes_room_for_a_new_one() {
+        let fixture = Fixture::new().await;
+        let pools = super::super::Http1Pools::default();
+        let [_own, other] = [pools.add_pool(), pools.add_pool()];
+
+        let (connection, mut accepted) = fixture.connect().await;
+        let key = PoolKey::new(&fixture.application, ConnectionUser::Anybody);
+        other.idle.lock().insert(key, vec![Idle { connection, since: Instant::now() }]);
+        assert!(!other.close_idle(&fixture.application, Duration::from_hours(1)));
+
+        let mut buffer = [0];
+        tokio::select! {
+            never = pools.make_room(&fixture.application) => match never {},
+            read = tokio::time::timeout(Duration::from_secs(10), accepted.read(&mut buffer)) => {
+                assert_eq!(read.expect("the connection is still open").unwrap(), 0);
+            }
+        }
     }
 
     #[tokio::test]
