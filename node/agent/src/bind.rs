@@ -279,9 +279,9 @@ impl BoundSockets {
             problem(key, cause, hint)
         })?;
         let listener = ListenerConfig {
+            kind: ListenerKind::Captured,
             source: Some(namespace.source.clone()),
             netns: Some(Arc::clone(&netns)),
-            ..ListenerConfig::new(ListenerKind::Captured)
         };
         let listener = LiveListener::new(listener, CancellationToken::new());
         let name = format!("capture of {}", namespace.path.display());

@@ -72,7 +72,7 @@ use starling_membership::{
 use starling_proxy::ProxyState;
 pub use starling_proxy::inbound::Readiness;
 use starling_proxy::shard::ShardError;
-pub use starling_proxy::{ClusterPort, PodNetwork, Upstream};
+pub use starling_proxy::{ClusterPort, PodNetwork, PodNetworkTable, Upstream};
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
 use state::{ClockOffset, OwnAddress, State};
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,6 @@ mod pod_ips;
 mod sidecar;
 
 use std::io;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use starling_admin::CheckReport;
@@ -87,7 +86,6 @@ impl Workloads {
         sockets: &PodSockets,
         netns: &Arc<Netns>,
         source: &ServiceName,
-        pod_ip: Option<Ipv4Addr>,
     ) -> io::Result<DropGuard> {
         let (stop, proxy) = (CancellationToken::new(), &self.state.proxy);
         let guard = stop.clone().drop_guard();
@@ -97,7 +95,7 @@ impl Workloads {
             tokio::spawn(server.run(stop.clone()));
         }
         let (source, netns) = (Some(source.clone()), Some(Arc::clone(netns)));
-        let listener = LiveListener::new(ListenerConfig { kind: ListenerKind::Captured, source, netns, pod_ip }, stop);
+        let listener = LiveListener::new(ListenerConfig { kind: ListenerKind::Captured, source, netns }, stop);
         for shard in &self.shards {
             // Sending fails only if the node is stopping.
             let _ = shard.send((sockets.capture.try_clone()?, listener.clone())).await;

@@ -146,7 +146,7 @@ impl Pods {
         for (uid, pod) in &plan.workloads {
             let Some(account) = pod.account.as_ref().filter(|_| !self.captures.contains_key(uid)) else { continue };
             let captured = match self.sandboxes.get(uid).cloned() {
-                Some(sandbox) => self.capture(pod, account, sandbox).await,
+                Some(sandbox) => self.capture(&pod.namespace, account, sandbox.netns).await,
                 None if pod.is_ready && !pod.is_terminating => Err(format!(
                     "it runs outside the mesh, or has not started since a boot: {} does not name its network \
                      namespace. If this lasts, replace the pod",
@@ -291,11 +291,8 @@ impl Pods {
         stream::iter(unwanted).for_each_concurrent(MAX_CONCURRENT_NFT, remove).await;
     }
 
-    async fn capture(&mut self, pod: &Workload, account: &str, sandbox: Sandbox) -> Result<Capture, String> {
-        let source =
-            self.allowed(&pod.namespace, account).map_err(|cause| format!("service account {account}: {cause}"))?;
-        let pod_ip = instances::pod_ip(pod, &sandbox.ips);
-        let netns_name = sandbox.netns;
+    async fn capture(&mut self, namespace: &str, account: &str, netns_name: String) -> Result<Capture, String> {
+        let source = self.allowed(namespace, account).map_err(|cause| format!("service account {account}: {cause}"))?;
         let path = netns_path(&netns_name);
         let failed = |error: io::Error| format!("network namespace {}: {error}", path.display());
         let netns = Arc::new(Netns::enter(&path).map_err(failed)?);
@@ -304,7 +301,7 @@ impl Pods {
             None => netns.run_async(PodSockets::bind).await.flatten().map_err(failed)?,
         };
         let return_path = netns.run_async(ReturnPath::inherited).await.map_err(failed)?;
-        let serving = self.workloads.serve_pod(&sockets, &netns, &source, pod_ip).await.map_err(failed)?;
+        let serving = self.workloads.serve_pod(&sockets, &netns, &source).await.map_err(failed)?;
 
         let address_sets = AddressSets::new(self.redirects.subscribe());
         let following = Arc::clone(&address_sets).follow(Arc::clone(&netns));

@@ -27,7 +27,7 @@ use crate::relay::MAX_REPLAY_BYTES;
 pub use cluster_ips::{ClusterIps, ClusterPort, Upstream};
 pub use down_endpoints::DownEndpoints;
 pub use pod_directory::PodDirectory;
-pub use pod_networks::{PodNetwork, PodNetworks};
+pub use pod_networks::{PodNetwork, PodNetworkTable, PodNetworks};
 pub use protection::PolicyTrial;
 pub use relay::Handovers;
 pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};

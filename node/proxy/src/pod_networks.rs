@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,17 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Empty unless this is a node agent that captures addresses.
 #[derive(Debug, Default)]
-pub struct PodNetworks(watch::Sender<Table>);
+pub struct PodNetworks(watch::Sender<PodNetworkTable>);
 
+/// The captured pods of this node.
 #[derive(Debug, Default)]
-struct Table {
-    cluster: Option<u64>,
-    pods: BTreeMap<IpAddr, PodNetwork>,
+pub struct PodNetworkTable {
+    /// `None` if no addresses are captured.
+    pub cluster: Option<u64>,
+    /// The address of each pod, by the path of its network namespace. A pod may be captured before it has one.
+    pub callers: BTreeMap<PathBuf, Ipv4Addr>,
+    /// The pods that can see the addresses of their callers.
+    pub servers: BTreeMap<IpAddr, PodNetwork>,
 }
 
 /// The state of one pod.
@@ -34,20 +40,21 @@ pub enum PodNetwork {
 }
 
 impl PodNetworks {
-    /// Replaces the cluster of this node, and its pods.
-    pub fn set(&self, cluster: Option<u64>, pods: BTreeMap<IpAddr, PodNetwork>) {
-        self.0.send_replace(Table { cluster, pods });
+    /// Replaces all pods.
+    pub fn set(&self, table: PodNetworkTable) {
+        self.0.send_replace(table);
     }
 
     /// The address that a pod of this node calls from.
-    pub(crate) fn caller_address(&self, ip: Ipv4Addr) -> Option<CallerAddress> {
-        Some(CallerAddress { cluster: self.0.borrow().cluster?, ip })
+    pub(crate) fn caller_address(&self, netns: &Netns) -> Option<CallerAddress> {
+        let table = self.0.borrow();
+        Some(CallerAddress { cluster: table.cluster?, ip: *table.callers.get(netns.path())? })
     }
 
     /// The namespace of the pod at `server`, if that should see the address of this caller.
     pub(crate) async fn for_call(&self, caller: CallerAddress, server: IpAddr) -> Option<Arc<Netns>> {
         let mut changes = self.0.subscribe();
-        let is_settled = |table: &Table| !matches!(table.find(caller, server), Some(PodNetwork::Pending));
+        let is_settled = |table: &PodNetworkTable| !matches!(table.find(caller, server), Some(PodNetwork::Pending));
         let table = tokio::time::timeout(PENDING_TIMEOUT, changes.wait_for(is_settled)).await.ok()?.ok()?;
 
         match table.find(caller, server)? {
@@ -57,9 +64,9 @@ impl PodNetworks {
     }
 }
 
-impl Table {
+impl PodNetworkTable {
     fn find(&self, caller: CallerAddress, server: IpAddr) -> Option<&PodNetwork> {
-        if self.cluster == Some(caller.cluster) { self.pods.get(&server) } else { None }
+        if self.cluster == Some(caller.cluster) { self.servers.get(&server) } else { None }
     }
 }
 
@@ -89,7 +96,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_caller_of_the_same_cluster_waits_for_a_pending_pod() {
         let networks = PodNetworks::default();
-        networks.set(Some(1), [(SERVER, PodNetwork::Pending)].into());
+        let servers = [(SERVER, PodNetwork::Pending)].into();
+        networks.set(PodNetworkTable { cluster: Some(1), servers, ..PodNetworkTable::default() });
 
         for (cluster, wait) in [(2, Duration::ZERO), (1, PENDING_TIMEOUT)] {
             let started = Instant::now();

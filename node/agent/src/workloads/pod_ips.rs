@@ -1,11 +1,11 @@
 //! The pod addresses that the mesh serves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_proxy::PodNetwork;
+use starling_proxy::PodNetworkTable;
 use tokio::sync::watch;
 
 use super::Workloads;
@@ -31,9 +31,9 @@ impl Workloads {
         let _ = tokio::time::timeout(VIEW_TIMEOUT, known.wait_for(|known| own.is_subset(known))).await;
     }
 
-    /// Sets the pods of this node that see the addresses of their callers in `cluster`.
-    pub fn set_pod_networks(&self, cluster: Option<u64>, pods: BTreeMap<IpAddr, PodNetwork>) {
-        self.state.proxy.pod_networks.set(cluster, pods);
+    /// Sets the pods of this node that call from their own address, and see those of their callers.
+    pub fn set_pod_networks(&self, table: PodNetworkTable) {
+        self.state.proxy.pod_networks.set(table);
     }
 
     /// Keeps late calls for earlier pods away from a new pod with these addresses.

@@ -1,13 +1,12 @@
 //! Tells the proxy which pods can see the addresses of their callers (decision 76).
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use starling_agent::PodNetwork;
+use starling_agent::{PodNetwork, PodNetworkTable};
 use starling_host::capture::{Redirects, ReturnRoute};
 
-use super::{Capture, Pods};
+use super::{Capture, Pods, instances, netns_path};
 use crate::plan::Plan;
 
 /// The state of a pod's [`ReturnRoute`] and of its rules.
@@ -40,9 +39,10 @@ impl ReturnPath {
 
 impl Pods {
     pub(super) fn publish_networks(&self, plan: &Plan) {
-        let mut networks = BTreeMap::new();
-        for (uid, _) in plan.workloads.iter().filter(|(_, pod)| plan.cluster.is_some() && pod.account.is_some()) {
+        let mut table = PodNetworkTable { cluster: plan.cluster, ..PodNetworkTable::default() };
+        for (uid, pod) in plan.workloads.iter().filter(|(_, pod)| plan.cluster.is_some() && pod.account.is_some()) {
             let Some(sandbox) = self.sandboxes.get(uid) else { continue };
+            table.callers.extend(instances::pod_ip(pod, &sandbox.ips).map(|ip| (netns_path(&sandbox.netns), ip)));
 
             let network = match self.captures.get(uid).filter(|capture| capture.netns_name == sandbox.netns) {
                 Some(Capture { return_path: ReturnPath::Ready, netns, .. }) => PodNetwork::Ready(Arc::clone(netns)),
@@ -50,9 +50,9 @@ impl Pods {
                 _ if self.failures.contains_key(uid) => continue,
                 _ => PodNetwork::Pending,
             };
-            networks.extend(sandbox.ips.iter().filter(|ip| ip.is_ipv4()).map(|ip| (*ip, network.clone())));
+            table.servers.extend(sandbox.ips.iter().filter(|ip| ip.is_ipv4()).map(|ip| (*ip, network.clone())));
         }
 
-        self.workloads.set_pod_networks(plan.cluster, networks);
+        self.workloads.set_pod_networks(table);
     }
 }

@@ -49,7 +49,7 @@ impl Caller {
             source,
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),
-            address: listener.pod_ip.and_then(|ip| context.state.pod_networks.caller_address(ip)),
+            address: listener.netns.as_ref().and_then(|netns| context.state.pod_networks.caller_address(netns)),
             activity,
             authenticated: Arc::default(),
         }

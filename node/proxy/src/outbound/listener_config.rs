@@ -1,4 +1,3 @@
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
@@ -20,8 +19,6 @@ pub struct ListenerConfig {
     pub source: Option<ServiceName>,
     /// Network namespace of the socket; `None`: that of the node.
     pub netns: Option<Arc<Netns>>,
-    /// Address of the pod whose programs connect here.
-    pub pod_ip: Option<Ipv4Addr>,
 }
 
 /// Destination of a listener's connections.
@@ -78,7 +75,7 @@ impl ListenerRoute {
 impl ListenerConfig {
     /// A listener in the network namespace of the node that attests its callers.
     pub const fn new(kind: ListenerKind) -> Self {
-        Self { kind, source: None, netns: None, pod_ip: None }
+        Self { kind, source: None, netns: None }
     }
 
     /// Whether it accepts clients outside the mesh.
