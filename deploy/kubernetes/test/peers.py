@@ -80,13 +80,14 @@ def check_single_thread(mesh: Mesh) -> None:
 
 def check_headless(mesh: Mesh) -> None:
     """a request to a headless Service goes to the next pod if one refuses it, unless it names that pod"""
-    expect(mesh, "front", "web:9090", "web-0:9090", "web-1:9090")
+    expect(mesh, "front", "web-0.web:9090", "web-0:9090")
     mesh.run("kubectl -n shop exec web-0 -- sh -c 'kill $(ps | awk \"/httpd -p 909[0]/ { print \\$1 }\")'")
     wait("a closed port", lambda: responses(mesh, "front", "web-0.web:9090") <= {"502", "503"})
 
     assert responses(mesh, "front", "web:9090", 30) == {"web-1:9090"}
-    post = f"wget -qO- --post-data=1 --header 'Host: web' http://{ip_of(mesh, 'web-0')}:9090/ 2>&1"
-    assert "501" in mesh.attempt(f"kubectl -n shop exec front -- {post}").stdout, "httpd refuses a POST with this status"
+    call = f"kubectl -n shop exec front -- wget -qO- --header 'Host: web.shop' http://{ip_of(mesh, 'web-0')}:9090/"
+    assert mesh.run(call) == "web-1:9090"
+    assert "501" in mesh.attempt(f"{call} --post-data=1").stderr, "httpd itself refuses a POST"
 
 
 def check_quota(mesh: Mesh) -> None:
