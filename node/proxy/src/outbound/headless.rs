@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use rand::seq::IteratorRandom;
-use starling_balancing::Cluster;
+use starling_balancing::{Cluster, Entry};
 use starling_proto::{Protocol, ServiceName};
 use starling_telemetry::RequestObserver;
 
@@ -51,7 +51,7 @@ impl<'c> HeadlessCall<'c> {
         self.first().map(|candidate| candidate.cluster)
     }
 
-    /// Sends the request to the called pod, and to others while it certainly was not processed.
+    /// Sends the request to the called pod, and to others while it reaches no program.
     pub(super) async fn forward(
         &self,
         known: Arc<Cluster>,
@@ -91,7 +91,7 @@ impl<'c> HeadlessCall<'c> {
         let state = &self.call.context.state;
         let clusters = state.clusters.load();
 
-        let ready = clusters.cluster(self.service)?.entries().iter().map(|entry| entry.endpoint());
+        let ready = clusters.cluster(self.service)?.entries().iter().map(Entry::endpoint);
         let pods = ready.filter(|endpoint| endpoint.healthy && !endpoint.draining).filter_map(|one| one.pod_address());
         let addresses = pods.map(|pod| SocketAddr::new(pod.ip(), self.called.port()));
         let address = addresses.filter(|address| !tried.contains(address)).choose(&mut *self.call.context.rng())?;
