@@ -48,15 +48,19 @@ impl KnownNames {
         if single.iter().any(|service| name.matches(service)) {
             return None;
         }
+        // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
+        let is_certified = self.named.iter().any(|pattern| pattern.overlaps(name));
         let wanted = name.service();
         let meant = wanted.as_ref().and_then(|wanted| {
             let neighbors = single.iter().filter(|one| one.namespace() == wanted.namespace()).map(ServiceName::name);
             let similar =
                 nearest(wanted.name(), neighbors).and_then(|name| ServiceName::try_new(wanted.namespace(), name).ok());
-            similar.or_else(|| single.iter().find(|one| one.name() == wanted.name()).cloned())
+
+            // Service accounts have the same names in many namespaces, and those that offer nothing are not listed.
+            let may_lack_namespace = wanted.is_in_default_namespace() || !is_certified;
+            similar.or_else(|| single.iter().find(|one| may_lack_namespace && one.name() == wanted.name()).cloned())
         });
-        // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
-        if meant.is_none() && self.named.iter().any(|pattern| pattern.overlaps(name)) {
+        if meant.is_none() && is_certified {
             return None;
         }
         let shown = wanted.map_or_else(|| name.to_string(), |service| service.to_string());
@@ -68,6 +72,16 @@ impl KnownNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn service_account_is_not_taken_for_its_namesake_in_another_namespace() {
+        let known = KnownNames {
+            offered: [("client.bank".parse().unwrap(), BTreeSet::from([80]))].into(),
+            named: ["*/*".parse().unwrap()].into_iter().collect(),
+        };
+
+        assert!(known.name(String::new(), &"client.shop".parse().unwrap()).is_none());
+    }
 
     #[test]
     fn unknown_names_get_the_nearest_known_one() {
