@@ -62,6 +62,25 @@ def test_debug_copy(mesh: Mesh) -> None:
         mesh.run("kubectl -n jobs delete pod copy --wait=false")
 
 
+def test_blue_green(mesh: Mesh) -> None:
+    def color(name: str) -> Manifest:
+        manifest = pod(name, "jobs", SERVER.replace("-p 80", "-p 8080"), {"color": name}, serviceAccountName="shop")
+        manifest["spec"]["containers"][0]["ports"] = [{"containerPort": 8080}]
+        return manifest
+
+    with step("sidecars that are older than their Service get its port, and follow its selector"):
+        mesh.apply(account("shop", "jobs"), color("blue"), color("green"))
+        mesh.run("kubectl -n jobs wait pod blue green --for=condition=Ready --timeout=3m")
+
+        for name in ("blue", "green"):
+            manifest = service("shop", "jobs", {"color": name}, http=80)
+            manifest["spec"]["ports"][0]["targetPort"] = 8080
+            mesh.apply(manifest)
+            mesh.until(f'[ "$(for i in $(seq 20); do curl -s http://shop.jobs.mesh/; done | sort -u)" = {name} ]')
+            mesh.until(connects_to("same-port", "shop", "127.77."))
+        mesh.run("kubectl -n jobs delete pod blue green --wait=false")
+
+
 def test_service_names(mesh: Mesh) -> None:
     with step("a pod of the account `app.worker` calls a Service name through the mesh, from its first call on"):
         script = "wget -O- http://orders.shop/; sleep 1000"
@@ -95,4 +114,5 @@ def test_service_names(mesh: Mesh) -> None:
 def test_with_webhook(mesh: Mesh) -> None:
     test_probes(mesh)
     test_debug_copy(mesh)
+    test_blue_green(mesh)
     test_service_names(mesh)

@@ -24,7 +24,7 @@ use starling_config::Node;
 use starling_membership::Membership;
 use starling_proto::{Endpoint, Port, ServiceName};
 use starling_proxy::ProxyState;
-use starling_proxy::inbound::{EndpointChange, LocalEndpoint, Readiness};
+use starling_proxy::inbound::{EndpointChange, LocalEndpoint};
 use tokio::sync::Mutex;
 
 /// A removed or replaced endpoint serves callers with an outdated view for this long.
@@ -88,12 +88,11 @@ impl Registry {
         self.apply(&[(source, instances)].into(), still_runs).await.refusals
     }
 
-    /// Sets the readiness of all instances of a source, until its next update.
-    pub async fn set_readiness(&self, source: InstanceSource, readiness: Readiness) {
-        let admitted = self.admitted.load_full();
+    /// The offered instances of a source.
+    pub fn instances_of(&self, source: InstanceSource) -> Vec<Instance> {
+        let admitted = self.admitted.load();
         let entries = admitted.entries.values().filter(|entry| entry.source == source);
-        let instances = entries.map(|entry| Instance { readiness, ..entry.instance.clone() }).collect();
-        self.update(source, instances, |_| true).await;
+        entries.map(|entry| entry.instance.clone()).collect()
     }
 
     /// The first refusal that an update would cause.

@@ -4,6 +4,7 @@
 //! listens on the virtual IP of each service that they look up.
 
 mod names;
+mod own_pod;
 pub(crate) mod protocol;
 mod runtime;
 mod services;
@@ -156,8 +157,16 @@ impl Sidecar {
         ports.extend(services.iter().flat_map(|service| service.target_ports(pod)));
         arguments.extend(ports.iter().map(|port| format!("--pod-ports={port}")));
 
+        if offers.is_empty() {
+            return arguments;
+        }
+
+        arguments.extend(["--pod", "$(POD_NAMESPACE)", "$(POD_UID)"].map(str::to_owned));
         if needs_readiness(pod, offers) {
-            arguments.extend(["--readiness-of", "$(POD_NAMESPACE)", "$(POD_UID)"].map(str::to_owned));
+            arguments.push("--follow-readiness".to_owned());
+        }
+        if !services.iter().any(|service| service.metadata.name == pod.account() && service.selects(pod)) {
+            arguments.push("--follow-ports".to_owned());
         }
         arguments
     }
@@ -370,7 +379,7 @@ mod tests {
 
         let sidecar = Sidecar { webhook: Some("webhook.starling.svc.example".to_owned()), ..sidecar() };
         assert_eq!(sidecar.inject_all(&mut manifests).unwrap().warnings, [""; 0]);
-        assert!(manifests[0].to_string().contains(r#""--pod-ports=8080","--readiness-of""#), "{}", manifests[0]);
+        assert!(manifests[0].to_string().contains(r#""$(POD_UID)","--follow-readiness"]"#), "{}", manifests[0]);
     }
 
     #[test]

@@ -22,13 +22,15 @@ pub(super) struct Offered<'m> {
     /// Those with the Service's name and port number, including VMs.
     pub(super) pool: Vec<&'m Endpoint>,
     by_pod: BTreeMap<PodKey<'m>, &'m Endpoint>,
+    /// The addresses of the sidecars that take its calls, at any port.
+    sidecars: Vec<IpAddr>,
     /// Some instance of the service passes its checks.
     pub(super) has_healthy: bool,
 }
 
 impl<'m> Offered<'m> {
     pub(super) fn new(services: &'m Services, port: &TablePort, number: u16) -> Self {
-        let mut offered = Self { pool: Vec::new(), by_pod: BTreeMap::new(), has_healthy: false };
+        let mut offered = Self { pool: Vec::new(), by_pod: BTreeMap::new(), sidecars: Vec::new(), has_healthy: false };
 
         let aliases = port.alias.as_ref().and_then(|alias| services.get(alias)).into_iter().flat_map(|all| all.iter());
         let own = services.get(&port.service).into_iter().flat_map(|all| all.iter()).flat_map(Endpoint::all_ports);
@@ -42,6 +44,11 @@ impl<'m> Offered<'m> {
 
     fn add(&mut self, endpoint: &'m Endpoint, port: &TablePort, number: u16) {
         self.has_healthy |= endpoint.healthy;
+        let is_sidecar = endpoint.target.is_some_and(|target| target.ip().is_loopback());
+        if is_sidecar && endpoint.healthy && !endpoint.draining {
+            self.sidecars.extend(endpoint.pod_address().map(|pod| pod.ip()).filter(IpAddr::is_ipv4));
+        }
+
         if endpoint.port == number && endpoint.key.service == port.service {
             self.pool.push(endpoint);
         }
@@ -58,15 +65,10 @@ impl<'m> Offered<'m> {
         }
     }
 
-    /// Whether the mesh service would send calls to a pod that the Service does not list. A sidecar offers its service whatever
-    /// the selector says, as in the idle half of a blue-green deployment.
+    /// Whether the mesh service would send calls to a pod that the Service does not list. A sidecar without the webhook offers
+    /// its service whatever the selector says, also in the idle half of a blue-green deployment.
     pub(super) fn has_sidecars_besides(&self, backends: &[Backend]) -> bool {
-        let is_sidecar = |endpoint: &Endpoint| endpoint.target.is_some_and(|target| target.ip().is_loopback());
-        let is_listed = |pod: SocketAddr| backends.iter().any(|backend| pod.ip() == *backend.address.ip());
-
-        let serving =
-            self.pool.iter().filter(|endpoint| is_sidecar(endpoint) && endpoint.healthy && !endpoint.draining);
-        serving.filter_map(|endpoint| endpoint.pod_address()).any(|pod| pod.is_ipv4() && !is_listed(pod))
+        self.sidecars.iter().any(|sidecar| backends.iter().all(|backend| *sidecar != *backend.address.ip()))
     }
 
     pub(super) fn find(&self, backend: &'m Backend) -> Option<&'m Endpoint> {

@@ -238,4 +238,7 @@ fn sidecar_that_the_selector_has_dropped_gets_no_calls_to_the_cluster_ip() {
 
     fixture.endpoints.remove(0);
     assert_eq!(fixture.upstreams(), Some(vec![Upstream::Pod(address(2))]));
+
+    fixture.offer(&[Endpoint { port: 8080, ..sidecar(1) }, sidecar(2)]);
+    assert_eq!(fixture.upstreams(), Some(vec![Upstream::Pod(address(2))]), "it was never selected");
 }

@@ -238,7 +238,7 @@ impl ServicePort {
 }
 
 impl Pod {
-    fn names_its_service(&self) -> bool {
+    pub(crate) fn names_its_service(&self) -> bool {
         [SERVICE, PORT].iter().any(|key| self.metadata.annotations.contains_key(*key))
     }
 

@@ -12,6 +12,8 @@ use starling_proto::ServiceName;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
+use crate::objects::Offer;
+
 pub(crate) const PORT: u16 = 4190;
 /// Maximum time for which the webhook waits for a change.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -23,8 +25,23 @@ const MAX_RESPONSE: u64 = 1 << 20;
 pub(crate) enum Query {
     /// The response is a [`ServiceEntry`], or `null` if calls must stay direct.
     Service(ServiceName),
-    /// The response says whether the pod is ready, as soon as that differs from `known`. It is `null` for an unknown pod.
-    Readiness { namespace: String, uid: String, known: Option<bool> },
+    /// The response is a [`PodEntry`], as soon as that differs from `known`. It is `null` for an unknown pod.
+    Pod { namespace: String, uid: String, known: Option<PodEntry> },
+}
+
+/// A pod with a sidecar.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PodEntry {
+    pub(crate) is_ready: bool,
+    /// `None` unless a Service with a selector has the name under which the pod is offered.
+    pub(crate) selection: Option<Selection>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Selection {
+    pub(crate) service: String,
+    /// `None` if the Service does not lead to the pod.
+    pub(crate) offer: Option<Offer>,
 }
 
 /// A Service whose calls may go through the mesh.

@@ -13,13 +13,13 @@ use tokio::sync::watch;
 
 use crate::addresses::table::{self, EndpointSlice};
 use crate::api::{self, Cluster, Mirror, Objects, in_namespace};
-use crate::objects::{Pod, SIDECAR, Service};
-use crate::sidecar::protocol::{MAX_WAIT, Query, ServiceEntry, read_line, write_line};
+use crate::objects::{DefaultPorts, NamespaceServices, Pod, SIDECAR, Service};
+use crate::sidecar::protocol::{MAX_WAIT, PodEntry, Query, Selection, ServiceEntry, read_line, write_line};
 
 /// A mesh has at most 500 sidecars.
 const MAX_CONNECTIONS: usize = 4096;
 /// In bytes.
-const MAX_QUERY: u64 = 1024;
+const MAX_QUERY: u64 = 8192;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const DNS_PORT: u16 = 53;
 
@@ -68,18 +68,31 @@ impl QueryServer {
     async fn respond(mut self, mut stream: TcpStream) -> io::Result<()> {
         let response = match read_line(&mut stream, MAX_QUERY).await? {
             Query::Service(name) => serde_json::to_vec(&self.service(&name))?,
-            Query::Readiness { namespace, uid, known } => {
-                let readiness = |pods: &Mirror<Pod>| {
-                    in_namespace(pods.objects.as_ref()?, &namespace)
-                        .find(|pod| pod.metadata.uid == uid)
-                        .map(Pod::is_ready)
-                };
-                let _ = tokio::time::timeout(MAX_WAIT, self.pods.wait_for(|pods| readiness(pods) != known)).await;
-                let is_ready = readiness(&self.pods.borrow());
-                serde_json::to_vec(&is_ready)?
+            Query::Pod { namespace, uid, known } => {
+                let _ = tokio::time::timeout(MAX_WAIT, self.wait_for_change(&namespace, &uid, known)).await;
+                serde_json::to_vec(&self.pod(&namespace, &uid))?
             }
         };
         write_line(&mut stream, response).await
+    }
+
+    async fn wait_for_change(&mut self, namespace: &str, uid: &str, known: Option<PodEntry>) {
+        while self.pod(namespace, uid) == known {
+            tokio::select! {
+                Ok(()) = self.pods.changed() => {}
+                Ok(()) = self.services.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    fn pod(&self, namespace: &str, uid: &str) -> Option<PodEntry> {
+        let services = self.services.borrow();
+        let pods = self.pods.borrow();
+
+        let pod = in_namespace(pods.objects.as_ref()?, namespace).find(|pod| pod.metadata.uid == uid)?;
+        let service = services.objects.as_ref()?.get(&(namespace.to_owned(), pod.account()));
+        Some(PodEntry { is_ready: pod.is_ready(), selection: service.and_then(|service| selection(pod, service)) })
     }
 
     fn service(&self, name: &ServiceName) -> Option<ServiceEntry> {
@@ -90,6 +103,18 @@ impl QueryServer {
         let service = services.objects.as_ref()?.get(&(name.namespace().to_owned(), name.name().to_owned()))?;
         entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, &self.suffix)
     }
+}
+
+fn selection(pod: &Pod, service: &Service) -> Option<Selection> {
+    if pod.names_its_service() || service.spec.selector.is_empty() {
+        return None;
+    }
+
+    let offers = NamespaceServices::new(vec![service], &DefaultPorts::default()).offers_of(pod).ok()?;
+    let offer = offers.services.into_iter().find(|offer| !offer.is_alias);
+
+    // A Service without ports says nothing about a pod that it selects.
+    (offer.is_some() || !service.selects(pod)).then(|| Selection { service: service.metadata.name.clone(), offer })
 }
 
 /// A DNS response covers all ports of a Service, so the mesh must be able to carry each of them.
@@ -134,6 +159,20 @@ mod tests {
 
     use super::*;
     use crate::objects::from_manifest;
+
+    #[test]
+    fn selector_decides_unless_an_annotation_names_the_service() {
+        let spec = json!({"selector": {"color": "blue"}, "ports": [{"port": 80, "targetPort": 8080}]});
+        let service = from_manifest(&json!({"metadata": {"name": "app"}, "spec": spec})).unwrap();
+        let port = |metadata: Value| {
+            let pod = from_manifest(&json!({"metadata": metadata})).unwrap();
+            selection(&pod, &service).map(|selection| selection.offer.map(|offer| offer.default_port.port))
+        };
+
+        assert_eq!(port(json!({"labels": {"color": "blue"}})), Some(Some(80)));
+        assert_eq!(port(json!({"labels": {"color": "green"}})), Some(None));
+        assert_eq!(port(json!({"annotations": {crate::objects::SERVICE: "app"}})), None);
+    }
 
     #[test]
     fn service_that_a_virtual_ip_cannot_replace_stays_direct() {
