@@ -101,7 +101,7 @@ impl<'p> Proposal<'p> {
         let namespaces: BTreeSet<_> = changed.map(|manifest| manifest.document_name().namespace).collect();
         let is_changed = |service: &ServiceName| self.changes_mesh || namespaces.contains(service.namespace());
 
-        let mut gaps = self.after.open_backends();
+        let mut gaps = self.after.unequal_backends();
         gaps.extend(self.after.open_siblings());
         gaps.extend(self.uncounted_backends(global).await);
 

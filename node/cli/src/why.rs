@@ -9,7 +9,7 @@ use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
 use starling_apply::{authorizer, offered_ports, table_of};
 use starling_config::default;
 use starling_documents::Store;
-use starling_policy::{Call, Decision};
+use starling_policy::{Call, Decision, Reason};
 use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Arrival, Request, RouteTable, ServiceRoutes};
@@ -168,6 +168,11 @@ async fn explain_request(
     let inherited: BTreeSet<_> = arrivals.iter().flat_map(|arrival| arrival.inherited.clone()).collect();
     let quotas = store.map(|store| limits(store, &call, &arrivals)).unwrap_or_default();
 
+    let is_closed = |arrival: &&Arrival| {
+        arrival.decision.as_ref().is_some_and(|decision| !decision.allowed && decision.reason == Reason::Default)
+    };
+    let closed: BTreeSet<_> = arrivals.iter().filter(is_closed).map(|arrival| arrival.service.clone()).collect();
+
     // A denial at any backend counts.
     let decision = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and);
     let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
@@ -194,6 +199,10 @@ async fn explain_request(
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
+    if !closed.is_empty() {
+        value["denied_by_default"] = json!(closed);
+        rows.push(("no Allow policy", joined(&closed)));
+    }
     if arguments.port.is_some_and(|called| called != port) && port != 0 {
         value["port"] = json!(port);
         rows.push(("port", format!("{port}, the default: no instance declares the called port")));

@@ -79,6 +79,7 @@ async fn default_of_the_mesh_applies_to_the_backend_and_tests_know_it() {
 
     mesh.apply_text(&web, &allow("orders")).await.fails(1, "GET / from web is denied: the default of the mesh");
     assert_eq!(web.call(get("/")).await.error(), (403, "denied"));
+    assert_eq!(web.starling("why orders GET / -o json").await.json()["denied_by_default"][0], "orders-blue");
 
     mesh.apply_text(&web, &allow("orders-blue")).await.succeeds();
     assert_eq!(web.call(get("/")).await.error(), (200, ""));

@@ -75,7 +75,7 @@ fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
 }
 
 fn routes(proxy: &ProxyState, view: &View, authorizer: &Authorizer) -> Vec<CheckReport> {
-    let mut reports: Vec<_> = authorizer.open_backends().into_iter().map(|gap| warning("policies", gap)).collect();
+    let mut reports: Vec<_> = authorizer.unequal_backends().into_iter().map(|gap| warning("policies", gap)).collect();
 
     let has_quota = |parent: &ServiceName| proxy.local_services.quotas().limited(parent).is_some();
     for (parent, backend) in authorizer.backends().filter(|(parent, _)| has_quota(parent)) {

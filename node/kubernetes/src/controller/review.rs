@@ -20,7 +20,7 @@ pub(super) struct Review<'m> {
 impl<'m> Review<'m> {
     pub(super) fn new(store: &'m Store, instances: &'m Instances) -> Self {
         let authorizer = authorizer(Some(store), &[], instances.offered.clone());
-        let gaps = [authorizer.open_backends(), authorizer.open_siblings()].concat();
+        let gaps = [authorizer.unequal_backends(), authorizer.open_siblings()].concat();
         Self { store, instances, authorizer, gaps }
     }
 

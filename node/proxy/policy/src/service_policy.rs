@@ -352,6 +352,12 @@ impl Policies {
         self.audits_ports
     }
 
+    /// What happens to calls that no policy decides.
+    #[must_use]
+    pub const fn default_action(&self) -> DefaultAction {
+        self.default
+    }
+
     /// Whether a port of a service must be shut to traffic around the mesh. `further_port`: its protocol, unless it is the default port.
     #[must_use]
     pub fn protects(&self, service: &ServiceName, further_port: Option<Protocol>) -> bool {

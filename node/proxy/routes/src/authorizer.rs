@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use http::HeaderMap;
+use starling_documents::DefaultAction;
 use starling_policy::{Call, Decision, Policies, PolicyIndex, PortPolicy, ServedPort};
 use starling_proto::{InstanceName, Protocol, ServiceName};
 
@@ -54,7 +55,7 @@ impl Arrival {
     }
 }
 
-/// Traffic that escapes the policies or the quota of a service by another name.
+/// Traffic that escapes the policies or the quota of a service by another name, or is refused there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
     /// The parent of a route, or a sibling.
@@ -229,8 +230,31 @@ impl Authorizer {
             .filter(|(_, backend)| self.offered.contains(backend))
     }
 
+    /// The backends whose policies do not match those of their parents.
+    pub fn unequal_backends(&self) -> Vec<Gap> {
+        [self.open_backends(), self.closed_backends()].concat()
+    }
+
+    /// The backends that the default of the mesh closes, although their parents admit calls.
+    fn closed_backends(&self) -> Vec<Gap> {
+        let denies_by_default = self.policies().default_action() == DefaultAction::Deny;
+        let closed = self.backends().filter(|(parent, backend)| {
+            denies_by_default && self.index.inherits(backend) && !self.index.inherits(parent)
+        });
+
+        let gap = |(parent, backend): (&ServiceName, &ServiceName)| Gap {
+            protected: parent.clone(),
+            bypass: backend.clone(),
+            cause: format!(
+                "{backend} is a backend of {parent} without an Allow policy, so default deny refuses its share"
+            ),
+            hint: format!("add {backend} to spec.services of the policies of {parent}"),
+        };
+        closed.map(gap).collect()
+    }
+
     /// The backends that are more open than their parents.
-    pub fn open_backends(&self) -> Vec<Gap> {
+    fn open_backends(&self) -> Vec<Gap> {
         let open = self.backends().filter(|(parent, backend)| {
             self.policies().is_more_open(backend, parent) && !self.inherits(backend, parent)
         });
@@ -303,7 +327,6 @@ impl Authorizer {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use starling_documents::DefaultAction;
     use starling_policy::AuthorizationPolicy;
 
     use super::*;
@@ -380,6 +403,15 @@ mod tests {
         assert!(!is_open(&[&deny, &policy(&["blue"], "Deny", "/a/*")]));
         assert!(!is_open(&[&policy(&["orders", "blue"], "Allow", "/a")]));
         assert!(authorizer(DefaultAction::Deny, &[&allow, &deny]).open_backends().is_empty());
+    }
+
+    #[test]
+    fn backend_without_an_allow_policy_is_reported_under_default_deny() {
+        let gaps =
+            |services: &[&str]| authorizer(DefaultAction::Deny, &[&policy(services, "Allow", "/")]).unequal_backends();
+
+        assert!(gaps(&["orders"])[0].cause.starts_with("blue is a backend of orders without an Allow policy"));
+        assert_eq!(gaps(&["orders", "blue"]), []);
     }
 
     #[test]
