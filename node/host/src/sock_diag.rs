@@ -136,6 +136,27 @@ pub(crate) fn connections() -> Vec<Tuple> {
     found
 }
 
+/// Resets both ends of the chosen TCP connections. Needs `CAP_NET_ADMIN`, and a kernel with `CONFIG_INET_DIAG_DESTROY`.
+pub(crate) fn reset_connections(is_chosen: impl Fn(Tuple) -> bool) -> io::Result<()> {
+    let mut chosen = Vec::new();
+    for request in message::connection_requests() {
+        netlink::list(SockProtocol::NetlinkSockDiag, &request, |body| {
+            if message::connection(body).is_some_and(&is_chosen) {
+                chosen.extend(message::destroy_request(body));
+            }
+        })?;
+    }
+
+    for request in chosen {
+        let Err(error) = netlink::execute(SockProtocol::NetlinkSockDiag, &request) else { continue };
+        let has_ended = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
+        if !has_ended {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 fn connections_in_proc() -> Vec<Tuple> {
     let connection = |line: &str| {
         let mut fields = line.split_ascii_whitespace().skip(1);

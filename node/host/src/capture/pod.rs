@@ -53,7 +53,7 @@ pub struct PodRules {
 }
 
 impl PodRules {
-    /// Replaces the rules atomically. Returns them as [`PodRules::list`] does.
+    /// Replaces the rules atomically, and resets the connections that they block. Returns them as [`PodRules::list`] does.
     pub fn install(&self) -> Result<Vec<u8>, NftError> {
         self.install_with(&Redirects::default())
     }
@@ -61,6 +61,9 @@ impl PodRules {
     /// The same with cluster IPs and pod IPs.
     pub fn install_with(&self, redirects: &Redirects) -> Result<Vec<u8>, NftError> {
         nftables::run_script(&find_nft(), &self.script(redirects))?;
+        if let Err(error) = self.inbound.reset_blocked() {
+            tracing::warn!(%error, "cannot reset the direct connections of a protected pod: its server may keep them");
+        }
         Self::list()
     }
 

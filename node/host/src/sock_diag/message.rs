@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::{Receiver, SocketOwner, Transport, Tuple};
-use crate::netlink::{self, HEADER, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_ERROR, attribute, u16_at, u32_at};
+use crate::netlink::{self, HEADER, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_ERROR, attribute, u16_at, u32_at};
 
 /// Maximum size of a response for one socket.
 pub(super) const MAX_RESPONSE: usize = 4096;
@@ -15,6 +15,7 @@ const REQUEST: usize = HEADER + 56;
 const SOCKET: usize = 72;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 const AF_INET: u8 = 2;
@@ -72,6 +73,15 @@ pub(super) fn connection_requests() -> [Vec<u8>; 2] {
     [AF_INET, AF_INET6].map(|family| {
         encode(NLM_F_REQUEST | NLM_F_DUMP, 0, [family, IPPROTO_TCP], 1 << TCP_ESTABLISHED, [any, any], ANY_INTERFACE)
     })
+}
+
+/// Request to close a listed TCP socket. It repeats the socket's cookie: without one, the kernel would close the listener if the
+/// connection has ended.
+pub(super) fn destroy_request(listed: &[u8]) -> Option<Vec<u8>> {
+    let mut body = vec![*listed.first()?, IPPROTO_TCP, 0, 0];
+    body.extend(u32::MAX.to_ne_bytes());
+    body.extend(listed.get(4..52)?);
+    Some(netlink::message(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, &body))
 }
 
 /// `kind`: address family and protocol. `states`: one bit for each.

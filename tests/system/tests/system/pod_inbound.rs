@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
 
 use starling_host::capture::{InboundRules, NodeRules, PodRules};
 use starling_host::dns::VirtualIpRange;
@@ -105,4 +106,30 @@ fn masqueraded_connection_is_rejected_whatever_its_ttl() {
 
     node.in_network(NodeRules::remove).unwrap();
     assert_eq!(connects(&net, CLIENT, NODE, 30080), [true; 2], "only the node can tell");
+}
+
+#[test]
+fn policy_resets_both_ends_of_an_idle_direct_connection() {
+    let net = dual_stack("pod-reset");
+    let listeners = [listen(&net, POD, 5432), listen(&net, POD, 9090)];
+    let open = |from: usize, ip: IpAddr, listener: &TcpListener| {
+        let port = listener.local_addr().unwrap().port();
+        let client = net.host(from).in_network(|| TcpStream::connect((ip, port))).unwrap();
+        [client, listener.accept().unwrap().0]
+    };
+    let blocked = addresses(POD).map(|ip| open(CLIENT, ip, &listeners[0]));
+    let kept = [open(NODE, addresses(POD)[0], &listeners[0]), open(CLIENT, addresses(POD)[0], &listeners[1])];
+
+    protect(&net);
+
+    for mut end in blocked.into_iter().flatten() {
+        end.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let error = end.read(&mut [0]).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted), "{error}");
+    }
+    for [mut client, mut server] in kept {
+        client.write_all(b"?").unwrap();
+        server.read_exact(&mut [0]).unwrap();
+    }
+    assert_eq!(connects(&net, NODE, POD, 5432), [true; 2], "the listener stays");
 }

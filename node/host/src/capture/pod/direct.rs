@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::inbound::{InboundRules, set};
 use super::set_counters;
-use crate::sock_diag::{self, Transport, Tuple};
+use crate::sock_diag::{self, Transport};
 
 /// Maximum number of elements of each set. A flow takes two: for its first packets, and for later ones.
 const MAX_ELEMENTS: usize = 2_048;
@@ -207,7 +207,7 @@ impl DirectMonitor {
     }
 }
 
-/// Skips blocked ports: only the client learns of a rejection, so the server's socket stays established.
+/// Skips blocked ports: a socket that could not be reset stays established, although its client was rejected.
 fn open_flows(rules: &InboundRules) -> BTreeSet<DirectFlow> {
     let mut ports = sock_diag::open_ports(Transport::Tcp);
     ports.retain(|port| !rules.blocks(*port) && !rules.uncounted_ports.contains(port));
@@ -216,24 +216,14 @@ fn open_flows(rules: &InboundRules) -> BTreeSet<DirectFlow> {
     }
 
     let mut flows = BTreeSet::new();
-    for Tuple { local, remote } in sock_diag::connections() {
-        let source = remote.ip();
-        let is_internal = source.is_loopback() || local.ip().is_loopback() || source == local.ip();
-        if !ports.contains(&local.port()) || is_internal || rules.node.contains(&source) {
-            continue;
-        }
+    for tuple in sock_diag::connections().into_iter().filter(|tuple| ports.contains(&tuple.local.port())) {
+        let flow = DirectFlow { source: tuple.remote.ip(), protocol: IpProtocol::Tcp, port: tuple.local.port() };
 
-        let flow = DirectFlow { source, protocol: IpProtocol::Tcp, port: local.port() };
-        if flows.len() < MAX_ELEMENTS && !flows.contains(&flow) && has_remote_client(local, remote) {
+        // The agent's socket is also missing if its connection has just ended, so the server's socket is looked up afterwards.
+        let is_open = || sock_diag::owner_of(tuple).is_ok_and(|owner| owner.is_some_and(|owner| !owner.orphaned));
+        if flows.len() < MAX_ELEMENTS && !flows.contains(&flow) && rules.is_direct(tuple) && is_open() {
             flows.insert(flow);
         }
     }
     flows
-}
-
-/// The agent connects with the address of the caller, but its socket is inside the pod. That socket is also missing if the
-/// connection has just ended, so the server's socket is looked up afterwards.
-fn has_remote_client(server: SocketAddr, client: SocketAddr) -> bool {
-    let owner = |local, remote| sock_diag::owner_of(Tuple::new(local, remote)).ok().flatten();
-    owner(client, server).is_none() && owner(server, client).is_some_and(|owner| !owner.orphaned)
 }

@@ -4,10 +4,12 @@
 //! A packet mark does not cross into the pod, so the node flags such packets with a low TTL.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 
 use crate::capture::find_nft;
 use crate::capture::nftables::{self, NftError};
+use crate::sock_diag::{self, Transport, Tuple};
 
 const NODE_TABLE: &str = "inet starling-node";
 /// Highest TTL of a masqueraded packet. It still reaches an address that has moved to another node.
@@ -47,6 +49,29 @@ impl InboundRules {
         self.shut_ports.contains(&port) || self.shut_all_except.as_ref().is_some_and(|open| !open.contains(&port))
     }
 
+    /// Whether the client of this accepted connection is neither the pod, its node, nor the agent. The agent has the address of
+    /// its caller, but its socket is inside the pod.
+    pub(super) fn is_direct(&self, Tuple { local, remote }: Tuple) -> bool {
+        let source = remote.ip();
+        let is_internal = source.is_loopback() || local.ip().is_loopback() || source == local.ip();
+
+        !is_internal
+            && !self.node.contains(&source)
+            && matches!(sock_diag::owner_of(Tuple::new(remote, local)), Ok(None))
+    }
+
+    /// Ends the direct connections that the installed rules block. A rule resets only the client, and the server would keep its
+    /// session and its locks.
+    pub(super) fn reset_blocked(&self) -> io::Result<()> {
+        let mut ports = sock_diag::open_ports(Transport::Tcp);
+        ports.retain(|port| self.blocks(*port));
+        if ports.is_empty() {
+            return Ok(());
+        }
+
+        sock_diag::reset_connections(|tuple| ports.contains(&tuple.local.port()) && self.is_direct(tuple))
+    }
+
     /// The end of the chain `input`: passes direct traffic to the chain `direct`.
     pub(super) fn input(&self) -> String {
         let mut rules = vec!["iifname lo accept".to_owned(), "ct direction reply accept".to_owned()];
@@ -62,7 +87,8 @@ impl InboundRules {
 
     /// The end of the chain `direct`.
     pub(super) fn rejections(&self) -> String {
-        let mut rules = Vec::new();
+        // A server whose connection was not reset learns of its end when it next sends.
+        let mut rules = vec!["tcp flags & rst == rst accept".to_owned()];
         if self.rejects_meshed_pods {
             rules.push("ip saddr @pod_ips tcp flags & (syn | ack) == syn reject with tcp reset".to_owned());
         }
@@ -106,7 +132,7 @@ impl NodeRules {
     }
 
     /// Removes the rules, if there are any.
-    pub fn remove() -> std::io::Result<()> {
+    pub fn remove() -> io::Result<()> {
         super::set_elements::delete_table(NODE_TABLE)
     }
 
