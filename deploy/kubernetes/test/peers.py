@@ -125,8 +125,25 @@ def check_sentinel(mesh: Mesh) -> None:
     assert not direct, direct
 
 
+def check_unlabelling(mesh: Mesh) -> None:
+    """the server sees its caller throughout the removal of the label"""
+    mesh.run(f"starling delete AuthorizationPolicy shop/peer --dir {mesh.files}/ca")
+    mesh.until(f"curl -sf -m 5 http://{ip_of(mesh, 'peer')}:8080/")
+    loop = "until [ -e /stop ]; do wget -qO- http://peer:8080/ http://peer:5432/; sleep 0.1; done; echo stopped"
+    mesh.run(f"kubectl -n shop exec other -- sh -c '({loop}) >/calls 2>&1 &'")
+    mesh.until("kubectl -n shop exec other -- grep . /calls")
+
+    mesh.run("kubectl label namespace shop starling.mesh/inject-")
+    mesh.until("! (kubectl -n shop exec peer -- ip rule | grep fwmark)")
+    mesh.run("kubectl -n shop exec other -- touch /stop")
+    mesh.until("kubectl -n shop exec other -- grep stopped /calls")
+
+    results = set(mesh.run("kubectl -n shop exec other -- cat /calls").splitlines())
+    assert results == {ip_of(mesh, "other"), "stopped"}, results
+
+
 def part(mesh: Mesh) -> None:
     join(mesh)
-    for check in (create_pods, check_source, check_single_thread, check_headless, check_quota, check_sentinel):
+    for check in (create_pods, check_source, check_single_thread, check_headless, check_quota, check_sentinel, check_unlabelling):
         with step(str(check.__doc__)):
             check(mesh)

@@ -254,7 +254,7 @@ impl Pods {
 
         let leaving: Vec<_> = self.captures.extract_if(.., is_unlabelled).collect();
         for (uid, capture) in leaving {
-            self.retired.add(uid, capture.netns, capture.serving, self.workloads.pod_rules()).await;
+            self.retired.add(uid, capture, self.workloads.pod_rules()).await;
         }
         self.retired.release(plan).await;
     }
@@ -263,7 +263,7 @@ impl Pods {
     pub(crate) async fn retire_all(&mut self) {
         let mut retired = std::mem::take(&mut self.retired);
         for (uid, capture) in std::mem::take(&mut self.captures) {
-            retired.add(uid, capture.netns, capture.serving, self.workloads.pod_rules()).await;
+            retired.add(uid, capture, self.workloads.pod_rules()).await;
         }
         retired.end_http_connections().await;
 

@@ -40,13 +40,17 @@ impl ReturnPath {
 impl Pods {
     pub(super) fn publish_networks(&self, plan: &Plan) {
         let mut table = PodNetworkTable { cluster: plan.cluster, ..PodNetworkTable::default() };
-        for (uid, pod) in plan.workloads.iter().filter(|(_, pod)| plan.cluster.is_some() && pod.account.is_some()) {
+        for (uid, pod) in plan.workloads.iter().filter(|_| plan.cluster.is_some()) {
             let Some(sandbox) = self.sandboxes.get(uid) else { continue };
             table.callers.extend(instances::pod_ip(pod, &sandbox.ips).map(|ip| (netns_path(&sandbox.netns), ip)));
 
             let network = match self.captures.get(uid).filter(|capture| capture.netns_name == sandbox.netns) {
                 Some(Capture { return_path: ReturnPath::Ready, netns, .. }) => PodNetwork::Ready(Arc::clone(netns)),
                 Some(Capture { return_path: ReturnPath::Failed(_), .. }) => continue,
+                _ if pod.account.is_none() => match self.retired.still_called(uid) {
+                    Some(netns) if netns.path() == netns_path(&sandbox.netns) => PodNetwork::Ready(Arc::clone(netns)),
+                    _ => continue,
+                },
                 _ if self.failures.contains_key(uid) => continue,
                 _ => PodNetwork::Pending,
             };

@@ -7,12 +7,16 @@ use starling_host::capture::PodRules;
 use starling_host::netns::Netns;
 use tokio_util::sync::DropGuard;
 
+use super::Capture;
+use super::caller_addresses::ReturnPath;
 use crate::plan::Plan;
 
 /// Time to accept the connections that were redirected last.
 const ACCEPT_PERIOD: Duration = Duration::from_secs(1);
 /// Time for a last request on each HTTP connection.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(3);
+/// Time for which the node serves a withdrawn pod to callers that have not switched to direct connections.
+const CALLED_PERIOD: Duration = Duration::from_secs(10);
 /// Time for the kernel to deliver the rest of the last connection.
 const LINGER_PERIOD: Duration = Duration::from_secs(5);
 
@@ -26,17 +30,28 @@ struct RetiredPod {
     /// Dropping it closes the listener, and ends HTTP connections after their current response.
     serving: Option<DropGuard>,
     last_used: Instant,
+    /// Until then, calls through the mesh keep the addresses of their callers.
+    called_until: Option<Instant>,
 }
 
 impl RetiredPods {
-    pub(super) async fn add(&mut self, uid: String, netns: Arc<Netns>, serving: DropGuard, rules: PodRules) {
+    pub(super) async fn add(&mut self, uid: String, capture: Capture, rules: PodRules) {
+        let Capture { netns, serving, return_path, .. } = capture;
         let retired = netns.run_async(move || rules.retire()).await;
 
-        let pod = RetiredPod { uid, netns, serving: Some(serving), last_used: Instant::now() };
+        let now = Instant::now();
+        let called_until = (return_path == ReturnPath::Ready).then_some(now + CALLED_PERIOD);
+        let pod = RetiredPod { uid, netns, serving: Some(serving), last_used: now, called_until };
         match retired {
             Ok(Ok(())) => self.0.push(pod),
             _ => pod.remove_rules().await,
         }
+    }
+
+    /// The network namespace of a pod that may still get calls through the mesh.
+    pub(super) fn still_called(&self, uid: &str) -> Option<&Arc<Netns>> {
+        let pod = self.0.iter().find(|pod| pod.uid == uid)?;
+        pod.called_until.is_some_and(|until| Instant::now() < until).then_some(&pod.netns)
     }
 
     /// Closes the listeners, and gives the HTTP clients on all nodes time to reconnect directly.
