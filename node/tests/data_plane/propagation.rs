@@ -41,16 +41,8 @@ fn header<'a>(head: &'a str, name: &str) -> Vec<&'a str> {
     head.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()
 }
 
-/// The span of `traceparent`, which must continue the trace.
-fn span<'a>(head: &'a str, trace: &str, flags: &str) -> &'a str {
-    let parts: Vec<_> = header(head, "traceparent").first().expect(head).split('-').collect();
-    assert_eq!((parts[1], parts[3]), (&*format!("{trace:0>32}"), flags), "{head}");
-    assert_ne!(parts[2], SPAN);
-    parts[2]
-}
-
 #[tokio::test]
-async fn b3_continues_its_trace_and_agrees_with_traceparent() {
+async fn trace_headers_of_the_client_arrive_unchanged() {
     let [http1, http2] = header_echoes().await;
     let mesh = TestMesh::new();
     let _server =
@@ -60,27 +52,22 @@ async fn b3_continues_its_trace_and_agrees_with_traceparent() {
     web.wait_for_endpoints("search", 1).await;
 
     for (service, trace) in [("orders", TRACE), ("orders", &TRACE[16..]), ("search", TRACE)] {
+        let w3c = format!("traceparent: 00-{trace:0>32}-{SPAN}-03");
         let single = format!("b3: {trace}-{SPAN}-1-05e3ac9a4f6e3b90");
-        let head = received_head(web.listener(service), &[&single, "tracestate: a=1", "baggage: user=7"]).await;
-        assert_eq!(header(&head, "b3"), [format!("{trace}-{}-1", span(&head, trace, "01"))]);
-        assert_eq!((header(&head, "tracestate"), header(&head, "baggage")), (vec![], vec!["user=7"]));
+        let trace_id = format!("x-b3-traceid: {trace}");
+        let span_id = format!("x-b3-spanid: {SPAN}");
 
-        let ids = [format!("X-B3-TraceId: {trace}"), format!("X-B3-SpanId: {SPAN}")];
-        let head = received_head(
-            web.listener(service),
-            &[&ids[0], &ids[1], "X-B3-ParentSpanId: 05e3ac9a4f6e3b90", "X-B3-Sampled: 0"],
-        )
-        .await;
-        let received =
-            ["traceid", "spanid", "sampled", "parentspanid"].map(|name| header(&head, &format!("x-b3-{name}")));
-        assert_eq!(received, [vec![trace], vec![span(&head, trace, "00")], vec!["0"], vec![]]);
+        for (lines, version, flags) in [
+            (&[&*w3c, "tracestate: a=1", &single][..], "00", "03"),
+            (&[&single, "baggage: user=7"], "ff", "01"),
+            (&[&trace_id, &span_id, "x-b3-parentspanid: 05e3ac9a4f6e3b90", "x-b3-sampled: 0"], "ff", "81"),
+        ] {
+            let head = received_head(web.listener(service), lines).await;
+            assert!(lines.iter().all(|sent| head.lines().any(|line| line == *sent)), "{head}");
 
-        let head = received_head(
-            web.listener(service),
-            &[&format!("traceparent: 00-{trace:0>32}-{SPAN}-00"), "tracestate: a=1", &single],
-        )
-        .await;
-        assert_eq!(header(&head, "b3"), [format!("{trace}-{}-0", span(&head, trace, "00"))]);
-        assert_eq!(header(&head, "tracestate"), ["a=1"]);
+            let [traceparent] = header(&head, "traceparent")[..] else { panic!("{head}") };
+            assert!(traceparent.starts_with(&format!("{version}-{trace:0>32}-")), "{head}");
+            assert!(traceparent.ends_with(flags), "{head}");
+        }
     }
 }

@@ -10,3 +10,4 @@ mod otlp;
 mod pair;
 mod pipeline;
 mod prometheus;
+mod traced;

@@ -11,6 +11,16 @@ use crate::pair::{Pair, SPAN, TIMEOUT, TRACE};
 
 const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system");
 
+/// Runs a script of this directory with the packages of OpenTelemetry.
+pub(crate) fn python(script: &str) -> Command {
+    let installed = Command::new(format!("{HERE}/install.sh")).output().unwrap();
+    assert!(installed.status.success(), "{}", String::from_utf8_lossy(&installed.stderr));
+
+    let mut command = Command::new(String::from_utf8(installed.stdout).unwrap().trim());
+    command.arg(format!("{HERE}/{script}"));
+    command
+}
+
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
@@ -42,10 +52,8 @@ fn all_signals_arrive_over_grpc_by_keys_and_over_http_by_variables() {
     fs::write(&certificate, issued.cert.pem()).unwrap();
     fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
     fs::write(&log, "").unwrap();
-    let python = Command::new(format!("{HERE}/install.sh")).output().unwrap();
-    assert!(python.status.success(), "{}", String::from_utf8_lossy(&python.stderr));
-    let mut command = Command::new(String::from_utf8(python.stdout).unwrap().trim());
-    command.args([format!("{HERE}/receiver.py"), http.to_string(), grpc.to_string()]).args([&certificate, &key]);
+    let mut command = python("receiver.py");
+    command.args([http.to_string(), grpc.to_string()]).args([&certificate, &key]);
     let receiver = Process::start(&mut command, "receiver", &dir.path().join("received")).unwrap();
     wait_until(TIMEOUT, "the receiver listens", || TcpStream::connect(http).is_ok());
 

@@ -1,9 +1,12 @@
 //! Trace context: parsing, propagation and sampling. The formats are W3C Trace Context, and Zipkin's B3 in the single
 //! header `b3` and in the headers `x-b3-*`.
+//!
+//! Programs must keep the traces that they have without the mesh. So they receive the client's `traceparent` unchanged. If the
+//! client sent none, they receive a *private* context: tracing libraries ignore it, but a program that copies the header to its
+//! own requests still joins them to the trace of the mesh.
 
 use std::fmt;
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rand::Rng;
 use starling_proto::mesh::v1::Header;
@@ -49,7 +52,17 @@ pub struct TraceContext {
     trace_id: TraceId,
     span_id: SpanId,
     sampled: bool,
+    /// The client sent no valid `traceparent`, so the tracing libraries of programs must not continue this trace.
+    is_private: bool,
 }
+
+/// Version of a private `traceparent`. The specification makes libraries ignore a header with it, and start their own trace.
+const PRIVATE_VERSION: &[u8; 2] = b"ff";
+/// Flags of a private `traceparent`. Both have the bit `sampled`, so that a library that overlooks the version still records.
+const PRIVATE_SAMPLED: &[u8; 2] = b"01";
+const PRIVATE_UNSAMPLED: &[u8; 2] = b"81";
+/// Flag of a private context in the binary format. Released nodes ignore it.
+const PRIVATE_FLAG: u8 = 0x80;
 
 /// Trace context of a request on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +71,6 @@ pub struct Hop {
     pub context: TraceContext,
     /// Span received with the request; `None` if this node starts the trace.
     pub parent: Option<SpanId>,
-    /// The request had no valid `traceparent`, so its `tracestate` is removed.
-    pub drops_tracestate: bool,
 }
 
 /// Why a `traceparent` header is invalid.
@@ -133,7 +144,16 @@ impl TraceContext {
         if trace_id == 0 || span_id == 0 {
             return Err(TraceParentError::Zero);
         }
-        Ok(Self { trace_id: TraceId(trace_id), span_id: SpanId(span_id), sampled: flags & 1 == 1 })
+        Ok(Self { trace_id: TraceId(trace_id), span_id: SpanId(span_id), sampled: flags & 1 == 1, is_private: false })
+    }
+
+    /// Parses a private `traceparent` that a program has copied from the request that it serves.
+    fn parse_private(text: &[u8]) -> Option<Self> {
+        let mut public: [u8; Self::LEN] = text.try_into().ok().filter(|_| text.starts_with(PRIVATE_VERSION))?;
+        public[..2].copy_from_slice(b"00");
+
+        let context = Self::parse(&public).ok()?;
+        Some(Self { sampled: text.ends_with(PRIVATE_SAMPLED), is_private: true, ..context })
     }
 
     /// Length of the binary format.
@@ -145,7 +165,7 @@ impl TraceContext {
         let mut bytes = [0; Self::SHORT];
         bytes[..16].copy_from_slice(&self.trace_id.to_bytes());
         bytes[16..24].copy_from_slice(&self.span_id.to_bytes());
-        bytes[24] = self.sampled.into();
+        bytes[24] = u8::from(self.sampled) | if self.is_private { PRIVATE_FLAG } else { 0 };
         bytes
     }
 
@@ -155,8 +175,14 @@ impl TraceContext {
         let bytes: &[u8; Self::SHORT] = bytes.try_into().ok()?;
         let trace_id = u128::from_be_bytes(*bytes.first_chunk()?);
         let span_id = u64::from_be_bytes(*bytes[16..].first_chunk()?);
-        let is_one = trace_id != 0 && span_id != 0;
-        is_one.then(|| Self { trace_id: TraceId(trace_id), span_id: SpanId(span_id), sampled: bytes[24] & 1 == 1 })
+        let flags = bytes[24];
+
+        (trace_id != 0 && span_id != 0).then_some(Self {
+            trace_id: TraceId(trace_id),
+            span_id: SpanId(span_id),
+            sampled: flags & 1 == 1,
+            is_private: flags & PRIVATE_FLAG != 0,
+        })
     }
 
     /// Starts a new trace.
@@ -164,13 +190,14 @@ impl TraceContext {
     pub fn start(sampler: Sampler, rng: &mut impl Rng) -> Self {
         let (high, low) = (u128::from(rng.next_u64()), u128::from(rng.next_u64()));
         let trace_id = TraceId((high << 64 | low).max(1));
-        Self { trace_id, span_id: SpanId::random(rng), sampled: sampler.takes(trace_id) }
+        Self { trace_id, span_id: SpanId::random(rng), sampled: sampler.takes(trace_id), is_private: true }
     }
 
     /// Neither id is 0. Without a decision, the sampler makes one.
-    pub(crate) fn of_ids(trace: u128, span: u64, sampled: Option<bool>, sampler: Sampler) -> Self {
+    fn of_b3(trace: u128, span: u64, sampled: Option<bool>, sampler: Sampler) -> Self {
         let trace_id = TraceId(trace);
-        Self { trace_id, span_id: SpanId(span), sampled: sampled.unwrap_or_else(|| sampler.takes(trace_id)) }
+        let sampled = sampled.unwrap_or_else(|| sampler.takes(trace_id));
+        Self { trace_id, span_id: SpanId(span), sampled, is_private: true }
     }
 
     /// A new span of the same trace.
@@ -197,6 +224,34 @@ impl TraceContext {
         self.sampled
     }
 
+    /// Whether the client sent no valid `traceparent`. What it sent in that header and in `tracestate` is then not forwarded.
+    #[must_use]
+    pub const fn is_private(self) -> bool {
+        self.is_private
+    }
+
+    /// The `traceparent` for the recipient of a request with the headers `sent`, if this is the span of its node.
+    ///
+    /// A released node does not forward the client's header, and has no private contexts. A host outside of the mesh may refuse
+    /// an invalid header. Both cases get this span as the parent.
+    #[must_use]
+    pub fn traceparent_for(self, sent: &[Header], is_external: bool) -> [u8; Self::LEN] {
+        if self.is_private && !is_external {
+            return self.private_text();
+        }
+
+        let of_client = sent.iter().find(|header| header.name == TRACEPARENT.as_str());
+        let valid = of_client.and_then(|header| header.value.first_chunk()).filter(|text| Self::parse(*text).is_ok());
+        valid.copied().unwrap_or_else(|| self.text())
+    }
+
+    fn private_text(self) -> [u8; Self::LEN] {
+        let mut text = self.text();
+        text[..2].copy_from_slice(PRIVATE_VERSION);
+        text[53..].copy_from_slice(if self.sampled { PRIVATE_SAMPLED } else { PRIVATE_UNSAMPLED });
+        text
+    }
+
     /// Text format, version 00.
     #[must_use]
     pub fn text(self) -> [u8; Self::LEN] {
@@ -219,25 +274,25 @@ impl Hop {
     #[must_use]
     pub fn below(parent: Option<TraceContext>, sampler: Sampler, rng: &mut impl Rng) -> Self {
         match parent {
-            Some(parent) => Self { context: parent.child(rng), parent: Some(parent.span_id), drops_tracestate: false },
-            None => Self { context: TraceContext::start(sampler, rng), parent: None, drops_tracestate: true },
+            Some(parent) => Self { context: parent.child(rng), parent: Some(parent.span_id) },
+            None => Self { context: TraceContext::start(sampler, rng), parent: None },
         }
     }
 
-    /// The same for a request's headers. `traceparent` has precedence over B3.
+    /// The same for a request's headers. A valid `traceparent` has precedence over B3, and B3 over a private one.
     pub fn of_headers(headers: &HeaderMap, sampler: Sampler, rng: &mut impl Rng) -> Self {
         let mut values = headers.get_all(TRACEPARENT).iter();
         // Several headers contradict each other, so none is used.
         let incoming = values.next().filter(|_| values.next().is_none());
-        let mut hop = Self::of_request(incoming.map(HeaderValue::as_bytes), sampler, rng);
-        if hop.parent.is_none()
-            && let Some(b3) = B3::of_headers(headers)
-        {
-            match b3.context(sampler) {
-                Some(parent) => (hop.context, hop.parent) = (parent.child(rng), Some(parent.span_id)),
-                None => hop.context.sampled = b3.sampled.unwrap_or(hop.context.sampled),
-            }
+        let incoming = incoming.map(HeaderValue::as_bytes).unwrap_or_default();
+        if let Ok(parent) = TraceContext::parse(incoming) {
+            return Self::below(Some(parent), sampler, rng);
         }
+
+        let b3 = B3::of_headers(headers).unwrap_or_default();
+        let parent = b3.context(sampler).or_else(|| TraceContext::parse_private(incoming));
+        let mut hop = Self::below(parent, sampler, rng);
+        hop.context.sampled = b3.sampled.unwrap_or(hop.context.sampled);
         hop
     }
 }
@@ -313,7 +368,6 @@ static PAIRS: [[u8; 2]; 256] = {
 const B3_SINGLE: &str = "b3";
 const B3_TRACE_ID: &str = "x-b3-traceid";
 const B3_SPAN_ID: &str = "x-b3-spanid";
-const B3_PARENT_SPAN_ID: &str = "x-b3-parentspanid";
 const B3_SAMPLED: &str = "x-b3-sampled";
 const B3_FLAGS: &str = "x-b3-flags";
 
@@ -357,7 +411,7 @@ impl B3 {
     }
 
     pub(crate) fn context(&self, sampler: Sampler) -> Option<TraceContext> {
-        self.ids.map(|(trace, span)| TraceContext::of_ids(trace, span, self.sampled, sampler))
+        self.ids.map(|(trace, span)| TraceContext::of_b3(trace, span, self.sampled, sampler))
     }
 }
 
@@ -378,37 +432,6 @@ fn decision(text: Option<&[u8]>) -> Option<bool> {
         b"0" | b"false" => Some(false),
         _ => None,
     }
-}
-
-/// The headers for a program, in which B3 has the span and the sampling decision of `context`, as `traceparent` has. `None`
-/// without B3. B3 of another trace stays as it is: a node of an earlier version does not continue it.
-#[inline]
-pub fn with_b3_of(context: TraceContext, headers: &[Header]) -> Option<Vec<Header>> {
-    headers.iter().any(|header| is_b3(&header.name)).then(|| rewrite(context, headers))
-}
-
-#[cold]
-fn rewrite(context: TraceContext, headers: &[Header]) -> Vec<Header> {
-    let get = |name: &str| headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
-    let is_ours = |text: &&[u8]| trace_id(text).map(u128::to_be_bytes) == Some(context.trace_id().to_bytes());
-    let (span, sampled) = (context.span_id().to_string(), if context.is_sampled() { "1" } else { "0" });
-    let mut rewritten = headers.to_vec();
-    let mut set = |name: &'static str, value: Option<&[u8]>| {
-        rewritten.retain(|header| header.name != name);
-        rewritten.extend(value.map(|value| Header { name: name.into(), value: Bytes::copy_from_slice(value) }));
-    };
-    let mut single = get(B3_SINGLE).unwrap_or_default().split(|byte| *byte == b'-');
-    if let Some(trace) = single.next().filter(is_ours) {
-        let state = single.nth(1).filter(|state| *state == b"d" && context.is_sampled());
-        set(B3_SINGLE, Some(&[trace, span.as_bytes(), state.unwrap_or(sampled.as_bytes())].join(&b'-')));
-    }
-    if let Some(trace) = get(B3_TRACE_ID).filter(is_ours) {
-        set(B3_TRACE_ID, Some(trace));
-        set(B3_SPAN_ID, Some(span.as_bytes()));
-        set(B3_PARENT_SPAN_ID, None);
-        set(B3_SAMPLED, Some(sampled.as_bytes()));
-    }
-    rewritten
 }
 
 #[cfg(test)]
@@ -465,7 +488,7 @@ mod tests {
         assert_eq!((hop.context.trace_id(), hop.parent), (came.trace_id(), Some(came.span_id())));
         assert_ne!(hop.context.span_id(), came.span_id());
         assert!(hop.context.is_sampled(), "whoever started it has decided");
-        assert!(!hop.drops_tracestate);
+        assert!(!hop.context.is_private());
         let unsampled = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
         assert!(!Hop::of_request(Some(unsampled), Sampler::of_share(1.0), &mut rng()).context.is_sampled());
     }
@@ -474,7 +497,7 @@ mod tests {
     fn trace_starts_without_a_valid_context() {
         for incoming in [None, Some(&b"00-garbage"[..])] {
             let hop = Hop::of_request(incoming, never(), &mut rng());
-            assert!(hop.drops_tracestate && hop.parent.is_none() && !hop.context.is_sampled());
+            assert!(hop.context.is_private() && hop.parent.is_none() && !hop.context.is_sampled());
         }
     }
 
@@ -494,7 +517,7 @@ mod tests {
             ("two", headers(&[SAMPLED, SAMPLED]), false),
         ] {
             let hop = Hop::of_headers(&headers, never(), &mut rng());
-            assert_eq!((hop.parent.is_some(), hop.drops_tracestate), (goes_on, !goes_on), "{name}");
+            assert_eq!((hop.parent.is_some(), hop.context.is_private()), (goes_on, !goes_on), "{name}");
         }
     }
 
@@ -512,7 +535,9 @@ mod tests {
         #[test]
         fn context_round_trips(seed: u64, share in 0.0f64..1.0) {
             let context = TraceContext::start(Sampler::of_share(share), &mut SmallRng::seed_from_u64(seed));
-            prop_assert_eq!(TraceContext::parse(&context.text()), Ok(context));
+            prop_assert_eq!(TraceContext::parse(&context.text()), Ok(TraceContext { is_private: false, ..context }));
+            prop_assert_eq!(TraceContext::parse_private(&context.private_text()), Some(context));
+            prop_assert_eq!(TraceContext::from_bytes(&context.to_bytes()), Some(context));
             let text = std::str::from_utf8(&context.text()).unwrap().to_owned();
             prop_assert!(text.contains(&context.trace_id().to_string()) && text.contains(&context.span_id().to_string()));
         }
@@ -562,11 +587,23 @@ mod tests {
     }
 
     #[test]
-    fn traceparent_has_precedence_and_b3_of_another_trace_is_kept() {
+    fn b3_ranks_between_a_valid_and_a_private_traceparent() {
         let b3 = format!("{TRACE}-{SPAN}-1");
-        let hop = hop(&[("b3", &b3), ("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00")], 0.0);
-        assert_eq!(hop.context.trace_id().to_string(), "0af7651916cd43dd8448eb211c80319c");
-        let headers = vec![Header { name: "b3".into(), value: b3.into() }];
-        assert_eq!(with_b3_of(hop.context, &headers), Some(headers));
+        let other = "0af7651916cd43dd8448eb211c80319c";
+        for (version, expected) in [("00", other), ("ff", TRACE)] {
+            let hop = hop(&[("b3", &b3), ("traceparent", &format!("{version}-{other}-{SPAN}-01"))], 0.0);
+            assert_eq!(hop.context.trace_id().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn span_of_the_node_is_the_parent_for_released_callers_and_external_hosts() {
+        let of_released = TraceContext::parse(SAMPLED).unwrap().child(&mut rng());
+        let forged = [Header { name: "traceparent".into(), value: "\r\n".repeat(30).into() }];
+        assert_eq!(of_released.traceparent_for(&[], false), of_released.text());
+        assert_eq!(of_released.traceparent_for(&forged, false), of_released.text());
+
+        let private = TraceContext::start(never(), &mut rng());
+        assert_eq!(private.traceparent_for(&[], true), private.text());
     }
 }

@@ -117,13 +117,12 @@ fn is_repeatable(inbound: &InboundRequest) -> bool {
 fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<Bytes, Failure> {
     let head = &inbound.head;
     let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
-    let with_b3 = starling_telemetry::with_b3_of(context, &head.headers)
-        .map(|headers| Box::new(starling_proto::mesh::v1::StreamHeader { headers, ..Clone::clone(head) }));
+    let is_local = inbound.endpoint.application.is_local();
     let encoded = RequestEncoder {
-        head: with_b3.as_deref().unwrap_or(head),
-        source: inbound.permit.source().filter(|_| inbound.endpoint.application.is_local()),
+        head,
+        source: inbound.permit.source().filter(|_| is_local),
         authority: inbound.endpoint.application.authority(),
-        traceparent: &context.text(),
+        traceparent: &context.traceparent_for(&head.headers, !is_local),
     }
     .encode();
     // The client is at fault, not this instance.

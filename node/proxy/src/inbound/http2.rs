@@ -369,8 +369,7 @@ fn request(
         return Err(invalid("it declares the length of a body, but has none"));
     }
     let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
-    let fields = starling_telemetry::with_b3_of(context, &head.headers).unwrap_or_else(|| head.headers.clone());
-    let mut headers = headers::from_wire(fields, 6).map_err(|error| invalid(&error.to_string()))?;
+    let mut headers = headers::from_wire(head.headers.clone(), 6).map_err(|error| invalid(&error.to_string()))?;
     let host = headers.remove(header::HOST);
     headers::remove(&mut headers, |name| headers::is_source_header(name.as_ref()));
     if let Some(timeout) = TimeLeft::new(head.deadline_ms) {
@@ -394,7 +393,8 @@ fn request(
             headers.remove(name);
         }
     }
-    let mut traceparent = HeaderValue::from_bytes(&context.text()).map_err(|_| invalid("the trace"))?;
+    let traceparent = context.traceparent_for(&head.headers, !application.is_local());
+    let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
     // The value is unique: it must not replace reusable entries in the compression table of HPACK.
     traceparent.set_sensitive(true);
     headers.insert("traceparent", traceparent);

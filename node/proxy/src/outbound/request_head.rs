@@ -13,7 +13,7 @@ use starling_http::http1::RawTarget;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::Protocol;
 use starling_proto::{CallerAddress, Priority};
-use starling_telemetry::{Hop, TRACESTATE, TraceContext};
+use starling_telemetry::{Hop, TRACEPARENT, TRACESTATE, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::ingress::ExternalRequest;
@@ -33,7 +33,8 @@ pub(super) struct RequestHeadBuilder<'r> {
     authority: Cow<'r, [u8]>,
     /// Trace context for the remote node.
     trace: [u8; TraceContext::SHORT],
-    drops_tracestate: bool,
+    /// The client sent no valid `traceparent`, so neither that nor its `tracestate` is forwarded.
+    is_trace_private: bool,
     options: HeadOptions,
 }
 
@@ -85,7 +86,7 @@ impl<'r> RequestHeadBuilder<'r> {
             target: target(parts),
             authority: authority(context, to, parts),
             trace: hop.context.to_bytes(),
-            drops_tracestate: hop.drops_tracestate,
+            is_trace_private: hop.context.is_private(),
             options,
         }
     }
@@ -205,7 +206,7 @@ impl<'r> RequestHeadBuilder<'r> {
         // `Expect` is removed for clients without interim responses: they would never receive 100 (Continue).
         let is_excluded = |name: &HeaderName| {
             is_excluded(name)
-                || (self.drops_tracestate && *name == TRACESTATE)
+                || (self.is_trace_private && (*name == TRACEPARENT || *name == TRACESTATE))
                 || (!self.options.takes_interim && *name == EXPECT)
         };
         self.forwarded.lines(is_excluded)
@@ -219,7 +220,7 @@ pub(super) fn is_external(parts: &Parts) -> bool {
 
 /// Headers that are not forwarded: the hop protocol has separate fields for them, or only the mesh may set them.
 fn is_excluded(name: &HeaderName) -> bool {
-    matches!(name.as_str(), "host" | "content-length" | "traceparent") || headers::is_source_header(name.as_ref())
+    matches!(name.as_str(), "host" | "content-length") || headers::is_source_header(name.as_ref())
 }
 
 /// Path and query. A target in absolute form may lack the path (RFC 9112, section 3.2.1).

@@ -208,7 +208,7 @@ mod tests {
             grpc_status: Some(14),
             error: Some(ErrorCode::ConnectFailed),
             attempts: 2,
-            trace: Some(Hop { context, parent: None, drops_tracestate: false }),
+            trace: Some(Hop { context, parent: None }),
             ..record()
         };
         let expected = concat!(
