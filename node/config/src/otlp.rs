@@ -161,7 +161,7 @@ impl Variables<'_> {
             url: request_url(&base, None, &path),
             protocol,
             headers: self.read(&headers, |raw| encoded_pairs(raw, header))?.unwrap_or_default(),
-            timeout: self.read(&timeout, milliseconds)?.unwrap_or(VARIABLE_TIMEOUT),
+            timeout: self.read(&timeout, time_limit)?.unwrap_or(VARIABLE_TIMEOUT),
             ca: self.read(&ca, read::path)?,
         }))
     }
@@ -232,6 +232,12 @@ fn milliseconds(raw: &Raw) -> Read<Duration> {
     read::integer(raw, &(1..=86_400_000)).map(|number| Duration::from_millis(number as u64))
 }
 
+/// 0 means no limit.
+fn time_limit(raw: &Raw) -> Read<Duration> {
+    let millis = read::integer(raw, &(0..=86_400_000))?;
+    Ok(if millis == 0 { Duration::MAX } else { Duration::from_millis(millis as u64) })
+}
+
 /// `a=1,b=2` with percent-encoding, as in W3C Baggage.
 fn encoded_pairs<T>(raw: &Raw, read: fn(&str) -> Read<T>) -> Read<Vec<T>> {
     read::list(raw)?.into_iter().map(|pair| read(&percent_decoded(pair))).collect()
@@ -286,6 +292,12 @@ mod tests {
         let Collector { headers, timeout, .. } = &otlp.collectors[1];
         assert!(headers[0].1 == "Basic YQ==" && headers[1].1 == "5%" && !format!("{otlp:?}").contains("YQ"));
         assert_eq!((timeout.as_millis(), warnings), (250, vec![]));
+    }
+
+    #[test]
+    fn timeout_of_zero_is_no_limit() {
+        let (otlp, warnings) = otlp("", &[("EXPORTER_OTLP_ENDPOINT", "http://a"), ("EXPORTER_OTLP_TIMEOUT", "0")]);
+        assert_eq!((otlp.collectors[0].timeout, warnings), (Duration::MAX, vec![]));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod client;
 mod encode;
+mod retry_info;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

@@ -18,6 +18,8 @@ use starling_host::dial;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
+use super::retry_info;
+
 /// Time for which a failed batch is retried: long enough for a restart of the collector.
 const RETRY_TIMEOUT: Duration = Duration::from_mins(5);
 /// Delay before the first retry, unless the collector sets one; doubles each time, up to the maximum.
@@ -30,6 +32,7 @@ const MAX_RESPONSE: usize = 32 * 1024;
 /// Size of the compression flag and the length before a gRPC message.
 const GRPC_PREFIX: usize = 5;
 const GRPC_STATUS: &str = "grpc-status";
+const RESOURCE_EXHAUSTED: u8 = 8;
 
 /// Client of the collector of one signal. Each batch uses a new connection, since batches are large or seconds apart.
 #[derive(Debug)]
@@ -53,7 +56,7 @@ enum PostError {
     #[error("status {status}")]
     Status { status: StatusCode, retry_after: Option<Duration> },
     #[error("gRPC status {status} {message:?}")]
-    Grpc { status: u8, message: Option<HeaderValue> },
+    Grpc { status: u8, message: Option<HeaderValue>, retry_after: Option<Duration> },
     #[error("no response within {0:?}")]
     Timeout(Duration),
 }
@@ -64,6 +67,7 @@ impl PostError {
         match self {
             Self::Connect(_) | Self::Http(_) | Self::Http2(_) | Self::Timeout(_) => true,
             Self::Status { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
+            Self::Grpc { status: RESOURCE_EXHAUSTED, retry_after, .. } => retry_after.is_some(),
             Self::Grpc { status, .. } => matches!(status, 1 | 4 | 10 | 11 | 14 | 15),
         }
     }
@@ -71,7 +75,7 @@ impl PostError {
     /// Delay requested by the collector, if any.
     const fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Status { retry_after, .. } => *retry_after,
+            Self::Status { retry_after, .. } | Self::Grpc { retry_after, .. } => *retry_after,
             _ => None,
         }
     }
@@ -232,7 +236,11 @@ fn check_status(head: &http::response::Parts) -> Result<(), PostError> {
 fn check_grpc_status(headers: &HeaderMap) -> Result<(), PostError> {
     match headers.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok()).unwrap_or(2) {
         0 => Ok(()),
-        status => Err(PostError::Grpc { status, message: headers.get("grpc-message").cloned() }),
+        status => Err(PostError::Grpc {
+            status,
+            message: headers.get("grpc-message").cloned(),
+            retry_after: retry_info::delay(headers).map(|delay| delay.max(MIN_RETRY_AFTER)),
+        }),
     }
 }
 
@@ -274,5 +282,22 @@ mod tests {
         let again = [400, 401, 413, 429, 500, 501, 502, 503, 504].map(|code| status(code).is_retryable());
         assert_eq!(again, [false, false, false, true, false, false, true, true, true]);
         assert!(PostError::Timeout(Duration::ZERO).is_retryable());
+    }
+
+    #[test]
+    fn exhausted_collector_is_retried_only_after_the_delay_that_it_names() {
+        // A `google.rpc.Status` with a `RetryInfo` of 2 s.
+        let details = "CAgaMAoodHlwZS5nb29nbGVhcGlzLmNvbS9nb29nbGUucnBjLlJldHJ5SW5mbxIECgIIAg";
+        let padded = format!("{details}==");
+        let named = Some(Duration::from_secs(2));
+
+        for (details, delay) in [(details, named), (&padded, named), ("CAg", None), ("?", None)] {
+            let mut headers = HeaderMap::new();
+            headers.insert(GRPC_STATUS, u16::from(RESOURCE_EXHAUSTED).into());
+            headers.insert("grpc-status-details-bin", details.parse().unwrap());
+
+            let error = check_grpc_status(&headers).unwrap_err();
+            assert_eq!((error.is_retryable(), error.retry_after()), (delay.is_some(), delay), "{details}");
+        }
     }
 }
