@@ -59,6 +59,8 @@ pub struct StoreStatus {
     pub bytes: u64,
     /// Records deleted to stay within the budget.
     pub evicted_records: u64,
+    /// Time of the newest of them.
+    pub evicted_until: Option<u64>,
     /// Records lost to write errors, or in a block larger than the budget.
     pub unwritten_records: u64,
     /// Files that were set aside, cut, or have an unreadable block.
@@ -72,10 +74,13 @@ pub struct StoreStatus {
 pub struct Store {
     directory: PathBuf,
     max_bytes: u64,
+    /// Held during writes, which a stalled disk blocks for any time.
     state: Mutex<State>,
+    /// The state after the last change, for those who must not wait for a write.
+    snapshot: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct State {
     segments: VecDeque<Segment>,
     next_number: u64,
@@ -203,7 +208,8 @@ impl Store {
     ///
     /// The directory is created at the first append. With `max_bytes` 0, nothing is written.
     pub fn open(directory: &Path, max_bytes: u64) -> Self {
-        let store = Self { directory: directory.into(), max_bytes, state: Mutex::default() };
+        let store =
+            Self { directory: directory.into(), max_bytes, state: Mutex::default(), snapshot: Mutex::default() };
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let mut numbers: Vec<u64> = entries
             .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
@@ -228,8 +234,14 @@ impl Store {
         state.set_aside_bytes = fs::metadata(directory.join(SET_ASIDE)).map_or(0, |file| file.len());
         // The budget may have been lowered. The next append reports an error.
         let _ = store.make_room(&mut state, 0);
-        *store.state.lock() = state;
+        store.change(|empty| *empty = state);
         store
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        self.snapshot.lock().clone_from(&state);
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -261,17 +273,18 @@ impl Store {
         }
         let (first, last) = (*times.start().min(times.end()), *times.start().max(times.end()));
         let compressed = compress(data);
-        let mut state = self.state.lock();
-        let written = compressed.and_then(|compressed| {
-            let (plain_bytes, compressed_bytes) = (data.len() as u64, compressed.len() as u64);
-            self.write(&mut state, &Header { first, last, records, plain_bytes, compressed_bytes }, &compressed)
-        });
-        state.status.problem = written.err().map(|error| {
-            state.status.unwritten_records += records;
-            StoreProblem::new(
-                format!("cannot write to {}: {error}", self.directory.display()),
-                "check the budget, the free space and the permissions; writing resumes without a restart",
-            )
+        self.change(|state| {
+            let written = compressed.and_then(|compressed| {
+                let (plain_bytes, compressed_bytes) = (data.len() as u64, compressed.len() as u64);
+                self.write(state, &Header { first, last, records, plain_bytes, compressed_bytes }, &compressed)
+            });
+            state.status.problem = written.err().map(|error| {
+                state.status.unwritten_records += records;
+                StoreProblem::new(
+                    format!("cannot write to {}: {error}", self.directory.display()),
+                    "check the budget, the free space and the permissions; writing resumes without a restart",
+                )
+            });
         });
     }
 
@@ -311,6 +324,7 @@ impl Store {
             let Some(oldest) = state.segments.front() else { break };
             remove(&self.path(oldest.number))?;
             state.status.evicted_records += oldest.records;
+            state.status.evicted_until = state.status.evicted_until.max(Some(oldest.last));
             state.segments.pop_front();
         }
         Ok(())
@@ -318,16 +332,15 @@ impl Store {
 
     /// Deletes the files whose blocks all ended before `time`. This is not counted as a loss.
     pub fn expire(&self, time: u64) {
-        self.state
-            .lock()
-            .segments
-            .retain(|segment| segment.last >= time || remove(&self.path(segment.number)).is_err());
+        self.change(|state| {
+            state.segments.retain(|segment| segment.last >= time || remove(&self.path(segment.number)).is_err());
+        });
     }
 
     /// Visits the decompressed blocks that overlap `times`. Appends go on meanwhile, and are not visited.
     pub fn read(&self, times: RangeInclusive<u64>, order: Order, mut visit: impl FnMut(&[u8]) -> ControlFlow<()>) {
         let overlaps = |first, last| first <= *times.end() && last >= *times.start();
-        let mut segments = Vec::from(self.state.lock().segments.clone());
+        let mut segments = Vec::from(self.snapshot.lock().segments.clone());
         if order == Order::NewestFirst {
             segments.reverse();
         }
@@ -352,23 +365,47 @@ impl Store {
     }
 
     fn mark_damaged(&self, number: u64) {
-        let mut state = self.state.lock();
-        if let Some(segment) = state.segments.iter_mut().find(|found| found.number == number && !found.is_damaged) {
-            segment.is_damaged = true;
-            state.report_damage(&self.path(number));
-        }
+        self.change(|state| {
+            if let Some(segment) = state.segments.iter_mut().find(|found| found.number == number && !found.is_damaged) {
+                segment.is_damaged = true;
+                state.report_damage(&self.path(number));
+            }
+        });
     }
 
     /// Reports another damaged file of the store's directory.
     pub fn report_damage(&self, path: &Path) {
-        self.state.lock().report_damage(path);
+        self.change(|state| state.report_damage(path));
     }
 
-    /// Size and losses.
+    /// Size and losses. Never waits for the disk.
     pub fn status(&self) -> StoreStatus {
-        let state = self.state.lock();
+        let state = self.snapshot.lock();
         let damage = state.damage.clone().filter(|(found, _)| found.elapsed() < DAMAGE_REPORT_TIME);
         let problem = state.status.problem.clone().or(damage.map(|(_, problem)| problem));
         StoreStatus { bytes: state.bytes(), problem, ..state.status }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_and_reads_do_not_wait_for_a_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path(), 1 << 20);
+        store.append(1..=1, 1, b"block");
+
+        store.change(|state| {
+            assert_eq!(store.status().bytes, state.bytes());
+
+            let mut read = Vec::new();
+            store.read(0..=1, Order::OldestFirst, |block| {
+                read.extend_from_slice(block);
+                ControlFlow::Continue(())
+            });
+            assert_eq!(read, b"block");
+        });
     }
 }
