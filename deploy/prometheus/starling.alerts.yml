@@ -11,7 +11,7 @@ groups:
           description: "Run `starling why {{ $labels.dst }}`."
       - alert: StarlingRequestsFail
         expr: |
-          sum by (dst, error) (starling:errors:rate5m{direction="outbound",error=~"no-endpoint|deadline-exceeded|overloaded"}) > 0
+          sum by (dst, error) (starling:errors:rate5m{direction="outbound",error=~"no-such-service|no-endpoint|deadline-exceeded|overloaded"}) > 0
         labels: { severity: warning }
         annotations:
           summary: "Requests to {{ $labels.dst }} fail with {{ $labels.error }} in spite of retries."

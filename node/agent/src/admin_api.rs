@@ -315,7 +315,10 @@ impl Source for AdminApi {
 
     fn metrics(&self, is_open_metrics: bool) -> String {
         let view = self.state.membership.view().load_full();
-        self.state.proxy.telemetry.with(|| {
+        let format = if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus };
+
+        self.state.proxy.telemetry.render_as(format, || {
+            node_metrics::describe();
             for (state, count) in count_members(&view) {
                 metrics::gauge!("starling_members", "state" => state).set(count as f64);
             }
@@ -333,9 +336,7 @@ impl Source for AdminApi {
             certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
             node_metrics::publish_documents(&self.state);
             self.state.recorder.publish_metrics();
-        });
-        let format = if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus };
-        self.state.proxy.telemetry.render_as(format)
+        })
     }
 
     async fn check(&self) -> Vec<CheckReport> {

@@ -98,6 +98,18 @@ async fn every_metric_has_help_and_process_metrics_exist() {
 }
 
 #[tokio::test]
+async fn gauges_of_a_service_end_with_its_last_host() {
+    let backend = Backend::fixed("ok").await;
+    let (_mesh, orders, web) = pair(backend.address).await;
+    let usable = || web.metric("starling_usable_endpoints", &["dst=\"orders\""]);
+    eventually("the endpoint is usable", || usable() == 1).await;
+
+    orders.stop().await.unwrap();
+    eventually("the service is gone", || !web.source.metrics(false).contains("starling_endpoints{")).await;
+    assert_eq!(usable(), 0);
+}
+
+#[tokio::test]
 async fn requests_are_counted_on_both_sides_of_their_route() {
     let backend = Backend::fixed("ok").await;
     let (_mesh, orders, web) = pair_with_source(backend.address).await;

@@ -175,10 +175,12 @@ impl Exposition {
         self.handle.run_upkeep();
     }
 
-    /// Renders all metrics. `publish` runs first, with this node's recorder.
+    /// Renders all metrics. What `publish` records is part of this text only, so its series end with their subjects.
     pub(crate) fn render(&self, format: MetricsFormat, edges: &[Arc<Edge>], publish: impl FnOnce()) -> String {
-        self.with(publish);
-        let mut text = self.handle.render();
+        let current = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&current, publish);
+
+        let mut text = self.handle.render() + &current.handle().render();
         write_process(&mut text, self.started);
         let mut families =
             Families { format, by_name: BTreeMap::new(), room: MAX_SERIES - 1, omitted: 0, is_omitting: false };

@@ -362,16 +362,17 @@ impl Telemetry {
     /// All metrics in the Prometheus text format, version 0.0.4.
     #[must_use]
     pub fn render(&self) -> String {
-        self.render_as(MetricsFormat::Prometheus)
+        self.render_as(MetricsFormat::Prometheus, || {})
     }
 
-    /// All metrics.
+    /// All metrics, and those that `publish` records with the macros of `metrics`. The latter are not kept.
     #[must_use]
-    pub fn render_as(&self, format: MetricsFormat) -> String {
-        self.exposition.render(format, &self.edges.all(), || {
+    pub fn render_as(&self, format: MetricsFormat, publish: impl FnOnce()) -> String {
+        self.with(|| {
             self.publish();
             self.observers.lock().iter().for_each(|observer| observer());
-        })
+        });
+        self.exposition.render(format, &self.edges.all(), publish)
     }
 
     /// Why the access log cannot be written now, and how many lines were lost; `None` without errors.
@@ -641,7 +642,11 @@ mod tests {
             telemetry.on_request(&RequestRecord { trace: Some(hop), status, duration, ..record() });
             let exemplar =
                 format!(" # {{trace_id=\"{}\"}} {} 1700000000.", hop.context.trace_id(), millis as f64 / 1e3);
-            assert_eq!(telemetry.render_as(MetricsFormat::OpenMetrics).contains(&exemplar), is_kept, "{exemplar}");
+            assert_eq!(
+                telemetry.render_as(MetricsFormat::OpenMetrics, || {}).contains(&exemplar),
+                is_kept,
+                "{exemplar}"
+            );
         }
         assert!(!telemetry.render().contains("trace_id"));
     }
