@@ -23,6 +23,9 @@ use crate::runtime::ShutdownSignals;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum width of a column, so that one long name leaves room for the figures.
 const MAX_COLUMN_WIDTH: usize = 40;
+const COLUMN_SPACING: u16 = 2;
+/// The columns that give way in a narrow terminal, the least important first.
+const OPTIONAL_COLUMNS: [&str; 8] = ["BYTES/S", "OPEN", "P95", "RETRIES", "P50", "ERRORS", "P99", "RPS"];
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArguments {
@@ -135,18 +138,23 @@ impl Screen {
         let cells: Vec<Vec<String>> = calls.iter().map(|call| CALLS.cells(call).collect()).collect();
         let widths = CALLS.titles().enumerate().map(|(column, title)| {
             let widest = cells.iter().map(|row| Line::raw(&row[column]).width()).fold(title.len(), usize::max);
-            Constraint::Length(u16::try_from(widest.min(MAX_COLUMN_WIDTH)).unwrap_or(0))
+            (title, u16::try_from(widest.min(MAX_COLUMN_WIDTH)).unwrap_or(0))
         });
-        let widths: Vec<_> = widths.collect();
+        let columns = fitting(widths.collect(), frame.area().width);
+        let is_shown = |title: &&str| columns.iter().any(|(shown, _)| shown == title);
+
         let (bad, bold) = (Style::new().fg(Color::Red), Style::new().bold());
         let rows = calls.iter().zip(cells).map(|(call, cells)| {
+            let cells = CALLS.titles().zip(cells).filter(|(title, _)| is_shown(title)).map(|(_, cell)| cell);
             Row::new(cells).style(if failed(call) >= FAILING_SHARE || call.traffic.refused > 0 {
                 bad
             } else {
                 Style::new()
             })
         });
-        let table = Table::new(rows, widths).column_spacing(2).header(Row::new(CALLS.titles()).style(bold));
+        let widths = columns.iter().map(|(_, width)| Constraint::Length(*width));
+        let titles = Row::new(CALLS.titles().filter(is_shown)).style(bold);
+        let table = Table::new(rows, widths).column_spacing(COLUMN_SPACING).header(titles);
 
         let headline = match (&self.error, &self.report.headline) {
             (Some(error), _) => Line::styled(sanitize(&format!("these figures are old: {error}")), bad.patch(bold)),
@@ -164,6 +172,17 @@ impl Screen {
         frame.render_stateful_widget(table.row_highlight_style(Style::new().reversed()), areas[1], &mut self.table);
         frame.render_widget(Line::styled(sanitize(&footer), Style::new().dim()), areas[2]);
     }
+}
+
+/// Drops optional columns, given as title and width, until the others fit.
+fn fitting(mut columns: Vec<(&'static str, u16)>, room: u16) -> Vec<(&'static str, u16)> {
+    for optional in OPTIONAL_COLUMNS {
+        let needed: u16 = columns.iter().map(|(_, width)| width + COLUMN_SPACING).sum();
+        if needed - COLUMN_SPACING > room {
+            columns.retain(|(title, _)| *title != optional);
+        }
+    }
+    columns
 }
 
 #[cfg(test)]
@@ -190,6 +209,18 @@ mod tests {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| screen.draw(frame)).unwrap();
         terminal.backend().buffer().content.iter().map(ratatui::buffer::Cell::symbol).collect()
+    }
+
+    #[test]
+    fn columns_give_way_before_names_are_cut() {
+        let mut screen = screen();
+        screen.report.calls[0].source = "payment-api.billing".to_owned();
+        screen.report.calls[0].destination = "payment-store.billing".to_owned();
+
+        let narrow = text(&mut screen, 80, 24);
+        assert!(narrow.contains("payment-api.billing  payment-store.billing"), "{narrow}");
+        assert!(narrow.contains("P99") && !narrow.contains("BYTES/S"), "{narrow}");
+        assert!(text(&mut screen, 200, 24).contains("BYTES/S"));
     }
 
     #[test]
