@@ -81,6 +81,8 @@ pub struct LogsQuery {
     pub notable: bool,
     /// Maximum age in seconds; an hour by default.
     pub since: Option<u64>,
+    /// Latest time, on the clock of the node.
+    pub until: Option<Timestamp>,
     /// The cursor of an earlier response: only what came after it.
     pub after: Option<String>,
     /// Maximum number of results, the newest; 200 by default.
@@ -179,6 +181,15 @@ struct MemberNames {
     down: Vec<String>,
 }
 
+/// How the results of the nodes are merged.
+#[derive(Debug, Clone, Copy)]
+struct Merge {
+    limit: Option<usize>,
+    /// Later results are dropped: released nodes do not know this condition.
+    until: Option<Timestamp>,
+    corrects_clocks: bool,
+}
+
 impl MeshSearch {
     /// `client`: of the local agent. `key`: of an auditor or the owner.
     pub fn new(client: Client, key: Option<SharedSigner>) -> Self {
@@ -195,7 +206,8 @@ impl MeshSearch {
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<Span>, ClientError> {
         let target = |after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
-        self.search(target, only, cursors, query.limit, query.trace.is_none(), |span: &mut Span| &mut span.time).await
+        let merge = Merge { limit: query.limit, until: None, corrects_clocks: query.trace.is_none() };
+        self.search(target, only, cursors, merge, |span: &mut Span| &mut span.time).await
     }
 
     /// The same for log lines.
@@ -206,7 +218,8 @@ impl MeshSearch {
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<LogLine>, ClientError> {
         let target = |after| path(LOGS_PATH, &LogsQuery { after, ..query.clone() });
-        self.search(target, only, cursors, query.limit, true, |line: &mut LogLine| &mut line.time).await
+        let merge = Merge { limit: query.limit, until: query.until, corrects_clocks: true };
+        self.search(target, only, cursors, merge, |line: &mut LogLine| &mut line.time).await
     }
 
     async fn search<T: DeserializeOwned + Send + 'static>(
@@ -214,8 +227,7 @@ impl MeshSearch {
         target: impl Fn(Option<String>) -> String,
         only: Option<&str>,
         mut cursors: Option<&mut Cursors>,
-        limit: Option<usize>,
-        corrects_clocks: bool,
+        Merge { limit, until, corrects_clocks }: Merge,
         time: fn(&mut T) -> &mut Timestamp,
     ) -> Result<MeshFound<T>, ClientError> {
         let members = self.members().await?;
@@ -247,6 +259,9 @@ impl MeshSearch {
             let offset = offset.filter(|offset| corrects_clocks && offset.unsigned_abs() > CLOCK_TOLERANCE + elapsed);
             for mut item in found.items {
                 let time = time(&mut item);
+                if until.is_some_and(|until| *time > until) {
+                    continue;
+                }
                 *time = time.checked_add(offset.unwrap_or(SignedDuration::ZERO)).unwrap_or(*time);
                 timed.push((*time, item));
             }

@@ -245,6 +245,7 @@ pub(crate) fn search_logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
     let cursors = query.after.as_ref().and_then(|after| after.split_once('.'));
     let (after_request, after_line) =
         cursors.map_or((None, None), |(one, other)| (one.parse().ok(), other.parse().ok()));
+    let until = query.until.map_or(u64::MAX, |until| until.as_millisecond().try_into().unwrap_or(0));
     let limit_of = |kind| query.only.is_none_or(|only| only == kind).then_some(limit);
 
     let filter = SpanFilter {
@@ -255,7 +256,9 @@ pub(crate) fn search_logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
     // The called node has a line for each attempt that arrived. The caller adds what that node cannot know.
     let has_line = |span: &SpanRef<'_>| {
         let is_new = span.is_inbound || !span.failed_attempts.is_empty() || span.error.is_some();
-        is_new && query.level.is_none_or(|least| level(span.is_failed, span.is_slow || span.is_retried()) >= least)
+        is_new
+            && span.at / 1_000 <= until
+            && query.level.is_none_or(|least| level(span.is_failed, span.is_slow || span.is_retried()) >= least)
     };
     let access = limit_of(LogKind::Access).map(|limit| find_spans(state, &filter, has_line, after_request, limit));
 
@@ -269,6 +272,7 @@ pub(crate) fn search_logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
             trace,
             level,
             since,
+            until,
             after: after_line,
             limit,
         })
@@ -291,10 +295,10 @@ pub(crate) fn search_logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
             ..found
         };
     }
-    if let Some(starling_logs::Found { lines, cursor, is_incomplete, missed }) = program {
+    if let Some(starling_logs::Found { lines, cursor, is_incomplete, stopped_at, missed }) = program {
         let node = &state.config.load().node.name;
         found.items.extend(lines.into_iter().map(|line| LogLine {
-            time: Timestamp::from_millisecond(line.at.cast_signed()).unwrap_or_default(),
+            time: timestamp(line.at),
             node: node.clone(),
             service: line.service,
             kind: LogKind::Program,
@@ -304,14 +308,43 @@ pub(crate) fn search_logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
         }));
         found.cursor += &cursor.to_string();
         (found.incomplete, found.missed) = (found.incomplete || is_incomplete, found.missed + missed);
-        let problems = state.recorder.logs.status().problems.into_iter();
+        let status = state.recorder.logs.status();
+        let problems = status.problems.into_iter();
         let problems = problems.filter(|(name, _)| service.as_ref().is_none_or(|service| service == name));
         found.problems = problems
             .map(|(name, one)| ErrorResponse { error: format!("{name}: {}", one.text), hint: one.hint })
             .collect();
+
+        if after_line.is_none() {
+            let evicted_until =
+                status.store.evicted_until.filter(|time| *time >= filter.since / 1_000 && !is_incomplete);
+            found.problems.extend(stopped_at.map(stopped_search).or_else(|| evicted_until.map(evicted_lines)));
+        }
     }
     found.items.sort_by_key(|line| line.time);
     found
+}
+
+fn timestamp(millis: u64) -> Timestamp {
+    Timestamp::from_millisecond(millis.cast_signed()).unwrap_or_default()
+}
+
+fn stopped_search(at: u64) -> ErrorResponse {
+    let at = timestamp(at);
+    ErrorResponse {
+        error: format!("the search ran out of time, and covers only the lines since {at:.3}"),
+        hint: format!("continue it with `starling logs --until {at:.3}`, or search for a service or a text"),
+    }
+}
+
+fn evicted_lines(until: u64) -> ErrorResponse {
+    ErrorResponse {
+        error: format!(
+            "the lines of programs up to {:.3} were deleted to stay within the disk budget",
+            timestamp(until)
+        ),
+        hint: "raise `telemetry.disk`, or set `log = \"off\"` for a service that writes too much".to_owned(),
+    }
 }
 
 /// A trace id that is not one matches nothing.

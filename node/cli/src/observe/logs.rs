@@ -1,8 +1,9 @@
 //! `starling logs`: searches the log lines of programs and requests.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use jiff::Timestamp;
 use starling_admin::{Cursors, LogKind, LogLine, LogsQuery, MAX_FOUND};
 use starling_logs::Level;
 use starling_proto::ServiceName;
@@ -33,6 +34,9 @@ pub(crate) struct LogsArguments {
     /// Length of the period, up to 1h
     #[arg(long, value_name = "DURATION", value_parser = since, default_value = "1h")]
     since: u64,
+    /// Only lines up to this time, such as 2026-01-02T10:00:00Z, or of at least this age, such as 10m
+    #[arg(long, value_name = "TIME", value_parser = until, conflicts_with = "follow")]
+    until: Option<Timestamp>,
     /// Maximum number of lines, the newest; up to 5000
     #[arg(short = 'n', long, value_name = "N", default_value_t = 200, value_parser = limit)]
     limit: usize,
@@ -49,20 +53,38 @@ enum Kind {
     Access,
 }
 
+fn until(text: &str) -> Result<Timestamp, String> {
+    let ago = |seconds| Timestamp::now() - Duration::from_secs(seconds);
+    text.parse()
+        .or_else(|_| since(text).map(ago))
+        .map_err(|_| "write a time such as 2026-01-02T10:00:00Z, or an age of up to 1h such as 10m".to_owned())
+}
+
 pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<(), Failure> {
-    let LogsArguments { service, grep, trace, level, only, since, limit, follow } = arguments;
+    let LogsArguments { service, grep, trace, level, only, since, until, limit, follow } = arguments;
     if let Some(service) = &service {
         warn_of_unknown(global, service).await?;
     }
     let only = only.map(|kind| if matches!(kind, Kind::Program) { LogKind::Program } else { LogKind::Access });
-    let query =
-        LogsQuery { service, grep, trace, level, only, since: Some(since), limit: Some(limit), ..LogsQuery::default() };
+    let query = LogsQuery {
+        service,
+        grep,
+        trace,
+        level,
+        only,
+        since: Some(since),
+        until,
+        limit: Some(limit),
+        ..LogsQuery::default()
+    };
     let (search, node, started) = (mesh_search(global), global.remote.as_deref(), Instant::now());
     let (mut cursors, mut warnings) = (Cursors::default(), Warnings::default());
     let found = search.logs(&query, node, Some(&mut cursors)).await?;
     warnings.check(global, &found)?;
     let older = found.items.len().saturating_sub(limit);
-    if found.items.is_empty() && !follow {
+    if found.items.is_empty() && found.incomplete && !follow {
+        eprintln!("no line matches in the part that was searched; there may be older lines");
+    } else if found.items.is_empty() && !follow {
         eprintln!("no line matches on {}", counted(found.nodes.len(), "host"));
     } else if (found.incomplete || older > 0) && !follow {
         eprintln!("note: there may be older lines; narrow the search, or raise --limit");

@@ -149,6 +149,7 @@ impl Tail {
         });
         self.position.fingerprint = fingerprint(&self.file, self.position.offset);
         self.idle_polls = 0;
+        sink.end_entry();
         sink.has_moved = true;
         result
     }

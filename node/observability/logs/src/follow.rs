@@ -21,7 +21,7 @@ use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
 use crate::line::{Line, Pattern};
 use crate::problem::LogProblem;
-use crate::records::{Forward, Found, Query, RETENTION, Records, Sink};
+use crate::records::{Forward, Found, Query, RETENTION, Records, SEARCH_TIMEOUT, Sink};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Work of one poll, in bytes. The sources with a backlog share it.
@@ -115,7 +115,7 @@ impl Logs {
 
     /// The newest matching lines. Blocks for at most about 1 s.
     pub fn search(&self, query: &Query) -> Found {
-        self.shared.records.search(query, clock::now_millis())
+        self.shared.records.search(query, clock::now_millis(), SEARCH_TIMEOUT)
     }
 
     /// Counters and problems.

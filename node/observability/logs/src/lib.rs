@@ -1,9 +1,11 @@
 //! Follows the logs of a host's programs, keeps them in rotated zstd files within a budget, and searches them.
 //!
-//! All times are Unix milliseconds. All I/O blocks. Lines are stored as written and parsed only when they are searched.
+//! All times are Unix milliseconds. All I/O blocks. Lines are joined to entries when they are stored, and parsed when they
+//! are searched.
 
 mod access;
 mod container;
+mod entry;
 mod files;
 mod follow;
 mod journal;

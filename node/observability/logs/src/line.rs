@@ -24,9 +24,16 @@ const MAX_LEVEL_OFFSET: usize = 160;
 
 /// A level in upper case, also after a color escape; one in brackets or before a colon; or the letter of klog.
 static LEVEL_WORD: LazyLock<Regex> = LazyLock::new(|| {
-    let words = "TRACE|DEBUG|DBG|INFO|INF|NOTICE|WARNING|WARN|WRN|ERROR|ERR|SEVERE|CRITICAL|CRIT|FATAL|PANIC|EMERG";
-    let any_case = format!(r"(?:\[|\[\w+:|^|\t)((?i:{words}))[\]:\t]");
+    let words = "TRACE|DEBUG|DBG|INFO|INF|NOTICE|WARNING|WARN|WRN|ERROR|ERR|SEVERE|CRITICAL|CRIT|FATAL|PANIC|EMERGENCY|EMERG|ALERT";
+    let any_case = format!(r"(?:\[|\[\w+:|^|\t)((?i:{words}))(?: *\]|[:\t])");
     Regex::new(&format!(r"(?-u)(?:\b|\[[0-9;]*m)({words})\b|{any_case}|^([IWEF])\d{{4}} ")).expect("a valid expression")
+});
+/// What runtimes print when a program crashes.
+static CRASH: LazyLock<Regex> = LazyLock::new(|| {
+    let starts =
+        r"Traceback \(most recent|Exception in thread |Unhandled exception|fatal error: |thread '.*panicked at ";
+    let exception = r"[\w.$]*(?:Error|Exception)(?::|$)";
+    Regex::new(&format!("^(?:{starts}|{exception})|PHP (?:Fatal|Parse) error")).expect("a valid expression")
 });
 /// A pair of logfmt, also inside of other text.
 static PAIR: LazyLock<Regex> = LazyLock::new(|| {
@@ -69,12 +76,12 @@ impl Level {
         })
     }
 
-    /// Numbers below 8 are those of syslog, the others those of pino and bunyan.
-    fn of_number(number: u8) -> Self {
+    /// Numbers below 8 are those of syslog, those from 100 on are Monolog's, and the others those of pino and bunyan.
+    fn of_number(number: u16) -> Self {
         match number {
-            0..=3 | 50.. => Self::Error,
-            4 | 40..50 => Self::Warning,
-            5 | 6 | 30..40 => Self::Info,
+            0..=3 | 50..100 | 400.. => Self::Error,
+            4 | 40..50 | 300..400 => Self::Warning,
+            5 | 6 | 30..40 | 200..300 => Self::Info,
             _ => Self::Debug,
         }
     }
@@ -157,19 +164,23 @@ impl RawLine<'_> {
         let raw = String::from_utf8_lossy(self.text);
         let mut fields = Fields::default();
         let mut message = None;
-        if let Some(groups) = pattern.and_then(|pattern| pattern.0.captures(&raw)) {
+        let (first_line, further_lines) = raw.split_at(raw.find('\n').unwrap_or(raw.len()));
+        if let Some(groups) = pattern.and_then(|pattern| pattern.0.captures(first_line)) {
             for key in ["trace_id", "level"] {
                 fields.add(key, groups.name(key).map_or("", |group| group.as_str()));
             }
-            message = groups.name("message").map(|group| group.as_str());
+            message = groups.name("message").map(|group| [group.as_str(), further_lines].concat());
         }
-        let text = if let Some(object) = Object::parse(message.unwrap_or(&raw)) {
+        let message = message.as_deref().unwrap_or(&raw);
+        let text = if let Some(object) = Object::parse(message) {
             fields.add_object(&object, MAX_DEPTH);
             object.text()
         } else {
-            fields.add_pairs(&raw);
-            fields.level = fields.level.or_else(|| self.level_of_priority()).or_else(|| level_of_words(&raw));
-            message.unwrap_or(&raw).to_owned()
+            fields.add_pairs(first_line);
+            let level = fields.level.or_else(|| self.level_of_priority()).or_else(|| level_of_words(first_line));
+            fields.add_pairs(further_lines);
+            fields.level = level;
+            message.to_owned()
         };
         let level = fields.level.or_else(|| self.level_of_priority()).unwrap_or(Level::Info);
         let service = String::from_utf8_lossy(self.service).into_owned();
@@ -177,13 +188,21 @@ impl RawLine<'_> {
     }
 
     fn level_of_priority(&self) -> Option<Level> {
-        (self.priority != Self::DEFAULT_PRIORITY).then(|| Level::of_number(self.priority))
+        (self.priority != Self::DEFAULT_PRIORITY).then(|| Level::of_number(self.priority.into()))
     }
 }
 
 fn level_of_words(text: &str) -> Option<Level> {
-    let groups = LEVEL_WORD.captures(&text[..text.floor_char_boundary(MAX_LEVEL_OFFSET)])?;
-    Level::of_name(groups.iter().skip(1).flatten().next()?.as_str())
+    let start = &text[..text.floor_char_boundary(MAX_LEVEL_OFFSET)];
+    let is_in_url = |at: usize| {
+        start[..at].rsplit([' ', '\t']).next().is_some_and(|word| word.starts_with('/') || word.contains('?'))
+    };
+
+    let mut words = LEVEL_WORD.captures_iter(start).filter_map(|groups| groups.iter().skip(1).flatten().next());
+    match words.find(|word| !is_in_url(word.start())) {
+        Some(word) => Level::of_name(word.as_str()),
+        None => CRASH.is_match(start).then_some(Level::Error),
+    }
 }
 
 /// Accepts 128 bits, also as a UUID, and the 64 bits of B3.
@@ -329,6 +348,16 @@ mod tests {
             ("INFO no ERROR found", Level::Info),
             ("E0102 10:00:00.1 1 main.go:1] a", Level::Error),
             ("panic: nil map", Level::Error),
+            ("fatal error: all goroutines are asleep", Level::Error),
+            ("[10:00:00 UTC] PHP Fatal error:  Allowed memory size exhausted", Level::Error),
+            ("Exception in thread \"main\" java.lang.StackOverflowError", Level::Error),
+            ("TypeError: cart is undefined", Level::Error),
+            ("10:00 [warning  ] slow", Level::Warning),
+            ("[10:00] app.EMERGENCY: no disk", Level::Error),
+            (r#"{"message":"a","level":200,"level_name":"INFO"}"#, Level::Info),
+            (r#"{"message":"a","level":300}"#, Level::Warning),
+            ("\"GET /jobs?status=ERROR HTTP/1.1\" 200", Level::Info),
+            ("started\n  options: level=error ERROR", Level::Info),
             ("GET /error?level=error 200 level=1", Level::Info),
         ] {
             assert_eq!(parse(text, None).level, level, "{text}");
@@ -358,6 +387,7 @@ mod tests {
         let pattern = r"^(?<level>\w)\|(?<trace_id>\w+)\|(?<message>.*)".parse().unwrap();
         let line = parse(&format!("W|{TRACE}|slow"), Some(&pattern));
         assert_eq!((line.level, line.trace.as_deref(), &*line.text), (Level::Warning, Some(TRACE), "slow"));
+        assert_eq!(parse(&format!("E|{TRACE}|failed\n  at Main"), Some(&pattern)).text, "failed\n  at Main");
         assert_eq!(parse("  at Main", Some(&pattern)).text, "  at Main");
         assert!("(".parse::<Pattern>().is_err() && "(?<other>a)".parse::<Pattern>().is_err());
     }

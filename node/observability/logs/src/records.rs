@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use regex::bytes::{Regex, RegexBuilder};
 use starling_store::{Order, Store};
 
+use crate::entry::{Entry, without_colors};
 use crate::line::{Level, Line, Pattern, RawLine, trace_id};
 
 /// Age at which lines expire, in milliseconds.
@@ -22,7 +23,7 @@ pub(crate) const MAX_LINE_BYTES: usize = 64 << 10;
 /// Size at which a block is compressed.
 const MAX_BLOCK_BYTES: usize = 120 << 10;
 const MAX_FOUND_BYTES: usize = 4 << 20;
-const SEARCH_TIMEOUT: Duration = Duration::from_millis(900);
+pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_millis(900);
 /// Work for storing a line, and for parsing and forwarding it, as the number of bytes that take as long to store.
 const LINE_COST: usize = 32;
 const FORWARD_COST: usize = 1024;
@@ -42,6 +43,8 @@ pub struct Query {
     pub level: Option<Level>,
     /// Earliest time.
     pub since: u64,
+    /// Latest time.
+    pub until: u64,
     /// The cursor of an earlier result: only lines stored since then match.
     pub after: Option<u64>,
     /// Maximum number of lines; 1,000 by default.
@@ -50,7 +53,16 @@ pub struct Query {
 
 impl Default for Query {
     fn default() -> Self {
-        Self { service: None, grep: None, trace: None, level: None, since: 0, after: None, limit: 1000 }
+        Self {
+            service: None,
+            grep: None,
+            trace: None,
+            level: None,
+            since: 0,
+            until: u64::MAX,
+            after: None,
+            limit: 1000,
+        }
     }
 }
 
@@ -63,6 +75,8 @@ pub struct Found {
     pub cursor: u64,
     /// The limit, 4 MiB or the time limit was reached: there may be older lines.
     pub is_incomplete: bool,
+    /// If the time limit was reached: the time of the oldest line that was searched.
+    pub stopped_at: Option<u64>,
     /// Matching lines after [`Query::after`] that were skipped for the limit; 0 without a cursor.
     pub missed: u64,
 }
@@ -159,7 +173,8 @@ impl Records {
         block.lines = 0;
     }
 
-    pub(crate) fn search(&self, query: &Query, now: u64) -> Found {
+    /// Stops at the end of a block once `timeout` has passed.
+    pub(crate) fn search(&self, query: &Query, now: u64, timeout: Duration) -> Found {
         let block = self.block.read();
         let (cursor, stored_end) = (block.cursor, block.cursor - block.lines);
         let mut found = Found { cursor, ..Found::default() };
@@ -174,6 +189,7 @@ impl Records {
         let mut visit = |data: &[u8], end: u64| {
             let Some((first, mut rest)) = data.split_first_chunk() else { return ControlFlow::Continue(()) };
             let first = u64::from_le_bytes(*first);
+            let oldest = decode(&mut &*rest).map(|line| line.at);
             if !filter.may_match(rest) {
                 rest = &[];
             }
@@ -198,13 +214,16 @@ impl Records {
                 }
                 found.missed += 1;
             }
-            let is_late = first > after && started.elapsed() > SEARCH_TIMEOUT;
+            // A search that continues at `oldest` must get further than this one.
+            let has_advanced = oldest.is_some_and(|oldest| oldest < query.until);
+            let is_late = first > after && has_advanced && started.elapsed() > timeout;
             found.is_incomplete |= is_late;
+            found.stopped_at = oldest.filter(|_| is_late);
             if first <= after || is_late { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         if visit(&open, cursor).is_continue() {
             // The open block may have reached the store meanwhile.
-            self.store.read(filter.since..=u64::MAX, Order::NewestFirst, |data| visit(data, stored_end));
+            self.store.read(filter.since..=query.until, Order::NewestFirst, |data| visit(data, stored_end));
         }
         found.lines.reverse();
         found.lines.sort_by_key(|line| line.at);
@@ -255,7 +274,7 @@ impl<'a> Filter<'a> {
     }
 
     fn admits(&self, raw: &RawLine<'_>) -> bool {
-        raw.at >= self.since
+        (self.since..=self.query.until).contains(&raw.at)
             && self.query.service.as_ref().is_none_or(|service| service.as_bytes() == raw.service)
             && self.may_match(raw.text)
     }
@@ -277,6 +296,8 @@ impl<'a> Filter<'a> {
 pub(crate) struct Sink<'a> {
     records: &'a Records,
     service: &'a str,
+    /// The entry that the next line may continue. It is stored at the end of the poll at the latest.
+    entry: Entry,
     pub(crate) now: u64,
     /// Work done, in bytes.
     pub(crate) cost: usize,
@@ -288,10 +309,10 @@ pub(crate) struct Sink<'a> {
 
 impl<'a> Sink<'a> {
     pub(crate) fn new(records: &'a Records, service: &'a str, now: u64, max_cost: usize) -> Self {
-        Self { records, service, now, cost: 0, max_cost, has_moved: false }
+        Self { records, service, entry: Entry::default(), now, cost: 0, max_cost, has_moved: false }
     }
 
-    /// Stores a line, unless it is empty.
+    /// Takes a line, unless it is empty.
     pub(crate) fn push(&mut self, at: u64, priority: u8, text: &[u8]) {
         self.cost += LINE_COST;
         let mut text = text.strip_suffix(b"\r").unwrap_or(text);
@@ -300,9 +321,29 @@ impl<'a> Sink<'a> {
             text = &text[..(MAX_LINE_BYTES - 3..=MAX_LINE_BYTES).rfind(is_boundary).unwrap_or(MAX_LINE_BYTES)];
             self.count(Loss::TooLong, 1);
         }
+
+        let text = without_colors(text);
         if text.is_empty() {
             return;
         }
+
+        let line = RawLine { at, service: self.service.as_bytes(), priority, text: &text };
+        let level = |text: &[u8]| RawLine { text, ..line }.parse(self.records.patterns.read().get(line.service)).level;
+        if self.entry.text.len() + text.len() < MAX_LINE_BYTES && self.entry.is_continued_by(&line, level) {
+            self.entry.add(&text);
+        } else {
+            self.end_entry();
+            self.entry.start(at, priority, &text);
+        }
+    }
+
+    /// Stores the current entry. The next line starts a new one.
+    pub(crate) fn end_entry(&mut self) {
+        let Entry { at, priority, ref text, .. } = self.entry;
+        if text.is_empty() {
+            return;
+        }
+
         let line = RawLine { at, service: self.service.as_bytes(), priority, text };
         self.records.push(&line);
         if let Some(forward) = &self.records.forward {
@@ -310,10 +351,17 @@ impl<'a> Sink<'a> {
             let parsed = line.parse(self.records.patterns.read().get(line.service));
             forward(parsed);
         }
+        self.entry.text.clear();
     }
 
     pub(crate) fn count(&self, loss: Loss, count: u64) {
         self.records.dropped[loss as usize].fetch_add(count, Relaxed);
+    }
+}
+
+impl Drop for Sink<'_> {
+    fn drop(&mut self) {
+        self.end_entry();
     }
 }
 

@@ -131,6 +131,14 @@ fn paths_traces_and_log_lines_of_other_hosts_need_an_auditor() {
         assert!(without.stdout.is_empty() && without.stderr.contains("--remote-key adds 2 other hosts"), "{without:?}");
         assert_eq!((refused.status.code(), &*refused.stdout), (Some(5), ""), "{refused:?}");
     }
+
+    let first = run(&["logs", "--grep", "/fail/", "-o", "json"], &["--remote-key", &auditor]);
+    let first: Value = serde_json::from_str(first.stdout.lines().next().unwrap()).unwrap();
+    let until = |time: &str| run(&["logs", "--until", time], &["--remote-key", &auditor]).stdout;
+    assert!(until("2999-01-01T00:00:00Z").contains("/fail/second"));
+    assert!(until(first["time"].as_str().unwrap()).contains("/fail/private"));
+    assert_eq!(until("30m"), "");
+
     assert_eq!(run(&["tap", "orders"], &["--remote-key", &editor]).status.code(), Some(5));
     let trace = shop.mesh.json(2, &["trace", TRACE, "--remote-key", &auditor]);
     let rows: Vec<_> = trace["trace"]["rows"]

@@ -89,7 +89,7 @@ impl Host {
     }
 
     fn search(&self, query: &Query) -> Found {
-        self.agent().records.search(query, clock::now_millis())
+        self.agent().records.search(query, clock::now_millis(), SEARCH_TIMEOUT)
     }
 
     fn texts_of(&self, query: &Query) -> Vec<String> {
@@ -290,6 +290,55 @@ fn parts_of_container_lines_are_joined_by_stream_also_across_a_restart() {
 }
 
 #[test]
+fn stack_trace_is_one_entry_with_the_line_that_reports_it() {
+    let errors = [
+        "ERROR failed\nTraceback (most recent call last):\n  File \"a.py\", line 1\n    pay()\nshop.Declined: no money",
+        "ERROR failed\njava.io.IOException: closed\n\tat Shop.pay(Shop.java:1)\nCaused by: Timeout\n\t... 1 more",
+        "Traceback (most recent call last):\n  File \"a.py\", line 1\nKeyboardInterrupt",
+        "panic: nil map\ngoroutine 1 [running]:\nmain.(*Shop).pay(0x0)\n\t/src/main.go:1 +0x1d",
+        "TypeError: cart is undefined\n    at pay (shop.js:1:1)",
+    ];
+    let host = Host::started(&["log/a"]);
+    for error in errors {
+        host.write("log/a", format!(" INFO served\n{error}\n"));
+    }
+
+    assert_eq!(host.texts_after(3).len(), 2 * errors.len());
+    assert_eq!(host.texts_of(&Query { level: Some(Level::Error), ..Query::default() }), errors);
+}
+
+#[test]
+fn colored_line_is_found_by_the_text_that_one_sees() {
+    let host = Host::started(&["log/a"]);
+    host.write("log/a", format!("\x1b[1;31mdeclined\x1b[0m \x1b[36mtrace_id\x1b[m=\x1b[35m{TRACE}\x1b[0m\n"));
+    host.poll(3);
+
+    let query = Query { grep: Some("declined trace_id=".into()), trace: Some(TRACE.into()), ..Query::default() };
+    assert_eq!(host.texts_of(&query), [format!("declined trace_id={TRACE}")]);
+}
+
+#[test]
+fn search_that_runs_out_of_time_says_where_and_can_be_continued() {
+    let host = Host::started(&["log/a"]);
+    let records = &host.agent().records;
+    let now = clock::now_millis();
+    for (age, text) in [(30, "ERROR old"), (20, "served"), (10, "served")] {
+        Sink::new(records, "a", now, 0).push(now - age, 6, text.as_bytes());
+        records.flush();
+    }
+
+    let search = |until| {
+        let found =
+            records.search(&Query { level: Some(Level::Error), until, ..Query::default() }, now, Duration::ZERO);
+        (found.lines.len(), found.stopped_at)
+    };
+    assert_eq!(search(now), (0, Some(now - 10)));
+    assert_eq!(search(now - 10), (0, Some(now - 20)));
+    assert_eq!(search(now - 20).0, 1);
+    assert_eq!(search(now - 31), (0, None));
+}
+
+#[test]
 fn search_filters_and_hides_expired_lines() {
     let host = Host::started(&["log/a", "log/b"]);
     host.write("log/a", "{\"msg\":\"CAF\\u00c9 a.b\",\"user\":\"x\"}\nWARN aXb\n");
@@ -302,7 +351,7 @@ fn search_filters_and_hides_expired_lines() {
     assert_eq!(host.texts_of(&Query { service: Some("log/b".into()), ..Query::default() }), ["other"]);
     assert_eq!(host.texts_of(&Query { level: Some(Level::Warning), ..Query::default() }), ["WARN aXb"]);
     let later = clock::now_millis() + RETENTION + 1000;
-    assert!(host.agent().records.search(&Query::default(), later).lines.is_empty());
+    assert!(host.agent().records.search(&Query::default(), later, SEARCH_TIMEOUT).lines.is_empty());
     host.agent().poll(later);
     assert_eq!(host.agent().status().store.bytes, 0);
 }
