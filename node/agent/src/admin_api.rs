@@ -230,13 +230,12 @@ impl Source for AdminApi {
     }
 
     fn routes(&self) -> Vec<RouteStatReport> {
-        let success = |requests: u64, failed: u64| (requests > 0).then(|| 1.0 - failed as f64 / requests as f64);
         let report = |stats: EdgeStats| RouteStatReport {
             direction: stats.direction.as_str().to_owned(),
             src: stats.src,
             dst: stats.dst,
             requests: stats.requests,
-            success: success(stats.requests, stats.failed),
+            success: stats.success.filter(|_| stats.requests > 0),
             rps: stats.rps,
             p50: stats.p50,
             p99: stats.p99,
@@ -246,7 +245,7 @@ impl Source for AdminApi {
             recent: RecentReport {
                 seconds: RECENT_SECONDS,
                 requests: stats.recent.requests,
-                success: success(stats.recent.requests, stats.recent.failed),
+                success: stats.recent.success().filter(|_| stats.recent.requests > 0),
                 retries: stats.recent.retries,
                 connections: stats.recent.connections,
             },

@@ -21,7 +21,7 @@ pub struct Counts {
     /// Finished HTTP requests.
     #[prost(uint64, tag = "1")]
     pub requests: u64,
-    /// Requests with status 5xx.
+    /// Requests with status 5xx, or whose response broke off.
     #[prost(uint64, tag = "2")]
     pub failed: u64,
     /// Attempts beyond the first: sent (outbound) or received (inbound).
@@ -51,6 +51,9 @@ pub struct Counts {
     /// Latency histogram, as sorted pairs of bucket and count.
     #[prost(uint64, repeated, tag = "11")]
     pub latency: Vec<u64>,
+    /// Those of [`Self::cancelled`] that the calling node counted. On the called node, lost hedges look the same.
+    #[prost(uint64, tag = "12")]
+    pub abandoned: u64,
 }
 
 impl Counts {
@@ -110,7 +113,7 @@ impl Counts {
 
     /// Whether nothing happened.
     pub fn is_empty(&self) -> bool {
-        self.numbers() == [0; 9] && self.errors.is_empty() && self.latency.is_empty()
+        self.numbers() == [0; 10] && self.errors.is_empty() && self.latency.is_empty()
     }
 
     /// Requests, connections and flows.
@@ -131,6 +134,13 @@ impl Counts {
     /// Calls that a policy refused, or whose caller could not prove its name.
     pub fn refused(&self) -> u64 {
         self.error(ErrorCode::Denied).saturating_add(self.error(ErrorCode::Refused))
+    }
+
+    /// Share of the calls that were served, 0 to 1: neither failed, nor refused by a policy or a quota, nor abandoned.
+    pub fn success(&self) -> Option<f64> {
+        let unserved = [self.failures(), self.refused(), self.error(ErrorCode::Quota), self.abandoned];
+        let served = unserved.into_iter().fold(self.calls(), u64::saturating_sub);
+        (self.calls() > 0).then(|| served as f64 / self.calls() as f64)
     }
 
     /// Number of errors with this code.
@@ -177,12 +187,23 @@ impl Counts {
         Some(Duration::from_nanos(upper_edge(usize::try_from(key).ok()?)))
     }
 
-    const fn numbers(&self) -> [u64; 9] {
+    const fn numbers(&self) -> [u64; 10] {
         let Self { requests, failed, retries, connections, failed_connections, cancelled, slow, .. } = *self;
-        [requests, failed, retries, connections, failed_connections, cancelled, slow, self.bytes_in, self.bytes_out]
+        [
+            requests,
+            failed,
+            retries,
+            connections,
+            failed_connections,
+            cancelled,
+            slow,
+            self.bytes_in,
+            self.bytes_out,
+            self.abandoned,
+        ]
     }
 
-    const fn numbers_mut(&mut self) -> [&mut u64; 9] {
+    const fn numbers_mut(&mut self) -> [&mut u64; 10] {
         let Self {
             requests,
             failed,
@@ -193,9 +214,10 @@ impl Counts {
             slow,
             bytes_in,
             bytes_out,
+            abandoned,
             ..
         } = self;
-        [requests, failed, retries, connections, failed_connections, cancelled, slow, bytes_in, bytes_out]
+        [requests, failed, retries, connections, failed_connections, cancelled, slow, bytes_in, bytes_out, abandoned]
     }
 }
 

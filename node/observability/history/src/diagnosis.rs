@@ -5,6 +5,7 @@
 //! that it calls fails ranks below that one.
 
 mod endpoints;
+mod refusals;
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -14,8 +15,8 @@ use serde::Serialize;
 use starling_proto::{ErrorCode, IndexMap};
 
 use crate::mesh::{Call, Member, MemberState, Mesh, Service, Traffic};
-use crate::message::{EventKind, FailedAttempts, Pair, Run, UNKNOWN};
-use crate::node_history::RECENT;
+use crate::message::{EventKind, FailedAttempts, Run};
+use crate::node_history::{ABANDONED_ONE_OF, RECENT};
 use crate::{Counts, EndpointId};
 
 /// Share of failed calls from which a service is degraded.
@@ -67,7 +68,7 @@ pub enum Severity {
     Ok,
     /// Few calls fail, they are slow, or the mesh hides a fault.
     Degraded,
-    /// A policy refuses calls.
+    /// A policy or a quota refuses calls.
     Refused,
     /// At least 1 % of the calls fail.
     Failing,
@@ -93,6 +94,8 @@ pub enum Cause {
     Overload,
     /// A policy refuses the calls.
     Policy,
+    /// A quota refuses the calls.
+    Quota,
     /// A program responds with status 5xx.
     ProgramErrors,
     /// A program responds slowly.
@@ -181,7 +184,11 @@ impl Finding {
 pub(crate) fn diagnose(mesh: &Mesh) -> Vec<MeshProblem> {
     let diagnosis = Diagnosis::new(mesh);
     let services = mesh.catalog.services.iter().filter_map(|(name, service)| diagnosis.of_service(name, service));
-    let refusals = mesh.calls.iter().filter_map(|(pair, call)| refusal(pair, call));
+    let refusals = mesh
+        .calls
+        .iter()
+        .flat_map(|(pair, call)| [refusals::by_policy(pair, call), refusals::by_quota(pair, call)])
+        .flatten();
     let mut problems: Vec<MeshProblem> = services.chain(refusals).collect();
     problems.extend(diagnosis.of_members());
     rank(mesh, problems)
@@ -262,6 +269,14 @@ impl<'m> Diagnosis<'m> {
             (severity, format!("fails {} of {calls}", percent(share)), run.first, cause)
         } else if worst.is_out() {
             (Severity::Failing, worst.remainder(), worst.faults[0].at, worst.faults[0].clone())
+        } else if let Some(since) = timeouts_since(traffic) {
+            let text = "its responses come too late; the cause is unknown".to_owned();
+            let unknown = Finding::new(Cause::ProgramSlow, since, text, Evidence::Traces(name.to_owned()));
+            let loss = faults.iter().find(|fault| fault.kind.is_loss()).cloned();
+            let cause = loss.or_else(|| self.dependency(name, since)).unwrap_or(unknown);
+
+            let share = percent(traffic.recent.abandoned as f64 / traffic.recent.requests.max(1) as f64);
+            (Severity::Failing, format!("lets {share} of requests time out"), since, cause)
         } else if let Some(since) = slow_since(traffic) {
             let (now, usual) =
                 (traffic.recent.quantile(0.95).unwrap_or_default(), Duration::from_micros(traffic.usual_p95));
@@ -363,8 +378,12 @@ impl<'m> Diagnosis<'m> {
                 (0, run.first, "which fails")
             } else if let Some(run) = active(traffic.refused) {
                 (1, run.first, "and a policy refuses that")
+            } else if let Some(run) = active(traffic.over_quota) {
+                (1, run.first, "and a quota refuses that")
             } else if let Some(at) = endpoints.and_then(|endpoints| endpoints.keys().find_map(hangs)) {
                 (2, at, "which does not respond")
+            } else if let Some(at) = timeouts_since(traffic) {
+                (2, at, "which responds too late")
             } else {
                 (3, slow_since(traffic)?, "which is slow")
             };
@@ -448,37 +467,6 @@ fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)])
     Finding::new(kind, member.since, text, Evidence::Member(expired.unwrap_or(node).to_owned()))
 }
 
-fn refusal(pair: &Pair, call: &Call) -> Option<MeshProblem> {
-    let (run, recent) = (active(call.traffic.refused)?, &call.traffic.recent);
-    let Pair { source, destination } = pair;
-    let cause = match &*call.refused_by {
-        _ if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) => {
-            "the certificate of its host does not name it".to_owned()
-        }
-        "" => "an authorization policy refuses it".to_owned(),
-        policy => format!("refused by {policy}"),
-    };
-    let subject = if source == UNKNOWN { "an unknown caller" } else { source }.to_owned();
-    let effect = format!("cannot call {destination}");
-    let step = |text: String, evidence: Evidence| Step { at: run.first, text, evidence };
-    let steps = vec![
-        step(cause.clone(), Evidence::Policy),
-        step(format!("{} calls of {subject} are refused", run.calls), Evidence::Service(destination.clone())),
-    ];
-    (recent.refused() > 0).then(|| MeshProblem {
-        severity: Severity::Refused,
-        kind: Cause::Policy,
-        service: Some(destination.clone()),
-        subject,
-        effect,
-        since: run.first,
-        cause,
-        steps,
-        evidence: Evidence::Policy,
-        dependency: None,
-    })
-}
-
 /// A cause ranks as high as its worst consequence, which becomes one of its steps.
 fn rank(mesh: &Mesh, mut problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     let mut worst: BTreeMap<String, usize> = BTreeMap::new();
@@ -540,6 +528,13 @@ fn slow_since(traffic: &Traffic) -> Option<u64> {
     active(traffic.slow).filter(|_| slow >= 3 && slow.saturating_mul(5) >= requests).map(|run| run.first)
 }
 
+/// Since when clients have kept giving up. A client that stops cancels all its long polls at once, which does not count.
+fn timeouts_since(traffic: &Traffic) -> Option<u64> {
+    let Counts { abandoned, requests, .. } = traffic.recent;
+    let is_common = abandoned > 0 && abandoned.saturating_mul(ABANDONED_ONE_OF) >= requests;
+    active(traffic.abandoned).filter(|run| is_common && run.hits >= 3).map(|run| run.first)
+}
+
 /// The most frequent error of the mesh; `None` if the program itself fails more requests.
 fn main_error(counts: &Counts) -> Option<ErrorCode> {
     let (code, count) = counts.mesh_failures().max_by_key(|(_, count)| *count)?;
@@ -578,8 +573,8 @@ fn duration(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Endpoint;
     use crate::testing::{Simulation, errors, requests};
+    use crate::{Endpoint, UNKNOWN};
 
     /// `front` on a calls `orders` on b and c, which calls `db` on d. It has run for a minute without a fault.
     fn shop() -> Simulation {
@@ -829,6 +824,54 @@ mod tests {
         mesh.set_down("c");
         let headline = "orders has 1 of 2 endpoints left: the certificate of host c has expired";
         check(mesh, only_b, (Cause::CertificateExpired, headline), |mesh| mesh.set_alive("c", &["orders"]));
+    }
+
+    #[test]
+    fn quota_is_named_instead_of_the_caller_that_fails_because_of_it() {
+        let fault = |mesh: &mut Simulation| {
+            mesh.call("a", "front", "b", "orders", &program_errors(20));
+            mesh.call("b", "orders", "d", "db", &errors(17, ErrorCode::Quota));
+            mesh.call("b", "orders", "d", "db", &requests(3, 2));
+        };
+        check(shop(), fault, (Cause::Quota, "orders loses 85 % of its calls to db: a quota refuses them"), |_| ());
+    }
+
+    /// `count` clients of `orders` give up after a second.
+    fn time_out(mesh: &mut Simulation, count: u64) {
+        let cancelled = Counts { cancelled: count, ..requests(count, 1_000) };
+        mesh.sent("a", "front", "orders", Counts { abandoned: count, ..cancelled.clone() });
+        mesh.received("b", "front", "orders", cancelled);
+    }
+
+    #[test]
+    fn timeouts_of_clients_are_a_problem_for_as_long_as_they_last() {
+        let fault = |mesh: &mut Simulation| {
+            healthy(mesh);
+            time_out(mesh, 20);
+        };
+        let headline = "orders lets 50 % of requests time out: its responses come too late; the cause is unknown";
+        check(shop(), fault, (Cause::ProgramSlow, headline), |_| ());
+
+        let mut mesh = shop();
+        mesh.run(120, fault);
+        let stats = mesh.merged().stats();
+        let call = stats.calls.iter().find(|call| call.destination == "orders").unwrap();
+        assert_eq!((stats.headline.as_deref(), call.traffic.success), (Some(headline), Some(0.5)));
+    }
+
+    #[test]
+    fn lost_hedges_and_long_polls_of_a_stopping_client_are_no_problem() {
+        let mut mesh = shop();
+        for second in 0..30 {
+            mesh.run(1, |mesh| {
+                healthy(mesh);
+                mesh.received("c", "front", "orders", Counts { cancelled: 5, retries: 5, ..requests(5, 500) });
+                if second == 10 {
+                    time_out(mesh, 50);
+                }
+            });
+            assert_eq!(mesh.merged().stats().headline, None, "{second}");
+        }
     }
 
     #[test]

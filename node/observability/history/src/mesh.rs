@@ -187,6 +187,8 @@ pub struct Traffic {
     /// The latest period of refusals.
     pub refused: Option<Run>,
     pub(crate) slow: Option<Run>,
+    pub(crate) over_quota: Option<Run>,
+    pub(crate) abandoned: Option<Run>,
     /// In microseconds: the highest of its routes.
     pub(crate) usual_p95: u64,
 }
@@ -463,6 +465,8 @@ impl Traffic {
             failing: past(route.failing),
             refused: past(route.refused),
             slow: past(route.slow),
+            over_quota: past(route.over_quota),
+            abandoned: past(route.abandoned),
             usual_p95: route.usual_p95,
         }
     }
@@ -476,6 +480,8 @@ impl Traffic {
         Run::merge(&mut self.failing, other.failing);
         Run::merge(&mut self.refused, other.refused);
         Run::merge(&mut self.slow, other.slow);
+        Run::merge(&mut self.over_quota, other.over_quota);
+        Run::merge(&mut self.abandoned, other.abandoned);
     }
 
     /// Adds the calls of nodes that did not report, from what the called nodes have received.
@@ -483,6 +489,8 @@ impl Traffic {
         add_unreported(&mut self.recent, &received.recent);
         add_unreported(&mut self.window, &received.window);
         (self.open, self.last) = (self.open.max(received.open), self.last.max(received.last));
+        // Released nodes do not report this run, but the node that refuses the calls may.
+        self.over_quota = self.over_quota.or(received.over_quota);
         if has_no_caller {
             let Self { failing, refused, slow, usual_p95, .. } = *received;
             (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
@@ -509,8 +517,9 @@ impl Traffic {
             open: self.open,
             failed: counts.failures(),
             refused: counts.refused(),
+            abandoned: counts.abandoned,
             retries: counts.retries,
-            success: (counts.calls() > 0).then(|| 1.0 - counts.failure_share()),
+            success: counts.success(),
             rate: counts.calls() as f64 / seconds,
             bytes_per_second: (counts.bytes_in as f64 + counts.bytes_out as f64) / seconds,
             p50: latency(0.5),
@@ -582,13 +591,16 @@ pub struct TrafficStats {
     pub connections: u64,
     /// Requests, connections and flows that are open now.
     pub open: u64,
-    /// Responses with status 5xx, and connections that reached no program.
+    /// Responses that had status 5xx or broke off, and connections that reached no program.
     pub failed: u64,
     /// Calls that a policy refused.
     pub refused: u64,
+    /// Requests that the client gave up before the response began.
+    #[serde(default)]
+    pub abandoned: u64,
     /// Attempts beyond the first.
     pub retries: u64,
-    /// Share of the calls that did not fail, 0 to 1; missing without calls.
+    /// Share of the calls that were served, 0 to 1; missing without calls.
     pub success: Option<f64>,
     /// Requests and new connections per second.
     pub rate: f64,

@@ -285,6 +285,12 @@ pub struct RouteReport {
     /// An ingress or egress without TLS carries the calls.
     #[prost(bool, tag = "14")]
     pub is_plaintext: bool,
+    /// The latest run of calls that a quota refused.
+    #[prost(message, optional, tag = "15")]
+    pub over_quota: Option<Run>,
+    /// The latest run of requests that clients gave up after an unusually long wait.
+    #[prost(message, optional, tag = "16")]
+    pub abandoned: Option<Run>,
 }
 
 /// Seconds with a symptom, such as failures, that follow each other closely.

@@ -29,6 +29,8 @@ const MAX_POINTS: u64 = 64;
 const MAX_ROUTES: usize = 4_000;
 /// Memory of a route beside its periods, in bytes: names, histograms, and its counters in `telemetry`.
 const ROUTE_BYTES: usize = 6 << 10;
+/// Clients time out if they give up one of this many requests. Fewer are normal: users leave, and long polls end.
+pub(crate) const ABANDONED_ONE_OF: u64 = 20;
 /// Frames wait this long for a disk that hangs, in seconds.
 const MAX_UNSAVED_SECONDS: u64 = 120;
 const MAX_EVENTS: usize = 2_000;
@@ -432,6 +434,8 @@ struct RouteHistory {
     failing: Run,
     refused: Run,
     slow: Run,
+    over_quota: Run,
+    abandoned: Run,
     last_response: u64,
     /// Requests that wait although the program responds, such as long polls: in the last two seconds with a response.
     parked: [u64; 2],
@@ -448,6 +452,11 @@ impl RouteHistory {
         // Requests that were given up belong to a hang, which may be over by now.
         counts.slow = late.saturating_sub(counts.cancelled);
         self.add_symptoms(second, &counts);
+        let timed_out = late.min(counts.abandoned);
+        if timed_out > 0 && timed_out.saturating_mul(ABANDONED_ONE_OF) >= counts.requests {
+            self.abandoned.hit(second, timed_out);
+        }
+
         let lost = counts.errors().fold(counts.cancelled, |sum, (_, count)| sum + count);
         if counts.requests > lost {
             (self.last_response, self.unanswered) = (second, Run::default());
@@ -469,6 +478,7 @@ impl RouteHistory {
         let symptoms = [
             (&mut self.failing, counts.failures(), 1_000),
             (&mut self.refused, counts.refused(), u64::MAX),
+            (&mut self.over_quota, counts.error(ErrorCode::Quota), u64::MAX),
             (&mut self.slow, counts.slow, 5),
         ];
         for (run, calls, one_of) in symptoms {
@@ -484,7 +494,11 @@ impl RouteHistory {
         let number = second / BUCKET;
         self.buckets.push(number, &counts);
         let is_slow = self.slow.hits > 0 && self.slow.last / BUCKET == number && counts.slow * 20 >= counts.requests;
-        if (!is_slow || second.saturating_sub(self.slow.first) > MAX_SLOW_SECONDS) && counts.failure_share() < 0.5 {
+        let has_timeouts = self.abandoned.hits > 0 && self.abandoned.last / BUCKET == number;
+        let is_new = |run: Run| second.saturating_sub(run.first) <= MAX_SLOW_SECONDS;
+        let is_unusual = (is_slow && is_new(self.slow)) || (has_timeouts && is_new(self.abandoned));
+
+        if !is_unusual && counts.failure_share() < 0.5 {
             if number.is_multiple_of(USUAL_HALF_LIFE) && self.usual.samples() > 10 * MIN_USUAL_SAMPLES {
                 self.usual.latency =
                     Counts::pairs(self.usual.latency.as_chunks().0.iter().map(|[key, n]| (*key, n / 2)));
@@ -528,6 +542,8 @@ impl RouteHistory {
             failing: clock.run(self.failing),
             refused: clock.run(self.refused),
             slow: clock.run(self.slow),
+            over_quota: clock.run(self.over_quota),
+            abandoned: clock.run(self.abandoned),
             usual_p95: self.usual(0.95).map_or(0, micros),
             ..RouteReport::default()
         }

@@ -225,6 +225,7 @@ impl<'a> SpanRef<'a> {
     const fn verdict(&self) -> SpanVerdict {
         match self.error {
             Some(ErrorCode::Denied | ErrorCode::Refused) => SpanVerdict::Denied,
+            Some(ErrorCode::Cancelled) if self.status == ErrorCode::Cancelled.status() => SpanVerdict::Cancelled,
             _ if self.is_failed => SpanVerdict::Failed,
             Some(ErrorCode::Cancelled) => SpanVerdict::Cancelled,
             _ => SpanVerdict::Ok,
@@ -362,7 +363,8 @@ impl Span {
 
     /// Whether it failed or was denied.
     pub fn is_failed(&self) -> bool {
-        matches!(self.verdict, SpanVerdict::Failed | SpanVerdict::Denied)
+        let has_timed_out = self.verdict == SpanVerdict::Cancelled && self.slow && !self.is_inbound();
+        has_timed_out || matches!(self.verdict, SpanVerdict::Failed | SpanVerdict::Denied)
     }
 
     /// The request was retried, or its only attempt ended with an error of the mesh.

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use starling_history::counts::{BOUNDS, Histogram};
 use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
-use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, Protocol, ServiceName};
 
+use super::call_result::CallResult;
 use super::counters::{AuthorizationResult, ByteCounts, BytesRead, ErrorCounts};
 use super::{RequestRecord, TraceId};
 
@@ -143,7 +143,7 @@ pub struct Edge {
     /// Received attempts that were not the first of their request.
     pub(crate) received_retries: AtomicU64,
     /// Requests that the client cancelled before their response.
-    pub(crate) cancelled: AtomicU64,
+    cancelled: AtomicU64,
     /// Requests whose duration says nothing about the service: streams and upgraded connections.
     pub(crate) streams: AtomicU64,
     /// Connections and flows that were refused before they counted as opened.
@@ -329,12 +329,14 @@ impl Edge {
         self.protocol.store(protocol as u8, Relaxed);
     }
 
-    /// Records the error of a connection or flow. Returns whether it counts as failed: it reached no program.
-    pub(crate) fn on_connection_error(&self, error: ErrorCode) -> bool {
-        let is_failure =
-            error.status() >= 500 && (error.processed() == Processed::No || error == ErrorCode::TryTimeout);
-        self.failed_connections.fetch_add(is_failure.into(), Relaxed);
-        is_failure
+    /// Records the results that follow neither from the status nor from the error code.
+    pub(crate) fn on_result(&self, result: CallResult, is_connection: bool) {
+        let counter = match result {
+            CallResult::Failed if is_connection => &self.failed_connections,
+            CallResult::Abandoned | CallResult::Withdrawn => &self.cancelled,
+            _ => return,
+        };
+        counter.fetch_add(1, Relaxed);
     }
 
     /// Reads these counters from now on, until [`Self::unfollow`] with the same key.
@@ -411,10 +413,15 @@ impl Edge {
         })
     }
 
+    /// The traffic since the start.
+    pub(crate) fn since_start(&self) -> Counts {
+        self.counts(self.bytes())
+    }
+
     /// The traffic that the next sample will have.
     pub(crate) fn unsampled(&self) -> Counts {
         let sampled = self.sampled.lock();
-        self.counts(self.bytes()).since(&sampled.totals)
+        self.since_start().since(&sampled.totals)
     }
 
     /// Whether it has had no traffic for an hour, and may make room for another edge.
@@ -427,13 +434,15 @@ impl Edge {
         let (requests, failed) = self.totals();
         let (read, written) = (tcp.0 + tunnels.0, tcp.1 + tunnels.1);
         let (from_client, to_client) = if self.id.inbound { (written, read) } else { (read, written) };
+        let cancelled = self.cancelled.load(Relaxed);
         Counts {
             requests,
             failed,
             retries: self.retries() + self.received_retries.load(Relaxed),
             connections: self.connections() + self.unopened.load(Relaxed),
             failed_connections: self.failed_connections.load(Relaxed),
-            cancelled: self.cancelled.load(Relaxed),
+            cancelled,
+            abandoned: if self.id.inbound { 0 } else { cancelled },
             slow: 0,
             bytes_in: from_client + uploads + self.bytes_in.load(Relaxed),
             bytes_out: to_client + self.bytes_out.load(Relaxed),

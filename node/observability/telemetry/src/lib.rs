@@ -4,6 +4,7 @@
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
 
 mod access_log;
+mod call_result;
 mod context_propagation;
 mod counters;
 mod direct;
@@ -27,6 +28,7 @@ use std::{fmt, io};
 
 pub use access_log::{AccessLog, AccessLogCounts};
 use arc_swap::ArcSwapOption;
+use call_result::CallResult;
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
@@ -46,7 +48,6 @@ use recent_calls::RecentCalls;
 pub use record::{Peer, RequestRecord};
 use request_log::Details;
 pub use request_log::{KeptTraces, RecentRequests, RequestLog};
-use starling_balancing::Outcome;
 use starling_config as config;
 use starling_connection::edge::EdgeError;
 pub use starling_history::UNKNOWN;
@@ -204,12 +205,13 @@ impl Telemetry {
     }
 
     fn on_finished(&self, edge: &Edge, record: &RequestRecord, details: Details<'_>) {
-        let is_failed = count_result(edge, record, &details);
+        let result = count_result(edge, record, &details);
         if let Some(counts) = &record.backend {
+            let is_failed = matches!(result, CallResult::Failed | CallResult::Refused);
             counts.add(if is_failed { RouteResult::Failure } else { RouteResult::Success });
         }
         edge.on_retries(record.attempts.saturating_sub(1).into());
-        self.requests.write(edge, record, is_failed, details);
+        self.requests.write(edge, record, result, details);
         if record.direction == Direction::Inbound {
             self.recent_calls.record(record, std::ptr::from_ref(edge).addr());
         }
@@ -435,34 +437,24 @@ impl Telemetry {
     }
 }
 
-/// Adds a finished request or connection to the counters. Returns whether it failed or was refused.
+/// Classifies a finished request or connection, and adds it to the counters.
 #[inline]
-fn count_result(edge: &Edge, record: &RequestRecord, details: &Details<'_>) -> bool {
-    let status = status(record);
-    let mut is_failed = status >= 500;
+fn count_result(edge: &Edge, record: &RequestRecord, details: &Details<'_>) -> CallResult {
+    let result = CallResult::of(record);
     if let Some(method) = &record.method {
-        edge.on_request(method, status, record.endpoint.is_some(), record.duration);
+        edge.on_request(method, call_result::status(record), record.endpoint.is_some(), record.duration);
     }
+
     if let Some(error) = record.error {
         edge.on_error(error);
-        is_failed |= record.method.is_none() && edge.on_connection_error(error);
-        is_failed |= matches!(error, ErrorCode::Denied | ErrorCode::Refused);
-        edge.cancelled.fetch_add((record.status == ErrorCode::Cancelled.status()).into(), Relaxed);
+        edge.on_result(result, record.method.is_none());
     }
+
     if details.is_stream || details.is_retry {
         edge.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
         edge.received_retries.fetch_add(details.is_retry.into(), Relaxed);
     }
-    is_failed
-}
-
-/// Status for metrics. gRPC errors have HTTP status 200; they count as 500 if the service failed.
-fn status(record: &RequestRecord) -> u16 {
-    match record.grpc_status {
-        None | Some(0) => record.status,
-        Some(status) if Outcome::from_grpc_status(status) == Outcome::Success => 400,
-        Some(_) => 500,
-    }
+    result
 }
 
 impl fmt::Debug for Telemetry {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use starling_history::{AttemptRef, SpanRef};
 use starling_proto::{ErrorCode, ServiceName, SpiffeId, clock};
 
+use crate::call_result::CallResult;
 use crate::edge::micros;
 use crate::{Direction, Edge, Peer, RequestRecord, SpanId};
 
@@ -133,7 +134,7 @@ impl RequestLog {
         Self { buffers: Default::default(), ring: Mutex::new(ring), not_kept: AtomicU64::new(0) }
     }
 
-    pub(crate) fn write(&self, edge: &Edge, record: &RequestRecord, is_failed: bool, details: Details<'_>) {
+    pub(crate) fn write(&self, edge: &Edge, record: &RequestRecord, result: CallResult, details: Details<'_>) {
         let (duration, hop) = (micros(record.duration), record.trace.as_ref());
         let id = |id: SpanId| u64::from_be_bytes(id.to_bytes());
         let peer = match &record.peer {
@@ -145,6 +146,14 @@ impl RequestLog {
             error: *error,
             ended: micros(*ended),
         });
+        let is_slow = edge.is_slow(duration) && record.method.is_some() && !details.is_stream;
+        let is_failed = match result {
+            CallResult::Failed | CallResult::Refused => true,
+            // A client that leaves at once has not waited in vain.
+            CallResult::Abandoned => is_slow,
+            CallResult::Served | CallResult::Withdrawn => false,
+        };
+
         let span = SpanRef {
             at: micros(clock::since_epoch(record.at)),
             duration,
@@ -159,7 +168,7 @@ impl RequestLog {
             protocol: record.protocol,
             attempts: u8::try_from(record.attempts).unwrap_or(u8::MAX),
             is_inbound: record.direction == Direction::Inbound,
-            is_slow: edge.is_slow(duration) && record.method.is_some() && !details.is_stream,
+            is_slow,
             is_failed,
             is_sampled: hop.is_some_and(|hop| hop.context.is_sampled()),
             source: record.src.as_ref().map_or("", ServiceName::path).as_bytes(),
@@ -332,7 +341,7 @@ mod tests {
     fn write(log: &RequestLog, edge: &Edge, trace: u64, target: &'static str, is_failed: bool) {
         let hop = Hop::below(None, Sampler::of_share(0.0), &mut SmallRng::seed_from_u64(trace));
         let record = RequestRecord { trace: Some(hop), target: target.into(), ..record() };
-        log.write(edge, &record, is_failed, Details::default());
+        log.write(edge, &record, if is_failed { CallResult::Failed } else { CallResult::Served }, Details::default());
     }
 
     fn paths(records: &[u8]) -> Vec<String> {

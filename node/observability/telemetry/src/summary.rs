@@ -23,6 +23,8 @@ pub struct EdgeStats {
     pub requests: u64,
     /// Responses with status 5xx.
     pub failed: u64,
+    /// Share of the calls that were served since the node started.
+    pub success: Option<f64>,
     /// Retries since the node started.
     pub retries: u64,
     /// Requests per second in the last ten full seconds.
@@ -57,6 +59,7 @@ impl EdgeStats {
             dst: edge.key.dst_label(),
             requests,
             failed,
+            success: edge.since_start().success(),
             retries: edge.retries(),
             rps: history.window(&edge.id, RATE_SECONDS).requests as f64 / uptime.clamp(1, RATE_SECONDS) as f64,
             p50: latency(0.5),
