@@ -1,11 +1,11 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
 mod address_sets;
-mod caller_addresses;
 mod direct;
 mod instances;
 mod node_rules;
 mod retired;
+mod return_path;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use starling_agent::{Instance, InstanceSource, Workloads};
+use starling_agent::{Instance, InstanceSource, PodNetwork, PodNetworkTable, Workloads};
 use starling_host::capture::{DirectMonitor, NodeRules, PodRules, PodSockets, Redirects};
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
@@ -25,10 +25,10 @@ use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::address_sets::AddressSets;
-use self::caller_addresses::ReturnPath;
 pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
 use self::retired::RetiredPods;
+use self::return_path::ReturnPath;
 use crate::cni::{self, NodeDirs};
 use crate::node_socket::Sandbox;
 use crate::plan::{Plan, Workload};
@@ -405,6 +405,29 @@ impl Pods {
     /// The sockets of each captured pod, with the name of its network namespace.
     pub(crate) fn sockets(&self) -> impl ExactSizeIterator<Item = (&str, &PodSockets)> {
         self.captures.values().map(|capture| (capture.netns_name.as_str(), &capture.sockets))
+    }
+
+    /// Tells the proxy which pods can see the addresses of their callers.
+    fn publish_networks(&self, plan: &Plan) {
+        let mut table = PodNetworkTable { cluster: plan.cluster, ..PodNetworkTable::default() };
+        for (uid, pod) in plan.workloads.iter().filter(|_| plan.cluster.is_some()) {
+            let Some(sandbox) = self.sandboxes.get(uid) else { continue };
+            table.callers.extend(instances::pod_ip(pod, &sandbox.ips).map(|ip| (netns_path(&sandbox.netns), ip)));
+
+            let network = match self.captures.get(uid).filter(|capture| capture.netns_name == sandbox.netns) {
+                Some(Capture { return_path: ReturnPath::Ready, netns, .. }) => PodNetwork::Ready(Arc::clone(netns)),
+                Some(Capture { return_path: ReturnPath::Failed(_), .. }) => continue,
+                _ if pod.account.is_none() => match self.retired.still_called(uid) {
+                    Some(netns) if netns.path() == netns_path(&sandbox.netns) => PodNetwork::Ready(Arc::clone(netns)),
+                    _ => continue,
+                },
+                _ if self.failures.contains_key(uid) => continue,
+                _ => PodNetwork::Pending,
+            };
+            table.servers.extend(sandbox.ips.iter().filter(|ip| ip.is_ipv4()).map(|ip| (*ip, network.clone())));
+        }
+
+        self.workloads.set_pod_networks(table);
     }
 }
 

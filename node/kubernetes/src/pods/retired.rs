@@ -8,7 +8,7 @@ use starling_host::netns::Netns;
 use tokio_util::sync::DropGuard;
 
 use super::Capture;
-use super::caller_addresses::ReturnPath;
+use super::return_path::ReturnPath;
 use crate::plan::Plan;
 
 /// Time to accept the connections that were redirected last.
