@@ -168,7 +168,7 @@ export function logsView({ choices }) {
       segments('Level', [['', 'All'], ['warning', 'Warnings'], ['error', 'Errors']], level, (value) => go(linkWith({ level: value })))),
   ];
   const reason = q || service || node || level
-    ? [incomplete ? 'No line matches in the part that was searched. ' : 'No line of the last hour matches. ', h('a.link', { href: link('logs') }, 'Clear all filters')]
+    ? [`No line ${incomplete ? 'of the part that was searched' : 'of the last hour'} matches. `, h('a.link', { href: link('logs') }, 'Clear all filters')]
     : ['No lines in the last hour. The key ', h('code', 'log'), ' of a ', h('code', '[[service]]'), ' names the files or the journal unit of its program.'];
   return panel('Logs', header, searchResult(found, 'log lines', () => (items.length > 0 ? logTable(items.toReversed(), { searched: q }) : note(reason))));
 }

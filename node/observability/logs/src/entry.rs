@@ -11,15 +11,18 @@ static COLOR: LazyLock<Regex> = LazyLock::new(|| expression(r"\x1b\[[0-9;:]*m"))
 /// Some loggers align their levels to the right.
 static INDENTED_LEVEL: LazyLock<Regex> =
     LazyLock::new(|| expression(r"^\s+\[?(?:TRACE|DEBUG|INFO|NOTICE|WARN|WARNING|ERROR|FATAL)\b"));
-/// Lines of a stack trace that are not indented.
+/// The first line of a stack trace.
+static STACK_START: LazyLock<Regex> =
+    LazyLock::new(|| expression(r"^(?:[\w.$]*(?:Error|Exception)(?::|$| \[)|Traceback \(most recent call last\))"));
+/// Further lines of a stack trace that are not indented.
 static STACK_LINE: LazyLock<Regex> = LazyLock::new(|| {
-    let any = r"[\w.$]*(?:Error|Exception)(?::|$)";
+    let details = r"\}$|DETAIL: |HINT: |LINE \d+: ";
     let java = r"Caused by: |Suppressed: ";
-    let python = r"Traceback \(most recent call last\)|During handling of the above|The above exception was";
+    let python = r"During handling of the above|The above exception was";
     let go = r"goroutine \d+ \[|\[signal |created by |[\w./*()-]+\(.*\)$";
     let php = r"Stack trace:|#\d+ ";
     let rust = r"stack backtrace:|note: run with `RUST_BACKTRACE";
-    expression(&format!("^(?:{any}|{java}|{python}|{go}|{php}|{rust})"))
+    expression(&format!("^(?:{details}|{java}|{python}|{go}|{php}|{rust})"))
 });
 
 fn expression(text: &str) -> Regex {
@@ -36,8 +39,10 @@ pub(crate) struct Entry {
     pub(crate) at: u64,
     pub(crate) priority: u8,
     pub(crate) text: Vec<u8>,
-    /// Whether it has the level of a warning or above; `None` until that is needed.
-    is_failure: Option<bool>,
+    /// Whether it has the level `error`; `None` until that is needed.
+    is_error: Option<bool>,
+    /// It has stack frames, so another exception starts another entry. Python announces a chained one.
+    has_frames: bool,
     /// The frames of a Python traceback are being read. The next line without indentation names the exception.
     is_in_traceback: bool,
 }
@@ -46,7 +51,8 @@ impl Entry {
     pub(crate) fn start(&mut self, at: u64, priority: u8, line: &[u8]) {
         self.at = at;
         self.priority = priority;
-        self.is_failure = None;
+        self.is_error = None;
+        self.has_frames = false;
         self.is_in_traceback = false;
         self.text.clear();
         self.add(line);
@@ -57,10 +63,13 @@ impl Entry {
             self.text.push(b'\n');
         }
         self.text.extend_from_slice(line);
+
+        let is_chain = line.starts_with(b"During handling") || line.starts_with(b"The above exception");
+        self.has_frames = (self.has_frames || is_indented(line)) && !is_chain;
         self.is_in_traceback = line.starts_with(b"Traceback (") || (self.is_in_traceback && is_indented(line));
     }
 
-    /// Whether `line` belongs to this entry. An exception after an ordinary line is an entry of its own: it must not take
+    /// Whether `line` belongs to this entry. An exception after a line that is no error is an entry of its own: it must not take
     /// that line's level. `level` gives the level of a text.
     pub(crate) fn is_continued_by(&mut self, line: &RawLine<'_>, level: impl FnOnce(&[u8]) -> Level) -> bool {
         if self.text.is_empty() || self.text.starts_with(b"{") || line.priority != self.priority {
@@ -73,7 +82,8 @@ impl Entry {
             return line.text[0].is_ascii_alphabetic() || line.text[0] == b'_';
         }
 
-        STACK_LINE.is_match(line.text) && *self.is_failure.get_or_insert_with(|| level(&self.text) >= Level::Warning)
+        let is_stack = STACK_LINE.is_match(line.text) || (!self.has_frames && STACK_START.is_match(line.text));
+        is_stack && *self.is_error.get_or_insert_with(|| level(&self.text) == Level::Error)
     }
 }
 

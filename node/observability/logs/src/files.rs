@@ -535,6 +535,7 @@ impl Splitter {
         let Some(part) = container::parse(line) else {
             return sink.push(self.at, RawLine::DEFAULT_PRIORITY, line);
         };
+        sink.set_stream(part.is_stderr);
         let (started, joined) = &mut self.parts[usize::from(part.is_stderr)];
         if joined.is_empty() {
             // A time in the future would keep the line from expiring.

@@ -24,16 +24,16 @@ const MAX_LEVEL_OFFSET: usize = 160;
 
 /// A level in upper case, also after a color escape; one in brackets or before a colon; or the letter of klog.
 static LEVEL_WORD: LazyLock<Regex> = LazyLock::new(|| {
-    let words = "TRACE|DEBUG|DBG|INFO|INF|NOTICE|WARNING|WARN|WRN|ERROR|ERR|SEVERE|CRITICAL|CRIT|FATAL|PANIC|EMERGENCY|EMERG|ALERT";
+    let words = "TRACE|DEBUG|DBG|INFO|INF|NOTICE|WARNING|WARN|WRN|ERROR|ERRO|ERR|FATA|SEVERE|CRITICAL|CRIT|FATAL|PANIC|EMERGENCY|EMERG|ALERT";
     let any_case = format!(r"(?:\[|\[\w+:|^|\t)((?i:{words}))(?: *\]|[:\t])");
     Regex::new(&format!(r"(?-u)(?:\b|\[[0-9;]*m)({words})\b|{any_case}|^([IWEF])\d{{4}} ")).expect("a valid expression")
 });
 /// What runtimes print when a program crashes.
 static CRASH: LazyLock<Regex> = LazyLock::new(|| {
-    let starts =
-        r"Traceback \(most recent|Exception in thread |Unhandled exception|fatal error: |thread '.*panicked at ";
-    let exception = r"[\w.$]*(?:Error|Exception)(?::|$)";
-    Regex::new(&format!("^(?:{starts}|{exception})|PHP (?:Fatal|Parse) error")).expect("a valid expression")
+    let starts = r"Traceback \(most recent|Exception in thread |Unhandled exception|fatal error: |Fatal Python error|fail: |thread '.*panicked at ";
+    let exception = r"[\w.$]*(?:Error|Exception)(?::|$| \[)";
+    Regex::new(&format!("^(?:{starts}|{exception})|PHP (?:Fatal|Parse) error|http: panic serving"))
+        .expect("a valid expression")
 });
 /// A pair of logfmt, also inside of other text.
 static PAIR: LazyLock<Regex> = LazyLock::new(|| {
@@ -70,8 +70,8 @@ impl Level {
             "trace" | "debug" | "dbg" | "verbose" | "fine" | "d" => Self::Debug,
             "info" | "inf" | "information" | "notice" | "i" => Self::Info,
             "warning" | "warn" | "wrn" | "w" => Self::Warning,
-            "error" | "err" | "eror" | "severe" | "critical" | "crit" | "alert" | "emerg" | "emergency" | "fatal"
-            | "panic" | "dpanic" | "e" | "f" => Self::Error,
+            "error" | "erro" | "fata" | "err" | "eror" | "severe" | "critical" | "crit" | "alert" | "emerg"
+            | "emergency" | "fatal" | "panic" | "dpanic" | "e" | "f" => Self::Error,
             _ => return None,
         })
     }
@@ -179,7 +179,7 @@ impl RawLine<'_> {
             fields.add_pairs(first_line);
             let level = fields.level.or_else(|| self.level_of_priority()).or_else(|| level_of_words(first_line));
             fields.add_pairs(further_lines);
-            fields.level = level;
+            fields.level = level.or_else(|| has_stack_frames(further_lines).then_some(Level::Error));
             message.to_owned()
         };
         let level = fields.level.or_else(|| self.level_of_priority()).unwrap_or(Level::Info);
@@ -192,14 +192,20 @@ impl RawLine<'_> {
     }
 }
 
+fn has_stack_frames(lines: &str) -> bool {
+    lines.contains("\n\tat ") || lines.contains("\n    at ")
+}
+
+/// Words in a URL or in quotes do not count: they may come from a client.
 fn level_of_words(text: &str) -> Option<Level> {
     let start = &text[..text.floor_char_boundary(MAX_LEVEL_OFFSET)];
     let is_in_url = |at: usize| {
         start[..at].rsplit([' ', '\t']).next().is_some_and(|word| word.starts_with('/') || word.contains('?'))
     };
 
+    let is_quoted = |at: usize| start[..at].matches('"').count() % 2 == 1;
     let mut words = LEVEL_WORD.captures_iter(start).filter_map(|groups| groups.iter().skip(1).flatten().next());
-    match words.find(|word| !is_in_url(word.start())) {
+    match words.find(|word| !is_in_url(word.start()) && !is_quoted(word.start())) {
         Some(word) => Level::of_name(word.as_str()),
         None => CRASH.is_match(start).then_some(Level::Error),
     }
@@ -352,6 +358,11 @@ mod tests {
             ("[10:00:00 UTC] PHP Fatal error:  Allowed memory size exhausted", Level::Error),
             ("Exception in thread \"main\" java.lang.StackOverflowError", Level::Error),
             ("TypeError: cart is undefined", Level::Error),
+            ("AssertionError [ERR_ASSERTION]: no", Level::Error),
+            ("Fatal Python error: Segmentation fault", Level::Error),
+            ("ERRO[0000] no disk", Level::Error),
+            ("second line of a message\n\tat Shop.pay(Shop.java:1)", Level::Error),
+            ("\"TRACE / HTTP/1.1\" 405 0 \"-\" \"DEBUG bot\"", Level::Info),
             ("10:00 [warning  ] slow", Level::Warning),
             ("[10:00] app.EMERGENCY: no disk", Level::Error),
             (r#"{"message":"a","level":200,"level_name":"INFO"}"#, Level::Info),

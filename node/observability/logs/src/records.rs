@@ -298,6 +298,7 @@ pub(crate) struct Sink<'a> {
     service: &'a str,
     /// The entry that the next line may continue. It is stored at the end of the poll at the latest.
     entry: Entry,
+    is_stderr: bool,
     pub(crate) now: u64,
     /// Work done, in bytes.
     pub(crate) cost: usize,
@@ -309,7 +310,7 @@ pub(crate) struct Sink<'a> {
 
 impl<'a> Sink<'a> {
     pub(crate) fn new(records: &'a Records, service: &'a str, now: u64, max_cost: usize) -> Self {
-        Self { records, service, entry: Entry::default(), now, cost: 0, max_cost, has_moved: false }
+        Self { records, service, entry: Entry::default(), is_stderr: false, now, cost: 0, max_cost, has_moved: false }
     }
 
     /// Takes a line, unless it is empty.
@@ -334,6 +335,13 @@ impl<'a> Sink<'a> {
         } else {
             self.end_entry();
             self.entry.start(at, priority, &text);
+        }
+    }
+
+    /// The next lines are of this stream of a container. An entry has the lines of only one.
+    pub(crate) fn set_stream(&mut self, is_stderr: bool) {
+        if std::mem::replace(&mut self.is_stderr, is_stderr) != is_stderr {
+            self.end_entry();
         }
     }
 

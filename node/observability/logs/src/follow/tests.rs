@@ -308,6 +308,22 @@ fn stack_trace_is_one_entry_with_the_line_that_reports_it() {
 }
 
 #[test]
+fn unrelated_lines_are_not_joined_to_a_stack_trace() {
+    let java = "java.io.IOException: closed\n\tat Shop.pay(Shop.java:1)";
+    let python = "Traceback (most recent call last):\n  File \"a.py\", line 1\nKeyError: 1";
+    let chained = format!("{python}\nDuring handling of the above exception, another exception occurred:\n{python}");
+    let entries = [java, java, "WARNING disk is full", python, &chained];
+
+    let host = Host::started(&["log/a"]);
+    host.write("log/a", entries.join("\n") + "\n");
+    assert_eq!(host.texts_after(3), entries);
+
+    let at = jiff::Timestamp::now();
+    host.write("log/a", format!("{at} stderr F Traceback (most recent call last):\n{at} stdout F GET /x 200\n"));
+    assert!(host.texts_after(3).contains(&"GET /x 200".to_owned()));
+}
+
+#[test]
 fn colored_line_is_found_by_the_text_that_one_sees() {
     let host = Host::started(&["log/a"]);
     host.write("log/a", format!("\x1b[1;31mdeclined\x1b[0m \x1b[36mtrace_id\x1b[m=\x1b[35m{TRACE}\x1b[0m\n"));
