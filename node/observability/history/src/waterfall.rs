@@ -140,21 +140,30 @@ impl Trace {
     }
 }
 
-/// The parent of each span. A program with spans of its own replaces the parent id; its calls then belong to the request
-/// that it was serving at that time.
+/// The parent of each span. Programs do not pass on the span ids of agents, so a call belongs to a request that its program was
+/// serving at that time. Among several, it is the one whose parent id the program has copied, or else one that outlasts the call.
 fn parents(spans: &[Span]) -> Vec<Option<usize>> {
     let by_id: BTreeMap<&str, usize> =
         spans.iter().zip(0..).filter_map(|(span, at)| Some((span.span_id.as_deref()?, at))).collect();
     let serving = |call: &Span| {
         let is_serving = |span: &Span| {
-            let is_program = span.destination == call.source || call.source == crate::UNKNOWN;
+            let may_be_program = call.source == crate::UNKNOWN && span.destination != call.destination;
+            let is_program = span.destination == call.source || may_be_program;
             span.is_inbound()
                 && span.node == call.node
                 && is_program
                 && (0.0..=span.latency).contains(&seconds(span.time, call.time))
                 && span.parent_id != call.span_id
         };
-        spans.iter().rposition(is_serving).filter(|_| !call.is_inbound() && call.parent_id.is_some())
+        let fit = |span: &Span| {
+            let sent = span.parent_id.as_deref().and_then(|id| by_id.get(id));
+            let is_copied = sent.is_some_and(|sent| spans[*sent].parent_id == call.parent_id);
+            (is_copied, seconds(span.time, call.time) + call.latency <= span.latency)
+        };
+
+        let candidates = spans.iter().enumerate().filter(|(_, span)| is_serving(span));
+        let (best, _) = candidates.max_by_key(|(_, span)| fit(span))?;
+        (!call.is_inbound() && call.parent_id.is_some()).then_some(best)
     };
     spans
         .iter()
@@ -295,6 +304,20 @@ mod tests {
         let mut spans = chain(0);
         spans[1].parent_id = Some("own".to_owned());
         assert_eq!(bars(&Trace::new(spans).unwrap()), ["0 0 100", "1 10 80", "2 20 40", "3 30 20"]);
+    }
+
+    #[test]
+    fn parallel_requests_keep_their_own_calls() {
+        let request = |client: u8, id: u8, at: i32| {
+            [
+                span("a", "outbound", (crate::UNKNOWN, "front"), [id, client], [at, 100]),
+                span("a", "inbound", (crate::UNKNOWN, "front"), [id + 1, id], [at + 1, 90]),
+                span("a", "outbound", ("front", "cart"), [id + 2, client], [at + 20, 30]),
+            ]
+        };
+
+        let trace = Trace::new([request(100, 10, 0), request(101, 20, 5)].concat()).unwrap();
+        assert_eq!(bars(&trace), ["0 0 100", "1 1 90", "2 20 30", "0 5 100", "1 6 90", "2 25 30"]);
     }
 
     #[test]
