@@ -860,6 +860,22 @@ mod tests {
     }
 
     #[test]
+    fn event_streams_do_not_hide_timeouts() {
+        let with_streams = |mesh: &mut Simulation| {
+            healthy(mesh);
+            mesh.call("a", "front", "b", "orders", &requests(4, 2_000));
+        };
+        let mut mesh = Simulation::new(&[("a", &["front"]), ("b", &["orders"]), ("c", &["orders"]), ("d", &["db"])]);
+        mesh.run(60, with_streams);
+        mesh.run(10, |mesh| {
+            with_streams(mesh);
+            time_out(mesh, 6);
+        });
+
+        assert!(mesh.merged().stats().headline.unwrap().starts_with("orders lets 20 % of requests time out"));
+    }
+
+    #[test]
     fn lost_hedges_and_long_polls_of_a_stopping_client_are_no_problem() {
         let mut mesh = shop();
         for second in 0..30 {

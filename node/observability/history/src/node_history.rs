@@ -86,6 +86,8 @@ pub struct Sample<'a> {
     pub counts: Counts,
     /// Finished streams among the requests. They do not count as slow.
     pub streams: u64,
+    /// Abandoned requests that had waited no longer than served ones do.
+    pub left_early: u64,
     /// Requests, connections and flows that are open now.
     pub open: u64,
     /// Requests that wait for the beginning of their response.
@@ -444,7 +446,11 @@ struct RouteHistory {
 }
 
 impl RouteHistory {
-    fn add_second(&mut self, second: u64, Sample { protocol, mut counts, streams, open, waiting, .. }: Sample<'_>) {
+    fn add_second(
+        &mut self,
+        second: u64,
+        Sample { protocol, mut counts, streams, left_early, open, waiting, .. }: Sample<'_>,
+    ) {
         (self.protocol, self.open, self.waiting) =
             (Some(protocol), open, waiting.saturating_sub(self.parked[0].min(self.parked[1])));
         let slow_after = self.usual(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN));
@@ -452,7 +458,10 @@ impl RouteHistory {
         // Requests that were given up belong to a hang, which may be over by now.
         counts.slow = late.saturating_sub(counts.cancelled);
         self.add_symptoms(second, &counts);
-        let timed_out = late.min(counts.abandoned);
+
+        // If a third of the clients leave, it does not matter that long polls wait longer.
+        let is_mass = counts.abandoned >= 2 && counts.abandoned.saturating_mul(3) >= counts.requests;
+        let timed_out = counts.abandoned.saturating_sub(if is_mass { 0 } else { left_early });
         if timed_out > 0 && timed_out.saturating_mul(ABANDONED_ONE_OF) >= counts.requests {
             self.abandoned.hit(second, timed_out);
         }
@@ -494,11 +503,7 @@ impl RouteHistory {
         let number = second / BUCKET;
         self.buckets.push(number, &counts);
         let is_slow = self.slow.hits > 0 && self.slow.last / BUCKET == number && counts.slow * 20 >= counts.requests;
-        let has_timeouts = self.abandoned.hits > 0 && self.abandoned.last / BUCKET == number;
-        let is_new = |run: Run| second.saturating_sub(run.first) <= MAX_SLOW_SECONDS;
-        let is_unusual = (is_slow && is_new(self.slow)) || (has_timeouts && is_new(self.abandoned));
-
-        if !is_unusual && counts.failure_share() < 0.5 {
+        if (!is_slow || second.saturating_sub(self.slow.first) > MAX_SLOW_SECONDS) && counts.failure_share() < 0.5 {
             if number.is_multiple_of(USUAL_HALF_LIFE) && self.usual.samples() > 10 * MIN_USUAL_SAMPLES {
                 self.usual.latency =
                     Counts::pairs(self.usual.latency.as_chunks().0.iter().map(|[key, n]| (*key, n / 2)));

@@ -31,7 +31,7 @@ pub(crate) fn outbound(source: &str, destination: &str) -> RouteId {
 }
 
 pub(crate) const fn sample(id: &RouteId, counts: Counts) -> Sample<'_> {
-    Sample { id, protocol: Protocol::Http, counts, streams: 0, open: 0, waiting: 0 }
+    Sample { id, protocol: Protocol::Http, counts, streams: 0, left_early: 0, open: 0, waiting: 0 }
 }
 
 /// The first node asks.

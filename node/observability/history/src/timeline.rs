@@ -92,6 +92,7 @@ mod tests {
                 protocol: Protocol::Http,
                 counts: Counts { requests: *requests, ..Counts::default() },
                 streams: 0,
+                left_early: 0,
                 open: 0,
                 waiting: 0,
             });

@@ -144,6 +144,11 @@ pub struct Edge {
     pub(crate) received_retries: AtomicU64,
     /// Requests that the client cancelled before their response.
     cancelled: AtomicU64,
+    /// Abandoned requests that had waited no longer than served ones do, such as long polls.
+    left_early: AtomicU64,
+    /// The longest served request of this minute and of the last one with traffic, in microseconds. Streams that the client ends
+    /// do not count.
+    longest_served: [AtomicU64; 2],
     /// Requests whose duration says nothing about the service: streams and upgraded connections.
     pub(crate) streams: AtomicU64,
     /// Connections and flows that were refused before they counted as opened.
@@ -258,6 +263,8 @@ impl Edge {
             open_bytes: Mutex::default(),
             received_retries: AtomicU64::new(0),
             cancelled: AtomicU64::new(0),
+            left_early: AtomicU64::new(0),
+            longest_served: Default::default(),
             streams: AtomicU64::new(0),
             unopened: AtomicU64::new(0),
             failed_connections: AtomicU64::new(0),
@@ -339,6 +346,21 @@ impl Edge {
         counter.fetch_add(1, Relaxed);
     }
 
+    /// Tells clients that time out from those that leave early.
+    #[inline]
+    pub(crate) fn on_wait(&self, result: CallResult, wait: Duration) {
+        let [current, last] = &self.longest_served;
+        let wait = micros(wait);
+
+        match result {
+            CallResult::Served if wait > current.load(Relaxed) => _ = current.fetch_max(wait, Relaxed),
+            CallResult::Abandoned if wait <= current.load(Relaxed).max(last.load(Relaxed)).max(micros(MIN_SLOW)) => {
+                self.left_early.fetch_add(1, Relaxed);
+            }
+            _ => {}
+        }
+    }
+
     /// Reads these counters from now on, until [`Self::unfollow`] with the same key.
     pub(crate) fn follow(&self, key: usize, live: LiveBytes) {
         self.open_bytes.lock().open.insert(key, live);
@@ -401,6 +423,11 @@ impl Edge {
             return None;
         }
         self.kept_traces.store(0, Relaxed);
+        if second / 60 != sampled.second / 60 {
+            let [current, last] = &self.longest_served;
+            last.store(current.swap(0, Relaxed), Relaxed);
+        }
+
         let (totals, streams) = (self.counts(bytes), self.streams.load(Relaxed));
         let before = std::mem::replace(&mut *sampled, Sampled { totals, streams, checksum, second });
         Some(Sample {
@@ -408,6 +435,7 @@ impl Edge {
             protocol: Protocol::ALL[usize::from(self.protocol.load(Relaxed))],
             counts: sampled.totals.since(&before.totals),
             streams: streams - before.streams,
+            left_early: self.left_early.swap(0, Relaxed),
             open,
             waiting: self.waiting.load(Relaxed),
         })

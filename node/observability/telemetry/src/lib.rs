@@ -443,6 +443,9 @@ fn count_result(edge: &Edge, record: &RequestRecord, details: &Details<'_>) -> C
     let result = CallResult::of(record);
     if let Some(method) = &record.method {
         edge.on_request(method, call_result::status(record), record.endpoint.is_some(), record.duration);
+        if record.status != 101 && (record.error.is_none() || result == CallResult::Abandoned) {
+            edge.on_wait(result, record.duration);
+        }
     }
 
     if let Some(error) = record.error {

@@ -59,16 +59,21 @@ impl EdgeStats {
             dst: edge.key.dst_label(),
             requests,
             failed,
-            success: edge.since_start().success(),
+            success: with_withdrawn(edge.since_start()).success(),
             retries: edge.retries(),
             rps: history.window(&edge.id, RATE_SECONDS).requests as f64 / uptime.clamp(1, RATE_SECONDS) as f64,
             p50: latency(0.5),
             p99: latency(0.99),
-            recent,
+            recent: with_withdrawn(recent),
             connections: edge.connections(),
             open_connections: edge.open_connections(),
         }
     }
+}
+
+/// Inbound rows describe attempts: one that the calling node withdrew was not served here.
+fn with_withdrawn(counts: Counts) -> Counts {
+    Counts { abandoned: counts.cancelled, ..counts }
 }
 
 #[cfg(test)]
@@ -78,7 +83,7 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::EdgeKey;
+    use crate::{CallResult, EdgeKey};
 
     fn edge() -> Edge {
         Edge::new(EdgeKey { direction: Direction::Outbound, src: None, dst: "orders".parse().ok() })
@@ -107,6 +112,33 @@ mod tests {
         );
         let stats = stats_at(&mut history, &edge, 71);
         assert_eq!((stats.requests, stats.rps, stats.p50), (150, 0.0, None));
+    }
+
+    #[test]
+    fn withdrawn_attempts_lower_the_success_of_their_host_only() {
+        let edge = Edge::new(EdgeKey { direction: Direction::Inbound, src: None, dst: "orders".parse().ok() });
+        serve(&edge, 1, 200, 1);
+        serve(&edge, 1, 499, 1);
+        edge.on_result(CallResult::Withdrawn, false);
+
+        let stats = stats_at(&mut History::new(0, 1 << 20), &edge, 1);
+        assert_eq!((stats.success, stats.recent.success()), (Some(0.5), Some(0.5)));
+        assert_eq!(edge.since_start().abandoned, 0);
+    }
+
+    #[test]
+    fn client_leaves_early_if_longer_requests_were_served_lately() {
+        let edge = edge();
+        let left_early = |second: u64, millis: u64| {
+            serve(&edge, 1, 499, millis);
+            edge.on_wait(CallResult::Abandoned, Duration::from_millis(millis));
+            edge.sample(second).unwrap().left_early
+        };
+        assert_eq!([left_early(1, 5), left_early(2, 3_000)], [1, 0]);
+
+        edge.on_wait(CallResult::Served, Duration::from_secs(5));
+        assert_eq!([left_early(3, 3_000), left_early(4, 6_000)], [1, 0]);
+        assert_eq!([60, 120, 121].map(|second| left_early(second, 3_000)), [1, 1, 0]);
     }
 
     #[test]
