@@ -22,8 +22,8 @@ WAYS = {"pod": ("shop", "http://{}.mesh", "default.shop"), "gateway": ("default"
 # Options of curl. TCP has services of its own; routes, faults and headers do not apply to them.
 PROTOCOLS = {"http1": "", "http2": "--http2-prior-knowledge", "grpc": "--http2-prior-knowledge -H content-type:application/grpc"}
 SERVICES = ["plain", "guarded", "limited", "faulty", "routed", "canary", "tcp-plain", "tcp-guarded", "tcp-limited"]
-# The other services use 8101. At the same address, they would inherit the policy.
-PORTS = {"canary": 8102, "guarded": 8103, "tcp-guarded": 8103, "routed": 8103}
+# The other services use 8101. At the same address, they would inherit the policy and the quotas.
+PORTS = {"canary": 8102, "guarded": 8103, "tcp-guarded": 8103, "routed": 8103, "limited": 8104, "tcp-limited": 8104}
 DOCUMENTS = """
 apiVersion: starling/v1
 kind: AuthorizationPolicy
@@ -69,7 +69,7 @@ def curl(way: str, name: str, path: str = "/open", options: str = "") -> str:
 
 def set_up(mesh: Mesh) -> None:
     (mesh.files / "server.py").write_text(SERVER)
-    for port, program in ((8101, "stable"), (8102, "canary"), (8103, "stable")):
+    for port, program in ((8101, "stable"), (8102, "canary"), (8103, "stable"), (8104, "stable")):
         mesh.run(f"setsid python3 {mesh.files}/server.py {port} {program} >/dev/null 2>&1 &")
         mesh.until(f"curl -sf http://127.0.0.1:{port}/")
 
