@@ -37,7 +37,7 @@ use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, inventory, mesh_history, node_metrics, quotas, reports, routes, service_reports};
+use crate::{certificates, inventory, node_metrics, quotas, reports, routes, search, service_reports};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -279,11 +279,11 @@ impl Source for AdminApi {
     }
 
     async fn requests(&self, query: RequestsQuery) -> Found<Span> {
-        self.search(|state| mesh_history::search_requests(state, query)).await
+        self.search(|state| search::requests(state, query)).await
     }
 
     async fn logs(&self, query: LogsQuery) -> Found<LogLine> {
-        self.search(move |state| mesh_history::search_logs(state, &query)).await
+        self.search(move |state| search::logs(state, &query)).await
     }
 
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {

@@ -24,6 +24,7 @@ mod registry;
 mod reload;
 mod reports;
 mod routes;
+mod search;
 mod service_reports;
 mod start_gate;
 mod state;
