@@ -7,11 +7,11 @@ groups:
         expr: starling:failure_ratio:rate1h > 14.4 * 0.001 and starling:failure_ratio:rate5m > 14.4 * 0.001
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.dst }} fail."
-          description: "Run `starling why {{ $labels.dst }}`."
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.dst }} fail or time out."
+          description: "Run `starling stat --mesh`, and `starling stat {{ $labels.dst }} --by status`."
       - alert: StarlingRequestsFail
         expr: |
-          sum by (dst, error) (starling:errors:rate5m{direction="outbound",error=~"no-such-service|no-endpoint|deadline-exceeded|overloaded"}) > 0
+          sum by (dst, error) (starling:errors:rate5m{direction="outbound",error=~"no-such-service|no-endpoint|upstream-connect|deadline-exceeded|overloaded"}) > 0
         labels: { severity: warning }
         annotations:
           summary: "Requests to {{ $labels.dst }} fail with {{ $labels.error }} in spite of retries."
@@ -22,6 +22,15 @@ groups:
         annotations:
           summary: "Calls of {{ $labels.src }} to {{ $labels.dst }} are refused."
           description: "Check the authorization policies, and the services in the certificate of the caller's node."
+      # One client over its limit is normal. Connections are no requests, so each refused one counts.
+      - alert: StarlingQuotaRefuses
+        expr: |
+          sum by (dst) (starling:errors:rate5m{direction="outbound",error="quota"}) > 0
+          unless sum by (dst) (starling:errors:rate5m{direction="outbound",error="quota"}) < 0.05 * sum by (dst) (starling:requests:rate5m)
+        labels: { severity: warning }
+        annotations:
+          summary: "A quota refuses many calls to {{ $labels.dst }}."
+          description: "Run `starling usage {{ $labels.dst }}`."
       - alert: StarlingPeersRefused
         expr: rate(starling_refused_total[5m]) > 0 or rate(starling_quic_refused_total{reason!="noise"}[5m]) > 0
         for: 10m

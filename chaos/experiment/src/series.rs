@@ -69,6 +69,7 @@ impl CallSeries {
     pub(crate) fn add(&mut self, start: u64, counts: &Counts, failure: Option<String>) {
         let slot = self.slots.entry(start).or_default();
         slot.counts.add(counts);
+        slot.counts.count_cancelled_as_abandoned();
         slot.failure = slot.failure.take().or(failure);
     }
 
@@ -84,12 +85,13 @@ impl CallSeries {
         let phase = self.slots.keys().next().map_or(0, |start| start % self.width);
         let slots = (period.end.saturating_sub(phase) / self.width)
             .saturating_sub(period.start.saturating_sub(phase).div_ceil(self.width));
-        let (calls, failed) = (sum.calls(), failures(&sum));
+        let calls = sum.calls();
+        let failed = sum.unsuccessful();
         Figures {
             calls,
             failed,
             retries: sum.retries,
-            success: (calls > 0).then(|| (calls - failed) as f64 / calls as f64),
+            success: sum.success(),
             rate: calls as f64 * 1e3 / (slots.max(1) * self.width) as f64,
             p99: sum.quantile(0.99).map(|p99| p99.as_secs_f64()),
         }
@@ -97,7 +99,7 @@ impl CallSeries {
 
     /// The start and the cause of each slot with a failure.
     pub(crate) fn failures(&self, period: &Range<u64>) -> impl DoubleEndedIterator<Item = (u64, String)> {
-        self.within(period).filter(|(_, slot)| failures(&slot.counts) > 0).map(|(start, slot)| {
+        self.within(period).filter(|(_, slot)| slot.counts.unsuccessful() > 0).map(|(start, slot)| {
             let of_mesh =
                 || slot.counts.errors().max_by_key(|(_, count)| *count).map(|(code, _)| code.as_str().to_owned());
             let other = if slot.counts.failures() > 0 { "status 5xx of the program" } else { "the caller gave up" };
@@ -114,10 +116,6 @@ impl CallSeries {
         let starts = period.start..(period.end + 1).saturating_sub(self.width).max(period.start);
         self.slots.range(starts).map(|(start, slot)| (*start, slot))
     }
-}
-
-fn failures(counts: &Counts) -> u64 {
-    counts.failures().saturating_add(counts.cancelled).saturating_add(counts.refused()).min(counts.calls())
 }
 
 #[cfg(test)]
@@ -143,5 +141,14 @@ mod tests {
         series.add(0, &Counts { requests: 4, cancelled: 1, ..Counts::default() }, None);
         assert_eq!(series.figures(&(0..1_000)).success, Some(0.75));
         assert_eq!(series.failures(&(0..1_000)).next(), Some((0, "the caller gave up".to_owned())));
+    }
+
+    #[test]
+    fn calls_over_a_quota_are_unsuccessful() {
+        let mut series = Series::new(1_000);
+        series.add(0, &starling_history::testing::errors(3, starling_proto::ErrorCode::Quota), None);
+
+        assert_eq!(series.figures(&(0..1_000)).success, Some(0.0));
+        assert_eq!(series.failures(&(0..1_000)).next(), Some((0, "quota".to_owned())));
     }
 }

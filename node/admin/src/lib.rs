@@ -1,11 +1,13 @@
 //! The admin API of a node: its reports and its client. The server is in `starling-admin-server`.
 
+mod breakdown;
 mod client;
 mod fan_out;
 mod report;
 mod search;
 mod tunnel;
 
+pub use breakdown::{BREAKDOWN_PATH, BreakdownQuery, PATHS_PATH};
 pub use client::{Client, ClientError, SharedSigner};
 pub use fan_out::{FanOut, Timed};
 pub use report::direct::{DirectCallReport, DirectCallsReport};

@@ -24,7 +24,7 @@ use starling_admin::{
 };
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
-use starling_history::Span;
+use starling_history::{Dimension, NodeBreakdown, Span};
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
@@ -126,6 +126,31 @@ impl AdminApi {
                     None => (503, Bytes::new()),
                 }
             })
+        })
+    }
+
+    fn render_metrics(&self, format: MetricsFormat) -> String {
+        let view = self.state.membership.view().load_full();
+
+        self.state.proxy.telemetry.render_as(format, || {
+            node_metrics::describe();
+            for (state, count) in count_members(&view) {
+                metrics::gauge!("starling_members", "state" => state).set(count as f64);
+            }
+            self.state.with_status(node_metrics::publish_gossip);
+            node_metrics::publish_watchdog(&self.state.watchdog);
+            metrics::gauge!("starling_ready").set(f64::from(u8::from(self.state.is_ready().is_ok())));
+            metrics::gauge!("starling_clock_offset_seconds").set(self.state.clock.seconds());
+            for (reason, value) in node_metrics::quic_refusals(&self.state.tls) {
+                metrics::counter!("starling_quic_refused_total", "reason" => reason).absolute(value);
+            }
+            node_metrics::publish_connections(&self.state.tls);
+            node_metrics::publish_services(&self.state.proxy);
+            routes::publish_metrics(&self.state.proxy.routes.load());
+            quotas::publish_metrics(self.state.proxy.local_services.quotas());
+            certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
+            node_metrics::publish_documents(&self.state);
+            self.state.recorder.publish_metrics();
         })
     }
 }
@@ -282,6 +307,13 @@ impl Source for AdminApi {
         self.search(|state| search::requests(state, query)).await
     }
 
+    fn paths(&self, service: &ServiceName, seconds: u64) -> Vec<NodeBreakdown> {
+        let breakdowns = self.state.proxy.telemetry.breakdowns();
+        [false, true]
+            .map(|is_inbound| breakdowns.report(&service.to_string(), is_inbound, Dimension::Path, seconds))
+            .into()
+    }
+
     async fn logs(&self, query: LogsQuery) -> Found<LogLine> {
         self.search(move |state| search::logs(state, &query)).await
     }
@@ -313,29 +345,7 @@ impl Source for AdminApi {
     }
 
     fn metrics(&self, is_open_metrics: bool) -> String {
-        let view = self.state.membership.view().load_full();
-        let format = if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus };
-
-        self.state.proxy.telemetry.render_as(format, || {
-            node_metrics::describe();
-            for (state, count) in count_members(&view) {
-                metrics::gauge!("starling_members", "state" => state).set(count as f64);
-            }
-            self.state.with_status(node_metrics::publish_gossip);
-            node_metrics::publish_watchdog(&self.state.watchdog);
-            metrics::gauge!("starling_ready").set(f64::from(u8::from(self.state.is_ready().is_ok())));
-            metrics::gauge!("starling_clock_offset_seconds").set(self.state.clock.seconds());
-            for (reason, value) in node_metrics::quic_refusals(&self.state.tls) {
-                metrics::counter!("starling_quic_refused_total", "reason" => reason).absolute(value);
-            }
-            node_metrics::publish_connections(&self.state.tls);
-            node_metrics::publish_services(&self.state.proxy);
-            routes::publish_metrics(&self.state.proxy.routes.load());
-            quotas::publish_metrics(self.state.proxy.local_services.quotas());
-            certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
-            node_metrics::publish_documents(&self.state);
-            self.state.recorder.publish_metrics();
-        })
+        self.render_metrics(if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus })
     }
 
     async fn check(&self) -> Vec<CheckReport> {
@@ -497,7 +507,7 @@ impl AdminThread {
     /// Serves the admin API until `stop`. `background` runs on the same thread, which ends after it.
     pub(crate) fn start(
         server: Server,
-        source: Arc<dyn Source>,
+        source: Arc<AdminApi>,
         exporter: Exporter,
         background: impl Future<Output = ()> + Send + 'static,
         stop: CancellationToken,
@@ -506,8 +516,8 @@ impl AdminThread {
         let until = stop.clone();
         let serve = async move {
             let background = tokio::spawn(background);
-            let export = exporter.run(|| source.metrics(true), &until);
-            if let (Err(error), ()) = tokio::join!(server.serve(Arc::clone(&source), until.clone()), export) {
+            let export = exporter.run(|| source.render_metrics(MetricsFormat::Otlp), &until);
+            if let (Err(error), ()) = tokio::join!(server.serve(Arc::clone(&source) as _, until.clone()), export) {
                 tracing::error!(%error, "the admin API has stopped");
             }
             let _ = background.await;

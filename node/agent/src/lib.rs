@@ -196,7 +196,7 @@ impl Node {
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let save_vips = vips.keep_persisted(stop.clone());
         let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips) };
-        let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api) as _, exporter, background, stop.clone());
+        let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api), exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);
         Ok(Self {

@@ -1,6 +1,5 @@
 //! This node's part in queries of the whole mesh: its own report, and what it knows of members and services.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,13 +7,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message as _;
 use starling_admin_server::Members;
-use starling_balancing::{CircuitBreakerState, Cluster};
 use starling_config::Config;
 use starling_dashboard::RuleView;
 use starling_gossip::Certificate;
-use starling_history::{Catalog, Endpoint, Member, MissingReason, Query, Report, RouteReport, Service, UNKNOWN};
+use starling_history::{
+    Catalog, Dimension, Ejection, Endpoint, EndpointId, Member, MissingReason, Query, Report, RouteReport, Service,
+    UNKNOWN,
+};
 use starling_membership::{HistoryReader, RemoteReadError};
-use starling_proto::{VERSION_LABEL, clock};
+use starling_proto::{ServiceName, VERSION_LABEL, clock};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -25,6 +26,8 @@ use crate::{quotas, routes, service_reports};
 
 /// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
 const MAX_QUERIES: usize = 6;
+/// Maximum number of ejected endpoints in a report.
+const MAX_EJECTIONS: usize = 1_000;
 /// The report warns of a certificate that ends within this many seconds, and that no enroller will renew.
 const CERTIFICATE_WARNING: u64 = 2 * 86_400;
 
@@ -74,16 +77,52 @@ impl MeshHistory {
             let usage = quotas::usage(proxy.local_services.quotas(), &self.state.membership.view().load(), query);
             return Report { quota_usage: Some(usage), ..Report::default() };
         }
+        if let Some(service) = &query.breakdowns_of {
+            let breakdowns =
+                Dimension::PUBLIC.map(|by| proxy.telemetry.breakdowns().report(service, false, by, query.window));
+            return Report { breakdowns: breakdowns.into(), ..Report::default() };
+        }
+
         let mut report = proxy.telemetry.report(query, is_own);
         if query.series.is_some() || query.timeline.is_some() {
             return report;
         }
-        report.routes.iter_mut().for_each(|route| mark_edges(route, &config));
+
+        let default_service = proxy.attestor.load().default_service();
+        for route in &mut report.routes {
+            mark_edges(route, &config, default_service.as_ref());
+        }
+        report.ejections = self.ejections(&report.routes);
 
         // Older nodes keep only the last entry of each service, which should be a default port.
         let endpoints = proxy.local_services.all();
         let instances = endpoints.iter().rev().map(|endpoint| self.state.recorder.report_endpoint(endpoint, query));
         Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
+    }
+
+    /// Only those of services that this node calls now: without requests, a breaker never closes.
+    fn ejections(&self, routes: &[RouteReport]) -> Vec<Ejection> {
+        let active = routes.iter().filter(|route| !route.id.inbound && route.recent.calls() > 0);
+        let mut called: Vec<_> = active.map(|route| &route.id.pair.destination).collect();
+        called.dedup();
+
+        let clusters = self.state.proxy.clusters.load();
+        let now = Instant::now();
+        let entries = called
+            .iter()
+            .filter_map(|service| clusters.cluster(&service.parse().ok()?))
+            .flat_map(service_reports::entries);
+
+        let ejections = entries.filter_map(|(port, entry)| {
+            let seconds = port.ejected_for(entry, now)?.as_secs();
+            let endpoint = &**entry.endpoint();
+            Some(Ejection {
+                service: endpoint.key.service.to_string(),
+                endpoint: EndpointId::from(endpoint).to_string(),
+                seconds,
+            })
+        });
+        ejections.take(MAX_EJECTIONS).collect()
     }
 
     fn certificate_problem(&self) -> String {
@@ -100,7 +139,7 @@ impl MeshHistory {
 }
 
 /// Marks the calls that enter the mesh by an ingress, or leave it by an egress.
-fn mark_edges(route: &mut RouteReport, config: &Config) {
+fn mark_edges(route: &mut RouteReport, config: &Config, default_service: Option<&ServiceName>) {
     let pair = &route.id.pair;
     if route.id.inbound {
         route.is_plaintext =
@@ -113,17 +152,14 @@ fn mark_edges(route: &mut RouteReport, config: &Config) {
         if source == pair.source && services.any(|service| service.to_string() == pair.destination) {
             route.is_ingress = true;
             route.is_plaintext |= ingress.tls.is_empty();
+            if let (None, Some(service)) = (&ingress.source, default_service) {
+                route.sent_as = service.to_string();
+            }
         }
     }
 }
 
-fn service(instances: &[starling_proto::Endpoint], cluster: &Arc<Cluster>) -> Option<Service> {
-    let now = Instant::now();
-    let ejected: BTreeSet<_> = service_reports::entries(cluster)
-        .filter(|(port, entry)| matches!(port.snapshot(entry, now).breaker, CircuitBreakerState::Open(_)))
-        .map(|(_, entry)| &entry.endpoint().key)
-        .collect();
-
+fn service(instances: &[starling_proto::Endpoint]) -> Option<Service> {
     let first = instances.first()?;
     let mut service = Service { protocol: first.protocol.to_string(), port: first.port, ..Service::default() };
     for endpoint in instances.iter().flat_map(starling_proto::Endpoint::all_ports) {
@@ -131,7 +167,6 @@ fn service(instances: &[starling_proto::Endpoint], cluster: &Arc<Cluster>) -> Op
             _ if endpoint.is_standby() => Endpoint::Standby,
             _ if !endpoint.healthy => Endpoint::Unhealthy,
             _ if endpoint.draining => Endpoint::Draining,
-            _ if ejected.contains(&endpoint.key) => Endpoint::Ejected,
             _ => Endpoint::Ready,
         };
 
@@ -168,17 +203,15 @@ impl Members for MeshHistory {
             };
             (member.name.clone(), report)
         });
-        let clusters = proxy.clusters.load();
-        let services = view
-            .services
-            .iter()
-            .filter_map(|(name, instances)| Some((name.to_string(), service(instances, clusters.cluster(name)?)?)));
+        let services =
+            view.services.iter().filter_map(|(name, instances)| Some((name.to_string(), service(instances)?)));
         Catalog {
             mesh: proxy.identity.load().trust_domain().to_string(),
             node: self.state.config.load().node.name.clone(),
             is_captured: self.state.capture.is_resolving(),
             members: members.collect(),
             services: services.collect(),
+            faults: routes::injected_faults(&proxy.routes.load(), &view),
         }
     }
 

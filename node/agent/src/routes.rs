@@ -1,17 +1,20 @@
 //! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use metrics::{counter, gauge};
 use starling_admin::CheckReport;
 use starling_dashboard::{BackendView, MAX_RULES, RuleView};
 use starling_documents::{Period, Store, TrialDocument};
-use starling_history::{BackendCount, FaultCount, RouteCounts};
+use starling_gossip::View;
+use starling_history::{BackendCount, FaultCount, InjectedFault, RouteCounts};
 use starling_membership::Trials;
 use starling_proto::{RouteSettings, ServiceName};
 use starling_proxy::ProxyState;
-use starling_routes::{Backend, FAULT_KIND, Fault, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes};
+use starling_routes::{
+    Backend, FAULT_KIND, Fault, FaultAction, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
+};
 
 use crate::check::list;
 
@@ -48,7 +51,7 @@ pub(crate) fn apply(proxy: &ProxyState, table: RouteTable, trials: &Trials, stor
     for trial in used {
         let versions = without_trials.iter().chain([&table]).flat_map(RouteTable::routes);
         let parents = versions.filter(|route| route.name == trial.tried).flat_map(|route| &route.parents);
-        for service in parents.map(|parent| &parent.service).collect::<std::collections::BTreeSet<_>>() {
+        for service in parents.map(|parent| &parent.service).collect::<BTreeSet<_>>() {
             requests.entry(service.clone()).or_default().push(trials.requests(trial.id));
         }
     }
@@ -156,6 +159,45 @@ pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
         hits: fault.hits(),
     });
     RouteCounts { backends: backends.collect(), faults: faults.collect(), ..RouteCounts::default() }
+}
+
+/// The running faults, for the diagnosis.
+pub(crate) fn injected_faults(table: &RouteTable, view: &View) -> Vec<InjectedFault> {
+    let injected = |fault: &Fault| {
+        let sides = view.members.values().filter_map(|member| {
+            let side = fault.links.as_ref()?.side_of((&member.name, &member.zone))?;
+            Some((member.name.clone(), side))
+        });
+
+        InjectedFault {
+            name: Fault::label(&fault.name),
+            effect: fault.to_string(),
+            services: affected_services(table, fault),
+            callers: fault.from.clone(),
+            delays: fault.delays(),
+            aborts: matches!(fault.action, FaultAction::Abort(..) | FaultAction::Reset),
+            sides: sides.collect(),
+        }
+    };
+    table.running_faults().map(|fault| injected(fault)).collect()
+}
+
+/// The services for which requests count that a fault has hit: those that it names, and those of the rules that it acts on.
+fn affected_services(table: &RouteTable, fault: &Fault) -> BTreeSet<String> {
+    let mut services: Vec<_> = fault.services.iter().collect();
+
+    for (parent, routes) in table.services() {
+        for (route, _, rule) in routes.rules() {
+            let is_filter = route.name.namespace == fault.name.namespace
+                && rule.all_filters().any(|filter| matches!(filter, Filter::Fault(name) if *name == fault.name.name));
+            if is_filter || fault.services.contains(parent) {
+                services.push(parent);
+                services.extend(rule.backends.iter().map(|backend| &backend.service));
+            }
+        }
+    }
+
+    services.into_iter().map(ToString::to_string).collect()
 }
 
 /// The rules of a service for the dashboard, without counters.

@@ -16,6 +16,7 @@ use starling_proto::{
 use tracing::level_filters::LevelFilter;
 
 use super::default::{ADMIN_SOCKET, DATA_DIR, DNS_SUFFIX, GOSSIP_PORT, QUIC_PORT};
+use super::long_poll::{self, LongPoll};
 use super::problem::Source;
 use super::raw::{Raw, Value};
 use super::read::{Invalid, OFF, Read, invalid, is_off, text, unknown_word};
@@ -245,6 +246,8 @@ keys! {
         otlp_interval: Duration = schema::duration().default("60s").restart();
         /// Share of requests that are traced if the client has made no sampling decision.
         sampling: f64 = Type::new("0.0 to 1.0", read::fraction).default(0.01).restart();
+        /// Paths, and query parameters of GET requests, that mark [long polls](../guides/observability.md#streams-and-long-polls). Their wait is no latency, and cancelling them is no timeout.
+        long_polls: Vec<LongPoll> = schema::list("list of patterns", LongPoll::read).default(long_poll::DEFAULTS).restart();
         /// Let other members read the counts, latencies and events of this node. Paths, traces and log lines always need an auditor's key.
         share: bool = schema::boolean().default(true);
         /// Memory for the history of the last hour and for recent requests. Pairs of services that do not fit are merged into `other`.

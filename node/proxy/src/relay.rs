@@ -14,7 +14,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -54,6 +54,24 @@ pub(crate) enum Side {
     Client,
     /// It has accepted the connection.
     Server,
+}
+
+impl Side {
+    const fn other(self) -> Self {
+        match self {
+            Self::Client => Self::Server,
+            Self::Server => Self::Client,
+        }
+    }
+
+    /// Tells the response timer that this side has sent data.
+    pub(crate) fn on_data(self, bytes: usize, counts: &ByteCounts) {
+        match self {
+            _ if bytes == 0 => {}
+            Self::Client => counts.timer.on_client_data(Instant::now()),
+            Self::Server => counts.timer.on_server_data(Instant::now()),
+        }
+    }
 }
 
 /// Why a relay failed.
@@ -154,8 +172,8 @@ pub(crate) async fn relay(
         }
     });
     let result = {
-        let to_hop = relay_to_hop(&mut source, early, &mut hop_sink, counts, &activity);
-        let from_hop = relay_from_hop(&mut hop_source, &mut sink, counts, &activity);
+        let to_hop = relay_to_hop(side, &mut source, early, &mut hop_sink, counts, &activity);
+        let from_hop = relay_from_hop(side.other(), &mut hop_source, &mut sink, counts, &activity);
         let both = async {
             tokio::pin!(to_hop, from_hop);
             tokio::select! {
@@ -212,6 +230,7 @@ impl YieldCounter {
 }
 
 async fn relay_to_hop(
+    sender: Side,
     source: &mut impl Source,
     early: Bytes,
     hop_sink: &mut HopSink,
@@ -220,6 +239,7 @@ async fn relay_to_hop(
 ) -> Result<(), RelayError> {
     // In a replay, `early` has the bytes that the failed relay has counted.
     counts.sent.store(early.len() as u64, Ordering::Relaxed);
+    sender.on_data(early.len(), counts);
     activity.on_local_data();
     hop_sink.send(early).await.map_err(RelayError::Hop)?;
     let mut yield_counter = YieldCounter::default();
@@ -239,6 +259,7 @@ async fn relay_to_hop(
             return hop_sink.finish().await.map_err(RelayError::Hop);
         }
         counts.sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        sender.on_data(bytes.len(), counts);
         activity.on_local_data();
         yield_counter.add(bytes.len()).await;
         hop_sink.send(bytes).await.map_err(RelayError::Hop)?;
@@ -246,6 +267,7 @@ async fn relay_to_hop(
 }
 
 async fn relay_from_hop(
+    sender: Side,
     hop_source: &mut HopSource,
     sink: &mut impl Sink,
     counts: &ByteCounts,
@@ -264,6 +286,7 @@ async fn relay_from_hop(
             next = if has_room { hop_source.next().now_or_never() } else { None };
         }
         counts.received.fetch_add(bytes as u64, Ordering::Relaxed);
+        sender.on_data(bytes, counts);
         activity.is_last_local.store(false, Ordering::Relaxed);
         activity.on_data();
         yield_counter.add(bytes).await;

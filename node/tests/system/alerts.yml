@@ -10,6 +10,7 @@ tests:
       - { series: 'starling_requests_total{direction="outbound",src="web",dst="orders",status_class="5xx"}', values: 0+60x70 }
       - { series: 'starling_errors_total{direction="outbound",src="web",dst="orders",error="no-endpoint"}', values: _x68 2700 2700 2700 }
       - { series: 'starling_errors_total{direction="inbound",src="web",dst="orders",error="denied"}', values: 0+1x70 }
+      - { series: 'starling_errors_total{direction="outbound",src="web",dst="orders",error="quota"}', values: 0+6x70 }
       - { series: 'starling_refused_total{reason="refused"}', values: 0+1x70 }
       - { series: 'starling_check{check="dns"}', values: 1x70 }
       - { series: 'starling_certificate_expires_seconds{kind="node"}', values: 86400x70 }
@@ -42,6 +43,7 @@ tests:
           - { labels: '{alertname="StarlingErrorBudgetBurns"}', value: 1 }
           - { labels: '{alertname="StarlingRequestsFail"}', value: 1 }
           - { labels: '{alertname="StarlingRequestsRefused"}', value: 1 }
+          - { labels: '{alertname="StarlingQuotaRefuses"}', value: 1 }
           - { labels: '{alertname="StarlingPeersRefused"}', value: 1 }
           - { labels: '{alertname="StarlingCheckFails"}', value: 1 }
           - { labels: '{alertname="StarlingCertificateExpires"}', value: 1 }
@@ -121,3 +123,16 @@ tests:
         exp_samples:
           - { labels: '{dst="no-primary"}', value: 1 }
           - { labels: '{dst="no-standby"}', value: 1 }
+  - name: timeouts count as failures, and each agent counts once
+    interval: 1m
+    input_series:
+      - { series: 'starling_request_results_total{direction="outbound",dst="orders",instance="new",result="abandoned"}', values: 0+60x10 }
+      - { series: 'starling_request_results_total{direction="outbound",dst="orders",instance="new",result="stream"}', values: 0+60x10 }
+      - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="new",status_class="4xx"}', values: 0+120x10 }
+      - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="released",status_class="2xx"}', values: 0+60x10 }
+      - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="released",status_class="5xx"}', values: 0+60x10 }
+    promql_expr_test:
+      - expr: starling:failure_ratio:rate5m
+        eval_time: 10m
+        exp_samples:
+          - { labels: 'starling:failure_ratio:rate5m{dst="orders"}', value: 0.5 }

@@ -72,7 +72,7 @@ impl Node {
             let samples = self.routes.iter().map(|(id, service)| {
                 let (protocol, open) = if *service == DATABASE { (Protocol::Tcp, 9) } else { (Protocol::Http, 0) };
                 let counts = if second % STEP == 0 { self.traffic(*service, second) } else { Counts::default() };
-                Sample { id, protocol, counts, streams: 0, left_early: 0, open, waiting: 0 }
+                Sample { id, protocol, counts, overdue: Vec::new(), left_early: 0, open, waiting: 0 }
             });
             let samples: Vec<_> = samples.collect();
             self.history.tick(second, samples);

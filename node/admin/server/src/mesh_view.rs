@@ -11,8 +11,8 @@ use prost::Message as _;
 use starling_admin::FanOut;
 use starling_dashboard::{Charts, PageQuery, RuleView, Selection, View, add_counts};
 use starling_history::{
-    CallersReport, Catalog, FaultsReport, HOUR, MemberState, Mesh, Missing, MissingReason, Query, QuotaQuery, Report,
-    Response, SeriesQuery, TimelineQuery, TimelineReport, UsageReport,
+    BreakdownReport, CallersReport, Catalog, Dimension, FaultsReport, HOUR, MemberState, Mesh, Missing, MissingReason,
+    Query, QuotaQuery, Report, Response, SeriesQuery, TimelineQuery, TimelineReport, UsageReport,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -65,6 +65,8 @@ pub struct MeshView {
     charts: Cache<Vec<u8>, Arc<Charts>>,
     shown_charts: Cache<PageQuery, [Arc<Charts>; 2]>,
     route_counts: Cache<String, Arc<Responses>>,
+    /// By service and period.
+    breakdowns: Cache<(String, u64), Arc<Responses>>,
     usages: Cache<QuotaQuery, UsageReport>,
     /// With the time of the mesh that each shows.
     pages: Cache<(PageQuery, u64), Bytes>,
@@ -82,6 +84,7 @@ impl MeshView {
             charts: Cache::default(),
             shown_charts: Cache::default(),
             route_counts: Cache::default(),
+            breakdowns: Cache::default(),
             usages: Cache::default(),
             pages: Cache::default(),
             page_ttl: Mutex::new(RESULT_TTL),
@@ -118,6 +121,21 @@ impl MeshView {
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
         self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
+    }
+
+    /// The requests to a service in the last `seconds`, by one of [`Dimension::PUBLIC`].
+    pub async fn breakdown(&self, service: &str, by: Dimension, seconds: u64) -> BreakdownReport {
+        let window = seconds.clamp(1, HOUR);
+        let ask = async {
+            // Any local program can ask for any service.
+            let _turn = self.other_periods.lock().await;
+            let query = Query { window, breakdowns_of: Some(service.to_owned()), ..Query::default() };
+            Arc::new(self.ask_members(&self.members.catalog(), query).await)
+        };
+
+        let ttl = *self.page_ttl.lock();
+        let (responses, missing) = &*self.breakdowns.get((service.to_owned(), window), ttl, ask).await;
+        BreakdownReport::of_responses(by, responses, missing.clone())
     }
 
     /// The faults on all members.
@@ -188,6 +206,7 @@ impl MeshView {
         self.route_counts.sweep(ROUTE_COUNTS_TTL);
         self.usages.sweep(Duration::ZERO);
         self.pages.sweep(ttl);
+        self.breakdowns.sweep(ttl);
     }
 
     async fn ask_all(&self, window: u64) -> Arc<Mesh> {

@@ -15,12 +15,12 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_admin::{
-    DocumentsPart, ErrorResponse, ForceLeaveError, InstancePortReport, KeyringError, LOGS_PATH, REQUESTS_PATH,
-    ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
+    BREAKDOWN_PATH, BreakdownQuery, DocumentsPart, ErrorResponse, ForceLeaveError, InstancePortReport, KeyringError,
+    LOGS_PATH, REQUESTS_PATH, ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
 };
 use starling_dashboard::{CONTENT_SECURITY_POLICY, FILES, PageQuery};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
-use starling_history::{HOUR, QuotaQuery, TimelineQuery};
+use starling_history::{Dimension, HOUR, QuotaQuery, TimelineQuery};
 use starling_proto::ServiceName;
 
 use crate::Source;
@@ -149,8 +149,19 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
         let (services, nodes): (Vec<_>, Vec<_>) = (values("service"), values("node"));
         Json(view().timeline(TimelineQuery { since: since.unwrap_or(LIVE_SECONDS), services }, &nodes).await)
     };
+    let breakdown = |State(view): View, Query(BreakdownQuery { service, by, since })| async move {
+        if by == Dimension::Path {
+            return error_response(
+                StatusCode::NOT_FOUND,
+                "members do not share paths",
+                "use `starling stat --by path`",
+            );
+        }
+        Json(view().breakdown(&service.to_string(), by, since.unwrap_or(LIVE_SECONDS)).await).into_response()
+    };
+
     let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
-    let routes = routes.route("/v1/mesh/timeline", get(timeline));
+    let routes = routes.route("/v1/mesh/timeline", get(timeline)).route(BREAKDOWN_PATH, get(breakdown));
     let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
     let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
     routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
@@ -348,7 +359,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/paths /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

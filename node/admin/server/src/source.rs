@@ -11,7 +11,7 @@ use starling_admin::{
     RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, StatusReport, TokenReport,
     WhyReport,
 };
-use starling_history::Span;
+use starling_history::{NodeBreakdown, Span};
 use starling_proto::ServiceName;
 
 use crate::mesh_view::MeshView;
@@ -46,6 +46,10 @@ pub trait Source: Send + Sync {
     fn mesh_view(&self) -> Arc<MeshView>;
     /// Searches the recent requests and the kept traces of this node.
     async fn requests(&self, query: RequestsQuery) -> Found<Span>;
+    /// The requests to a service in the last seconds by path: those that this node has sent, and those that it has received.
+    fn paths(&self, _service: &ServiceName, _seconds: u64) -> Vec<NodeBreakdown> {
+        Vec::new()
+    }
     /// Searches the log lines of this node.
     async fn logs(&self, query: LogsQuery) -> Found<LogLine>;
     /// Forwards an administrator's request to the member with this name or id.

@@ -9,7 +9,7 @@ use starling_history::CallStats;
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::observe::mesh::{CALLS, mesh_stats, print_calls, since, warn_of_missing};
-use crate::output::{Graph, Listing, column, wide_column, write_stdout, yes_no};
+use crate::output::{Graph, Listing, column, joined, wide_column, write_stdout, yes_no};
 
 #[derive(Debug, Args)]
 pub(crate) struct EdgesArguments {
@@ -27,10 +27,12 @@ const EDGES: Listing<CallStats> = Listing {
         column("DST", |call| call.destination.clone()),
         column("PROTOCOL", |call| call.protocol.clone()),
         column("CALLS", |call| call.traffic.requests.saturating_add(call.traffic.connections).to_string()),
-        column("REFUSED", |call| call.traffic.refused.to_string()),
+        column("REFUSED", |call| call.traffic.all_refused().to_string()),
         column("ENCRYPTED", |call| yes_no(call.encrypted)),
         column("IDENTITY", |call| call.identity.clone()),
-        wide_column("REFUSED BY", |call| call.refused_by.clone()),
+        wide_column("REFUSED BY", |call| {
+            joined([&call.refused_by, &call.limited_by].into_iter().filter(|name| !name.is_empty()))
+        }),
     ],
     name: CALLS.name,
     empty: CALLS.empty,
@@ -53,7 +55,7 @@ fn draw(graph: Graph, calls: &[CallStats]) -> String {
         if graph == Graph::Dot { "digraph mesh {\n  rankdir=LR;\n  node [shape=box];\n" } else { "flowchart LR\n" }
             .to_owned();
     for call in calls {
-        let notes = [(call.traffic.refused > 0, ", refused"), (!call.encrypted, ", not encrypted")];
+        let notes = [(call.traffic.all_refused() > 0, ", refused"), (!call.encrypted, ", not encrypted")];
         let notes: String = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
         let label = quoted(&format!("{} {:.1}/s{notes}", call.protocol, call.traffic.rate));
         let [source, destination] = [&call.source, &call.destination].map(|name| {

@@ -52,15 +52,24 @@ pub(crate) const CALLS: Listing<CallStats> = Listing {
         column("RETRIES", |call| call.traffic.retries.to_string()),
         column("OPEN", |call| call.traffic.open.to_string()),
         column("BYTES/S", |call| bytes(call.traffic.bytes_per_second)),
-        column("ERRORS", |call| joined(call.traffic.errors.iter().map(|(code, count)| format!("{count} {code}")))),
+        column("ERRORS", errors),
         wide_column("PROTOCOL", |call| call.protocol.clone()),
         wide_column("REQUESTS", |call| call.traffic.requests.to_string()),
         wide_column("CONNECTIONS", |call| call.traffic.connections.to_string()),
         wide_column("FAILED", |call| call.traffic.failed.to_string()),
+        wide_column("ABANDONED", |call| call.traffic.abandoned.to_string()),
+        wide_column("REFUSED", |call| call.traffic.all_refused().to_string()),
+        wide_column("STREAMS", |call| call.traffic.streams.to_string()),
     ],
     name: |call| format!("{} {}", call.source, call.destination),
     empty: "no calls in this time",
 };
+
+fn errors(call: &CallStats) -> String {
+    let of_mesh = call.traffic.errors.iter().map(|(code, count)| (code.as_str(), *count));
+    let all = of_mesh.chain([("abandoned", call.traffic.abandoned)]).filter(|(_, count)| *count > 0);
+    joined(all.map(|(name, count)| format!("{count} {name}")))
+}
 
 fn bytes(count: f64) -> String {
     let units = [(1e9, "G"), (1e6, "M"), (1e3, "k")];

@@ -128,7 +128,7 @@ impl Screen {
     fn draw(&mut self, frame: &mut Frame<'_>) {
         let failed = |call: &CallStats| 1.0 - call.traffic.success.unwrap_or(1.0);
         let key = |call: &CallStats| match self.order {
-            Order::Failures => [failed(call), call.traffic.refused as f64, call.traffic.rate],
+            Order::Failures => [failed(call), call.traffic.all_refused() as f64, call.traffic.rate],
             Order::Rate => [call.traffic.rate, 0.0, 0.0],
             Order::Latency => [call.traffic.p99.unwrap_or(0.0), 0.0, 0.0],
             Order::Name => [0.0; 3],
@@ -146,7 +146,7 @@ impl Screen {
         let (bad, bold) = (Style::new().fg(Color::Red), Style::new().bold());
         let rows = calls.iter().zip(cells).map(|(call, cells)| {
             let cells = CALLS.titles().zip(cells).filter(|(title, _)| is_shown(title)).map(|(_, cell)| cell);
-            Row::new(cells).style(if failed(call) >= FAILING_SHARE || call.traffic.refused > 0 {
+            Row::new(cells).style(if failed(call) >= FAILING_SHARE || call.traffic.all_refused() > 0 {
                 bad
             } else {
                 Style::new()

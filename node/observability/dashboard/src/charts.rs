@@ -61,6 +61,7 @@ impl Charts {
                 counts::add_to_periods(&mut sums[usize::from(series.id.inbound)], &series.points);
             }
             let [points, received] = &mut sums;
+            points.iter_mut().for_each(Counts::count_cancelled_as_abandoned);
             for (sent, received) in points.iter_mut().zip(&*received).filter(|(_, received)| !received.is_empty()) {
                 add_unreported(sent, received);
             }
@@ -108,6 +109,9 @@ pub(crate) struct Chart {
     pub(crate) rate: Vec<f32>,
     pub(crate) failed: Vec<f32>,
     refused: Vec<f32>,
+    over_quota: Vec<f32>,
+    abandoned: Vec<f32>,
+    timed_out: Vec<f32>,
     retries: Vec<f32>,
     bytes: Vec<f32>,
     /// From the merged histogram of the [`MOMENT`] that ends with the point; 0 without requests.
@@ -124,6 +128,9 @@ impl Chart {
             rate: rates(Counts::calls),
             failed: rates(Counts::failures),
             refused: rates(Counts::refused),
+            over_quota: rates(Counts::over_quota),
+            abandoned: rates(|counts| counts.abandoned),
+            timed_out: rates(|counts| counts.timed_out),
             retries: rates(|counts| counts.retries),
             bytes: rates(|counts| counts.bytes_in.saturating_add(counts.bytes_out)),
             p50: Vec::with_capacity(points.len()),
@@ -135,7 +142,7 @@ impl Chart {
             moment.clear();
             points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize).for_each(|one| moment.add_latency(one));
             for (q, values) in [(0.5, &mut chart.p50), (0.95, &mut chart.p95), (0.99, &mut chart.p99)] {
-                values.push(moment.quantile(q).unwrap_or_default().as_secs_f32());
+                values.push(moment.shown_quantile(q).unwrap_or_default().as_secs_f32());
             }
         }
         chart
@@ -150,9 +157,9 @@ impl Chart {
         }
     }
 
-    const fn columns(&mut self) -> [&mut Vec<f32>; 8] {
-        let Self { rate, failed, refused, retries, bytes, p50, p95, p99 } = self;
-        [rate, failed, refused, retries, bytes, p50, p95, p99]
+    const fn columns(&mut self) -> [&mut Vec<f32>; 11] {
+        let Self { rate, failed, refused, over_quota, abandoned, timed_out, retries, bytes, p50, p95, p99 } = self;
+        [rate, failed, refused, over_quota, abandoned, timed_out, retries, bytes, p50, p95, p99]
     }
 }
 

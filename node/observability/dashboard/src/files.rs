@@ -15,6 +15,7 @@ pub const FILES: &[(&str, &str, &str)] = &[
     ("/", "text/html; charset=utf-8", include_str!("../web/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("../web/style.css")),
     module!("api.js"),
+    module!("breakdown.js"),
     module!("charts.js"),
     module!("dom.js"),
     module!("format.js"),

@@ -352,7 +352,6 @@ impl<'m> Selection<'m> {
                 (None, Endpoint::Standby) => (EndpointHealth::Standby, String::new()),
                 (None, Endpoint::Unhealthy | Endpoint::Down) => (EndpointHealth::Down, "it is unhealthy".to_owned()),
                 (None, Endpoint::Draining) => (EndpointHealth::Degraded, "it drains".to_owned()),
-                (None, Endpoint::Ejected) => (EndpointHealth::Degraded, "its circuit breaker is open".to_owned()),
             };
             let instance = mesh.program(name, id).map(|program| program.instance.clone()).unwrap_or_default();
 

@@ -3,14 +3,15 @@
 
 /** @typedef {{ node: string, reason: string }} Missing */
 /** @typedef {{ error: string, hint?: string }} ErrorResponse */
-/** @typedef {Record<'rate' | 'failed' | 'refused' | 'retries' | 'bytes' | 'p50' | 'p95' | 'p99', number[]>} Series */
+/** @typedef {'failed' | 'abandoned' | 'timed_out' | 'refused' | 'over_quota'} Unsuccessful */
+/** @typedef {Record<'rate' | Unsuccessful | 'retries' | 'bytes' | 'p50' | 'p95' | 'p99', number[]>} Series */
 /**
- * @typedef {Record<'requests' | 'connections' | 'open' | 'failed' | 'refused' | 'retries' | 'rate' | 'bytes_per_second', number>
+ * @typedef {Record<'requests' | 'connections' | 'open' | Unsuccessful | 'retries' | 'rate' | 'bytes_per_second', number>
  *   & Record<'p50' | 'p95' | 'p99', number | null> & { errors: Record<string, number>, series: Series, protocol?: string }} Traffic
  */
 /**
  * @typedef {Traffic & { source: string, destination: string, protocol: string, identity: string, encrypted: boolean, ingress: boolean,
- *   refused_by?: string, refusals: { count: number, since: number } | null }} Call
+ *   refused_by?: string, limited_by?: string, refusals: { count: number, since: number } | null }} Call
  */
 /**
  * @typedef {{ node: string, address: string, state: 'ready' | 'standby' | 'degraded' | 'limit' | 'down', since: number | null, reason: string,
@@ -64,6 +65,8 @@
  * @template T
  * @typedef {Coverage & { items: T[], nodes: string[], incomplete: boolean }} Found
  */
+/** @typedef {Omit<Traffic, 'series'> & { name: string }} BreakdownRow */
+/** @typedef {Coverage & { seconds: number, rows: BreakdownRow[] }} Breakdown */
 /** @typedef {Coverage & { trace: Trace | null, lines: LogLine[] }} FoundTrace */
 /**
  * @typedef {Record<'kind' | 'name' | 'signer' | 'effect', string>

@@ -4,13 +4,16 @@ import { h, widthOf } from './dom.js';
 import { clock, minute, short, stepText, unixSeconds } from './format.js';
 import { setState, state } from './state.js';
 
-/** @import { Series, Severity, Traffic } from './api.js' */
-/** @typedef {Record<keyof Series, number> & { failedShare: number, grade: Severity }} Figures Rates are per second. */
+/** @import { Series, Severity, Traffic, Unsuccessful } from './api.js' */
+/**
+ * Rates are per second. `refused` includes quotas, and `unsuccessful` is the share of all calls that were not served.
+ * @typedef {Record<Exclude<keyof Series, 'over_quota' | 'timed_out'>, number> & { unsuccessful: number, grade: Severity }} Figures
+ */
 /**
  * @typedef {object} Line
  * @property {'area' | 'bars' | 'p50' | 'p95' | 'p99' | 'outline'} style
  * @property {number[]} values
- * @property {number} [ownScale] The line has a scale of its own, which reaches at least this value.
+ * @property {boolean} [isShare] The full height is 100 %, whatever the scale of the other lines.
  */
 
 /** Shares of failed calls from which traffic is degraded, and failing. */
@@ -73,14 +76,18 @@ export function figures(traffic) {
     return values.reduce((sum, one) => sum + one, 0) / values.length;
   };
   const rate = value('rate', traffic.rate);
-  const failed = value('failed', traffic.failed / mesh.seconds);
-  const refused = value('refused', traffic.refused / mesh.seconds);
-  const failedShare = rate ? failed / rate : 0;
+  const perSecond = (/** @type {Unsuccessful} */ name) => value(name, traffic[name] / mesh.seconds);
+  const failed = perSecond('failed');
+  const abandoned = perSecond('abandoned');
+  const refused = perSecond('refused') + perSecond('over_quota');
+  // Clients that leave early do not make a service look bad.
+  const failedShare = shareOf(failed + perSecond('timed_out'), rate);
   return {
     rate,
     failed,
+    abandoned,
     refused,
-    failedShare,
+    unsuccessful: shareOf(failed + abandoned + refused, rate),
     retries: value('retries', traffic.retries / mesh.seconds),
     bytes: value('bytes', traffic.bytes_per_second),
     // Each point has the percentiles of the 30 s that end with it.
@@ -92,7 +99,16 @@ export function figures(traffic) {
 }
 
 /**
- * Whether the traffic has bytes and connections, and no requests with a latency.
+ * A connection can fail in a later period than that in which it began, so `part` may exceed `all`.
+ * @param {number} part
+ * @param {number} all
+ */
+function shareOf(part, all) {
+  return part && part / Math.max(part, all);
+}
+
+/**
+ * Whether the traffic has bytes and connections, and no requests.
  * @param {Traffic} traffic
  */
 export function isStream(traffic) {
@@ -100,22 +116,22 @@ export function isStream(traffic) {
 }
 
 /**
- * The share of calls that failed, for each point.
+ * The share of calls that were not served, for each point.
  * @param {Series} series
  */
-export function failedShares({ rate, failed, refused }, includesRefused = false) {
-  return rate.map((all, index) => (failed[index] + (includesRefused ? refused[index] : 0)) / (all || 1));
+export function unsuccessfulShares({ rate, failed, abandoned, refused, over_quota: overQuota }) {
+  return rate.map((all, index) => shareOf(failed[index] + abandoned[index] + refused[index] + overQuota[index], all));
 }
 
 /**
- * The volume of traffic as an area, and the share of failures as bars.
+ * The volume of traffic as an area, and the share of unsuccessful calls as bars.
  * @param {Traffic} traffic
  * @returns {Line[]}
  */
-export function trafficLines(traffic, ownScale = 0.05) {
+export function trafficLines(traffic) {
   return [
     { style: 'area', values: isStream(traffic) ? traffic.series.bytes : traffic.series.rate },
-    { style: 'bars', values: failedShares(traffic.series, 'source' in traffic), ownScale },
+    { style: 'bars', values: unsuccessfulShares(traffic.series), isShare: true },
   ];
 }
 
@@ -125,9 +141,9 @@ export function trafficLines(traffic, ownScale = 0.05) {
  *   Without a label it is a sparkline, whose figures stand beside it. `format` labels the top of the scale.
  */
 export function plot(lines, { height, label, format, minScale = 0 }) {
-  const peak = Math.max(minScale, ...lines.flatMap((line) => (line.ownScale ? [] : line.values)));
+  const peak = Math.max(minScale, ...lines.flatMap((line) => (line.isShare ? [] : line.values)));
   const paths = lines.map((line) => {
-    const top = line.ownScale ? Math.max(line.ownScale, ...line.values) * 1.25 : peak * 1.12 || 1;
+    const top = line.isShare ? 1 : peak * 1.12 || 1;
     return h(`path.${line.style}`, { d: outline(line, top) });
   });
   const grid = label && h('path.tick', { d: gridTimes().map((time) => `M${position(time)} 0V100`).join('') });

@@ -3,13 +3,13 @@
 import { dropUnused, isSettled, openSession, poll, queryString, store, stored, use } from './api.js';
 import { axisLabels, figures, flags, mainProblem, plot, timeRange, trafficLines } from './charts.js';
 import { h, measure, patch, visible } from './dom.js';
-import { clock, count, minute, number, percent, short, stepText } from './format.js';
+import { clock, count, minute, number, short, stepText } from './format.js';
 import { mapView } from './map.js';
 import { policyView } from './policy.js';
 import { logsView, tracesView } from './searches.js';
 import { membersView, serviceView, servicesView } from './services.js';
 import { changes, go, link, linkWith, route, setState, state } from './state.js';
-import { errorText, glyph, missingNames, note, segments } from './widgets.js';
+import { errorText, glyph, missingNames, note, outcome, segments } from './widgets.js';
 
 /** @import { Page, Resource } from './api.js' */
 /** @import { Child } from './dom.js' */
@@ -173,13 +173,13 @@ function momentNotice({ received }) {
 
 function timeline() {
   const { total, mesh } = state.page;
-  const { rate, failedShare } = figures(total);
+  const { rate, grade } = figures(total);
   return mesh.calls > 0 && h('div.time',
     h('div.row', h('div'), flags(), h('div')),
     h('div.row',
-      h('div.label.small', h('div.muted', 'Whole mesh'), 'requests, ', h('span.bad', 'failed')),
-      plot(trafficLines(total, 0.004), { height: 40, label: 'Requests and share of failed requests, whole mesh' }),
-      h('div.value.small', h('b', number(rate)), '/s', h('div', { class: failedShare > 0 && 'bad' }, `${percent(failedShare)} failed`))),
+      h('div.label.small', h('div.muted', 'Whole mesh'), 'requests, ', h('span.bad', 'not served')),
+      plot(trafficLines(total), { height: 40, label: 'Requests and share of those not served, whole mesh' }),
+      h('div.value.small', h('b', number(rate)), '/s', h('div', { class: grade !== 'ok' && 'bad' }, outcome(total, ' failed')))),
     h('div.row', h('div'), axisLabels(), h('div')));
 }
 

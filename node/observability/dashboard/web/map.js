@@ -149,7 +149,7 @@ function serviceNode(service, title, { nodeWidth, isDense }) {
   const faulty = service.endpoints.filter((endpoint) => isFaulty(endpoint) && (endpoint.since ?? 0) <= (chosenTime() ?? Infinity));
   const isCalled = rate > 0 || bytes > 0 || service.open > 0;
   const isSlow = callGrade === 'ok' && problemOf(service.name)?.effect.includes('slow');
-  const usual = isStream(service) ? `${service.open} open` : latency(p99);
+  const usual = isStream(service) && !isSlow ? `${service.open} open` : latency(p99);
   const hasOneFigure = isDense || (nodeWidth < MIN_FULL_NODE_WIDTH && (callGrade !== 'ok' || isStream(service)));
   return [
     h('b', grade !== 'ok' && glyph(grade, grade), h('span.name', title),
@@ -232,7 +232,7 @@ function legend() {
     h('span', line(4, 'degraded'), `${percent(0.001)} fail`),
     h('span', line(4, 'failing'), '1 % fail'),
     h('span', line(2.5, 'dashed'), glyph('plaintext'), ' not encrypted'),
-    h('span', line(2.5, 'refused dashed'), glyph('refused'), ' refused by policy'),
+    h('span', line(2.5, 'refused dashed'), glyph('refused'), ' refused'),
     h('span', glyph('limit'), ' endpoint at its limit'),
     h('span', glyph('down'), ' endpoint down'));
 }
@@ -262,7 +262,7 @@ function details(page) {
   return [
     h('header', h('h2', call ? callTitle(call) : short(name)), h('a.link.end', { href: linkWith({ sel: '' }) }, 'Close ', h('kbd', 'Esc'))),
     h('div.body',
-      call && now.refused > 0
+      call?.refusals && now.refused > 0 && call.refused >= call.over_quota
         ? h('p.lead', h('a.bad.strong', { href: link('policy') }, `Refused by policy${call.refused_by ? `: ${call.refused_by}` : ''}`))
         : problem && h('p.lead',
           h('span', tone(problem.severity), short(`${problem.subject} ${problem.effect} since ${minute(problem.since)}`)), `: ${short(problem.cause)}.`),
@@ -279,7 +279,7 @@ function details(page) {
 
 /** @param {Page} page */
 function problemList({ problems, mesh }) {
-  const items = problems.map((problem) => h('li', { key: `${problem.subject} ${problem.to}` }, glyph(problem.severity, problem.severity),
+  const items = problems.map((problem) => h('li', { key: `${problem.subject} ${problem.to} ${problem.severity === 'ok' && problem.since}` }, glyph(problem.severity, problem.severity),
     h('div.line', h('a.strong', { href: problem.to }, short(`${problem.subject} ${problem.effect}`)),
       h('time.muted', { title: `since ${clock(problem.since)}` }, minute(problem.since))),
     h('p', sentence(short(problem.cause)))));

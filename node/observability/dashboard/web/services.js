@@ -1,6 +1,7 @@
 // The views Services and Members, and the view of one service.
 
-import { axisLabels, chosenTime, failedShares, figures, isStream, marks, plot, position, timePointer } from './charts.js';
+import { breakdownPanel } from './breakdown.js';
+import { axisLabels, chosenTime, figures, isStream, marks, plot, position, timePointer, unsuccessfulShares } from './charts.js';
 import { h } from './dom.js';
 import { NONE, clock, count, duration, latency, minute, number, percent, short, throughput } from './format.js';
 import { refusalTable } from './policy.js';
@@ -101,6 +102,7 @@ export function serviceView(page, name) {
         h('a.link.end', { href: link('map', { q: page.mesh.namespace ? '' : name, sel: name }) }, 'Show on the map')),
       h('div.body.charts', trafficCharts(service), service.endpoints.map(endpointLane), h('div.row', h('div'), axisLabels(), h('div'))),
       service.all_endpoints > service.endpoints.length && note(`${service.endpoints.length} of ${service.all_endpoints} endpoints, faulty ones first.`)),
+    (!isStream(service) || service.requests > 0) && breakdownPanel(name),
     routesPanel(page.rules),
     quotasPanel(page.limits),
     h('div.columns.halves',
@@ -186,6 +188,8 @@ function trafficCharts(service) {
   /** @type {(values: number[], label: string, format: (value: number) => string) => Child} */
   const area = (values, label, format) => plot([{ style: 'area', values }, { style: 'outline', values }], { height: 56, label, format, minScale: 1 });
   const calls = isStream(service) ? 'Connections' : 'Requests';
+  const times = isStream(service) ? 'Response time' : 'Latency';
+  const results = /** @type {const} */ (['failed', 'abandoned', 'refused']);
   const percentiles = /** @type {const} */ (['p99', 'p95', 'p50']);
   const key = (/** @type {typeof percentiles[number]} */ name) => h('div.small.key',
     h('svg', { viewBox: '0 0 18 6', 'aria-hidden': true }, h(`path.${name}`, { d: 'M0 3H18' })), `${name} `, h('span.strong', latency(now[name])));
@@ -193,14 +197,13 @@ function trafficCharts(service) {
   return [
     chartRow(calls, area(series.rate, `${calls} per second`, (rate) => `${number(rate)}/s`),
       h('b', number(now.rate)), h('span.muted', '/s'), isStream(service) && h('div.small.muted', `${service.open} open`)),
-    chartRow(['Failed', now.failed > 0 && errors.length > 0 && h('div.small.muted', errors[0][0])],
-      plot([{ style: 'bars', values: failedShares(series) }], { height: 56, label: 'Share of failed calls', format: percent, minScale: 0.01 }),
-      h('b', now.failed > 0 && tone(now.grade), percent(now.failedShare))),
-    isStream(service)
-      ? chartRow('Bytes', area(series.bytes, 'Bytes per second', throughput), h('b', throughput(now.bytes)))
-      : chartRow('Latency',
-        plot(percentiles.map((style) => ({ style, values: series[style] })), { height: 84, label: 'Latency p50, p95, p99', format: latency, minScale: 0.01 }),
-        percentiles.map(key)),
+    chartRow(['Not served', now.failed + now.refused > 0 && errors.length > 0 && h('div.small.muted', errors[0][0])],
+      plot([{ style: 'bars', values: unsuccessfulShares(series) }], { height: 56, label: 'Share of calls not served', format: percent, minScale: 0.01 }),
+      h('b', tone(now.grade), percent(now.unsuccessful)), h('div.small.muted', results.filter((result) => now[result] > 0).join(', '))),
+    isStream(service) && chartRow('Bytes', area(series.bytes, 'Bytes per second', throughput), h('b', throughput(now.bytes))),
+    service.protocol !== 'udp' && chartRow(times,
+      plot(percentiles.map((style) => ({ style, values: series[style] })), { height: 84, label: `${times} p50, p95, p99`, format: latency, minScale: 0.01 }),
+      percentiles.map(key)),
   ];
 }
 
@@ -208,7 +211,7 @@ function trafficCharts(service) {
 function endpointLane(endpoint) {
   const isReady = !isFaulty(endpoint);
   const detail = [endpoint.instance, endpoint.port && `port ${endpoint.port}`].filter(Boolean).join(', ');
-  const start = isReady ? 100 : position(endpoint.since ?? 0);
+  const start = isReady ? 100 : position(endpoint.since ?? state.page.mesh.now);
   const reason = isReady ? '' : endpointState(endpoint) + (endpoint.since ? `, since ${clock(endpoint.since)}` : '');
   const isLate = start > MAX_LABELLED_START;
   const load = endpoint.limit ? `${endpoint.in_flight} of ${endpoint.limit}` : `${endpoint.in_flight} open`;

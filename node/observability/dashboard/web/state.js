@@ -6,6 +6,9 @@ export const state = {
   /** Length of the charts, in seconds. */
   range: 600,
   isPaused: false,
+  /** How the view of a service groups its requests, and whether it takes those of the whole range. */
+  breakdownBy: 'status',
+  isBreakdownOfRange: false,
   /** The moment under the pointer, in Unix seconds. @type {number | null} */
   hoveredTime: null,
   /** The moment that a click or a key has chosen. @type {number | null} */

@@ -107,13 +107,14 @@ export function volume(traffic) {
 }
 
 /**
- * The share of calls that failed, or that were refused if that is worse.
+ * The share of calls that were not served. It says `refused` or `abandoned` if nearly all of them were.
  * @param {Traffic} traffic
  */
 export function outcome(traffic, suffix = '') {
-  const { grade, failedShare, refused, rate } = figures(traffic);
-  if (grade !== 'refused') return percent(failedShare) + suffix;
-  return refused >= rate * 0.995 ? 'refused' : `${percent(refused / rate)} refused`;
+  const { unsuccessful, failed, abandoned, refused } = figures(traffic);
+  const nearlyAll = (failed + abandoned + refused) * 0.95;
+  if (refused > nearlyAll) return unsuccessful >= 0.995 ? 'refused' : `${percent(unsuccessful)} refused`;
+  return percent(unsuccessful) + (abandoned > nearlyAll ? ' abandoned' : suffix);
 }
 
 /** @param {Traffic} traffic */
@@ -134,8 +135,8 @@ export function trafficCells(traffic) {
  * Higher for worse and for busier traffic. Similar rates count as equal, so that rows do not swap with each update.
  * @param {Traffic} traffic
  */
-export function urgency({ failed, refused, rate }) {
-  return (failed ? 200 : refused ? 100 : 0) + Math.floor(Math.log10(1 + rate));
+export function urgency({ failed, timed_out: timedOut, refused, over_quota: overQuota, rate }) {
+  return (failed + timedOut ? 200 : refused + overQuota ? 100 : 0) + Math.floor(Math.log10(1 + rate));
 }
 
 /** @param {Pick<Call, 'source' | 'destination'>} call */

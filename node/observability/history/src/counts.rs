@@ -13,6 +13,8 @@ use starling_proto::ErrorCode;
 
 /// Error numbers and latency buckets are below this. Higher keys of other nodes are ignored.
 const MAX_KEY: u64 = 256;
+/// Number of the plain counters of [`Counts`].
+const NUMBERS: usize = 12;
 
 /// The traffic of a route in a period. Sums saturate, since other nodes may send any number.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
@@ -33,7 +35,7 @@ pub struct Counts {
     /// Connections and flows that reached no program, except those that a policy refused.
     #[prost(uint64, tag = "5")]
     pub failed_connections: u64,
-    /// Requests that the client cancelled before the response began.
+    /// Requests that the client cancelled while it waited for the response.
     #[prost(uint64, tag = "6")]
     pub cancelled: u64,
     /// Requests that took much longer than usual for the route.
@@ -54,6 +56,15 @@ pub struct Counts {
     /// Those of [`Self::cancelled`] that the calling node counted. On the called node, lost hedges look the same.
     #[prost(uint64, tag = "12")]
     pub abandoned: u64,
+    /// Those of [`Self::abandoned`] whose clients did not just leave early.
+    #[prost(uint64, tag = "13")]
+    pub timed_out: u64,
+    /// Requests that were streams or long polls.
+    #[prost(uint64, tag = "14")]
+    pub streams: u64,
+    /// Response times within TCP connections, in the format of [`Self::latency`].
+    #[prost(uint64, repeated, tag = "15")]
+    pub response_times: Vec<u64>,
 }
 
 impl Counts {
@@ -68,8 +79,25 @@ impl Counts {
 
     /// A single request.
     pub fn of_request(latency: Duration, has_failed: bool) -> Self {
-        let latency = vec![bucket(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX)) as u64, 1];
-        Self { requests: 1, failed: has_failed.into(), latency, ..Self::default() }
+        let mut counts = Self { requests: 1, failed: has_failed.into(), ..Self::default() };
+        counts.record_latency(latency);
+        counts
+    }
+
+    /// Adds a sample to the latency histogram.
+    #[inline]
+    pub fn record_latency(&mut self, latency: Duration) {
+        add_pair(&mut self.latency, bucket_of(latency), 1);
+    }
+
+    /// Counts an error of the mesh.
+    pub fn record_error(&mut self, code: ErrorCode) {
+        add_pair(&mut self.errors, code.number().into(), 1);
+    }
+
+    /// Counts all cancelled requests as abandoned. That is right for a calling node, but released nodes do not do it.
+    pub const fn count_cancelled_as_abandoned(&mut self) {
+        self.abandoned = self.cancelled;
     }
 
     /// Adds another period, route or node.
@@ -81,9 +109,10 @@ impl Counts {
         self.add_latency(other);
     }
 
-    /// Adds only the latency histogram of `other`.
+    /// Adds only the histograms of `other`.
     pub fn add_latency(&mut self, other: &Self) {
         add_pairs(&mut self.latency, &other.latency);
+        add_pairs(&mut self.response_times, &other.response_times);
     }
 
     /// The increase of running totals.
@@ -92,8 +121,13 @@ impl Counts {
         let increase = |now: &[u64], before: &[u64]| {
             Self::pairs(pairs(now).map(|(key, count)| (key, count.saturating_sub(count_of(before, key)))))
         };
-        let (errors, latency) = (increase(&self.errors, &before.errors), increase(&self.latency, &before.latency));
-        let mut since = Self { errors, latency, ..Self::default() };
+        let mut since = Self {
+            errors: increase(&self.errors, &before.errors),
+            latency: increase(&self.latency, &before.latency),
+            response_times: increase(&self.response_times, &before.response_times),
+            ..Self::default()
+        };
+
         for ((since, now), before) in since.numbers_mut().into_iter().zip(self.numbers()).zip(before.numbers()) {
             *since = now.saturating_sub(before);
         }
@@ -104,7 +138,12 @@ impl Counts {
     pub(crate) fn part(&self, index: u64, parts: u64) -> Self {
         let share = |count: u64| count / parts + u64::from(index < count % parts);
         let shares = |all: &[u64]| Self::pairs(pairs(all).map(|(key, count)| (key, share(count))));
-        let mut part = Self { errors: shares(&self.errors), latency: shares(&self.latency), ..Self::default() };
+        let mut part = Self {
+            errors: shares(&self.errors),
+            latency: shares(&self.latency),
+            response_times: shares(&self.response_times),
+            ..Self::default()
+        };
         for (part, whole) in part.numbers_mut().into_iter().zip(self.numbers()) {
             *part = share(whole);
         }
@@ -113,7 +152,10 @@ impl Counts {
 
     /// Whether nothing happened.
     pub fn is_empty(&self) -> bool {
-        self.numbers() == [0; 10] && self.errors.is_empty() && self.latency.is_empty()
+        self.numbers() == [0; NUMBERS]
+            && self.errors.is_empty()
+            && self.latency.is_empty()
+            && self.response_times.is_empty()
     }
 
     /// Requests, connections and flows.
@@ -126,9 +168,14 @@ impl Counts {
         self.failed.saturating_add(self.failed_connections)
     }
 
-    /// Share of the calls that failed, 0 to 1.
-    pub fn failure_share(&self) -> f64 {
-        self.failures() as f64 / self.calls().max(self.failures()).max(1) as f64
+    /// Calls that failed or timed out.
+    pub(crate) const fn losses(&self) -> u64 {
+        self.failures().saturating_add(self.timed_out)
+    }
+
+    /// `count` as a share of all calls, 0 to 1.
+    pub(crate) fn share(&self, count: u64) -> f64 {
+        count as f64 / self.calls().max(count).max(1) as f64
     }
 
     /// Calls that a policy refused, or whose caller could not prove its name.
@@ -136,11 +183,20 @@ impl Counts {
         self.error(ErrorCode::Denied).saturating_add(self.error(ErrorCode::Refused))
     }
 
-    /// Share of the calls that were served, 0 to 1: neither failed, nor refused by a policy or a quota, nor abandoned.
+    /// Calls that a quota refused.
+    pub fn over_quota(&self) -> u64 {
+        self.error(ErrorCode::Quota)
+    }
+
+    /// Calls that failed, were abandoned, or were refused by a policy or a quota.
+    pub fn unsuccessful(&self) -> u64 {
+        let parts = [self.failures(), self.abandoned, self.refused(), self.over_quota()];
+        parts.into_iter().fold(0, u64::saturating_add).min(self.calls())
+    }
+
+    /// Share of the calls that were successful, 0 to 1.
     pub fn success(&self) -> Option<f64> {
-        let unserved = [self.failures(), self.refused(), self.error(ErrorCode::Quota), self.abandoned];
-        let served = unserved.into_iter().fold(self.calls(), u64::saturating_sub);
-        (self.calls() > 0).then(|| served as f64 / self.calls() as f64)
+        (self.calls() > 0).then(|| self.share(self.calls() - self.unsuccessful()))
     }
 
     /// Number of errors with this code.
@@ -163,62 +219,103 @@ impl Counts {
         self.mesh_failures().fold(self.failed, |left, (_, count)| left.saturating_sub(count))
     }
 
-    /// Number of latency samples.
-    pub(crate) fn samples(&self) -> u64 {
-        self.slower_than(Duration::ZERO).saturating_add(count_of(&self.latency, 0))
+    pub(crate) fn latencies(&self) -> Times<'_> {
+        Times(&self.latency)
     }
 
-    /// Number of samples in higher buckets than that of `latency`.
-    pub(crate) fn slower_than(&self, latency: Duration) -> u64 {
-        let limit = bucket(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX)) as u64;
-        pairs(&self.latency).filter(|(key, _)| *key > limit).fold(0, |sum, (_, count)| sum.saturating_add(count))
+    pub(crate) fn tcp_times(&self) -> Times<'_> {
+        Times(&self.response_times)
     }
 
-    /// Quantile `q` (0 to 1) of the latency: the upper bound of its bucket, so at most an eighth too high. `None` without
-    /// samples.
+    /// Quantile `q` (0 to 1) of the latency, at most an eighth too high. `None` without requests.
     pub fn quantile(&self, q: f64) -> Option<Duration> {
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-        let rank = ((self.samples() as f64 * q).ceil() as u64).max(1);
-        let mut seen = 0u64;
-        let (key, _) = pairs(&self.latency).find(|(_, count)| {
-            seen = seen.saturating_add(*count);
-            seen >= rank
-        })?;
-        Some(Duration::from_nanos(upper_edge(usize::try_from(key).ok()?)))
+        self.latencies().quantile(q)
     }
 
-    const fn numbers(&self) -> [u64; 10] {
-        let Self { requests, failed, retries, connections, failed_connections, cancelled, slow, .. } = *self;
+    /// The same, or without requests, that of the response times within TCP connections.
+    pub fn shown_quantile(&self, q: f64) -> Option<Duration> {
+        self.quantile(q).or_else(|| self.tcp_times().quantile(q))
+    }
+
+    const fn numbers(&self) -> [u64; NUMBERS] {
         [
-            requests,
-            failed,
-            retries,
-            connections,
-            failed_connections,
-            cancelled,
-            slow,
+            self.requests,
+            self.failed,
+            self.retries,
+            self.connections,
+            self.failed_connections,
+            self.cancelled,
+            self.slow,
             self.bytes_in,
             self.bytes_out,
             self.abandoned,
+            self.timed_out,
+            self.streams,
         ]
     }
 
-    const fn numbers_mut(&mut self) -> [&mut u64; 10] {
-        let Self {
-            requests,
-            failed,
-            retries,
-            connections,
-            failed_connections,
-            cancelled,
-            slow,
-            bytes_in,
-            bytes_out,
-            abandoned,
-            ..
-        } = self;
-        [requests, failed, retries, connections, failed_connections, cancelled, slow, bytes_in, bytes_out, abandoned]
+    const fn numbers_mut(&mut self) -> [&mut u64; NUMBERS] {
+        [
+            &mut self.requests,
+            &mut self.failed,
+            &mut self.retries,
+            &mut self.connections,
+            &mut self.failed_connections,
+            &mut self.cancelled,
+            &mut self.slow,
+            &mut self.bytes_in,
+            &mut self.bytes_out,
+            &mut self.abandoned,
+            &mut self.timed_out,
+            &mut self.streams,
+        ]
     }
+}
+
+/// A histogram in the format of [`Counts::latency`]. Each sample stands for the upper bound of its bucket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Times<'c>(pub(crate) &'c [u64]);
+
+impl Times<'_> {
+    pub(crate) fn samples(self) -> u64 {
+        pairs(self.0).fold(0, |sum, (_, count)| sum.saturating_add(count))
+    }
+
+    /// Number of samples in higher buckets than that of `limit`.
+    pub(crate) fn slower_than(self, limit: Duration) -> u64 {
+        let limit = bucket_of(limit);
+        pairs(self.0).filter(|(key, _)| *key > limit).fold(0, |sum, (_, count)| sum.saturating_add(count))
+    }
+
+    /// The total time by which the samples exceed `limit`.
+    pub(crate) fn excess(self, limit: Duration) -> Duration {
+        let excess = |(key, count)| {
+            upper_bound(key).saturating_sub(limit).saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+        };
+        pairs(self.0).map(excess).fold(Duration::ZERO, Duration::saturating_add)
+    }
+
+    /// `None` without samples.
+    pub(crate) fn quantile(self, q: f64) -> Option<Duration> {
+        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+        let rank = ((self.samples() as f64 * q).ceil() as u64).max(1);
+
+        let mut seen = 0u64;
+        let (key, _) = pairs(self.0).find(|(_, count)| {
+            seen = seen.saturating_add(*count);
+            seen >= rank
+        })?;
+        Some(upper_bound(key))
+    }
+}
+
+#[inline]
+fn bucket_of(time: Duration) -> u64 {
+    bucket(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)) as u64
+}
+
+fn upper_bound(key: u64) -> Duration {
+    Duration::from_nanos(upper_edge(usize::try_from(key).unwrap_or(BUCKETS)))
 }
 
 fn pairs(pairs: &[u64]) -> impl Iterator<Item = (u64, u64)> {
@@ -230,7 +327,7 @@ fn count_of(pairs: &[u64], key: u64) -> u64 {
     pairs.binary_search_by_key(&key, |pair| pair[0]).map_or(0, |at| pairs[at][1])
 }
 
-fn add_pairs(sum: &mut Vec<u64>, other: &[u64]) {
+pub(crate) fn add_pairs(sum: &mut Vec<u64>, other: &[u64]) {
     // One allocation is enough for most sums.
     if sum.capacity() == 0 {
         sum.reserve_exact(2 * pairs(other).count());
@@ -439,7 +536,7 @@ mod tests {
         merged.add(&requests(10, 500));
         let millis = |q| merged.quantile(q).unwrap().as_millis();
         assert_eq!([0.5, 0.99, 0.991].map(millis), [1, 1, 500]);
-        assert_eq!(merged.slower_than(Duration::from_millis(1)), 10);
+        assert_eq!(merged.latencies().slower_than(Duration::from_millis(1)), 10);
     }
 
     #[test]
@@ -461,7 +558,7 @@ mod tests {
             let mut sum = requests(1, 1);
             (0..2).for_each(|_| sum.add(&other));
             prop_assert!(sum.latency.len() as u64 <= 2 * MAX_KEY);
-            let _ = (sum.quantile(0.99), other.quantile(0.5), sum.program_failures(), sum.failure_share(), sum.refused());
+            let _ = (sum.quantile(0.99), other.quantile(0.5), sum.program_failures(), sum.success(), sum.refused());
         }
     }
 

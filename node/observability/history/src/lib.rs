@@ -4,6 +4,7 @@
 //! [`Report`]s into a [`Mesh`], from which it derives statistics and [`MeshProblem`]s.
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
 
+mod breakdown;
 pub mod counts;
 mod diagnosis;
 mod endpoint_id;
@@ -16,26 +17,32 @@ mod span;
 mod states;
 pub mod testing;
 mod timeline;
+mod traffic_stats;
 mod waterfall;
+mod windows;
 
+pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension};
 pub use counts::Counts;
-pub use diagnosis::{Cause, Diagnosis, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};
+pub use diagnosis::Diagnosis;
+pub use diagnosis::problem::{Cause, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};
 pub use endpoint_id::EndpointId;
 pub use faults::{FaultState, FaultsReport};
 pub use mesh::{
-    Call, CallStats, Catalog, Endpoint, EventReport, EventsReport, Member, MemberState, Mesh, Missing, MissingReason,
-    NodeState, Program, Response, Service, StatsReport, Traffic, TrafficStats, add_unreported,
+    Call, CallStats, Catalog, Endpoint, EventReport, EventsReport, InjectedFault, Member, MemberState, Mesh, Missing,
+    MissingReason, NodeState, Program, Response, Service, StatsReport, Traffic, add_unreported,
 };
 pub use message::{
-    ALL, BackendCount, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, OTHER, Pair, Query, QuotaQuery,
-    RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery, TimelineQuery, TimelineRange,
-    UNKNOWN,
+    ALL, BackendCount, Ejection, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, NodeBreakdown, OTHER,
+    Pair, Query, QuotaQuery, RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery,
+    TcpReport, TimelineQuery, TimelineRange, UNKNOWN,
 };
-pub use node_history::{BUCKET, EndpointHistory, HOUR, History, Sample};
+pub use node_history::{EndpointHistory, History, Sample};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
 pub use span::{
     AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanDirection, SpanFilter, SpanKind, SpanRef, SpanVerdict,
     StatusPattern,
 };
 pub use timeline::{NodeTimeline, TimelineReport};
+pub use traffic_stats::TrafficStats;
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};
+pub use windows::{BUCKET, HOUR};

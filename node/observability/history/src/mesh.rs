@@ -6,14 +6,21 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use starling_proto::ErrorCode;
+use starling_proto::{ErrorCode, Protocol, ServicePattern};
 
-use crate::diagnosis::{DEGRADED_SHARE, FAILING_SHARE, MeshProblem, Severity, diagnose};
-use crate::message::{Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, UNKNOWN};
+use crate::diagnosis::Diagnosis;
+use crate::diagnosis::problem::{DEGRADED_SHARE, FAILING_SHARE, MeshProblem, Severity};
+use crate::message::{
+    Ejection, Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, TcpReport, UNKNOWN,
+};
+use crate::traffic_stats::TrafficStats;
+use crate::windows::RECENT;
 use crate::{Counts, EndpointId, states};
 
 /// Maximum number of events of the mesh: the newest.
 const MAX_EVENTS: usize = 5_000;
+/// Maximum number of incidents, and of overdue connections, that are taken from one route.
+const MAX_LIST_LENGTH: usize = 64;
 /// Openings of circuit breakers for one endpoint within this time are one event, in milliseconds.
 const BREAKER_EVENT_INTERVAL: u64 = 60_000;
 
@@ -30,6 +37,27 @@ pub struct Catalog {
     pub members: BTreeMap<String, Member>,
     /// Services by name.
     pub services: BTreeMap<String, Service>,
+    /// The faults that are injected now.
+    pub faults: Vec<InjectedFault>,
+}
+
+/// A running fault of `starling chaos`.
+#[derive(Debug, Clone, Default)]
+pub struct InjectedFault {
+    /// Namespace and name.
+    pub name: String,
+    /// Such as `delay 500ms`.
+    pub effect: String,
+    /// The services whose requests it may hit.
+    pub services: BTreeSet<String>,
+    /// Their callers; empty for all.
+    pub callers: Vec<ServicePattern>,
+    /// It delays or holds requests.
+    pub delays: bool,
+    /// It aborts or resets requests.
+    pub aborts: bool,
+    /// For a fault of links: the side of each host.
+    pub sides: BTreeMap<String, usize>,
 }
 
 states! {
@@ -107,8 +135,6 @@ pub enum Endpoint {
     Standby,
     /// The instance or its node drains.
     Draining,
-    /// The circuit breaker of this node is open.
-    Ejected,
     /// The node is down.
     Down,
 }
@@ -188,7 +214,12 @@ pub struct Traffic {
     pub refused: Option<Run>,
     pub(crate) slow: Option<Run>,
     pub(crate) over_quota: Option<Run>,
-    pub(crate) abandoned: Option<Run>,
+    pub(crate) timeouts: Option<Run>,
+    /// Those of several routes may overlap.
+    pub(crate) incidents: Vec<Run>,
+    pub(crate) tcp: Option<TcpReport>,
+    pub(crate) last_response: u64,
+    pub(crate) waiting: u64,
     /// In microseconds: the highest of its routes.
     pub(crate) usual_p95: u64,
 }
@@ -200,12 +231,21 @@ pub struct Call {
     pub traffic: Traffic,
     pub(crate) protocol: String,
     pub(crate) refused_by: String,
+    pub(crate) limited_by: String,
+    /// See [`RouteReport::sent_as`].
+    sent_as: String,
     pub(crate) is_ingress: bool,
     pub(crate) is_plaintext: bool,
     /// Nodes that sent the calls.
     pub callers: BTreeSet<String>,
     /// Nodes that received them.
     pub servers: BTreeSet<String>,
+}
+
+impl Call {
+    pub(crate) fn is_tcp(&self) -> bool {
+        self.traffic.tcp.is_some() || matches!(self.protocol.parse(), Ok(Protocol::Tcp | Protocol::Detect))
+    }
 }
 
 /// The state that a member has reported about itself.
@@ -218,6 +258,9 @@ pub struct NodeState {
     /// By service.
     pub(crate) programs: BTreeMap<String, BTreeMap<EndpointId, Program>>,
     pub(crate) attempts: Vec<FailedAttempts>,
+    pub(crate) ejections: Vec<Ejection>,
+    /// The TCP connections that it has received, by service.
+    pub(crate) tcp: BTreeMap<String, Traffic>,
 }
 
 /// An endpoint, as its own node sees it.
@@ -280,9 +323,14 @@ impl Mesh {
         for response in responses {
             mesh.add_response(response, &mut received);
         }
+        mesh.join_ingress_calls();
+
         for (pair, call) in &mut mesh.calls {
-            if let Some(received) = received.remove(pair).filter(|_| mesh.is_partial) {
-                call.traffic.complete(&received, call.callers.is_empty());
+            if let Some(received) = received.remove(pair) {
+                if mesh.is_partial {
+                    call.traffic.complete(&received, call.callers.is_empty());
+                }
+                call.traffic.add_response_times(received);
             }
             mesh.traffic.entry(pair.destination.clone()).or_default().add(&call.traffic);
             mesh.total.window.add(&call.traffic.window);
@@ -293,7 +341,7 @@ impl Mesh {
         mesh.reporters = hasher.finish();
         mesh.order_events();
         mesh.add_lost_endpoints();
-        mesh.problems = diagnose(&mesh);
+        mesh.problems = Diagnosis::new(&mesh).problems();
         mesh
     }
 
@@ -328,8 +376,9 @@ impl Mesh {
     /// Statistics and caller identity of a pair.
     pub fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
         let domain = &self.catalog.mesh;
-        let identity = match pair.source.split_once('.').unwrap_or((&pair.source, "default")) {
-            _ if pair.source == UNKNOWN => {
+        let source = if call.sent_as.is_empty() { &pair.source } else { &call.sent_as };
+        let identity = match source.split_once('.').unwrap_or((source, "default")) {
+            _ if source == UNKNOWN => {
                 let nodes = call.callers.iter().take(3).map(|node| format!("spiffe://{domain}/node/{node}"));
                 nodes.collect::<Vec<_>>().join(", ") + if call.callers.len() > 3 { ", ..." } else { "" }
             }
@@ -343,6 +392,7 @@ impl Mesh {
             encrypted: !call.is_plaintext,
             ingress: call.is_ingress,
             refused_by: call.refused_by.clone(),
+            limited_by: call.limited_by.clone(),
             traffic: call.traffic.stats(self.seconds),
         }
     }
@@ -359,20 +409,25 @@ impl Mesh {
     }
 
     fn add_response(&mut self, Response { node, report, elapsed }: Response, received: &mut BTreeMap<Pair, Traffic>) {
-        let Report { routes, instances, events, attempts, certificate_problem, .. } = report;
+        let Report { routes, instances, events, attempts, ejections, certificate_problem, .. } = report;
         let mut by_service: BTreeMap<String, Program> = BTreeMap::new();
         for mut route in routes {
+            if !route.id.inbound {
+                complete_released_route(&mut route);
+            }
+
             let traffic = Traffic::take(&mut route, self.now);
-            let RouteReport { id, protocol, refused_by, hangs_since, .. } = route;
+            let RouteReport { id, protocol, hangs_since, .. } = route;
             let call = self.calls.entry(id.pair.clone()).or_default();
             call.is_ingress |= route.is_ingress;
             call.is_plaintext |= route.is_plaintext;
             if call.protocol.is_empty() || !id.inbound {
                 call.protocol = protocol;
             }
-            if !refused_by.is_empty() {
-                call.refused_by = refused_by;
-            }
+            set_if_known(&mut call.refused_by, route.refused_by);
+            set_if_known(&mut call.limited_by, route.limited_by);
+            set_if_known(&mut call.sent_as, route.sent_as);
+
             if !id.inbound {
                 call.callers.insert(node.clone());
                 call.traffic.add(&traffic);
@@ -387,7 +442,28 @@ impl Mesh {
         self.events.extend(events.into_iter().filter(|event| is_own || !event.is_seen_by_all()));
 
         let programs = self.programs(&node, instances, &by_service);
-        self.nodes.insert(node, NodeState { elapsed, certificate_problem, programs, attempts });
+        let received = by_service.into_iter().map(|(service, program)| (service, program.traffic));
+        let tcp = received.filter(|(_, traffic)| traffic.tcp.is_some()).collect();
+        self.nodes.insert(node, NodeState { elapsed, certificate_problem, programs, attempts, ejections, tcp });
+    }
+
+    /// The called nodes know the clients of an ingress only by the identity that their calls carry.
+    fn join_ingress_calls(&mut self) {
+        let renamed = self.calls.iter().filter(|(_, call)| !call.sent_as.is_empty());
+        let pairs: Vec<_> =
+            renamed.map(|(pair, call)| (pair.clone(), Pair::new(&call.sent_as, &pair.destination))).collect();
+
+        for (sent, received) in pairs {
+            let Some(as_received) = self.calls.get(&received).cloned() else { continue };
+            if as_received.callers.is_empty() {
+                self.calls.remove(&received);
+            }
+
+            let call = self.calls.entry(sent).or_default();
+            set_if_known(&mut call.refused_by, as_received.refused_by);
+            set_if_known(&mut call.limited_by, as_received.limited_by);
+            call.servers.extend(as_received.servers);
+        }
     }
 
     /// `by_service`: the calls that all endpoints of a service on this node have received.
@@ -454,19 +530,57 @@ impl Mesh {
     }
 }
 
+fn set_if_known(text: &mut String, reported: String) {
+    if !reported.is_empty() {
+        *text = reported;
+    }
+}
+
+/// Released nodes report no runs of timeouts and of quota refusals, so the recent counts stand in for them.
+fn complete_released_route(route: &mut RouteReport) {
+    let last = route.last;
+    let run =
+        |calls: u64| Run { first: last.saturating_sub(RECENT), last, hits: calls.min(RECENT), calls, is_active: true };
+
+    if route.recent.over_quota() > 0 {
+        route.over_quota.get_or_insert(run(route.recent.over_quota()));
+    }
+
+    // Fewer than a third may be long polls.
+    let Counts { requests, cancelled, abandoned, .. } = route.recent;
+    if cancelled > abandoned && cancelled.saturating_mul(3) >= requests {
+        route.timeouts = Some(run(cancelled));
+        route.recent.timed_out = cancelled;
+        route.window.timed_out = route.window.cancelled;
+    }
+
+    route.recent.count_cancelled_as_abandoned();
+    route.window.count_cancelled_as_abandoned();
+}
+
 impl Traffic {
     fn take(route: &mut RouteReport, now: u64) -> Self {
-        let past = |run: Option<Run>| run.map(|run| Run { first: run.first.min(now), last: run.last.min(now), ..run });
+        let past = |run: Run| Run { first: run.first.min(now), last: run.last.min(now), ..run };
+
+        // Released nodes report only their latest failures.
+        if route.incidents.is_empty() {
+            route.incidents.extend(route.failing);
+        }
+
         Self {
             recent: std::mem::take(&mut route.recent),
             window: std::mem::take(&mut route.window),
             open: route.open,
+            waiting: route.waiting,
             last: route.last.min(now),
-            failing: past(route.failing),
-            refused: past(route.refused),
-            slow: past(route.slow),
-            over_quota: past(route.over_quota),
-            abandoned: past(route.abandoned),
+            failing: route.failing.map(past),
+            refused: route.refused.map(past),
+            slow: route.slow.map(past),
+            over_quota: route.over_quota.map(past),
+            timeouts: route.timeouts.map(past),
+            incidents: route.incidents.drain(..).take(MAX_LIST_LENGTH).map(past).collect(),
+            tcp: route.tcp.take().map(|tcp| TcpReport { slow: tcp.slow.map(past), ..tcp }),
+            last_response: route.last_response.min(now),
             usual_p95: route.usual_p95,
         }
     }
@@ -475,13 +589,23 @@ impl Traffic {
         self.recent.add(&other.recent);
         self.window.add(&other.window);
         self.open = self.open.saturating_add(other.open);
+        self.waiting = self.waiting.saturating_add(other.waiting);
         self.last = self.last.max(other.last);
         self.usual_p95 = self.usual_p95.max(other.usual_p95);
         Run::merge(&mut self.failing, other.failing);
         Run::merge(&mut self.refused, other.refused);
         Run::merge(&mut self.slow, other.slow);
         Run::merge(&mut self.over_quota, other.over_quota);
-        Run::merge(&mut self.abandoned, other.abandoned);
+        Run::merge(&mut self.timeouts, other.timeouts);
+        self.incidents.extend(&other.incidents);
+        self.last_response = self.last_response.max(other.last_response);
+
+        if let Some(other) = &other.tcp {
+            let tcp = self.tcp.get_or_insert_default();
+            tcp.usual_p95 = tcp.usual_p95.max(other.usual_p95);
+            tcp.overdue.extend(other.overdue.iter().take(MAX_LIST_LENGTH));
+            Run::merge(&mut tcp.slow, other.slow);
+        }
     }
 
     /// Adds the calls of nodes that did not report, from what the called nodes have received.
@@ -489,19 +613,28 @@ impl Traffic {
         add_unreported(&mut self.recent, &received.recent);
         add_unreported(&mut self.window, &received.window);
         (self.open, self.last) = (self.open.max(received.open), self.last.max(received.last));
-        // Released nodes do not report this run, but the node that refuses the calls may.
-        self.over_quota = self.over_quota.or(received.over_quota);
         if has_no_caller {
             let Self { failing, refused, slow, usual_p95, .. } = *received;
             (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
+            self.over_quota = received.over_quota;
+            self.incidents.clone_from(&received.incidents);
         }
     }
 
-    /// Severity of the failures and refusals in the window.
+    /// Released nodes measure no response times, but the nodes that they call may.
+    fn add_response_times(&mut self, received: Self) {
+        if self.tcp.is_none() && self.window.response_times.is_empty() {
+            self.tcp = received.tcp;
+            self.recent.response_times = received.recent.response_times;
+            self.window.response_times = received.window.response_times;
+        }
+    }
+
+    /// Severity of the failures, timeouts and refusals in the window.
     pub fn severity(&self) -> Severity {
-        match self.window.failure_share() {
+        match self.window.share(self.window.losses()) {
             FAILING_SHARE.. => Severity::Failing,
-            _ if self.window.refused() > 0 => Severity::Refused,
+            _ if self.window.refused() > 0 || self.window.over_quota() > 0 => Severity::Refused,
             DEGRADED_SHARE.. => Severity::Degraded,
             _ => Severity::Ok,
         }
@@ -509,24 +642,7 @@ impl Traffic {
 
     /// Rates and percentiles for a window of `seconds`.
     pub fn stats(&self, seconds: u64) -> TrafficStats {
-        let (counts, seconds) = (&self.window, seconds as f64);
-        let latency = |q| counts.quantile(q).map(|latency| latency.as_secs_f64());
-        TrafficStats {
-            requests: counts.requests,
-            connections: counts.connections,
-            open: self.open,
-            failed: counts.failures(),
-            refused: counts.refused(),
-            abandoned: counts.abandoned,
-            retries: counts.retries,
-            success: counts.success(),
-            rate: counts.calls() as f64 / seconds,
-            bytes_per_second: (counts.bytes_in as f64 + counts.bytes_out as f64) / seconds,
-            p50: latency(0.5),
-            p95: latency(0.95),
-            p99: latency(0.99),
-            errors: counts.errors().map(|(code, count)| (code.as_str().to_owned(), count)).collect(),
-        }
+        TrafficStats { open: self.open, ..TrafficStats::new(&self.window, seconds) }
     }
 }
 
@@ -541,9 +657,11 @@ pub fn add_unreported(sent: &mut Counts, received: &Counts) {
         return;
     }
     (sent.requests, sent.connections) = (requests.max(sent.requests), connections.max(sent.connections));
-    // A denied call is not retried, so the called nodes know its result.
-    let denied = received.error(ErrorCode::Denied).saturating_sub(sent.error(ErrorCode::Denied));
-    sent.add(&Counts { errors: Counts::pairs([(ErrorCode::Denied.number().into(), denied)]), ..Counts::default() });
+
+    // A refused call is not retried, so the called nodes know its result.
+    let unreported = |code: ErrorCode| (code.number().into(), received.error(code).saturating_sub(sent.error(code)));
+    let errors = Counts::pairs([ErrorCode::Denied, ErrorCode::Quota].map(unreported));
+    sent.add(&Counts { errors, ..Counts::default() });
 }
 
 /// `starling stat --mesh`, `top` and `edges`.
@@ -577,43 +695,12 @@ pub struct CallStats {
     /// The policies that refused the last refused call.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub refused_by: String,
+    /// The quota that refused the last call over its limit.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub limited_by: String,
     /// The figures.
     #[serde(flatten)]
     pub traffic: TrafficStats,
-}
-
-/// Figures of a period. A request counts once, with the result that its client got.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct TrafficStats {
-    /// Finished HTTP requests.
-    pub requests: u64,
-    /// New TCP connections and UDP flows.
-    pub connections: u64,
-    /// Requests, connections and flows that are open now.
-    pub open: u64,
-    /// Responses that had status 5xx or broke off, and connections that reached no program.
-    pub failed: u64,
-    /// Calls that a policy refused.
-    pub refused: u64,
-    /// Requests that the client gave up before the response began.
-    #[serde(default)]
-    pub abandoned: u64,
-    /// Attempts beyond the first.
-    pub retries: u64,
-    /// Share of the calls that were served, 0 to 1; missing without calls.
-    pub success: Option<f64>,
-    /// Requests and new connections per second.
-    pub rate: f64,
-    /// Bytes of both directions per second.
-    pub bytes_per_second: f64,
-    /// Median latency in seconds; missing without requests.
-    pub p50: Option<f64>,
-    /// 95th percentile of the latency in seconds.
-    pub p95: Option<f64>,
-    /// 99th percentile of the latency in seconds.
-    pub p99: Option<f64>,
-    /// Errors of the mesh by code.
-    pub errors: BTreeMap<String, u64>,
 }
 
 /// `starling events`.

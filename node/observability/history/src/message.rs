@@ -3,8 +3,11 @@
 //! Times are Unix seconds unless stated. Those of a [`Report`] are on the clock of the node that sent the [`Query`].
 //! Every member may read a report, so it holds no path, trace or log line.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use starling_proto::decode::has_more_fields;
 use starling_proto::mesh::v1::QuotaUsage;
 use starling_proto::{MeshName, ServiceName, labels};
@@ -55,6 +58,9 @@ pub struct Query {
     /// If set, the report has only a series of seconds for each called service, and the events of that time.
     #[prost(message, optional, tag = "6")]
     pub timeline: Option<TimelineQuery>,
+    /// If set, the report has only the breakdowns of the requests that the node has sent to this service in `window`.
+    #[prost(string, optional, tag = "7")]
+    pub breakdowns_of: Option<String>,
 }
 
 /// A request for the calls that a node has sent in each second.
@@ -183,6 +189,12 @@ pub struct Report {
     /// In the response to [`Query::timeline`]: the seconds that it covers.
     #[prost(message, optional, tag = "11")]
     pub timeline: Option<TimelineRange>,
+    /// Endpoints that the circuit breakers of this node have ejected.
+    #[prost(message, repeated, tag = "12")]
+    pub ejections: Vec<Ejection>,
+    /// The response to [`Query::breakdowns_of`].
+    #[prost(message, repeated, tag = "13")]
+    pub breakdowns: Vec<NodeBreakdown>,
 }
 
 impl Report {
@@ -290,7 +302,74 @@ pub struct RouteReport {
     pub over_quota: Option<Run>,
     /// The latest run of requests that clients gave up after an unusually long wait.
     #[prost(message, optional, tag = "16")]
-    pub abandoned: Option<Run>,
+    pub timeouts: Option<Run>,
+    /// The quota that refused the last call over its limit.
+    #[prost(string, tag = "17")]
+    pub limited_by: String,
+    /// The largest recent runs of failures and timeouts, and the latest one.
+    #[prost(message, repeated, tag = "18")]
+    pub incidents: Vec<Run>,
+    /// For TCP connections, once their usual response time is known.
+    #[prost(message, optional, tag = "19")]
+    pub tcp: Option<TcpReport>,
+    /// For clients of an ingress without `source`: the service whose identity their calls carry, if any.
+    #[prost(string, tag = "20")]
+    pub sent_as: String,
+    /// Time of the last response of the program.
+    #[prost(uint64, tag = "21")]
+    pub last_response: u64,
+    /// Requests that wait for their response now, without long polls.
+    #[prost(uint64, tag = "22")]
+    pub waiting: u64,
+}
+
+/// How fast the server of TCP connections responds.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TcpReport {
+    /// Usual 95th percentile of the response time, in microseconds.
+    #[prost(uint64, tag = "1")]
+    pub usual_p95: u64,
+    /// The latest run of slow responses.
+    #[prost(message, optional, tag = "2")]
+    pub slow: Option<Run>,
+    /// See [`Sample::overdue`](crate::Sample::overdue).
+    #[prost(uint64, repeated, tag = "3")]
+    pub overdue: Vec<u64>,
+}
+
+/// An endpoint whose circuit breaker is not closed.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Ejection {
+    /// Called service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// The [`EndpointId`] as text.
+    #[prost(string, tag = "2")]
+    pub endpoint: String,
+    /// Time since the breaker was last closed, in seconds.
+    #[prost(uint64, tag = "3")]
+    pub seconds: u64,
+}
+
+/// The requests to a service on one node, by one [`Dimension`](crate::Dimension).
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeBreakdown {
+    /// The dimension.
+    #[prost(string, tag = "1")]
+    pub by: String,
+    /// Length of the period, in seconds.
+    #[prost(uint64, tag = "2")]
+    pub seconds: u64,
+    /// Counts by the value of the dimension.
+    #[prost(btree_map = "string, message", tag = "3")]
+    pub rows: BTreeMap<String, Counts>,
+    /// Requests may be missing, for lack of memory.
+    #[prost(bool, tag = "4")]
+    pub is_incomplete: bool,
+    /// The node has received the requests, not sent them.
+    #[prost(bool, tag = "5")]
+    pub is_inbound: bool,
 }
 
 /// Seconds with a symptom, such as failures, that follow each other closely.
@@ -314,16 +393,25 @@ pub struct Run {
 }
 
 impl Run {
-    /// Records `calls` with the symptom. A gap that is long for this run begins a new one.
+    /// Records `calls` with the symptom.
     pub(crate) fn hit(&mut self, second: u64, calls: u64) {
-        let max_gap =
-            if self.hits < 3 { MAX_RUN_GAP } else { (5 * self.mean_gap()).clamp(MAX_QUIET_SECONDS, MAX_RUN_GAP) };
-        if self.hits == 0 || second.saturating_sub(self.last) > max_gap {
+        if !self.continues_at(second) {
             *self = Self { first: second, ..Self::default() };
         }
+
         self.hits += u64::from(second != self.last);
         self.last = second;
         self.calls = self.calls.saturating_add(calls);
+    }
+
+    /// A gap that is long for this run begins a new one.
+    pub(crate) fn continues_at(&self, second: u64) -> bool {
+        let max_gap = if self.hits < 3 {
+            MAX_RUN_GAP
+        } else {
+            self.mean_gap().saturating_mul(5).clamp(MAX_QUIET_SECONDS, MAX_RUN_GAP)
+        };
+        self.hits > 0 && second.saturating_sub(self.last) <= max_gap
     }
 
     /// A symptom of every second is over after 3 s without it, a rarer one later.

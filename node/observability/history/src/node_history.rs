@@ -1,36 +1,33 @@
 //! The last hour of one node: the last minute by second, and the hour in buckets of ten seconds.
 
+mod clock;
 mod endpoint;
+mod route;
+mod tcp;
+mod usual;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use starling_proto::{ErrorCode, Protocol};
+use starling_proto::ErrorCode;
 
+use self::clock::Clock;
 pub use self::endpoint::EndpointHistory;
+use self::route::RouteHistory;
+pub use self::route::Sample;
+pub(crate) use self::route::{INCIDENT_SECONDS, TIMEOUTS_ONE_OF};
 use crate::Counts;
 use crate::counts::Periods;
 use crate::message::{
     ALL, Event, FailedAttempts, Frame, MAX_NODE_POINTS, MAX_PAIRS, OTHER, Pair, Query, Report, RouteId, RouteReport,
     Run, Series, SeriesQuery, TimelineQuery, TimelineRange, UNKNOWN,
 };
+use crate::windows::{BUCKET, HOUR, MINUTE};
 
-/// Length of the history, in seconds.
-pub const HOUR: u64 = 3_600;
-/// Length of a bucket, in seconds.
-pub const BUCKET: u64 = 10;
-/// Number of single seconds that are kept.
-const MINUTE: u64 = 60;
-/// Length of [`RouteReport::recent`], in seconds.
-pub(crate) const RECENT: u64 = 10;
 /// Maximum number of points of a series.
 const MAX_POINTS: u64 = 64;
 /// Maximum number of routes, so that a report stays small.
 const MAX_ROUTES: usize = 4_000;
-/// Memory of a route beside its periods, in bytes: names, histograms, and its counters in `telemetry`.
-const ROUTE_BYTES: usize = 6 << 10;
-/// Clients time out if they give up one of this many requests. Fewer are normal: users leave, and long polls end.
-pub(crate) const ABANDONED_ONE_OF: u64 = 20;
 /// Frames wait this long for a disk that hangs, in seconds.
 const MAX_UNSAVED_SECONDS: u64 = 120;
 const MAX_EVENTS: usize = 2_000;
@@ -38,24 +35,6 @@ const MAX_EVENTS: usize = 2_000;
 const MAX_REPORTED_EVENTS: usize = 200;
 /// Maximum number of endpoints with failed attempts.
 const MAX_ENDPOINTS: usize = 1_000;
-/// Clocks that differ by at most this count as equal, in seconds: a query takes time, and the last tick is a second old.
-const MAX_CLOCK_TOLERANCE: u64 = 3;
-
-/// A request is slow if it takes this many times the usual p95, and [`MIN_SLOWDOWN`] longer.
-const SLOW_FACTOR: u32 = 3;
-const MIN_SLOWDOWN: Duration = Duration::from_millis(100);
-/// Number of requests from which the usual latency is known.
-const MIN_USUAL_SAMPLES: u64 = 30;
-/// A latency counts as usual once it has lasted this long, in seconds.
-const MAX_SLOW_SECONDS: u64 = 1_800;
-/// The samples of the usual latency are halved at this interval, in buckets, so that it follows changes.
-const USUAL_HALF_LIFE: u64 = 60;
-/// A program hangs if it has left several requests without a response for this long, in seconds, or one for
-/// [`SINGLE_HANG_SECONDS`].
-const HANG_SECONDS: u64 = 4;
-const SINGLE_HANG_SECONDS: u64 = 30;
-/// Callers avoid a program that hangs. It counts as hanging for this long after their last request, in seconds.
-const HANG_MEMORY_SECONDS: u64 = 30;
 
 /// The last hour of one node. Its clock is that of [`History::tick`], which must not jump.
 #[derive(Debug)]
@@ -73,25 +52,6 @@ pub struct History {
     dropped_events: u64,
     dropped_frames: u64,
     unsaved: Vec<Frame>,
-}
-
-/// The traffic of a route since the last tick.
-#[derive(Debug, Clone)]
-pub struct Sample<'a> {
-    /// The route.
-    pub id: &'a RouteId,
-    /// Protocol of its last call.
-    pub protocol: Protocol,
-    /// Increase of its counters.
-    pub counts: Counts,
-    /// Finished streams among the requests. They do not count as slow.
-    pub streams: u64,
-    /// Abandoned requests that had waited no longer than served ones do.
-    pub left_early: u64,
-    /// Requests, connections and flows that are open now.
-    pub open: u64,
-    /// Requests that wait for the beginning of their response.
-    pub waiting: u64,
 }
 
 impl History {
@@ -123,12 +83,14 @@ impl History {
         }
         self.second = second;
         for sample in samples {
-            if !sample.id.inbound {
-                self.total.bucket.add(&totals(&sample.counts));
-            }
-            match self.routes.get_mut(sample.id) {
+            let id = sample.id;
+            let counts = match self.routes.get_mut(id) {
                 Some(route) => route.add_second(second, sample),
-                None => self.routes.entry(sample.id.clone()).or_default().add_second(second, sample),
+                None => self.routes.entry(id.clone()).or_default().add_second(second, sample),
+            };
+
+            if !id.inbound {
+                self.total.bucket.add(&totals(&counts));
             }
         }
     }
@@ -185,7 +147,7 @@ impl History {
 
     /// Latency that 99 % of the requests of a route usually keep.
     pub fn usual_p99(&self, id: &RouteId) -> Option<Duration> {
-        self.routes.get(id)?.usual(0.99)
+        self.routes.get(id)?.usual.quantile(0.99)
     }
 
     /// Length of the recorded history, in seconds.
@@ -379,187 +341,13 @@ impl History {
 
 /// Only the numbers that the chart of the whole mesh shows.
 fn totals(counts: &Counts) -> Counts {
-    Counts { requests: counts.calls(), failed: counts.failures(), ..Counts::default() }
-}
-
-/// One moment on the clock of this node, and on that of the node that asks.
-#[derive(Debug, Clone, Copy)]
-struct Clock {
-    own: u64,
-    other: u64,
-}
-
-impl Clock {
-    const fn new(own: u64, query: &Query) -> Self {
-        let is_same_clock = query.now.abs_diff(own) <= MAX_CLOCK_TOLERANCE;
-        Self { own, other: if is_same_clock { own } else { query.now } }
-    }
-
-    const fn to_other(self, time: u64) -> u64 {
-        time.saturating_add(self.other).saturating_sub(self.own)
-    }
-
-    const fn to_own(self, time: u64) -> u64 {
-        time.saturating_add(self.own).saturating_sub(self.other)
-    }
-
-    fn event(self, event: &Event) -> Event {
-        let at = self.to_other(event.at / 1_000).saturating_mul(1_000).saturating_add(event.at % 1_000);
-        Event { at, ..event.clone() }
-    }
-
-    fn run(self, run: Run) -> Option<Run> {
-        let (first, last) = (self.to_other(run.first), self.to_other(run.last));
-        (run.hits > 0 && run.last + HOUR > self.own).then_some(Run {
-            first,
-            last,
-            is_active: run.goes_on(self.own),
-            ..run
-        })
-    }
-}
-
-/// The last hour of one route.
-#[derive(Debug, Default)]
-struct RouteHistory {
-    protocol: Option<Protocol>,
-    seconds: Periods,
-    buckets: Periods,
-    /// The bucket that is not complete yet.
-    bucket: Counts,
-    /// Last second with traffic or something open, and what was open and waiting then, without `parked`.
-    last: u64,
-    open: u64,
-    waiting: u64,
-    /// Latencies of the buckets in which the route was neither slow nor failing.
-    usual: Counts,
-    failing: Run,
-    refused: Run,
-    slow: Run,
-    over_quota: Run,
-    abandoned: Run,
-    last_response: u64,
-    /// Requests that wait although the program responds, such as long polls: in the last two seconds with a response.
-    parked: [u64; 2],
-    /// Seconds since the last response in which requests waited, or ended without a response after a long time.
-    unanswered: Run,
-}
-
-impl RouteHistory {
-    fn add_second(
-        &mut self,
-        second: u64,
-        Sample { protocol, mut counts, streams, left_early, open, waiting, .. }: Sample<'_>,
-    ) {
-        (self.protocol, self.open, self.waiting) =
-            (Some(protocol), open, waiting.saturating_sub(self.parked[0].min(self.parked[1])));
-        let slow_after = self.usual(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + MIN_SLOWDOWN));
-        let late = slow_after.map_or(0, |slow_after| counts.slower_than(slow_after).saturating_sub(streams));
-        // Requests that were given up belong to a hang, which may be over by now.
-        counts.slow = late.saturating_sub(counts.cancelled);
-        self.add_symptoms(second, &counts);
-
-        // If a third of the clients leave, it does not matter that long polls wait longer.
-        let is_mass = counts.abandoned >= 2 && counts.abandoned.saturating_mul(3) >= counts.requests;
-        let timed_out = counts.abandoned.saturating_sub(if is_mass { 0 } else { left_early });
-        if timed_out > 0 && timed_out.saturating_mul(ABANDONED_ONE_OF) >= counts.requests {
-            self.abandoned.hit(second, timed_out);
-        }
-
-        let lost = counts.errors().fold(counts.cancelled, |sum, (_, count)| sum + count);
-        if counts.requests > lost {
-            (self.last_response, self.unanswered) = (second, Run::default());
-            // Little's law gives the number of those that are merely in progress.
-            let in_progress = self.usual(0.95).unwrap_or_default().as_millis() * u128::from(counts.requests) / 1_000;
-            self.parked = [self.parked[1], waiting.saturating_sub(u64::try_from(in_progress).unwrap_or(u64::MAX))];
-        } else if self.waiting + late > 0 {
-            self.unanswered.hit(second, late);
-        }
-        if !counts.is_empty() {
-            self.seconds.push(second, &counts);
-            self.bucket.add(&counts);
-        }
-    }
-
-    /// A second counts as failing from 0.1 % of its calls, and as slow from a fifth.
-    fn add_symptoms(&mut self, second: u64, counts: &Counts) {
-        self.last = second;
-        let symptoms = [
-            (&mut self.failing, counts.failures(), 1_000),
-            (&mut self.refused, counts.refused(), u64::MAX),
-            (&mut self.over_quota, counts.error(ErrorCode::Quota), u64::MAX),
-            (&mut self.slow, counts.slow, 5),
-        ];
-        for (run, calls, one_of) in symptoms {
-            if calls > 0 && calls.saturating_mul(one_of) >= counts.calls() {
-                run.hit(second, calls);
-            }
-        }
-    }
-
-    /// Completes the bucket of `second`, and returns it unless it is empty.
-    fn close_bucket(&mut self, second: u64) -> Option<Counts> {
-        let counts = Some(std::mem::take(&mut self.bucket)).filter(|counts| !counts.is_empty())?;
-        let number = second / BUCKET;
-        self.buckets.push(number, &counts);
-        let is_slow = self.slow.hits > 0 && self.slow.last / BUCKET == number && counts.slow * 20 >= counts.requests;
-        if (!is_slow || second.saturating_sub(self.slow.first) > MAX_SLOW_SECONDS) && counts.failure_share() < 0.5 {
-            if number.is_multiple_of(USUAL_HALF_LIFE) && self.usual.samples() > 10 * MIN_USUAL_SAMPLES {
-                self.usual.latency =
-                    Counts::pairs(self.usual.latency.as_chunks().0.iter().map(|[key, n]| (*key, n / 2)));
-            }
-            self.usual.add_latency(&counts);
-        }
-        Some(counts)
-    }
-
-    fn usual(&self, q: f64) -> Option<Duration> {
-        self.usual.quantile(q).filter(|_| self.usual.samples() >= MIN_USUAL_SAMPLES)
-    }
-
-    /// Routes whose requests usually take a second, such as long polls, never count as hanging.
-    fn hangs_since(&self, now: u64) -> Option<u64> {
-        let Run { first, last, hits, calls, .. } = self.unanswered;
-        let waiting = if self.last == now { self.waiting } else { 0 };
-        let needed = if calls + waiting >= 2 { HANG_SECONDS } else { SINGLE_HANG_SECONDS };
-        let hangs = hits > 0 && calls + waiting > 0 && first + needed <= now && now < last + HANG_MEMORY_SECONDS;
-        (hangs && self.usual(0.99)? < Duration::from_secs(1)).then_some(first)
-    }
-
-    fn window(&self, now: u64, seconds: u64) -> Counts {
-        let first = (now + 1).saturating_sub(seconds);
-        if seconds <= MINUTE {
-            return self.seconds.sum(first);
-        }
-        let mut sum = self.buckets.sum(first / BUCKET);
-        sum.add(&self.bucket);
-        sum
-    }
-
-    fn report(&self, window: u64, clock: Clock) -> RouteReport {
-        let micros = |usual: Duration| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX);
-        RouteReport {
-            protocol: self.protocol_name(),
-            recent: self.window(clock.own, RECENT),
-            window: self.window(clock.own, window),
-            open: if self.last == clock.own { self.open } else { 0 },
-            last: clock.to_other(self.last),
-            failing: clock.run(self.failing),
-            refused: clock.run(self.refused),
-            slow: clock.run(self.slow),
-            over_quota: clock.run(self.over_quota),
-            abandoned: clock.run(self.abandoned),
-            usual_p95: self.usual(0.95).map_or(0, micros),
-            ..RouteReport::default()
-        }
-    }
-
-    fn protocol_name(&self) -> String {
-        self.protocol.unwrap_or(Protocol::Http).as_str().to_owned()
-    }
-
-    fn memory(&self) -> usize {
-        ROUTE_BYTES + self.seconds.memory() + self.buckets.memory()
+    Counts {
+        requests: counts.calls(),
+        failed: counts.failures(),
+        cancelled: counts.cancelled,
+        timed_out: counts.timed_out,
+        errors: counts.errors.clone(),
+        ..Counts::default()
     }
 }
 
@@ -577,14 +365,13 @@ mod tests {
     }
 
     fn query(now: u64) -> Query {
-        Query { now, window: 30, series: None, routes_of: None, quotas: None, timeline: None }
+        Query { now, window: 30, ..Query::default() }
     }
 
     /// Requests in each bucket from `start` on.
     fn points(history: &History, now: u64, start: u64, pair: Pair) -> Vec<(u64, u64)> {
         let series = Some(SeriesQuery { start, step: 10, points: 60, pairs: vec![pair] });
-        let report =
-            history.report(&Query { now, window: 0, series, routes_of: None, quotas: None, timeline: None }, false);
+        let report = history.report(&Query { now, window: 0, series, ..Query::default() }, false);
         counts::decode_periods(&report.series[0].points, 0).map(|(point, counts)| (point, counts.requests)).collect()
     }
 
@@ -651,7 +438,7 @@ mod tests {
 
     #[test]
     fn routes_over_the_budget_are_merged_without_losing_a_request() {
-        let budget = 100 * ROUTE_BYTES;
+        let budget = 100 * route::ROUTE_BYTES;
         let mut history = History::new(START, budget);
         let ids: Vec<_> = (0..300).map(|n| outbound("web", &format!("s{n}"))).collect();
         for second in 1..=100 {
@@ -691,34 +478,14 @@ mod tests {
             let series = SeriesQuery { start: value, step: value, points: value, pairs: vec![id.pair.clone(); 5_000] };
             assert_eq!(
                 history
-                    .report(
-                        &Query {
-                            now: value,
-                            window: value,
-                            series: None,
-                            routes_of: None,
-                            quotas: None,
-                            timeline: None
-                        },
-                        false
-                    )
+                    .report(&Query { now: value, window: value, series: None, ..Query::default() }, false)
                     .routes
                     .len(),
                 1
             );
             assert!(
                 history
-                    .report(
-                        &Query {
-                            now: value,
-                            window: 0,
-                            series: Some(series),
-                            routes_of: None,
-                            quotas: None,
-                            timeline: None
-                        },
-                        false
-                    )
+                    .report(&Query { now: value, window: 0, series: Some(series), ..Query::default() }, false)
                     .series
                     .len()
                     <= MAX_PAIRS

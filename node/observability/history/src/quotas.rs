@@ -9,7 +9,7 @@ use starling_proto::mesh::v1::LimitUsage;
 use crate::counts;
 use crate::mesh::{Missing, Response};
 use crate::message::{MAX_PAIRS, Pair, SeriesQuery};
-use crate::node_history::{BUCKET, HOUR};
+use crate::windows::{BUCKET, HOUR};
 
 /// Maximum number of keys of one limit in a result.
 const MAX_KEYS: usize = 100;

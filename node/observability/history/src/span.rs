@@ -22,6 +22,8 @@ const INBOUND: u8 = 1;
 const SLOW: u8 = 2;
 const FAILED: u8 = 4;
 const SAMPLED: u8 = 8;
+const STREAM: u8 = 16;
+const ABANDONED: u8 = 32;
 /// The order of the stored protocol numbers.
 const PROTOCOLS: [Protocol; 6] =
     [Protocol::Http, Protocol::Http2, Protocol::Grpc, Protocol::Tcp, Protocol::Udp, Protocol::Detect];
@@ -60,6 +62,10 @@ pub struct SpanRef<'a> {
     pub is_slow: bool,
     /// The request failed or was refused.
     pub is_failed: bool,
+    /// It was a stream or a long poll.
+    pub is_stream: bool,
+    /// The client gave up waiting.
+    pub is_abandoned: bool,
     /// The trace is sampled.
     pub is_sampled: bool,
     /// [`ServiceName::path`] of the caller.
@@ -108,6 +114,8 @@ impl<'a> SpanRef<'a> {
         fixed[73] = flag(self.is_inbound, INBOUND)
             | flag(self.is_slow, SLOW)
             | flag(self.is_failed, FAILED)
+            | flag(self.is_stream, STREAM)
+            | flag(self.is_abandoned, ABANDONED)
             | flag(self.is_sampled, SAMPLED);
         let start = out.len();
         out.extend_from_slice(&fixed);
@@ -170,6 +178,8 @@ impl<'a> SpanRef<'a> {
             is_inbound: has(INBOUND),
             is_slow: has(SLOW),
             is_failed: has(FAILED),
+            is_stream: has(STREAM),
+            is_abandoned: has(ABANDONED),
             is_sampled: has(SAMPLED),
             source: source?,
             destination: destination?,
@@ -225,7 +235,8 @@ impl<'a> SpanRef<'a> {
     const fn verdict(&self) -> SpanVerdict {
         match self.error {
             Some(ErrorCode::Denied | ErrorCode::Refused) => SpanVerdict::Denied,
-            Some(ErrorCode::Cancelled) if self.status == ErrorCode::Cancelled.status() => SpanVerdict::Cancelled,
+            _ if self.is_stream => SpanVerdict::Ok,
+            _ if self.is_abandoned => SpanVerdict::Cancelled,
             _ if self.is_failed => SpanVerdict::Failed,
             Some(ErrorCode::Cancelled) => SpanVerdict::Cancelled,
             _ => SpanVerdict::Ok,
@@ -518,6 +529,8 @@ mod tests {
             is_inbound: false,
             is_slow: false,
             is_failed: true,
+            is_stream: false,
+            is_abandoned: false,
             is_sampled: true,
             source: b"ns/default/svc/web",
             destination: b"ns/shop/svc/orders",

@@ -8,7 +8,7 @@ use starling_proto::{ErrorCode, MeshName, Protocol};
 
 use crate::counts::bucket;
 use crate::mesh::{Catalog, Endpoint, Member, MemberState, Mesh, Missing, Response};
-use crate::message::{Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
+use crate::message::{Ejection, Event, EventKind, Instance, Pair, Query, Report, RouteId, SeriesQuery};
 use crate::{Counts, EndpointId, History, Sample};
 
 /// A multiple of 10.
@@ -31,7 +31,8 @@ pub(crate) fn outbound(source: &str, destination: &str) -> RouteId {
 }
 
 pub(crate) const fn sample(id: &RouteId, counts: Counts) -> Sample<'_> {
-    Sample { id, protocol: Protocol::Http, counts, streams: 0, left_early: 0, open: 0, waiting: 0 }
+    let protocol = if counts.response_times.is_empty() { Protocol::Http } else { Protocol::Tcp };
+    Sample { id, protocol, counts, overdue: Vec::new(), left_early: 0, open: 0, waiting: 0 }
 }
 
 /// The first node asks.
@@ -48,6 +49,10 @@ pub struct Simulation {
     pub(crate) check_failure: &'static str,
     /// Reports name no instances or ports.
     pub(crate) is_released: bool,
+    /// By the node that reports them.
+    pub(crate) ejections: BTreeMap<String, Vec<Ejection>>,
+    /// The overdue TCP connections of each route to a service.
+    pub(crate) overdue: BTreeMap<String, Vec<u64>>,
     /// Counts and waiting requests of the current second.
     pending: BTreeMap<String, BTreeMap<RouteId, (Counts, u64)>>,
 }
@@ -75,6 +80,8 @@ impl Simulation {
             refusing: BTreeSet::new(),
             check_failure: "",
             is_released: false,
+            ejections: BTreeMap::new(),
+            overdue: BTreeMap::new(),
             pending: BTreeMap::new(),
         }
     }
@@ -89,6 +96,7 @@ impl Simulation {
                 let samples = pending.iter().map(|(id, (counts, waiting))| Sample {
                     open: *waiting,
                     waiting: *waiting,
+                    overdue: self.overdue.get(&id.pair.destination).cloned().unwrap_or_default(),
                     ..sample(id, counts.clone())
                 });
                 history.tick(self.now, samples);
@@ -163,10 +171,11 @@ impl Simulation {
 
     /// The responses of all nodes that are not silent.
     pub fn ask(&self, series: Option<SeriesQuery>) -> Vec<Response> {
-        let query = Query { now: self.now, window: 30, series, routes_of: None, quotas: None, timeline: None };
+        let query = Query { now: self.now, window: 30, series, ..Query::default() };
         let responding = self.histories.iter().filter(|(node, _)| !self.silent.contains(*node));
         let respond = |(node, history): (&String, &History)| {
             let mut report = history.report(&query, *node == self.catalog.node);
+            report.ejections = self.ejections.get(node).cloned().unwrap_or_default();
             for (name, service) in &self.catalog.services {
                 report.instances.extend(service.endpoints.keys().filter(|id| id.node == *node).map(|id| Instance {
                     service: name.clone(),

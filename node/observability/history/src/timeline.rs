@@ -91,7 +91,7 @@ mod tests {
                 id,
                 protocol: Protocol::Http,
                 counts: Counts { requests: *requests, ..Counts::default() },
-                streams: 0,
+                overdue: Vec::new(),
                 left_early: 0,
                 open: 0,
                 waiting: 0,

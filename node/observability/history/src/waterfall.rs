@@ -146,6 +146,10 @@ fn parents(spans: &[Span]) -> Vec<Option<usize>> {
     let by_id: BTreeMap<&str, usize> =
         spans.iter().zip(0..).filter_map(|(span, at)| Some((span.span_id.as_deref()?, at))).collect();
     let serving = |call: &Span| {
+        if call.is_inbound() || call.parent_id.is_none() {
+            return None;
+        }
+
         let is_serving = |span: &Span| {
             let may_be_program = call.source == crate::UNKNOWN && span.destination != call.destination;
             let is_program = span.destination == call.source || may_be_program;
@@ -162,8 +166,7 @@ fn parents(spans: &[Span]) -> Vec<Option<usize>> {
         };
 
         let candidates = spans.iter().enumerate().filter(|(_, span)| is_serving(span));
-        let (best, _) = candidates.max_by_key(|(_, span)| fit(span))?;
-        (!call.is_inbound() && call.parent_id.is_some()).then_some(best)
+        candidates.max_by_key(|(_, span)| fit(span)).map(|(index, _)| index)
     };
     spans
         .iter()

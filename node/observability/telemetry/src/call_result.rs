@@ -1,40 +1,48 @@
 //! Classifies a finished request or connection by what its caller experienced.
 
 use starling_balancing::Outcome;
-use starling_proto::ErrorCode;
 use starling_proto::error_code::Processed;
+use starling_proto::{ErrorCode, labels};
 
-use crate::{Direction, RequestRecord};
+use crate::{Delivery, RequestRecord};
 
-/// What became of a request or connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CallResult {
-    /// The program responded, with any status below 500. Includes streams that the client ended.
-    Served,
-    /// A server error, a response that broke off, or a connection that reached no program.
-    Failed,
-    /// The client gave up before the response began.
-    Abandoned,
-    /// The calling node withdrew an attempt. It may be a hedge that lost, so only that node knows the result.
-    Withdrawn,
-    /// A policy or a quota refused it.
-    Refused,
+labels! {
+    /// What became of a request or connection.
+    pub enum CallResult {
+        /// The program responded, with any status below 500.
+        Served = "served",
+        /// A stream or a long poll that either side has ended.
+        Stream = "stream",
+        /// A server error, a response that broke off, or a connection that reached no program.
+        Failed = "failed",
+        /// The client gave up waiting. On the called node, this includes hedges that lost.
+        Abandoned = "abandoned",
+        /// A policy or a quota refused it.
+        Refused = "refused",
+    }
 }
 
 impl CallResult {
     #[inline]
     pub(crate) fn of(record: &RequestRecord) -> Self {
-        match record.error {
-            Some(ErrorCode::Denied | ErrorCode::Refused | ErrorCode::Quota) => Self::Refused,
-            Some(ErrorCode::Cancelled) if record.status == ErrorCode::Cancelled.status() => match record.direction {
-                Direction::Outbound => Self::Abandoned,
-                Direction::Inbound => Self::Withdrawn,
-            },
-            Some(error) if record.method.is_none() && has_reached_no_program(error) => Self::Failed,
+        match (record.error, record.delivery) {
+            (Some(error), _) if is_refusal(error) => Self::Refused,
+            (Some(error), _) if record.method.is_none() && has_reached_no_program(error) => Self::Failed,
             _ if status(record) >= 500 => Self::Failed,
+            (_, Delivery::Stream(_) | Delivery::LongPoll) => Self::Stream,
+            (_, Delivery::Stalled) => Self::Abandoned,
+            (Some(ErrorCode::Cancelled), _) if record.status == ErrorCode::Cancelled.status() => Self::Abandoned,
             _ => Self::Served,
         }
     }
+
+    pub(crate) const fn is_success(self) -> bool {
+        matches!(self, Self::Served | Self::Stream)
+    }
+}
+
+const fn is_refusal(error: ErrorCode) -> bool {
+    matches!(error, ErrorCode::Denied | ErrorCode::Refused | ErrorCode::Quota)
 }
 
 fn has_reached_no_program(error: ErrorCode) -> bool {
@@ -44,7 +52,9 @@ fn has_reached_no_program(error: ErrorCode) -> bool {
 /// Status for metrics. A gRPC error and a response that breaks off have already been sent as a success.
 pub(crate) fn status(record: &RequestRecord) -> u16 {
     match (record.grpc_status, record.error) {
-        (None, Some(error)) if error.status() >= 500 && record.status >= 200 => error.status(),
+        (None | Some(1..), Some(error)) if (error.status() >= 500 || is_refusal(error)) && record.status >= 200 => {
+            error.status()
+        }
         (None | Some(0), _) => record.status,
         (Some(status), _) if Outcome::from_grpc_status(status) == Outcome::Success => 400,
         (Some(_), _) => 500,
@@ -58,24 +68,29 @@ mod tests {
 
     #[test]
     fn result_is_what_the_caller_experienced() {
-        use CallResult::{Abandoned, Failed, Refused, Served, Withdrawn};
-        use Direction::{Inbound, Outbound};
-        use ErrorCode::{Cancelled, Denied, Quota, UpstreamReset};
+        use CallResult::{Abandoned, Failed, Refused, Served, Stream};
+        use Delivery::{LongPoll, Ordinary, Stalled};
+        use ErrorCode::{Cancelled, Denied, Fault, Quota, UpstreamReset};
 
-        for (direction, status, error, expected) in [
-            (Outbound, 404, None, Served),
-            (Outbound, 429, None, Served),
-            (Outbound, 200, Some(Cancelled), Served),
-            (Outbound, 101, Some(UpstreamReset), Served),
-            (Outbound, 503, None, Failed),
-            (Outbound, 200, Some(UpstreamReset), Failed),
-            (Outbound, Cancelled.status(), Some(Cancelled), Abandoned),
-            (Inbound, Cancelled.status(), Some(Cancelled), Withdrawn),
-            (Outbound, 429, Some(Quota), Refused),
-            (Inbound, 403, Some(Denied), Refused),
+        let streamed = Delivery::Stream(std::time::Duration::ZERO);
+        for (delivery, status, error, expected) in [
+            (Ordinary, 404, None, Served),
+            (Ordinary, 429, None, Served),
+            (streamed, 200, Some(Cancelled), Stream),
+            (streamed, 101, Some(UpstreamReset), Stream),
+            (LongPoll, Cancelled.status(), Some(Cancelled), Stream),
+            (LongPoll, 503, None, Failed),
+            (Ordinary, 503, None, Failed),
+            (Ordinary, 429, Some(Fault), Failed),
+            (Ordinary, 200, Some(UpstreamReset), Failed),
+            (streamed, 200, Some(UpstreamReset), Failed),
+            (Ordinary, Cancelled.status(), Some(Cancelled), Abandoned),
+            (Stalled, 200, Some(Cancelled), Abandoned),
+            (Ordinary, 429, Some(Quota), Refused),
+            (Ordinary, 403, Some(Denied), Refused),
         ] {
-            let record = RequestRecord { direction, status, error, ..record() };
-            assert_eq!(CallResult::of(&record), expected, "{status} {error:?}");
+            let record = RequestRecord { delivery, status, error, ..record() };
+            assert_eq!(CallResult::of(&record), expected, "{delivery:?} {status} {error:?}");
         }
     }
 }

@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use starling_proto::{ErrorCode, labels};
 
+use crate::ResponseTimer;
+
 /// Bytes carried between a local connection and the mesh, readable while they are carried.
 #[derive(Debug, Default)]
 pub struct ByteCounts {
@@ -13,6 +15,8 @@ pub struct ByteCounts {
     pub sent: AtomicU64,
     /// From the mesh to the local connection.
     pub received: AtomicU64,
+    /// Measures the response times of a TCP connection.
+    pub timer: ResponseTimer,
 }
 
 impl ByteCounts {

@@ -3,24 +3,23 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
-use serde::Serialize;
-use starling_history::counts::{BOUNDS, Histogram};
+use starling_history::counts::Histogram;
 use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
 use starling_proto::{ErrorCode, Protocol, ServiceName};
 
-use super::call_result::CallResult;
+use super::call_result::{self, CallResult};
 use super::counters::{AuthorizationResult, ByteCounts, BytesRead, ErrorCounts};
-use super::{RequestRecord, TraceId};
-
-/// Methods with a label of their own; all others are `other`, to limit the number of series.
-const METHODS: [&str; 10] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "other"];
+use super::durations::{Buckets, Durations, RequestKind};
+use super::longest_waits::LongestWaits;
+use super::record::{METHODS, method_class};
+use super::{Direction, RequestRecord, TraceId};
 
 /// `0xx`: no status.
 const STATUS_CLASSES: [&str; 6] = ["0xx", "1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -35,47 +34,13 @@ const MAX_SLOW: Duration = Duration::from_secs(1);
 const DEFAULT_SLOW: Duration = Duration::from_millis(250);
 /// Maximum number of failed, slow or retried requests of an edge whose traces are kept, per second.
 const MAX_KEPT_TRACES: u64 = 10;
+/// Maximum number of overdue TCP connections in a sample: those that have waited the shortest.
+const MAX_OVERDUE: usize = 16;
 
 /// Maximum number of separate edges. Further ones are counted together with destination `other`.
 const MAX_EDGES: usize = 1_000;
 /// Maximum number of edges to services that no node offers. Clients can invent any number of names.
 const MAX_UNKNOWN_EDGES: usize = 50;
-
-/// Direction of a request, seen from this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Direction {
-    /// From a local application.
-    Outbound,
-    /// To a local application.
-    Inbound,
-}
-
-impl Direction {
-    /// Name in labels and logs.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Outbound => "outbound",
-            Self::Inbound => "inbound",
-        }
-    }
-}
-
-fn method_class(method: &Method) -> usize {
-    match *method {
-        Method::GET => 0,
-        Method::HEAD => 1,
-        Method::POST => 2,
-        Method::PUT => 3,
-        Method::DELETE => 4,
-        Method::CONNECT => 5,
-        Method::OPTIONS => 6,
-        Method::TRACE => 7,
-        Method::PATCH => 8,
-        _ => METHODS.len() - 1,
-    }
-}
 
 fn status_class(status: u16) -> usize {
     usize::from(status / 100).min(FAILED_CLASS)
@@ -124,6 +89,10 @@ pub struct Edge {
     /// By method, status class, and whether it used a connection between nodes (0: this node responded itself).
     requests: [[[AtomicU64; 2]; STATUS_CLASSES.len()]; METHODS.len()],
     pub(crate) latency: Histogram,
+    /// Only filled while metrics are exported over OTLP.
+    pub(crate) durations: Durations,
+    /// Within TCP connections. Most edges have none.
+    response_times: OnceLock<Arc<Histogram>>,
     /// Errors of the mesh.
     pub(crate) errors: ErrorCounts,
     retries: AtomicU64,
@@ -134,23 +103,19 @@ pub struct Edge {
     flows: AtomicU64,
     open_flows: AtomicU64,
     open_requests: AtomicU64,
-    /// Requests without the head of their response.
+    /// Requests without the head of their response, except long polls.
     pub(crate) waiting: AtomicU64,
     /// Bytes of HTTP requests and responses, except those in `open_bytes`.
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
     open_bytes: Mutex<OpenBytes>,
     /// Received attempts that were not the first of their request.
-    pub(crate) received_retries: AtomicU64,
-    /// Requests that the client cancelled before their response.
-    cancelled: AtomicU64,
+    received_retries: AtomicU64,
+    /// Requests by [`CallResult`].
+    results: [AtomicU64; CallResult::ALL.len()],
     /// Abandoned requests that had waited no longer than served ones do, such as long polls.
     left_early: AtomicU64,
-    /// The longest served request of this minute and of the last one with traffic, in microseconds. Streams that the client ends
-    /// do not count.
-    longest_served: [AtomicU64; 2],
-    /// Requests whose duration says nothing about the service: streams and upgraded connections.
-    pub(crate) streams: AtomicU64,
+    longest_served: LongestWaits,
     /// Connections and flows that were refused before they counted as opened.
     pub(crate) unopened: AtomicU64,
     failed_connections: AtomicU64,
@@ -160,8 +125,10 @@ pub struct Edge {
     kept_traces: AtomicU64,
     /// The policies that denied the last denied call.
     pub(crate) denied_by: Mutex<String>,
+    /// The quota that refused the last call over its limit.
+    pub(crate) limited_by: Mutex<String>,
     sampled: Mutex<Sampled>,
-    /// By the index of the upper bound in [`BOUNDS`].
+    /// By [`Buckets::index`].
     exemplars: Mutex<BTreeMap<usize, Exemplar>>,
 }
 
@@ -171,6 +138,7 @@ pub(crate) struct Exemplar {
     pub(crate) trace: TraceId,
     pub(crate) duration: Duration,
     pub(crate) end: SystemTime,
+    pub(crate) kind: Option<RequestKind>,
 }
 
 /// Byte counters of something that may stay open for hours, which are read while it is open.
@@ -215,7 +183,6 @@ impl Bytes {
 #[derive(Debug, Default)]
 struct Sampled {
     totals: Counts,
-    streams: u64,
     /// A sum that changes with any traffic.
     checksum: u64,
     /// Last second with traffic.
@@ -249,6 +216,8 @@ impl Edge {
             protocol: AtomicU8::new(0),
             requests: Default::default(),
             latency: Histogram::default(),
+            durations: Durations::default(),
+            response_times: OnceLock::new(),
             errors: ErrorCounts::default(),
             retries: AtomicU64::new(0),
             audited: Default::default(),
@@ -262,24 +231,51 @@ impl Edge {
             bytes_out: AtomicU64::new(0),
             open_bytes: Mutex::default(),
             received_retries: AtomicU64::new(0),
-            cancelled: AtomicU64::new(0),
+            results: Default::default(),
             left_early: AtomicU64::new(0),
-            longest_served: Default::default(),
-            streams: AtomicU64::new(0),
+            longest_served: LongestWaits::default(),
             unopened: AtomicU64::new(0),
             failed_connections: AtomicU64::new(0),
             slow_after: AtomicU64::new(micros(DEFAULT_SLOW)),
             kept_traces: AtomicU64::new(0),
             denied_by: Mutex::default(),
+            limited_by: Mutex::default(),
             sampled: Mutex::default(),
             exemplars: Mutex::default(),
         }
     }
 
+    /// Records a finished request or connection.
+    #[inline]
+    pub(crate) fn on_finished(&self, record: &RequestRecord, result: CallResult, is_retry: bool) {
+        if let Some(method) = &record.method {
+            self.on_request(method, call_result::status(record), record.endpoint.is_some(), record.latency());
+            self.results[result as usize].fetch_add(1, Relaxed);
+            if self.longest_served.has_left_early(record, result) {
+                self.left_early.fetch_add(1, Relaxed);
+            }
+        } else if result == CallResult::Failed {
+            self.failed_connections.fetch_add(1, Relaxed);
+        }
+
+        if let Some(error) = record.error {
+            self.on_error(error);
+            if let (ErrorCode::Quota, Some(quota)) = (error, &record.policy) {
+                quota.trim_start_matches("Quota ").clone_into(&mut self.limited_by.lock());
+            }
+        }
+
+        if is_retry {
+            self.received_retries.fetch_add(1, Relaxed);
+        }
+    }
+
     /// Records a response. `hop`: it used a connection between nodes, which always has mutual TLS.
-    pub fn on_request(&self, method: &Method, status: u16, hop: bool, latency: Duration) {
+    pub(crate) fn on_request(&self, method: &Method, status: u16, hop: bool, latency: impl Into<Option<Duration>>) {
         self.requests[method_class(method)][status_class(status)][usize::from(hop)].fetch_add(1, Relaxed);
-        self.latency.record(latency);
+        if let Some(latency) = latency.into() {
+            self.latency.record(latency);
+        }
     }
 
     /// Records an error of the mesh. Cancellation by the client is no error, since event streams end this way.
@@ -311,11 +307,10 @@ impl Edge {
     /// Counts a request, connection or flow as open until [`Self::on_end`].
     pub(crate) fn on_start(&self, protocol: Protocol) {
         match protocol {
-            Protocol::Http | Protocol::Http2 | Protocol::Grpc => &self.waiting,
-            Protocol::Tcp | Protocol::Detect => &self.connections,
-            Protocol::Udp => &self.flows,
+            Protocol::Http | Protocol::Http2 | Protocol::Grpc => {}
+            Protocol::Tcp | Protocol::Detect => _ = self.connections.fetch_add(1, Relaxed),
+            Protocol::Udp => _ = self.flows.fetch_add(1, Relaxed),
         }
-        .fetch_add(1, Relaxed);
         self.open_gauge(protocol).fetch_add(1, Relaxed);
         self.set_protocol(protocol);
     }
@@ -336,33 +331,16 @@ impl Edge {
         self.protocol.store(protocol as u8, Relaxed);
     }
 
-    /// Records the results that follow neither from the status nor from the error code.
-    pub(crate) fn on_result(&self, result: CallResult, is_connection: bool) {
-        let counter = match result {
-            CallResult::Failed if is_connection => &self.failed_connections,
-            CallResult::Abandoned | CallResult::Withdrawn => &self.cancelled,
-            _ => return,
-        };
-        counter.fetch_add(1, Relaxed);
-    }
-
-    /// Tells clients that time out from those that leave early.
-    #[inline]
-    pub(crate) fn on_wait(&self, result: CallResult, wait: Duration) {
-        let [current, last] = &self.longest_served;
-        let wait = micros(wait);
-
-        match result {
-            CallResult::Served if wait > current.load(Relaxed) => _ = current.fetch_max(wait, Relaxed),
-            CallResult::Abandoned if wait <= current.load(Relaxed).max(last.load(Relaxed)).max(micros(MIN_SLOW)) => {
-                self.left_early.fetch_add(1, Relaxed);
-            }
-            _ => {}
-        }
+    /// Requests with this result since the start.
+    pub(crate) fn results(&self, result: CallResult) -> u64 {
+        self.results[result as usize].load(Relaxed)
     }
 
     /// Reads these counters from now on, until [`Self::unfollow`] with the same key.
     pub(crate) fn follow(&self, key: usize, live: LiveBytes) {
+        if let LiveBytes::Connection(counts) = &live {
+            counts.timer.record_in(Arc::clone(self.response_times.get_or_init(Arc::default)));
+        }
         self.open_bytes.lock().open.insert(key, live);
     }
 
@@ -383,6 +361,19 @@ impl Edge {
         sum
     }
 
+    /// The value of [`Sample::overdue`].
+    fn overdue(&self) -> Vec<u64> {
+        let now = Instant::now();
+        let wait = |live: &LiveBytes| match live {
+            LiveBytes::Connection(counts) => counts.timer.overdue(now),
+            LiveBytes::Tunnel(_) | LiveBytes::Upload(_) => None,
+        };
+
+        let mut waits: Vec<_> = self.open_bytes.lock().open.values().filter_map(wait).collect();
+        waits.sort_unstable();
+        waits.iter().take(MAX_OVERDUE).map(Duration::as_secs).collect()
+    }
+
     /// Whether a request of this many microseconds is slower than nearly all of this edge.
     pub(crate) fn is_slow(&self, micros: u64) -> bool {
         micros > self.slow_after.load(Relaxed)
@@ -400,9 +391,14 @@ impl Edge {
     /// Makes a request whose trace is kept the exemplar of its latency bucket.
     #[cold]
     pub(crate) fn on_trace_kept(&self, record: &RequestRecord) {
-        if let (Some(hop), Some(_), duration) = (record.trace, &record.method, record.duration) {
-            let bucket = BOUNDS.partition_point(|bound| Duration::from_micros((*bound).into()) < duration);
-            let exemplar = Exemplar { trace: hop.context.trace_id(), duration, end: record.at + duration };
+        if let (Some(hop), Some(duration)) = (record.trace, record.latency()) {
+            let bucket = Buckets::index(duration);
+            let exemplar = Exemplar {
+                trace: hop.context.trace_id(),
+                duration,
+                end: record.at + record.duration,
+                kind: RequestKind::of(record),
+            };
             self.exemplars.lock().insert(bucket, exemplar);
         }
     }
@@ -415,26 +411,27 @@ impl Edge {
     pub(crate) fn sample(&self, second: u64) -> Option<Sample<'_>> {
         let (bytes, open) = (self.bytes(), self.open_connections() + self.open_requests.load(Relaxed));
         let Bytes { tcp, tunnels, uploads } = bytes;
-        let rare = [&self.unopened, &self.failed_connections].map(|count| count.load(Relaxed));
+        let counters = [&self.unopened, &self.failed_connections]
+            .into_iter()
+            .chain(&self.results)
+            .map(|count| count.load(Relaxed));
         let parts = [self.latency.sum_nanos(), self.connections(), tcp.0, tcp.1, tunnels.0, tunnels.1, uploads];
-        let checksum = parts.into_iter().chain(rare).fold(1, u64::wrapping_add);
+        let checksum = parts.into_iter().chain(counters).fold(1, u64::wrapping_add);
         let mut sampled = self.sampled.lock();
         if checksum == sampled.checksum && open == 0 {
             return None;
         }
         self.kept_traces.store(0, Relaxed);
         if second / 60 != sampled.second / 60 {
-            let [current, last] = &self.longest_served;
-            last.store(current.swap(0, Relaxed), Relaxed);
+            self.longest_served.begin_minute();
         }
 
-        let (totals, streams) = (self.counts(bytes), self.streams.load(Relaxed));
-        let before = std::mem::replace(&mut *sampled, Sampled { totals, streams, checksum, second });
+        let before = std::mem::replace(&mut *sampled, Sampled { totals: self.counts(bytes), checksum, second });
         Some(Sample {
             id: &self.id,
             protocol: Protocol::ALL[usize::from(self.protocol.load(Relaxed))],
             counts: sampled.totals.since(&before.totals),
-            streams: streams - before.streams,
+            overdue: self.overdue(),
             left_early: self.left_early.swap(0, Relaxed),
             open,
             waiting: self.waiting.load(Relaxed),
@@ -462,7 +459,7 @@ impl Edge {
         let (requests, failed) = self.totals();
         let (read, written) = (tcp.0 + tunnels.0, tcp.1 + tunnels.1);
         let (from_client, to_client) = if self.id.inbound { (written, read) } else { (read, written) };
-        let cancelled = self.cancelled.load(Relaxed);
+        let cancelled = self.results(CallResult::Abandoned);
         Counts {
             requests,
             failed,
@@ -470,12 +467,17 @@ impl Edge {
             connections: self.connections() + self.unopened.load(Relaxed),
             failed_connections: self.failed_connections.load(Relaxed),
             cancelled,
+            // A called node cannot tell a timeout from a hedge that lost.
             abandoned: if self.id.inbound { 0 } else { cancelled },
-            slow: 0,
+            streams: self.results(CallResult::Stream),
             bytes_in: from_client + uploads + self.bytes_in.load(Relaxed),
             bytes_out: to_client + self.bytes_out.load(Relaxed),
             errors: Counts::pairs(self.errors.met().map(|(code, count)| (code.number().into(), count))),
             latency: Counts::pairs((0..).zip(self.latency.counts())),
+            response_times: Counts::pairs(
+                self.response_times.get().into_iter().flat_map(|times| (0..).zip(times.counts())),
+            ),
+            ..Counts::default()
         }
     }
 

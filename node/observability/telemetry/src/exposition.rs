@@ -9,15 +9,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
-use starling_history::counts::{BOUNDS, Histogram, upper_edge};
+use starling_history::counts::BOUNDS;
 use starling_proto::clock;
 
+use super::call_result::CallResult;
+use super::durations::Buckets;
 use super::edge::{Edge, Exemplar, RequestCount};
 
 /// Time after which a time series without updates is omitted.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Maximum number of series of a node. 1,000 edges have about 30,000, and 1,500 services 12,000.
+/// Maximum number of series of a node. 1,000 edges have about 35,000, and 1,500 services 12,000.
 const MAX_SERIES: usize = 50_000;
 /// Upper bound of the series of one edge.
 const MAX_EDGE_SERIES: usize = 200;
@@ -29,6 +31,8 @@ pub enum MetricsFormat {
     Prometheus,
     /// Version 1.0.0, with exemplars.
     OpenMetrics,
+    /// `OpenMetrics` from which the export over OTLP is made. Its durations have more labels.
+    Otlp,
 }
 
 /// Help texts by metric name.
@@ -121,7 +125,11 @@ const HELP: &[(&str, &str)] = &[
     ("starling_quic_refused_total", "Handshakes of other nodes that were refused, by reason."),
     ("starling_ready", "1 while the node is ready, as /ready says."),
     ("starling_refused_total", "Streams that were refused or malformed, by reason."),
-    ("starling_request_duration_seconds", "Time from a request to the end of its answer."),
+    (
+        "starling_request_duration_seconds",
+        "Time from a request to the end of its response, or to the start of a stream.",
+    ),
+    ("starling_request_results_total", "Requests by what their caller experienced."),
     ("starling_requests_total", "Requests that were answered."),
     ("starling_retries_total", "Tries beyond the first."),
     ("starling_retry_budget_remaining", "Retries that the budget of a service allows now."),
@@ -259,7 +267,8 @@ impl<'a> Families<'a> {
     }
 
     fn finish(mut self) -> String {
-        let (omitted, is_open_metrics) = (self.omitted, self.format == MetricsFormat::OpenMetrics);
+        let omitted = self.omitted;
+        let is_open_metrics = self.format != MetricsFormat::Prometheus;
         self.room = 1;
         self.sample("starling_series_omitted", "gauge", format_args!(" {omitted}"));
         let mut text = String::new();
@@ -296,6 +305,15 @@ impl<'a> Families<'a> {
             let request = format_args!(r#"method="{method}",status_class="{status_class}",tls="{tls}""#);
             self.counter("starling_requests_total", format_args!(r#"{labels},route="default",{request}"#), count);
         }
+        if CallResult::ALL.iter().any(|result| edge.results(*result) > 0) {
+            for &result in CallResult::ALL {
+                self.counter(
+                    "starling_request_results_total",
+                    format_args!(r#"{labels},result="{result}""#),
+                    edge.results(result),
+                );
+            }
+        }
         for (error, count) in edge.errors.met() {
             self.counter("starling_errors_total", format_args!(r#"{labels},error="{}""#, error.as_str()), count);
         }
@@ -304,8 +322,7 @@ impl<'a> Families<'a> {
         }
         if edge.latency.sum_nanos() > 0 {
             self.counter("starling_retries_total", &labels, edge.retries());
-            let exemplars = if self.format == MetricsFormat::OpenMetrics { edge.exemplars() } else { BTreeMap::new() };
-            self.add_durations(&labels, &edge.latency, &exemplars);
+            self.add_durations(&labels, edge);
         }
         let tcp = edge.tcp();
         if tcp.connections > 0 {
@@ -316,26 +333,44 @@ impl<'a> Families<'a> {
         }
     }
 
-    fn add_durations(&mut self, labels: &str, latency: &Histogram, exemplars: &BTreeMap<usize, Exemplar>) {
-        let exemplar = |bucket: usize| exemplars.get(&bucket).map(exemplar_text).unwrap_or_default();
-        let mut sample = |rest: fmt::Arguments<'_>| self.sample("starling_request_duration_seconds", "histogram", rest);
-        let counts = latency.counts();
-        let mut buckets = counts.iter().enumerate().peekable();
-        let mut seen = 0;
-        for (bucket, bound) in BOUNDS.into_iter().enumerate() {
-            while let Some((_, count)) = buckets.next_if(|(at, _)| upper_edge(*at) <= u64::from(bound) * 1_000) {
-                seen += count;
-            }
-            sample(format_args!(r#"_bucket{{{labels},le="{}"}} {seen}{}"#, seconds(bound), exemplar(bucket)));
+    fn add_durations(&mut self, labels: &str, edge: &Edge) {
+        let exemplars = if self.format == MetricsFormat::Prometheus { BTreeMap::new() } else { edge.exemplars() };
+        if self.format != MetricsFormat::Otlp {
+            return self.add_histogram(labels, &Buckets::from(&edge.latency), &exemplars);
         }
-        let total: u64 = counts.iter().sum();
-        sample(format_args!(r#"_bucket{{{labels},le="+Inf"}} {total}{}"#, exemplar(BOUNDS.len())));
-        sample(format_args!("_sum{{{labels}}} {}", latency.sum_nanos() as f64 / 1e9));
+
+        for (kind, buckets) in edge.durations.all() {
+            let mut exemplars = exemplars.clone();
+            exemplars.retain(|_, exemplar| exemplar.kind == Some(kind));
+
+            // Over OTLP, a whole histogram is one data point.
+            let room = self.room.saturating_sub(1);
+            self.add_histogram(
+                &format!(r#"{labels},server_address="{}",{kind}"#, edge.key.dst_label()),
+                &buckets,
+                &exemplars,
+            );
+            self.room = room;
+        }
+    }
+
+    fn add_histogram(&mut self, labels: &str, buckets: &Buckets, exemplars: &BTreeMap<usize, Exemplar>) {
+        let mut sample = |rest: fmt::Arguments<'_>| self.sample("starling_request_duration_seconds", "histogram", rest);
+
+        let mut total = 0;
+        for (bucket, count) in buckets.counts.iter().enumerate() {
+            let bound = BOUNDS.get(bucket).map_or_else(|| "+Inf".to_owned(), |bound| seconds(*bound).to_string());
+            let exemplar = exemplars.get(&bucket).map(exemplar_text).unwrap_or_default();
+            total += count;
+            sample(format_args!(r#"_bucket{{{labels},le="{bound}"}} {total}{exemplar}"#));
+        }
+
+        sample(format_args!("_sum{{{labels}}} {}", buckets.sum.as_nanos() as f64 / 1e9));
         sample(format_args!("_count{{{labels}}} {total}"));
     }
 }
 
-fn exemplar_text(Exemplar { trace, duration, end }: &Exemplar) -> String {
+fn exemplar_text(Exemplar { trace, duration, end, .. }: &Exemplar) -> String {
     let value = duration.as_nanos() as f64 / 1e9;
     let end = clock::since_epoch(*end);
     format!(r#" # {{trace_id="{trace}"}} {value} {}.{:03}"#, end.as_secs(), end.subsec_millis())

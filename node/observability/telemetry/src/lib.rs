@@ -4,18 +4,24 @@
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
 
 mod access_log;
+mod breakdowns;
 mod call_result;
 mod context_propagation;
 mod counters;
 mod direct;
+mod durations;
 mod edge;
 mod endpoint_traffic;
 mod exposition;
+mod longest_waits;
 mod observer;
 mod otlp;
+mod path_group;
 mod recent_calls;
 mod record;
 mod request_log;
+mod response_progress;
+mod response_timer;
 mod summary;
 mod trace;
 
@@ -28,13 +34,14 @@ use std::{fmt, io};
 
 pub use access_log::{AccessLog, AccessLogCounts};
 use arc_swap::ArcSwapOption;
-use call_result::CallResult;
+use breakdowns::BreakdownRecorder;
+pub use call_result::CallResult;
 pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
 };
 use counters::{ErrorCounts, occurred};
-pub use edge::{Direction, Edge, EdgeKey, Edges};
+pub use edge::{Edge, EdgeKey, Edges};
 pub use endpoint_traffic::EndpointTraffic;
 use exposition::Exposition;
 pub use exposition::MetricsFormat;
@@ -45,21 +52,24 @@ pub use otlp::Exporter;
 use parking_lot::{Mutex, MutexGuard};
 pub use recent_calls::RecentCall;
 use recent_calls::RecentCalls;
-pub use record::{Peer, RequestRecord};
+pub use record::{Delivery, Direction, Peer, RequestRecord};
 use request_log::Details;
 pub use request_log::{KeptTraces, RecentRequests, RequestLog};
+pub use response_progress::BodyKind;
+pub use response_timer::ResponseTimer;
 use starling_config as config;
 use starling_connection::edge::EdgeError;
 pub use starling_history::UNKNOWN;
-use starling_history::{Frame, History, Query, Report};
+use starling_history::{Breakdowns, Frame, History, Query, Report};
 use starling_logs::Line;
 use starling_proto::{ErrorCode, Rejected, ServiceName, SpiffeId};
 use starling_routes::RouteResult;
 pub use summary::{EdgeStats, RECENT_SECONDS};
 pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
 
-/// Eighths of `telemetry.memory` for the history and for recent requests. The rest is for buffers and compression.
-const HISTORY_EIGHTHS: usize = 4;
+/// Eighths of `telemetry.memory` for the history, the breakdowns and recent requests. The rest is for buffers and compression.
+const HISTORY_EIGHTHS: usize = 3;
+const BREAKDOWN_EIGHTHS: usize = 1;
 const REQUEST_LOG_EIGHTHS: usize = 1;
 /// Interval at which edges learn their usual latency, in seconds.
 const USUAL_INTERVAL: u64 = 10;
@@ -69,6 +79,8 @@ pub struct Telemetry {
     exposition: Exposition,
     edges: Edges,
     history: Mutex<History>,
+    breakdowns: BreakdownRecorder,
+    long_polls: config::LongPolls,
     /// Unix second of the start, and of the last tick.
     started: u64,
     second: AtomicU64,
@@ -128,6 +140,8 @@ impl Telemetry {
             exposition: Exposition::try_new()?,
             edges: Edges::default(),
             history: Mutex::new(History::new(now, memory / 8 * HISTORY_EIGHTHS)),
+            breakdowns: BreakdownRecorder::new(now, memory / 8 * BREAKDOWN_EIGHTHS),
+            long_polls: settings.long_polls.iter().cloned().collect(),
             started: now,
             second: AtomicU64::new(now),
             requests: RequestLog::new(now, memory / 8 * REQUEST_LOG_EIGHTHS),
@@ -178,7 +192,6 @@ impl Telemetry {
     /// The calling node has denied a request by these policies of a route's parent. Its observer records the request itself.
     pub fn on_denied_by_caller(&self, record: &RequestRecord, policies: &str) {
         policies.clone_into(&mut self.edges.of_record(record).denied_by.lock());
-        self.on_parent_call(record);
     }
 
     /// Remembers a call to the parent of a route that no instance of the parent serves, for `starling plan`.
@@ -204,11 +217,21 @@ impl Telemetry {
         }
     }
 
-    fn on_finished(&self, edge: &Edge, record: &RequestRecord, details: Details<'_>) {
-        let result = count_result(edge, record, &details);
+    #[inline]
+    fn is_long_poll(&self, record: &RequestRecord) -> bool {
+        record.method.as_ref().is_some_and(|method| self.long_polls.contains(method, &record.target))
+    }
+
+    fn on_finished(&self, edge: &Arc<Edge>, record: &RequestRecord, details: Details<'_>) {
+        let result = CallResult::of(record);
+        edge.on_finished(record, result, details.is_retry);
+        self.breakdowns.record(edge, record, result, details.replaced);
+        if self.otlp.exports_metrics() {
+            edge.durations.record(record);
+        }
+
         if let Some(counts) = &record.backend {
-            let is_failed = matches!(result, CallResult::Failed | CallResult::Refused);
-            counts.add(if is_failed { RouteResult::Failure } else { RouteResult::Success });
+            counts.add(if result.is_success() { RouteResult::Success } else { RouteResult::Failure });
         }
         edge.on_retries(record.attempts.saturating_sub(1).into());
         self.requests.write(edge, record, result, details);
@@ -314,6 +337,8 @@ impl Telemetry {
             }
         }
         drop(history);
+
+        self.breakdowns.tick(second);
         self.edges.remove_idle(|edge| edge.is_idle(second));
         self.requests.tick(second);
         self.exposition.upkeep();
@@ -325,12 +350,18 @@ impl Telemetry {
         self.history.lock()
     }
 
+    /// The requests of this node by status, instance, version and path.
+    pub fn breakdowns(&self) -> MutexGuard<'_, Breakdowns> {
+        self.breakdowns.tables()
+    }
+
     /// Responds to a query of the history. `is_own`: it comes from this node.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
         let mut report = self.history.lock().report(query, is_own);
         for edge in &self.edges.all() {
             if let Ok(at) = report.routes.binary_search_by(|reported| reported.id.cmp(&edge.id)) {
                 report.routes[at].refused_by.clone_from(&edge.denied_by.lock());
+                report.routes[at].limited_by.clone_from(&edge.limited_by.lock());
             }
         }
         report
@@ -437,29 +468,6 @@ impl Telemetry {
     }
 }
 
-/// Classifies a finished request or connection, and adds it to the counters.
-#[inline]
-fn count_result(edge: &Edge, record: &RequestRecord, details: &Details<'_>) -> CallResult {
-    let result = CallResult::of(record);
-    if let Some(method) = &record.method {
-        edge.on_request(method, call_result::status(record), record.endpoint.is_some(), record.duration);
-        if record.status != 101 && (record.error.is_none() || result == CallResult::Abandoned) {
-            edge.on_wait(result, record.duration);
-        }
-    }
-
-    if let Some(error) = record.error {
-        edge.on_error(error);
-        edge.on_result(result, record.method.is_none());
-    }
-
-    if details.is_stream || details.is_retry {
-        edge.streams.fetch_add((details.is_stream && record.method.is_some()).into(), Relaxed);
-        edge.received_retries.fetch_add(details.is_retry.into(), Relaxed);
-    }
-    result
-}
-
 impl fmt::Debug for Telemetry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Telemetry").field("version", &self.version).finish_non_exhaustive()
@@ -523,13 +531,7 @@ mod tests {
 
     fn report(telemetry: &Telemetry, second: u64) -> starling_history::RouteReport {
         telemetry.tick(START + second);
-        telemetry
-            .report(
-                &Query { now: START + second, window: 1, series: None, routes_of: None, quotas: None, timeline: None },
-                true,
-            )
-            .routes
-            .remove(0)
+        telemetry.report(&Query { now: START + second, window: 1, ..Query::default() }, true).routes.remove(0)
     }
 
     #[test]
@@ -586,14 +588,7 @@ mod tests {
         before.take_unsaved(true).into_iter().for_each(|frame| after.restore(frame));
         assert_eq!((&*after.recent_calls(record().at).0[0].path, after.recent_calls_since()), ("/cart", START));
         assert_eq!(
-            after
-                .report(
-                    &Query { now: START + 5, window: 300, series: None, routes_of: None, quotas: None, timeline: None },
-                    true
-                )
-                .routes[0]
-                .window
-                .requests,
+            after.report(&Query { now: START + 5, window: 300, ..Query::default() }, true).routes[0].window.requests,
             1
         );
     }

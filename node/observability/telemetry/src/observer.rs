@@ -3,21 +3,21 @@
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
 use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
 use starling_routes::BackendCounts;
 
+use crate::call_result::CallResult;
 use crate::edge::LiveBytes;
 use crate::request_log::{Details, FailedAttempt};
+use crate::response_progress::ResponseProgress;
 use crate::{
-    ByteCounts, BytesRead, Direction, Edge, EndpointTraffic, Hop, RequestRecord, Telemetry, TraceContext, count_result,
+    BodyKind, ByteCounts, BytesRead, Delivery, Direction, Edge, EndpointTraffic, Hop, RequestRecord, Telemetry,
+    TraceContext,
 };
-
-/// A response that lasts this long is a stream.
-const STREAM_DURATION: Duration = Duration::from_secs(30);
 
 /// A request or connection that is not over yet. Dropped before [`Self::on_done`] or [`Self::fail`], an HTTP request counts as cancelled.
 ///
@@ -29,6 +29,7 @@ struct Running {
     telemetry: Arc<Telemetry>,
     started: Instant,
     ended: Option<Instant>,
+    response: Option<ResponseProgress>,
     counts: Option<Arc<ByteCounts>>,
     switched: bool,
     discarded: bool,
@@ -43,6 +44,8 @@ struct Running {
     is_followed: bool,
     is_retry: bool,
     failed_attempts: Vec<FailedAttempt>,
+    /// See [`Details::replaced`].
+    replaced: Vec<Arc<Endpoint>>,
     record: RequestRecord,
 }
 
@@ -60,11 +63,16 @@ impl RequestObserver {
 
     /// Like [`Self::new`], for a connection that may be [discarded](Self::discard). It counts from [`Self::on_switched`] on.
     #[must_use]
-    pub fn tentative(telemetry: &Arc<Telemetry>, record: RequestRecord, started: Instant) -> Self {
+    pub fn tentative(telemetry: &Arc<Telemetry>, mut record: RequestRecord, started: Instant) -> Self {
+        if telemetry.is_long_poll(&record) {
+            record.delivery = Delivery::LongPoll;
+        }
+
         Self(Box::new(Running {
             telemetry: Arc::clone(telemetry),
             started,
             ended: None,
+            response: None,
             counts: None,
             switched: false,
             discarded: false,
@@ -75,6 +83,7 @@ impl RequestObserver {
             is_followed: false,
             is_retry: false,
             failed_attempts: Vec::new(),
+            replaced: Vec::new(),
             record,
         }))
     }
@@ -107,14 +116,23 @@ impl RequestObserver {
                 }
             }
             running.record.dst = service.clone();
+            running.record.called = None;
+            running.replaced.clear();
         }
     }
 
     /// An attempt is sent to this endpoint.
-    pub fn on_attempt(&mut self, endpoint: &Endpoint) {
+    pub fn on_attempt(&mut self, endpoint: &Arc<Endpoint>) {
         let record = &mut self.0.record;
         record.attempts += 1;
         record.endpoint = Some(endpoint.spiffe.clone());
+        record.port = endpoint.port;
+        if let Some(earlier) = record.called.replace(Arc::clone(endpoint))
+            && record.protocol.is_http()
+        {
+            self.0.replaced.push(earlier);
+        }
+
         if self.0.edge.is_none() && self.0.record.protocol.is_http() {
             self.0.open();
         }
@@ -133,6 +151,9 @@ impl RequestObserver {
     /// Also counts an inbound call for its endpoint. Call it directly after [`Self::new`].
     pub fn count_for(&mut self, endpoint: &Arc<EndpointTraffic>) {
         endpoint.counters.on_start(self.0.record.protocol);
+        if self.0.is_waiting {
+            endpoint.counters.waiting.fetch_add(1, Ordering::Relaxed);
+        }
         self.0.endpoint = Some(Arc::clone(endpoint));
     }
 
@@ -149,13 +170,35 @@ impl RequestObserver {
 
     /// The response comes from this endpoint.
     pub fn on_endpoint(&mut self, endpoint: &Endpoint) {
-        self.0.record.endpoint = Some(endpoint.spiffe.clone());
+        let Running { record, replaced, .. } = &mut *self.0;
+        record.endpoint = Some(endpoint.spiffe.clone());
+
+        // The last attempt may have been a hedge that lost.
+        if let Some((last, winner)) =
+            record.called.as_mut().zip(replaced.iter_mut().find(|earlier| earlier.key == endpoint.key))
+            && last.key != endpoint.key
+        {
+            std::mem::swap(last, winner);
+        }
     }
 
-    /// The response has this status.
+    /// This node responds itself, with this status.
     pub fn on_status(&mut self, status: StatusCode) {
         self.0.record.status = status.as_u16();
         self.0.stop_waiting();
+    }
+
+    /// The head of the response has arrived.
+    pub fn on_response(&mut self, status: StatusCode, body: BodyKind, now: Instant) {
+        self.on_status(status);
+        self.0.response = Some(ResponseProgress::new(body, now));
+    }
+
+    /// The client waits for more of the response body.
+    pub fn on_response_pending(&mut self) {
+        if let Some(response) = &mut self.0.response {
+            response.on_pending();
+        }
     }
 
     /// The `grpc-status` of the response, from its headers or trailers.
@@ -166,6 +209,9 @@ impl RequestObserver {
     /// Records bytes of the response body sent to the caller.
     pub fn on_response_data(&mut self, bytes: usize) {
         self.0.record.bytes_out += bytes as u64;
+        if let Some(response) = &mut self.0.response {
+            response.on_data(bytes as u64, Instant::now);
+        }
         if let Some(edge) = &self.0.edge {
             edge.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
         }
@@ -236,7 +282,13 @@ impl Running {
         let RequestRecord { direction, src, dst, protocol, .. } = &self.record;
         let edge = self.telemetry.edges.edge(*direction, src.as_ref(), dst);
         edge.on_start(*protocol);
-        (self.edge, self.is_waiting) = (Some(edge), protocol.is_http());
+
+        self.is_waiting = protocol.is_http() && self.record.delivery != Delivery::LongPoll;
+        if self.is_waiting {
+            edge.waiting.fetch_add(1, Ordering::Relaxed);
+        }
+
+        self.edge = Some(edge);
         self.follow();
 
         if is_served_connection(&self.record) {
@@ -271,6 +323,43 @@ impl Running {
         }
     }
 
+    fn complete_record(&mut self) {
+        let ended = self.ended.unwrap_or_else(Instant::now);
+        let record = &mut self.record;
+        record.duration = ended.duration_since(self.started);
+
+        if let Some(body) = &self.request_body {
+            record.bytes_in = body.bytes_read();
+        }
+        if let Some(counts) = &self.counts {
+            counts.timer.on_end(ended);
+
+            let sent = counts.sent.load(Ordering::Relaxed);
+            let received = counts.received.load(Ordering::Relaxed);
+            match (record.protocol, record.direction) {
+                (Protocol::Http | Protocol::Http2 | Protocol::Grpc, _) if !self.switched => record.bytes_in = received,
+                (_, Direction::Outbound) => (record.bytes_in, record.bytes_out) = (sent, received),
+                (_, Direction::Inbound) => (record.bytes_in, record.bytes_out) = (received, sent),
+            }
+        }
+
+        let cut = record.protocol.is_http() && self.ended.is_none() && record.error.is_none();
+        if cut {
+            record.error = Some(ErrorCode::Cancelled);
+            if record.status == 0 {
+                record.status = ErrorCode::Cancelled.status();
+            }
+        }
+
+        if let (Some(response), Delivery::Ordinary) = (&self.response, record.delivery) {
+            record.delivery = if self.switched {
+                Delivery::Stream(response.began.duration_since(self.started))
+            } else {
+                response.delivery(record.protocol, self.started, ended, record.error == Some(ErrorCode::Cancelled))
+            };
+        }
+    }
+
     /// Unique while it lives, since it is boxed.
     fn key(&self) -> usize {
         std::ptr::from_ref(self).addr()
@@ -284,27 +373,10 @@ fn is_served_connection(record: &RequestRecord) -> bool {
 impl Drop for Running {
     fn drop(&mut self) {
         self.stop_waiting();
+        self.complete_record();
+
         let key = self.key();
-        let record = &mut self.record;
-        record.duration = self.ended.unwrap_or_else(Instant::now).duration_since(self.started);
-        if let Some(body) = &self.request_body {
-            record.bytes_in = body.bytes_read();
-        }
-        if let Some(counts) = &self.counts {
-            let (sent, received) = (counts.sent.load(Ordering::Relaxed), counts.received.load(Ordering::Relaxed));
-            match (record.protocol, record.direction) {
-                (Protocol::Http | Protocol::Http2 | Protocol::Grpc, _) if !self.switched => record.bytes_in = received,
-                (_, Direction::Outbound) => (record.bytes_in, record.bytes_out) = (sent, received),
-                (_, Direction::Inbound) => (record.bytes_in, record.bytes_out) = (received, sent),
-            }
-        }
-        let cut = record.protocol.is_http() && self.ended.is_none() && record.error.is_none();
-        if cut {
-            record.error = Some(ErrorCode::Cancelled);
-            if record.status == 0 {
-                record.status = ErrorCode::Cancelled.status();
-            }
-        }
+        let record = &self.record;
         if let Some(edge) = &self.edge {
             edge.on_end(record.protocol);
             if is_served_connection(record) {
@@ -322,13 +394,13 @@ impl Drop for Running {
         if self.discarded {
             return;
         }
-        let is_cut_response = cut && record.status != ErrorCode::Cancelled.status();
-        let is_long_response = record.duration >= STREAM_DURATION && record.error.is_none() && record.status < 500;
-        let is_stream = self.switched || is_cut_response || is_long_response;
-        let details = Details { is_stream, is_retry: self.is_retry, failed_attempts: &self.failed_attempts };
+
         if let Some(endpoint) = &self.endpoint {
-            count_result(&endpoint.counters, record, &details);
+            endpoint.counters.on_finished(record, CallResult::of(record), self.is_retry);
         }
+
+        let details =
+            Details { is_retry: self.is_retry, failed_attempts: &self.failed_attempts, replaced: &self.replaced };
         match &self.edge {
             Some(edge) => self.telemetry.on_finished(edge, record, details),
             None => self.telemetry.on_unopened(record, details),

@@ -104,6 +104,10 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
+    pub(crate) const fn exports_metrics(&self) -> bool {
+        self.metrics.is_some()
+    }
+
     pub(crate) fn publish(&self) {
         if let Some(spans) = &self.spans {
             spans.counts.publish("starling_spans_exported_total", "starling_spans_dropped_total");

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use starling_history::{Frame, Pair, RecentPath};
 use starling_proto::{ServiceName, clock};
 
-use crate::RequestRecord;
+use crate::{RequestRecord, path_group};
 
 /// Maximum number of combinations of caller, called service, port and method.
 const MAX_GROUPS: usize = 1_000;
@@ -178,7 +178,7 @@ impl RecentCalls {
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
         let (path, minute) = (record.path(), minute(record.at));
         hasher.write_u64(minute);
-        self.once(write_path(hasher, path), || self.store(Group::of(record), path, minute));
+        self.once(path_group::hash(hasher, path), || self.store(Group::of(record), path, minute));
     }
 
     pub(crate) fn on_opened(&self, connection: &RequestRecord) {
@@ -219,7 +219,7 @@ impl RecentCalls {
             return;
         }
         let paths = groups.entry(group).or_default();
-        let key = write_path(self.hasher.build_hasher(), path);
+        let key = path_group::hash(self.hasher.build_hasher(), path);
         if let Some(known) = paths.get_mut(&key) {
             known.minute = known.minute.max(minute);
         } else if text.len() > MAX_PATH_BYTES || (paths.len() >= MAX_PATHS && !remove_old_paths(paths, minute)) {
@@ -260,20 +260,6 @@ fn remove_old_paths(paths: &mut HashMap<u64, Path>, minute: u64) -> bool {
 
 fn minute(at: SystemTime) -> u64 {
     clock::since_epoch(at).as_secs() / 60
-}
-
-/// Hashes a path. Segments that look like an id count as equal.
-fn write_path(mut hasher: impl Hasher, path: &[u8]) -> u64 {
-    for segment in path.split(|byte| *byte == b'/') {
-        hasher.write(if is_id(segment) { b"*" } else { segment });
-    }
-    hasher.finish()
-}
-
-/// `1`, `2026-12-24` and `9f86d081`, but not `v1`.
-fn is_id(segment: &[u8]) -> bool {
-    let digits = segment.iter().filter(|byte| byte.is_ascii_digit()).count();
-    digits >= 4 || (digits > 0 && !segment.iter().any(u8::is_ascii_alphabetic))
 }
 
 #[cfg(test)]

@@ -4,11 +4,65 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::Method;
-use starling_proto::{ErrorCode, Protocol, ServiceName, SpiffeId};
+use serde::Serialize;
+use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName, SpiffeId};
 use starling_routes::BackendCounts;
 
-use super::Direction;
 use super::trace::Hop;
+
+/// Methods with a label of their own; all others are `other`, to limit the number of series.
+pub(crate) const METHODS: [&str; 10] =
+    ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "other"];
+
+/// The place of a method in [`METHODS`].
+pub(crate) fn method_class(method: &Method) -> usize {
+    match *method {
+        Method::GET => 0,
+        Method::HEAD => 1,
+        Method::POST => 2,
+        Method::PUT => 3,
+        Method::DELETE => 4,
+        Method::CONNECT => 5,
+        Method::OPTIONS => 6,
+        Method::TRACE => 7,
+        Method::PATCH => 8,
+        _ => METHODS.len() - 1,
+    }
+}
+
+/// Direction of a request, seen from this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// From a local application.
+    Outbound,
+    /// To a local application.
+    Inbound,
+}
+
+impl Direction {
+    /// Name in labels and logs.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Outbound => "outbound",
+            Self::Inbound => "inbound",
+        }
+    }
+}
+
+/// How a response reached its client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// As one piece, or not at all.
+    Ordinary,
+    /// It began after this time, and went on for as long as either side liked.
+    Stream(Duration),
+    /// The server was asked to hold it back until it has news.
+    LongPoll,
+    /// The client gave up waiting for the rest.
+    Stalled,
+}
 
 /// Record of a finished request or TCP connection, the source of metrics, access log and traces.
 #[derive(Debug, Clone)]
@@ -21,16 +75,20 @@ pub struct RequestRecord {
     pub at: SystemTime,
     /// Time until the end of the response.
     pub duration: Duration,
+    /// Whether that time describes the service.
+    pub delivery: Delivery,
     /// Calling service; `None` if unknown, or the node itself.
     pub src: Option<ServiceName>,
     /// Called service.
     pub dst: ServiceName,
-    /// The port that policies have seen; 0 if unknown.
+    /// The port of the service, as policies see it; 0 if unknown.
     pub port: u16,
     /// The client named one instance. Only the serving node records that.
     pub is_pinned: bool,
     /// Node that served it; `None` if it reached none.
     pub endpoint: Option<SpiffeId>,
+    /// The endpoint that this node has called.
+    pub called: Option<Arc<Endpoint>>,
     /// Peer that sent it to this node.
     pub peer: Peer,
     /// Method; `None` for TCP.
@@ -64,6 +122,16 @@ impl RequestRecord {
         memchr::memchr(b'?', target).map_or(target, |end| &target[..end])
     }
 
+    /// The time that the client had to wait; `None` for connections and long polls.
+    pub(crate) fn latency(&self) -> Option<Duration> {
+        self.method.as_ref()?;
+        match self.delivery {
+            Delivery::Ordinary | Delivery::Stalled => Some(self.duration),
+            Delivery::Stream(start) => Some(start),
+            Delivery::LongPoll => None,
+        }
+    }
+
     /// A record without results.
     #[must_use]
     pub fn new(direction: Direction, protocol: Protocol, src: Option<ServiceName>, dst: ServiceName) -> Self {
@@ -72,11 +140,13 @@ impl RequestRecord {
             protocol,
             at: SystemTime::now(),
             duration: Duration::ZERO,
+            delivery: Delivery::Ordinary,
             src,
             dst,
             port: 0,
             is_pinned: false,
             endpoint: None,
+            called: None,
             peer: Peer::Unknown,
             method: None,
             target: Bytes::new(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use starling_history::{AttemptRef, SpanRef};
-use starling_proto::{ErrorCode, ServiceName, SpiffeId, clock};
+use starling_proto::{Endpoint, ErrorCode, ServiceName, SpiffeId, clock};
 
 use crate::call_result::CallResult;
 use crate::edge::micros;
@@ -41,11 +41,11 @@ pub struct RequestLog {
 /// Facts of a request that are not in its [`RequestRecord`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
-    /// The duration says nothing about the service.
-    pub(crate) is_stream: bool,
     /// The request was received as a second or later attempt.
     pub(crate) is_retry: bool,
     pub(crate) failed_attempts: &'a [FailedAttempt],
+    /// The endpoints of the attempts whose response the client did not get.
+    pub(crate) replaced: &'a [Arc<Endpoint>],
 }
 
 #[derive(Debug)]
@@ -146,12 +146,12 @@ impl RequestLog {
             error: *error,
             ended: micros(*ended),
         });
-        let is_slow = edge.is_slow(duration) && record.method.is_some() && !details.is_stream;
+        let is_slow = record.latency().is_some_and(|latency| edge.is_slow(micros(latency)));
         let is_failed = match result {
             CallResult::Failed | CallResult::Refused => true,
-            // A client that leaves at once has not waited in vain.
-            CallResult::Abandoned => is_slow,
-            CallResult::Served | CallResult::Withdrawn => false,
+            // A client that leaves at once has not waited in vain, and a called node cannot tell.
+            CallResult::Abandoned => is_slow && record.direction == Direction::Outbound,
+            CallResult::Served | CallResult::Stream => false,
         };
 
         let span = SpanRef {
@@ -170,6 +170,8 @@ impl RequestLog {
             is_inbound: record.direction == Direction::Inbound,
             is_slow,
             is_failed,
+            is_stream: result == CallResult::Stream,
+            is_abandoned: result == CallResult::Abandoned,
             is_sampled: hop.is_some_and(|hop| hop.context.is_sampled()),
             source: record.src.as_ref().map_or("", ServiceName::path).as_bytes(),
             destination: record.dst.path().as_bytes(),

@@ -2,7 +2,7 @@
 
 use starling_history::{Counts, History};
 
-use super::edge::{Direction, Edge};
+use super::{Direction, Edge};
 
 /// Window of [`EdgeStats::recent`], in seconds; up to ten seconds longer.
 pub const RECENT_SECONDS: u64 = 300;
@@ -44,9 +44,9 @@ pub struct EdgeStats {
 impl EdgeStats {
     /// `uptime`: seconds from the start of the node to the last tick of the history.
     pub(crate) fn new(edge: &Edge, history: &History, uptime: u64) -> Self {
-        let (requests, failed) = edge.totals();
+        let total = with_withdrawn(edge.since_start());
         let minute = history.window(&edge.id, LATENCY_SECONDS);
-        let latency = |q| minute.quantile(q).map(|latency| latency.as_secs_f64());
+        let latency = |q| minute.shown_quantile(q).map(|latency| latency.as_secs_f64());
         let mut recent = history.window(&edge.id, RECENT_SECONDS);
         recent.add(&edge.unsampled());
         if edge.id.inbound {
@@ -57,9 +57,9 @@ impl EdgeStats {
             direction: edge.key.direction,
             src: edge.key.src.as_ref().map(ToString::to_string).unwrap_or_default(),
             dst: edge.key.dst_label(),
-            requests,
-            failed,
-            success: with_withdrawn(edge.since_start()).success(),
+            requests: total.requests,
+            failed: total.failed,
+            success: total.success(),
             retries: edge.retries(),
             rps: history.window(&edge.id, RATE_SECONDS).requests as f64 / uptime.clamp(1, RATE_SECONDS) as f64,
             p50: latency(0.5),
@@ -118,27 +118,11 @@ mod tests {
     fn withdrawn_attempts_lower_the_success_of_their_host_only() {
         let edge = Edge::new(EdgeKey { direction: Direction::Inbound, src: None, dst: "orders".parse().ok() });
         serve(&edge, 1, 200, 1);
-        serve(&edge, 1, 499, 1);
-        edge.on_result(CallResult::Withdrawn, false);
+        edge.on_finished(&crate::record::testing::record(), CallResult::Abandoned, false);
 
         let stats = stats_at(&mut History::new(0, 1 << 20), &edge, 1);
         assert_eq!((stats.success, stats.recent.success()), (Some(0.5), Some(0.5)));
         assert_eq!(edge.since_start().abandoned, 0);
-    }
-
-    #[test]
-    fn client_leaves_early_if_longer_requests_were_served_lately() {
-        let edge = edge();
-        let left_early = |second: u64, millis: u64| {
-            serve(&edge, 1, 499, millis);
-            edge.on_wait(CallResult::Abandoned, Duration::from_millis(millis));
-            edge.sample(second).unwrap().left_early
-        };
-        assert_eq!([left_early(1, 5), left_early(2, 3_000)], [1, 0]);
-
-        edge.on_wait(CallResult::Served, Duration::from_secs(5));
-        assert_eq!([left_early(3, 3_000), left_early(4, 6_000)], [1, 0]);
-        assert_eq!([60, 120, 121].map(|second| left_early(second, 3_000)), [1, 1, 0]);
     }
 
     #[test]

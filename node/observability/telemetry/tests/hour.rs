@@ -61,10 +61,7 @@ fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
         }
     }
     let (memory, stores) = (resident_bytes() - before, [counts.status(), traces.status()]);
-    let report = telemetry.report(
-        &Query { now: START + HOUR, window: HOUR, series: None, routes_of: None, quotas: None, timeline: None },
-        true,
-    );
+    let report = telemetry.report(&Query { now: START + HOUR, window: HOUR, ..Query::default() }, true);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     println!(
         "memory: {:.1} MiB; pairs: {}; merged into other: {}",

@@ -62,6 +62,8 @@ pub(crate) struct CircuitBreaker {
     open_until: AtomicU64,
     /// Time it last opened; 0: never.
     opened_at: AtomicU64,
+    /// Time it last opened after having been closed.
+    ejected_at: AtomicU64,
     /// Time it last closed; 0: never.
     closed_at: AtomicU64,
     consecutive_failures: AtomicU32,
@@ -98,6 +100,7 @@ impl CircuitBreaker {
         Self {
             open_until: AtomicU64::default(),
             opened_at: AtomicU64::default(),
+            ejected_at: AtomicU64::default(),
             closed_at: AtomicU64::default(),
             consecutive_failures: AtomicU32::default(),
             trips: AtomicU32::default(),
@@ -128,6 +131,11 @@ impl CircuitBreaker {
             until if until > now => CircuitBreakerState::Open(Duration::from_nanos(until - now)),
             _ => CircuitBreakerState::HalfOpen(self.probe_in_flight.load(SeqCst)),
         }
+    }
+
+    /// Time since it was last closed; `None` if it is closed.
+    pub(crate) fn ejected_for(&self, now: u64) -> Option<Duration> {
+        (!self.is_closed()).then(|| Duration::from_nanos(now.saturating_sub(self.ejected_at.load(SeqCst))))
     }
 
     pub(crate) fn consecutive_failures(&self) -> u32 {
@@ -219,6 +227,9 @@ impl CircuitBreaker {
         let length = policy.open_duration(trips, jitter);
         // Stored first: a response to an older request that sees the new state must see this time, too.
         self.opened_at.store(now, SeqCst);
+        if until == 0 {
+            self.ejected_at.store(now, SeqCst);
+        }
         let opened = self.open_until.compare_exchange(until, now + length, SeqCst, SeqCst).is_ok();
         if opened {
             self.trips.store(trips.saturating_add(1), SeqCst);

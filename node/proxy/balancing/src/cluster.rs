@@ -445,6 +445,12 @@ impl Cluster {
         entry.stats().snapshot(self.timeline.nanos(now))
     }
 
+    /// For how long the circuit breaker of an entry has been open or half-open.
+    #[must_use]
+    pub fn ejected_for(&self, entry: &Entry, now: Instant) -> Option<Duration> {
+        entry.stats().breaker().ejected_for(self.timeline.nanos(now))
+    }
+
     /// Are the circuit breakers of over half the ready endpoints not closed? They are ignored then. Not if the
     /// remaining tiers have the capacity for all requests.
     #[must_use]

@@ -21,6 +21,8 @@ pub const MAX_COALESCED: usize = 16 * 1024;
 pub trait BodyObserver {
     /// A piece of this many bytes was received.
     fn on_data(&mut self, bytes: usize);
+    /// The reader has all that was received, and waits for more.
+    fn on_pending(&mut self) {}
     /// Trailers were received. The observer may change their values.
     fn on_trailers(&mut self, _: &mut [v1::Header]) {}
     /// The body is complete.
@@ -166,7 +168,10 @@ impl<O: BodyObserver + Unpin> Body for HopBody<O> {
         let this = &mut *self;
         let Some(recv) = &mut this.recv else { return Poll::Ready(this.read_ahead.take()) };
         match recv.poll_frame(cx) {
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                this.observer.on_pending();
+                Poll::Pending
+            }
             Poll::Ready(Ok(Frame::Data(data))) => {
                 this.observer.on_data(data.len());
                 if let Err(error) = this.remaining.on_data(data.len()) {

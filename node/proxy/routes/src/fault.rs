@@ -163,6 +163,12 @@ impl Fault {
         self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|one| one.matches(caller)))
     }
 
+    /// Whether it makes requests wait.
+    #[must_use]
+    pub fn delays(&self) -> bool {
+        !self.delay.is_zero() || self.action == FaultAction::Hang
+    }
+
     /// Share of the requests that it makes fail for as long as it runs, 0 to 1. A fault with `first` has none.
     #[must_use]
     pub fn failing_share(&self) -> f64 {

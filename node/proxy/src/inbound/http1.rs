@@ -1,6 +1,7 @@
 //! Requests to local applications that speak HTTP/1.1.
 
 use std::pin::pin;
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::OptionFuture;
@@ -11,7 +12,7 @@ use starling_http::http1::{InvalidResponse, Piece, RequestEncoder, ResponseHead}
 use starling_http::{Failure, headers};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
-use starling_telemetry::RequestObserver;
+use starling_telemetry::{BodyKind, RequestObserver};
 
 use crate::MAX_REPLAY_BYTES;
 use crate::inbound::application::{ExchangeError, LocalError};
@@ -63,7 +64,11 @@ pub(super) async fn exchange(
         return Err(before_response(limit_permit, Failure::new(ErrorCode::UpstreamRefused, detail)));
     }
     inbound.on_response(limit_permit, in_flight, Outcome::from_http_status(head.status.as_u16()));
-    observer.on_status(head.status);
+
+    let content_type =
+        || head.lines().find(|(name, _)| name.eq_ignore_ascii_case(b"content-type")).map(|(_, value)| value);
+    observer.on_response(head.status, BodyKind::new(head.content_length, content_type), Instant::now());
+
     if head.status == StatusCode::SWITCHING_PROTOCOLS
         && let Some(recv) = recv
     {

@@ -5,7 +5,7 @@ mod body_writer;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -24,7 +24,7 @@ use starling_http::http2::{InvalidFields, is_flood};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
-use starling_telemetry::RequestObserver;
+use starling_telemetry::{BodyKind, RequestObserver};
 
 use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::application::LocalError;
@@ -79,7 +79,11 @@ pub(super) async fn exchange(
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
     lease.on_response();
-    observer.on_status(response.status());
+
+    let length = response.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let body_kind = BodyKind::new(length, || Some(response.headers().get(header::CONTENT_TYPE)?.as_bytes()));
+    observer.on_response(response.status(), body_kind, Instant::now());
+
     // A gRPC response without a body has its status in the headers.
     let grpc_status = grpc_status(response.headers());
     inbound.on_response(limit_permit, in_flight, Outcome::from_response(response.status().as_u16(), grpc_status));

@@ -177,6 +177,7 @@ async fn relay_all(
     let counts = Arc::new(ByteCounts::default());
     observer.count_by(&counts);
     counts.received.fetch_add(first.of_client.len() as u64, Relaxed);
+    Side::Client.on_data(first.of_client.len(), &counts);
     if !first.of_client.is_empty()
         && let Err(error) = sink.send(first.of_client).await
     {

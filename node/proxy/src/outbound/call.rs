@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
@@ -20,7 +20,7 @@ use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
 use starling_proto::{ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
-use starling_telemetry::{Hop, InheritedContext, RequestObserver};
+use starling_telemetry::{BodyKind, Hop, InheritedContext, RequestObserver};
 
 use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
 use crate::outbound::failover::Failover;
@@ -393,7 +393,9 @@ fn into_proxy_response(
         let failure = Failure::new(ErrorCode::HopProtocol, what);
         return ProxyResponse::Complete(response::recorded_error(observer, to, &failure, error_format));
     }
-    observer.on_status(status);
+
+    let length = if head.no_body { Some(0) } else { head.has_content_length.then_some(head.content_length) };
+    observer.on_response(status, BodyKind::new(length, || Some(headers.get(CONTENT_TYPE)?.as_bytes())), now);
     if let Some(status) = grpc_status {
         observer.on_grpc_status(status);
     }

@@ -23,6 +23,8 @@ use crate::outbound::{Context, ListenerConfig};
 pub(crate) struct Caller {
     /// Service in whose name its requests are sent; `None`: the node itself.
     pub(crate) source: Option<ServiceName>,
+    /// A client of an ingress without `source`. It only borrows the identity of the node's service, so records do not name that.
+    pub(crate) is_anonymous: bool,
     /// `None` if the connection was closed before its address was read.
     pub(crate) peer: Option<SocketAddr>,
     /// Network namespace in which the connection was accepted; `None`: the node's own.
@@ -47,6 +49,7 @@ impl Caller {
         let canonical = |peer: SocketAddr| SocketAddr::new(peer.ip().to_canonical(), peer.port());
         Self {
             source,
+            is_anonymous: listener.is_ingress() && listener.source.is_none(),
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),
             address: listener.netns.as_ref().and_then(|netns| context.state.pod_networks.caller_address(netns)),
@@ -84,9 +87,10 @@ impl Caller {
 
     /// A request or connection of a local program, without results.
     pub(super) fn record(&self, to: &ServiceName, protocol: Protocol) -> RequestRecord {
+        let source = if self.is_anonymous { None } else { self.source.clone() };
         RequestRecord {
             peer: self.peer.map_or(Peer::Unknown, Peer::Local),
-            ..RequestRecord::new(Direction::Outbound, protocol, self.source.clone(), to.clone())
+            ..RequestRecord::new(Direction::Outbound, protocol, source, to.clone())
         }
     }
 }

@@ -127,6 +127,10 @@ impl BodyObserver for ResponseGuard {
         self.observer.on_response_data(bytes);
     }
 
+    fn on_pending(&mut self) {
+        self.observer.on_response_pending();
+    }
+
     fn on_trailers(&mut self, fields: &mut [v1::Header]) {
         if let Some(code) = headers::error_code(fields) {
             self.observer.fail(code, &"the remote node ended the response");

@@ -162,7 +162,7 @@ impl Opener {
     async fn attempt(
         &mut self,
         cluster: &Cluster,
-        endpoint: &Endpoint,
+        endpoint: &Arc<Endpoint>,
         observer: &mut RequestObserver,
     ) -> Result<((SendHalf, RecvHalf), Option<Handover>), Failure> {
         let head = self.stream_head(endpoint);

@@ -177,6 +177,7 @@ async fn serve_flow(
 ) {
     let caller = Caller {
         source,
+        is_anonymous: false,
         peer: Some(socket.peer),
         netns: None,
         address: None,

@@ -1,19 +1,52 @@
 //! The faults of endpoints, and what they leave of each port of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use starling_proto::ErrorCode;
 
-use super::{Cause, Diagnosis, Evidence, Finding, active, hosts, is_failing, main_error, slow_since};
+use super::Diagnosis;
+use super::problem::{Cause, Evidence, Finding};
+use super::symptoms::{active, is_failing, main_error, slow_since};
+use super::text::hosts;
 use crate::EndpointId;
-use crate::mesh::{Endpoint, Program, Service};
+use crate::mesh::{Endpoint, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts};
-use crate::node_history::HOUR;
+use crate::windows::HOUR;
 
 /// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
 const PARTITION_SECONDS: u64 = 3;
 /// Changes of health within this many seconds belong to one start or failover.
 const FAILOVER_SECONDS: u64 = 30;
+/// A program that has responded within this many seconds runs.
+const RUNNING_SECONDS: u64 = 3;
+
+static NO_TRAFFIC: LazyLock<Traffic> = LazyLock::new(Traffic::default);
+
+/// A service, with its calls and the faults of its endpoints.
+pub(super) struct ServiceHealth<'m> {
+    pub(super) name: &'m str,
+    pub(super) service: &'m Service,
+    pub(super) traffic: &'m Traffic,
+    /// Of all ports.
+    pub(super) faults: Vec<Finding>,
+    pub(super) worst_port: PortHealth<'m>,
+}
+
+impl<'m> ServiceHealth<'m> {
+    pub(super) fn fault(&self, kind: Cause) -> Option<&Finding> {
+        self.faults.iter().find(|fault| fault.kind == kind)
+    }
+
+    /// Since when a port has had no endpoint left.
+    pub(super) fn out_since(&self) -> Option<u64> {
+        self.worst_port.is_out().then(|| self.worst_port.faults[0].at)
+    }
+
+    pub(super) fn nodes(&self) -> BTreeSet<&'m str> {
+        self.service.endpoints.keys().map(|id| id.node.as_str()).collect()
+    }
+}
 
 /// The endpoints of one port of a service. Those of another port cannot take their calls.
 #[derive(Default)]
@@ -55,9 +88,25 @@ impl PortHealth<'_> {
     }
 }
 
-impl Diagnosis<'_> {
+impl<'m> Diagnosis<'m> {
+    pub(super) fn health(&self, name: &str) -> Option<ServiceHealth<'m>> {
+        let (name, service) = self.mesh.catalog.services.get_key_value(name)?;
+        let ports = self.of_ports(name, service);
+
+        Some(ServiceHealth {
+            name,
+            service,
+            traffic: self.mesh.traffic.get(name).unwrap_or(&NO_TRAFFIC),
+            faults: ports.iter().flat_map(|port| port.faults.clone()).collect(),
+            worst_port: ports
+                .into_iter()
+                .min_by_key(|port| (!port.is_out(), port.faults.is_empty()))
+                .unwrap_or_default(),
+        })
+    }
+
     /// The default port comes first.
-    pub(super) fn of_ports<'s>(&self, name: &str, service: &'s Service) -> Vec<PortHealth<'s>> {
+    fn of_ports<'s>(&self, name: &str, service: &'s Service) -> Vec<PortHealth<'s>> {
         let mut ports = BTreeMap::new();
         for (id, state) in &service.endpoints {
             let port = ports.entry(&id.port).or_insert_with(|| PortHealth { name: &id.port, ..PortHealth::default() });
@@ -105,7 +154,7 @@ impl Diagnosis<'_> {
             let since = self.last_event(EventKind::Unhealthy, service, &instance);
             return Some(in_program(Cause::HealthCheck, since.unwrap_or(self.start_of_history()), "is not ready"));
         }
-        if state == Endpoint::Unhealthy {
+        if state == Endpoint::Unhealthy && !self.has_recovered(service, id) {
             let since = self.last_event(EventKind::Unhealthy, service, id);
             let at = since.unwrap_or(self.start_of_history());
             return match program.map_or("", |program| &program.instance.check_failure) {
@@ -118,7 +167,12 @@ impl Diagnosis<'_> {
             return Some(fault);
         }
 
-        let Program { instance, traffic, is_shared, .. } = program?;
+        let ejected = || {
+            let since = *self.ejections.get(&(service, &id.to_string()))?;
+            Some(in_program(Cause::Ejected, since, "has failed requests, so its circuit breaker is open"))
+        };
+        let Some(Program { instance, traffic, is_shared, .. }) = program else { return ejected() };
+
         let failing = active(traffic.failing);
         match (failing, main_error(&traffic.recent)) {
             (Some(run), Some(ErrorCode::UpstreamConnect)) if !is_shared => {
@@ -135,8 +189,21 @@ impl Diagnosis<'_> {
             (Some(run), None) if is_failing(traffic) => {
                 Some(in_program(Cause::ProgramErrors, run.first, "responds with errors"))
             }
-            _ => slow_since(traffic).map(|since| in_program(Cause::ProgramSlow, since, "responds slowly")),
+            _ => slow_since(traffic)
+                .map(|since| in_program(Cause::ProgramSlow, since, "responds slowly"))
+                .or_else(ejected),
         }
+    }
+
+    /// The catalog learns later than the node that a program has started.
+    fn has_recovered(&self, service: &str, id: &EndpointId) -> bool {
+        let Some(program) = self.mesh.program(service, id) else { return false };
+        let unhealthy = self.last_event(EventKind::Unhealthy, service, id);
+
+        let response = program.traffic.last_response;
+        let has_responded = Some(response.saturating_sub(1)) > unhealthy && response + RUNNING_SECONDS > self.mesh.now;
+        let is_healthy = self.last_event(EventKind::Healthy, service, id) > unhealthy;
+        program.instance.check_failure.is_empty() && (is_healthy || (has_responded && !program.is_shared))
     }
 
     const fn start_of_history(&self) -> u64 {
@@ -171,7 +238,8 @@ impl Diagnosis<'_> {
         let at = failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now);
         let evidence = Evidence::Member(node.to_owned());
         if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
-            return Some(Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence));
+            let down = Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence);
+            return Some(self.or_injected(down, failed[0].0, node));
         }
         let callers = hosts(failed.iter().map(|(caller, _)| *caller));
         let text = format!("{callers} cannot reach host {node} (network partition)");
@@ -180,7 +248,7 @@ impl Diagnosis<'_> {
         let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
             run.hits >= PARTITION_SECONDS && run.last.saturating_sub(run.first.max(started)) >= PARTITION_SECONDS
         });
-        lasts.then(|| Finding::new(Cause::Partition, at, text, evidence))
+        lasts.then(|| self.or_injected(Finding::new(Cause::Partition, at, text, evidence), failed[0].0, node))
     }
 }
 
@@ -198,7 +266,7 @@ fn name_all_hosts(service: &str, faults: &mut [Finding]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Simulation, errors};
+    use crate::testing::{Simulation, errors, requests};
 
     fn id(node: &str, instance: &str, port: &str) -> EndpointId {
         EndpointId { node: node.to_owned(), instance: instance.parse().unwrap(), port: port.to_owned() }
@@ -273,5 +341,16 @@ mod tests {
 
         mesh.set_endpoint("db", "c", Endpoint::Ready);
         assert_eq!(headline(&mesh), "db has 1 of 2 endpoints left: host b does not respond");
+    }
+
+    #[test]
+    fn program_that_serves_again_is_not_reported_as_stopped() {
+        let mut mesh = db([(id("b", "b", ""), Endpoint::Unhealthy)]);
+        mesh.event("b", EventKind::Unhealthy, "b", "db");
+        mesh.run(5, |_| ());
+        assert!(headline(&mesh).starts_with("db has no endpoint left"));
+
+        mesh.run(1, |mesh| mesh.call("a", "web", "b", "db", &requests(5, 1)));
+        assert_eq!(headline(&mesh), "");
     }
 }

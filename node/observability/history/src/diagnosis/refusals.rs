@@ -2,12 +2,23 @@
 
 use starling_proto::ErrorCode;
 
-use super::{Cause, Evidence, MeshProblem, Severity, Step, active, percent};
+use super::Diagnosis;
+use super::problem::{Cause, Evidence, MeshProblem, Severity, Step};
+use super::symptoms::active;
+use super::text::percent;
 use crate::mesh::Call;
 use crate::message::{Pair, UNKNOWN};
 
-pub(super) fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
-    let (run, recent) = (active(call.traffic.refused)?, &call.traffic.recent);
+impl Diagnosis<'_> {
+    pub(super) fn refusals(&self) -> impl Iterator<Item = MeshProblem> {
+        self.mesh.calls.iter().flat_map(|(pair, call)| [by_policy(pair, call), by_quota(pair, call)]).flatten()
+    }
+}
+
+fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
+    let run = active(call.traffic.refused)?;
+    let recent = &call.traffic.recent;
+
     let Pair { source, destination } = pair;
     let cause = match &*call.refused_by {
         _ if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) => {
@@ -16,7 +27,7 @@ pub(super) fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
         "" => "an authorization policy refuses it".to_owned(),
         policy => format!("refused by {policy}"),
     };
-    let subject = caller(source);
+    let subject = caller(source, call);
     let effect = format!("cannot call {destination}");
     let step = |text: String, evidence: Evidence| Step { at: run.first, text, evidence };
     let steps = vec![
@@ -33,17 +44,18 @@ pub(super) fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
         cause,
         steps,
         evidence: Evidence::Policy,
+        is_masked: false,
         dependency: None,
     })
 }
 
-pub(super) fn by_quota(pair: &Pair, call: &Call) -> Option<MeshProblem> {
+fn by_quota(pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let run = active(call.traffic.over_quota)?;
     let recent = &call.traffic.recent;
-    let refused = Some(recent.error(ErrorCode::Quota)).filter(|refused| *refused > 0)?;
+    let refused = Some(recent.over_quota()).filter(|refused| *refused > 0)?;
 
     let Pair { source, destination } = pair;
-    let share = percent(refused as f64 / recent.calls().max(refused) as f64);
+    let share = percent(recent.share(refused));
     let evidence = Evidence::Service(destination.clone());
     let text = format!("a quota has refused {} calls to {destination}", run.calls);
 
@@ -51,16 +63,25 @@ pub(super) fn by_quota(pair: &Pair, call: &Call) -> Option<MeshProblem> {
         severity: Severity::Refused,
         kind: Cause::Quota,
         service: Some(destination.clone()),
-        subject: caller(source),
+        subject: caller(source, call),
         effect: format!("loses {share} of its calls to {destination}"),
         since: run.first,
-        cause: "a quota refuses them".to_owned(),
+        cause: match &*call.limited_by {
+            "" => "a quota refuses them".to_owned(),
+            quota => format!("a quota refuses them ({quota})"),
+        },
         steps: vec![Step { at: run.first, text, evidence: evidence.clone() }],
         evidence,
+        is_masked: false,
         dependency: None,
     })
 }
 
-fn caller(source: &str) -> String {
-    if source == UNKNOWN { "an unknown caller" } else { source }.to_owned()
+fn caller(source: &str, call: &Call) -> String {
+    let name = match source {
+        UNKNOWN if call.is_ingress => "the ingress",
+        UNKNOWN => "an unknown caller",
+        _ => source,
+    };
+    name.to_owned()
 }

@@ -1,8 +1,10 @@
 //! The last minute of one local endpoint.
 
-use super::{BUCKET, Clock, MINUTE, RouteHistory, Sample};
+use super::clock::Clock;
+use super::route::{RouteHistory, Sample};
 use crate::counts::Periods;
 use crate::message::{Query, RouteReport};
+use crate::windows::{BUCKET, MINUTE};
 
 /// The recent calls and the symptoms of an endpoint, for the diagnosis. It is neither charted nor stored.
 #[derive(Debug, Default)]

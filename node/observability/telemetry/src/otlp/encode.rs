@@ -22,7 +22,7 @@ use prost::Message;
 use starling_logs::{Level, Line};
 use starling_proto::{ErrorCode, clock};
 
-use crate::{Direction, Hop, RequestRecord};
+use crate::{CallResult, Direction, Hop, RequestRecord};
 
 /// Maximum size of a name or an attribute that a client can choose, in bytes.
 pub(super) const MAX_TEXT_BYTES: usize = 256;
@@ -110,7 +110,7 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     };
     let start = nanos(record.at);
     let verb = record.method.as_ref().map_or("TCP", http::Method::as_str);
-    let failed = record.error.is_some() || record.status >= 500 || is_grpc_error(record);
+    let failed = error_type(record).is_some() || is_grpc_error(record);
     let status = failed.then(|| Status {
         message: record.error.map(ErrorCode::as_str).unwrap_or_default().to_owned(),
         code: status::StatusCode::Error.into(),
@@ -130,6 +130,15 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     }
 }
 
+/// The end of a stream is no error.
+fn error_type(record: &RequestRecord) -> Option<String> {
+    match record.error {
+        Some(ErrorCode::Cancelled) if CallResult::of(record).is_success() => None,
+        Some(error) => Some(error.to_string()),
+        None => (record.status >= 500).then(|| record.status.to_string()),
+    }
+}
+
 /// For a client every status but OK is an error, for a server only those that are its own fault: UNKNOWN,
 /// `DEADLINE_EXCEEDED`, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and `DATA_LOSS`.
 fn is_grpc_error(record: &RequestRecord) -> bool {
@@ -142,9 +151,13 @@ fn is_grpc_error(record: &RequestRecord) -> bool {
 fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
     let mut attributes = vec![
         text("starling.destination", &record.dst.to_string()),
+        text("server.address", &record.dst.to_string()),
         text("network.protocol.name", &record.protocol.to_string()),
         number("starling.attempts", record.attempts.into()),
     ];
+    if record.port != 0 {
+        attributes.push(number("server.port", record.port.into()));
+    }
     if let Some(src) = &record.src {
         attributes.push(text("starling.source", &src.to_string()));
     }
@@ -160,8 +173,8 @@ fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
     if let Some(status) = record.grpc_status {
         attributes.extend([text("rpc.system", "grpc"), number("rpc.grpc.status_code", status.into())]);
     }
-    if let Some(error) = record.error {
-        attributes.push(text("error.type", error.as_str()));
+    if let Some(error) = error_type(record) {
+        attributes.push(text("error.type", &error));
     }
     attributes
 }
@@ -348,6 +361,9 @@ impl<'a> Sample<'a> {
             "dst" => text("starling.destination", value),
             "method" => text("http.request.method", if value == "other" { "_OTHER" } else { value }),
             "error" => text("error.type", value),
+            "server_address" => text("server.address", value),
+            "server_port" => number("server.port", value.parse().unwrap_or(0)),
+            "status_code" => number("http.response.status_code", value.parse().unwrap_or(0)),
             _ => text(name, value),
         };
         self.labels.iter().map(attribute).collect()

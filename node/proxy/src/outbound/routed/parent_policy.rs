@@ -54,6 +54,7 @@ pub(in crate::outbound) fn deny(
 
     protection::count(telemetry, decision, call.caller.source.as_ref(), service);
     telemetry.on_denied_by_caller(&record, &decision.reason.documents());
+    telemetry.on_parent_call(&RequestRecord { src: call.caller.source.clone(), ..record });
     observer.on_policy(decision.reason.to_string().into());
 
     call.fail(observer, &protection::denial(service))

@@ -1,0 +1,218 @@
+//! Finds the cause of a symptom. A fault counts only if it can lead to what the callers get.
+
+use starling_proto::ErrorCode;
+
+use super::Diagnosis;
+use super::dependencies::Harm;
+use super::endpoints::ServiceHealth;
+use super::problem::{Cause, Evidence, Finding, Symptom};
+use super::symptoms::{main_error, tcp_delay};
+use super::text::hosts;
+use crate::{Counts, EndpointId};
+
+/// A lost endpoint may have overloaded the others if it was lost at most this many seconds before.
+const OVERLOAD_DELAY: u64 = 120;
+/// An endpoint without bad requests is fine if it would have had this many at the rate of the worst one.
+const MIN_EXPECTED: f64 = 5.0;
+const UNKNOWN_CAUSE: &str = "the cause is unknown";
+
+impl Diagnosis<'_> {
+    pub(super) fn cause(&self, health: &ServiceHealth<'_>, symptom: Symptom, since: u64) -> Finding {
+        let known = match symptom {
+            Symptom::Failures => Some(self.cause_of_failures(health, since)),
+            Symptom::NoEndpoint => health.worst_port.faults.first().map(|fault| self.cause_of_fault(health, fault)),
+            Symptom::Timeouts | Symptom::Silence => Some(self.cause_of_timeouts(health, since)),
+            Symptom::Slowness => self.cause_of_waiting(health, since).or_else(|| self.place_of_slowness(health, since)),
+            Symptom::SlowTcp => self.cause_of_slow_tcp(health, since),
+        };
+        known.unwrap_or_else(|| Finding::in_traces(Cause::Unknown, since, UNKNOWN_CAUSE, health.name))
+    }
+
+    /// A program may hang, fail or be slow only because of a service that it calls.
+    pub(super) fn cause_of_fault(&self, health: &ServiceHealth<'_>, fault: &Finding) -> Finding {
+        if fault.kind.is_root() {
+            return fault.clone();
+        }
+
+        let program = fault.program.as_ref().and_then(|(id, _)| self.mesh.program(health.name, id));
+        let traffic = program.map_or(health.traffic, |program| &program.traffic);
+        let harm = match fault.kind {
+            Cause::ProgramErrors => Harm::of_failures(traffic, fault.at),
+            Cause::ProgramHangs => Harm::of_hang(traffic, fault.at),
+            _ => Harm::of_waiting(traffic, fault.at),
+        };
+
+        self.dependency(health, &harm).unwrap_or_else(|| self.with_doubt(health, fault.clone()))
+    }
+
+    fn cause_of_failures(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
+        let Some(code) = main_error(&health.traffic.recent) else {
+            let dependency = self.dependency(health, &Harm::of_failures(health.traffic, since));
+            return dependency.unwrap_or_else(|| self.program_errors(health, since));
+        };
+
+        let plain = |kind, text: &str| Finding::in_traces(kind, since, text, health.name);
+        let fault = match code {
+            ErrorCode::Deadline | ErrorCode::TryTimeout => return self.cause_of_timeouts(health, since),
+            ErrorCode::Fault => {
+                let injected = self.injected_abort(health.name, since);
+                return injected.unwrap_or_else(|| plain(Cause::InjectedFault, "a fault was injected"));
+            }
+            ErrorCode::NoBackend => return plain(Cause::Mesh, "a rule of its route has no usable backend"),
+            ErrorCode::NoSuchService if health.service.endpoints.is_empty() => {
+                return plain(Cause::Mesh, "no host offers it");
+            }
+            ErrorCode::Overloaded => {
+                let at_limit = plain(Cause::Overload, "its endpoints are at their limits");
+                let fault = recent_loss(health, since).or_else(|| health.fault(Cause::Overload));
+                return self.cause_of_fault(health, fault.unwrap_or(&at_limit));
+            }
+            ErrorCode::UpstreamReset | ErrorCode::UpstreamProtocol => {
+                recent_loss(health, since).or_else(|| health.fault(Cause::ProgramErrors))
+            }
+            _ => health.faults.first(),
+        };
+
+        match fault {
+            Some(fault) => self.cause_of_fault(health, fault),
+            None => plain(Cause::Mesh, &format!("callers get the error {code}; {UNKNOWN_CAUSE}")),
+        }
+    }
+
+    fn program_errors(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
+        let failing = self.endpoints_with(health, Counts::program_failures);
+        let place = if failing.is_empty() { String::new() } else { format!(" on {}", hosts(failing.iter())) };
+
+        let text = format!("its program{place} responds with errors");
+        let evidence = Evidence::Logs { service: health.name.to_owned(), node: None };
+        self.with_doubt(health, Finding::new(Cause::ProgramErrors, since, text, evidence))
+    }
+
+    fn cause_of_timeouts(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
+        self.cause_of_waiting(health, since).unwrap_or_else(|| {
+            let late = self.endpoints_with(health, |counts| counts.cancelled);
+            if !late.is_empty() && self.has_unaffected_endpoint(health, |counts| counts.cancelled) {
+                let text = format!("its program on {} responds too late", hosts(late.iter()));
+                return Finding::in_traces(Cause::ProgramSlow, since, text, health.name);
+            }
+
+            Finding::in_traces(
+                Cause::Unknown,
+                since,
+                format!("its responses come too late; {UNKNOWN_CAUSE}"),
+                health.name,
+            )
+        })
+    }
+
+    /// Why callers wait: the causes with the most direct evidence come first.
+    fn cause_of_waiting(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
+        let explain = |fault: Option<&Finding>| Some(self.cause_of_fault(health, fault?));
+
+        self.dependency(health, &Harm::of_waiting(health.traffic, since))
+            .or_else(|| explain(health.fault(Cause::ProgramHangs)))
+            .or_else(
+                || if self.slow_programs(health).is_empty() { self.injected_wait(health.name, since) } else { None },
+            )
+            .or_else(|| explain(recent_loss(health, since)))
+            .or_else(|| explain(health.fault(Cause::Overload)))
+            .or_else(|| explain(health.fault(Cause::ProgramSlow)))
+    }
+
+    /// Compares the times of the callers with those of the called nodes.
+    fn place_of_slowness(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
+        let slow = self.slow_programs(health);
+        if !slow.is_empty() {
+            return Some(self.with_doubt(health, slow_program(health, &hosts(slow.iter()), since)));
+        }
+
+        let is_measured = |id| {
+            let program = self.mesh.program(health.name, id);
+            program.is_some_and(|program| program.traffic.usual_p95 > 0 || program.traffic.recent.requests == 0)
+        };
+        let mut up = health.service.endpoints.keys().filter(|id| !self.outages.contains_key(&*id.node));
+        up.all(is_measured).then(|| between_hosts(health, since))
+    }
+
+    /// Empty unless the programs account for half of the requests that callers have waited for.
+    fn slow_programs<'h>(&self, health: &ServiceHealth<'h>) -> Vec<&'h EndpointId> {
+        let slow = self.endpoints_with(health, |counts| counts.slow);
+        let programs = slow.iter().filter_map(|id| self.mesh.program(health.name, id));
+        let count = programs.fold(0u64, |sum, program| sum.saturating_add(program.traffic.recent.slow));
+
+        let recent = &health.traffic.recent;
+        if count.saturating_mul(2) >= recent.slow.saturating_add(recent.timed_out) { slow } else { Vec::new() }
+    }
+
+    fn cause_of_slow_tcp(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
+        let delay = |traffic| tcp_delay(traffic, since, self.mesh.now).map(|delay| delay.total).unwrap_or_default();
+        let received = |node: &str| self.mesh.nodes.get(node)?.tcp.get(health.name);
+
+        // A host counts if it has a fair part in what the callers have lost.
+        let nodes = health.nodes();
+        let fair_part = delay(health.traffic) / u32::try_from(4 * nodes.len().max(1)).ok()?;
+        let slow = hosts(nodes.iter().filter(|node| received(node).is_some_and(|traffic| delay(traffic) > fair_part)));
+
+        if slow.is_empty() {
+            let cause = recent_loss(health, since).cloned().or_else(|| self.injected_wait(health.name, since));
+            return cause
+                .or_else(|| nodes.iter().all(|node| received(node).is_some()).then(|| between_hosts(health, since)));
+        }
+
+        // A connection pooler is as slow as the database behind it.
+        let dependency = self.dependency(health, &Harm::of_tcp_delay(delay(health.traffic), since));
+        Some(dependency.unwrap_or_else(|| slow_program(health, &slow, since)))
+    }
+
+    /// Admits that the cause may lie in a call that the agents cannot judge, unless other endpoints are fine.
+    fn with_doubt(&self, health: &ServiceHealth<'_>, mut finding: Finding) -> Finding {
+        let mut calls = self.calls_of(health).map(|(_, call)| call);
+        let is_in_doubt = match finding.kind {
+            // The errors of a database are only bytes to the mesh.
+            Cause::ProgramErrors => calls.any(|call| call.is_tcp() && !call.traffic.window.is_empty()),
+            Cause::ProgramSlow | Cause::ProgramHangs => calls.any(|call| {
+                let traffic = &call.traffic;
+                (traffic.open > 0 || !traffic.recent.is_empty()) && traffic.tcp.is_none() && traffic.usual_p95 == 0
+            }),
+            _ => false,
+        };
+
+        if is_in_doubt
+            && !self.has_unaffected_endpoint(health, |counts| counts.failed.max(counts.slow).max(counts.cancelled))
+        {
+            finding.text = format!("{}; {UNKNOWN_CAUSE}", finding.text);
+        }
+        finding
+    }
+
+    /// The endpoints that have lately received any of the requests that `count` counts.
+    fn endpoints_with<'h>(&self, health: &ServiceHealth<'h>, count: fn(&Counts) -> u64) -> Vec<&'h EndpointId> {
+        let has_any = |id: &&EndpointId| {
+            self.mesh.program(health.name, id).is_some_and(|program| count(&program.traffic.recent) > 0)
+        };
+        health.service.endpoints.keys().filter(has_any).collect()
+    }
+
+    /// Whether an endpoint has served so many requests without any that `count` counts, that it is not by chance.
+    fn has_unaffected_endpoint(&self, health: &ServiceHealth<'_>, count: fn(&Counts) -> u64) -> bool {
+        let programs = health.service.endpoints.keys().filter_map(|id| self.mesh.program(health.name, id));
+        let counts = programs.filter(|program| program.hangs_since.is_none()).map(|program| &program.traffic.recent);
+
+        let worst_share = counts.clone().map(|counts| counts.share(count(counts))).fold(0.0, f64::max);
+        counts.into_iter().any(|counts| count(counts) == 0 && counts.requests as f64 * worst_share >= MIN_EXPECTED)
+    }
+}
+
+fn recent_loss<'h>(health: &'h ServiceHealth<'_>, since: u64) -> Option<&'h Finding> {
+    health.faults.iter().find(|fault| fault.kind.is_loss() && fault.at + OVERLOAD_DELAY >= since)
+}
+
+fn slow_program(health: &ServiceHealth<'_>, hosts: &str, since: u64) -> Finding {
+    let evidence = Evidence::Logs { service: health.name.to_owned(), node: None };
+    Finding::new(Cause::ProgramSlow, since, format!("its program on {hosts} responds slowly"), evidence)
+}
+
+fn between_hosts(health: &ServiceHealth<'_>, since: u64) -> Finding {
+    let text = "the time passes between the hosts or in retries, not in its program";
+    Finding::in_traces(Cause::Mesh, since, text, health.name)
+}

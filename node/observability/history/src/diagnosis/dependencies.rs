@@ -1,0 +1,152 @@
+//! Finds the called service that explains the trouble of its caller. It must fit in kind, in size and in time.
+
+use std::time::Duration;
+
+use super::Diagnosis;
+use super::endpoints::ServiceHealth;
+use super::problem::{Cause, Dependency, Evidence, Finding, Symptom};
+use super::symptoms::{ONSET_SECONDS, tcp_delay};
+use crate::mesh::{Call, Traffic};
+use crate::message::{Pair, Run, UNKNOWN};
+
+/// A called service must account for at least one of this many parts of the harm.
+const MIN_PART: u32 = 4;
+/// Bounds of the delay that a TCP server must account for. Requests that queue for a worker wait much longer than the queries
+/// which block the workers.
+const MIN_TCP_DELAY: Duration = Duration::from_millis(300);
+const SUFFICIENT_TCP_DELAY: Duration = Duration::from_secs(2);
+/// Failures of a caller may outlast their cause by this many seconds.
+const MAX_LAG: u64 = 3;
+
+/// The trouble of a service in the last ten seconds.
+pub(super) struct Harm {
+    since: u64,
+    /// Last second with failures; 0 if they are not the trouble.
+    last_failure: u64,
+    /// Number of the affected requests.
+    requests: u64,
+    /// The time that they have waited beyond the usual; `None` if they fail at once.
+    delay: Option<Duration>,
+}
+
+impl Harm {
+    pub(super) fn of_failures(traffic: &Traffic, since: u64) -> Self {
+        let requests = traffic.recent.failures();
+        let waiting = Self::of_waiting(traffic, since);
+        let have_waited = waiting.requests.saturating_mul(MIN_PART.into()) >= requests;
+
+        let last_failure = traffic.failing.map_or(0, |run| run.last);
+        Self { since, last_failure, requests, delay: if have_waited { waiting.delay } else { None } }
+    }
+
+    pub(super) fn of_waiting(traffic: &Traffic, since: u64) -> Self {
+        let recent = &traffic.recent;
+        let delay = recent.latencies().excess(Duration::from_micros(traffic.usual_p95));
+        Self { since, last_failure: 0, requests: recent.slow.saturating_add(recent.cancelled), delay: Some(delay) }
+    }
+
+    pub(super) fn of_hang(traffic: &Traffic, since: u64) -> Self {
+        Self { delay: Some(Duration::MAX), ..Self::of_waiting(traffic, since) }
+    }
+
+    pub(super) const fn of_tcp_delay(delay: Duration, since: u64) -> Self {
+        Self { since, last_failure: 0, requests: 0, delay: Some(delay) }
+    }
+
+    /// The start of `run`, if its `count` recent calls explain the harm.
+    fn explained_by(&self, count: u64, run: Option<Run>, traffic: &Traffic) -> Option<u64> {
+        let run = run.filter(|run| count > 0 && (run.is_active || run.last + MAX_LAG >= self.last_failure))?;
+
+        // A caller that backs off, or that lost its connection pool, makes few calls.
+        let is_outage = count.saturating_mul(2) >= traffic.recent.calls() && run.first + ONSET_SECONDS >= self.since;
+        (is_outage || self.is_matched_by(count)).then_some(run.first)
+    }
+
+    fn is_matched_by(&self, count: u64) -> bool {
+        self.requests > 0 && count.saturating_mul(MIN_PART.into()) >= self.requests
+    }
+}
+
+/// What is wrong with the calls to a service.
+struct Trouble {
+    symptom: Option<Symptom>,
+    since: u64,
+    text: &'static str,
+}
+
+impl<'m> Diagnosis<'m> {
+    /// Refusals come before failures, and failures before slowness.
+    pub(super) fn dependency(&self, health: &ServiceHealth<'_>, harm: &Harm) -> Option<Finding> {
+        let troubles = self.calls_of(health).filter_map(|(pair, call)| {
+            Some((pair, self.failure(pair, call, harm).or_else(|| self.delay(pair, call, harm))?))
+        });
+        let (pair, Trouble { symptom, since, text }) =
+            troubles.min_by_key(|(_, trouble)| (trouble.symptom, trouble.since.abs_diff(harm.since)))?;
+
+        let service = pair.destination.clone();
+        let caller = if pair.source == UNKNOWN { "a program on its host" } else { "it" };
+        let text = format!("{caller} calls {service}, {text}");
+        let finding = Finding::new(Cause::Dependency, since, text, Evidence::Service(service.clone()));
+        Some(Finding { dependency: Some(Dependency { service, symptom, since }), ..finding })
+    }
+
+    /// Includes the TCP connections of unknown callers on its hosts. Their requests may be those of its own clients.
+    pub(super) fn calls_of(&self, health: &ServiceHealth<'_>) -> impl Iterator<Item = (&'m Pair, &'m Call)> {
+        let nodes = health.nodes();
+        let of_hosts = self.calls_from(UNKNOWN).iter().filter(move |(_, call)| {
+            call.is_tcp() && !call.is_ingress && call.callers.iter().any(|node| nodes.contains(node.as_str()))
+        });
+
+        self.calls_from(health.name).iter().chain(of_hosts).copied().filter(|(pair, _)| pair.destination != health.name)
+    }
+
+    fn failure(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
+        let traffic = &call.traffic;
+        let recent = &traffic.recent;
+        let counted = [
+            (recent.failures(), traffic.failing, Some(Symptom::Failures), "which fails"),
+            (recent.refused(), traffic.refused, None, "and a policy refuses that"),
+            (recent.over_quota(), traffic.over_quota, None, "and a quota refuses that"),
+            (recent.timed_out, traffic.timeouts, Some(Symptom::Timeouts), "which responds too late"),
+        ];
+
+        for (count, run, symptom, text) in counted {
+            if let Some(since) = harm.explained_by(count, run, traffic) {
+                return Some(Trouble { symptom, since, text });
+            }
+        }
+
+        let since = self.health(&pair.destination)?.out_since()?;
+        let is_related = traffic.last + ONSET_SECONDS >= harm.since && since + ONSET_SECONDS >= harm.since;
+        is_related.then_some(Trouble { symptom: Some(Symptom::NoEndpoint), since, text: "which has no endpoint left" })
+    }
+
+    fn delay(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
+        let traffic = &call.traffic;
+        let needed = (harm.delay? / MIN_PART).clamp(MIN_TCP_DELAY, SUFFICIENT_TCP_DELAY);
+        let trouble = |symptom, text| move |since| Trouble { symptom: Some(symptom), since, text };
+
+        let hang = || {
+            let hangs_since = self.health(&pair.destination)?.fault(Cause::ProgramHangs)?.at;
+            (traffic.open > 0).then_some(hangs_since)
+        };
+        let slow = || {
+            // One slow call of many that a request makes is no run.
+            let is_matched = harm.is_matched_by(traffic.recent.slow);
+            harm.explained_by(traffic.recent.slow, traffic.slow, traffic).or(is_matched.then_some(harm.since))
+        };
+        let slow_tcp = || tcp_delay(traffic, harm.since, self.mesh.now).filter(|delay| delay.total >= needed);
+        let silent = || {
+            // A request that a fault holds is not open yet.
+            let is_waiting = traffic.waiting > 0 || self.injected_wait(&pair.destination, harm.since).is_some();
+            let has_fallen_silent = traffic.last_response.abs_diff(harm.since) <= MAX_LAG
+                && traffic.last_response + MAX_LAG < self.mesh.now;
+            (is_waiting && has_fallen_silent).then_some(traffic.last_response)
+        };
+
+        (hang().map(trouble(Symptom::Silence, "which does not respond")))
+            .or_else(|| slow().map(trouble(Symptom::Slowness, "which is slow")))
+            .or_else(|| slow_tcp().map(|delay| delay.since).map(trouble(Symptom::SlowTcp, "which is slow")))
+            .or_else(|| silent().map(trouble(Symptom::Silence, "which does not respond")))
+    }
+}

@@ -1,0 +1,92 @@
+//! Hosts that are down, and certificates that end.
+
+use std::collections::BTreeMap;
+
+use super::Diagnosis;
+use super::problem::{Cause, Evidence, Finding, MeshProblem, Severity};
+use super::text::{duration, hosts};
+use crate::mesh::{Member, MemberState, Mesh};
+
+/// Members that went down within this many seconds count as one outage.
+const OUTAGE_SECONDS: u64 = 15;
+
+impl<'m> Diagnosis<'m> {
+    /// Why each member that is down does not respond.
+    pub(super) fn find_outages(&self) -> BTreeMap<&'m str, Finding> {
+        let mesh = self.mesh;
+        let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
+
+        let explain = |&(node, member): &(&'m String, &Member)| {
+            (node.as_str(), self.or_injected(outage(mesh, node, member, &down), &mesh.catalog.node, node))
+        };
+        down.iter().map(explain).collect()
+    }
+
+    /// Hosts that are down and have no endpoint to be named with, and certificates.
+    pub(super) fn of_members(&self) -> Vec<MeshProblem> {
+        let problem = |node: &str, effect: &str, fault: Finding| MeshProblem {
+            severity: Severity::Degraded,
+            kind: fault.kind,
+            service: None,
+            subject: format!("host {node}"),
+            effect: effect.to_owned(),
+            since: fault.at,
+            steps: vec![fault.step()],
+            cause: fault.text,
+            evidence: fault.evidence,
+            is_masked: true,
+            dependency: None,
+        };
+        let mut unnamed = self.outages.clone();
+        for id in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {
+            unnamed.remove(&*id.node);
+        }
+        let down = unnamed.into_iter().map(|(node, fault)| problem(node, "is down", fault));
+        let ending = self.mesh.nodes.iter().filter(|(_, state)| !state.certificate_problem.is_empty());
+        let ending = ending.map(|(node, state)| {
+            let end = self.mesh.catalog.members.get(node).map_or(0, |member| member.certificate);
+            let (kind, effect) = match end.checked_sub(self.mesh.now) {
+                Some(left) => (Cause::CertificateEnds, format!("has a certificate that ends in {}", duration(left))),
+                None => (Cause::CertificateExpired, "has no valid certificate".to_owned()),
+            };
+            let at = end.min(self.mesh.now);
+            problem(
+                node,
+                &effect,
+                Finding::new(kind, at, state.certificate_problem.clone(), Evidence::Member(node.to_owned())),
+            )
+        });
+        down.chain(ending).collect()
+    }
+}
+
+/// Why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
+fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Finding {
+    let (this, members) = (&*mesh.catalog.node, &mesh.catalog.members);
+    let has_expired =
+        |one: &Member| one.certificate > 0 && one.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
+    let expired = [this, node].into_iter().find(|name| members.get(*name).is_some_and(has_expired));
+    let together: Vec<_> =
+        down.iter().filter(|(_, other)| other.since.abs_diff(member.since) <= OUTAGE_SECONDS).collect();
+    let is_alone =
+        || members.iter().all(|(name, other)| name == this || other.is_down() || other.state == MemberState::Left);
+    let is_zone = || {
+        let mut zone = members.values().filter(|other| other.zone == member.zone && other.state != MemberState::Left);
+        !member.zone.is_empty()
+            && zone.all(Member::is_down)
+            && together.iter().all(|(_, other)| other.zone == member.zone)
+    };
+    let (kind, text) = match expired {
+        Some(name) => (Cause::CertificateExpired, format!("the certificate of host {name} has expired")),
+        None if together.len() < 2 => (Cause::HostDown, format!("host {node} does not respond")),
+        None if is_alone() => (Cause::Partition, format!("host {this} reaches no other member (network partition)")),
+        None if is_zone() => {
+            (Cause::Partition, format!("zone {} does not respond (network partition or outage)", member.zone))
+        }
+        None => {
+            let hosts = hosts(together.iter().map(|(name, _)| &***name));
+            (Cause::Partition, format!("{hosts} do not respond (network partition or outage)"))
+        }
+    };
+    Finding::new(kind, member.since, text, Evidence::Member(expired.unwrap_or(node).to_owned()))
+}

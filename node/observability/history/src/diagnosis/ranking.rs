@@ -1,0 +1,69 @@
+//! Orders the problems, so that the headline is the cause of the worst one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::Diagnosis;
+use super::problem::{Cause, MeshProblem, Severity, Step};
+
+/// Maximum number of steps of a problem.
+const MAX_STEPS: usize = 6;
+/// Maximum length of a call chain along which causes are followed.
+const MAX_DEPTH: usize = 16;
+
+impl Diagnosis<'_> {
+    /// A cause ranks as high as its worst consequence, which becomes one of its steps.
+    pub(super) fn rank(&self, mut problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
+        let causes = direct_causes(&problems);
+
+        let mut ranks: Vec<Severity> = problems.iter().map(|problem| problem.severity).collect();
+        let mut consequences = Vec::new();
+        for (index, problem) in problems.iter().enumerate() {
+            let chain = std::iter::successors(causes[index], |cause| causes[*cause]).take(MAX_DEPTH);
+            for (depth, cause) in chain.take_while(|cause| *cause != index).enumerate() {
+                ranks[cause] = ranks[cause].max(problem.severity);
+                let text = format!("{} {}", problem.subject, problem.effect);
+                consequences.push((depth, cause, Step { at: problem.since, text, evidence: problem.evidence.clone() }));
+            }
+        }
+
+        consequences.sort_by_key(|(depth, ..)| *depth);
+        for (_, cause, step) in consequences {
+            let steps = &mut problems[cause].steps;
+            if steps.len() < MAX_STEPS {
+                steps.push(Step { at: step.at.max(steps.last().map_or(0, |last| last.at)), ..step });
+            }
+        }
+
+        let mut ranked: Vec<_> = ranks.into_iter().zip(problems).collect();
+        ranked.sort_by_cached_key(|(rank, problem)| {
+            let traffic = problem.service.as_ref().and_then(|service| self.mesh.traffic.get(service));
+            let weight = match rank {
+                Severity::Ok => Some((problem.since, 0)),
+                _ => traffic.map(|traffic| (traffic.recent.losses(), traffic.recent.calls())),
+            };
+
+            // A program's own errors may come from a call that the mesh cannot assign to it.
+            let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
+            (Reverse(*rank), problem.is_masked, tier, Reverse(weight))
+        });
+        ranked.into_iter().map(|(_, problem)| problem).collect()
+    }
+}
+
+/// For each problem, the index of the one that causes it.
+fn direct_causes(problems: &[MeshProblem]) -> Vec<Option<usize>> {
+    // By service, and for a refusal also by caller.
+    let mut indexes = BTreeMap::new();
+    for (index, problem) in problems.iter().enumerate().filter(|(_, problem)| problem.severity > Severity::Ok) {
+        let caller = (problem.severity == Severity::Refused).then_some(&problem.subject);
+        indexes.insert((problem.service.as_ref(), caller), index);
+    }
+
+    let cause = |problem: &MeshProblem| {
+        let dependency = problem.dependency.as_ref()?;
+        let caller = dependency.symptom.is_none().then_some(&problem.subject);
+        indexes.get(&(Some(&dependency.service), caller)).copied()
+    };
+    problems.iter().map(cause).collect()
+}

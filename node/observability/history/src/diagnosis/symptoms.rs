@@ -1,0 +1,76 @@
+//! Decides whether traffic shows a symptom.
+
+use std::time::Duration;
+
+use starling_proto::ErrorCode;
+
+use super::problem::DEGRADED_SHARE;
+use crate::Counts;
+use crate::mesh::Traffic;
+use crate::message::Run;
+use crate::node_history::TIMEOUTS_ONE_OF;
+use crate::windows::RECENT;
+
+/// A cause and its effect begin at most this many seconds apart.
+pub(super) const ONSET_SECONDS: u64 = 30;
+
+pub(super) fn active(run: Option<Run>) -> Option<Run> {
+    run.filter(|run| run.is_active)
+}
+
+/// A single failure among successes is no problem.
+pub(super) fn is_failing(traffic: &Traffic) -> bool {
+    let Traffic { recent, window, .. } = traffic;
+    recent.share(recent.failures()) >= DEGRADED_SHARE && (window.failures() >= 2 || window.failures() >= window.calls())
+}
+
+/// Since when at least a fifth of the requests have been slow.
+pub(super) fn slow_since(traffic: &Traffic) -> Option<u64> {
+    let Counts { slow, requests, .. } = traffic.recent;
+    active(traffic.slow).filter(|_| slow >= 3 && slow.saturating_mul(5) >= requests).map(|run| run.first)
+}
+
+/// Since when clients have kept giving up. A client that stops cancels all its long polls at once, which does not count.
+pub(super) fn timeouts_since(traffic: &Traffic) -> Option<u64> {
+    let Counts { timed_out, requests, .. } = traffic.recent;
+    let is_common = timed_out > 0 && timed_out.saturating_mul(TIMEOUTS_ONE_OF) >= requests;
+    active(traffic.timeouts).filter(|run| is_common && run.hits >= 3).map(|run| run.first)
+}
+
+/// The most frequent error of the mesh; `None` if the program itself fails more requests.
+pub(super) fn main_error(counts: &Counts) -> Option<ErrorCode> {
+    let (code, count) = counts.mesh_failures().max_by_key(|(_, count)| *count)?;
+    (count >= counts.program_failures()).then_some(code)
+}
+
+/// Since when calls have failed.
+pub(super) fn failing_since(traffic: &Traffic) -> Option<u64> {
+    active(traffic.failing).filter(|_| is_failing(traffic)).map(|run| run.first)
+}
+
+/// The time that the clients of a TCP server have lost lately.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TcpDelay {
+    pub(super) since: u64,
+    /// Beyond the usual response time, of all connections together.
+    pub(super) total: Duration,
+}
+
+/// Waits that began long before the symptom at `since` are left out: they belong to blocking commands or one-way protocols.
+pub(super) fn tcp_delay(traffic: &Traffic, since: u64, now: u64) -> Option<TcpDelay> {
+    let tcp = traffic.tcp.as_ref()?;
+
+    let slow = tcp.slow.filter(|run| run.last + RECENT > now).map(|run| TcpDelay {
+        since: run.first,
+        total: traffic.recent.tcp_times().excess(Duration::from_micros(tcp.usual_p95)),
+    });
+    let overdue = tcp
+        .overdue
+        .iter()
+        .map(|wait| TcpDelay { since: now.saturating_sub(*wait), total: Duration::from_secs(RECENT.min(*wait)) });
+
+    overdue
+        .filter(|delay| delay.since + ONSET_SECONDS >= since)
+        .chain(slow)
+        .reduce(|a, b| TcpDelay { since: a.since.min(b.since), total: a.total.saturating_add(b.total) })
+}
