@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn calls_over_a_quota_are_unsuccessful() {
-        let mut series = Series::new(1_000);
+        let mut series = CallSeries::new(1_000);
         series.add(0, &starling_history::testing::errors(3, starling_proto::ErrorCode::Quota), None);
 
         assert_eq!(series.figures(&(0..1_000)).success, Some(0.0));

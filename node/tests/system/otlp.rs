@@ -102,6 +102,16 @@ fn all_signals_arrive_over_grpc_by_keys_and_over_http_by_variables() {
         let name = format!("http.{side}.request.duration");
         let (duration, metrics) = wait_for("Metrics", "metrics", "starling", &|metric| metric["name"] == name);
         let point = &duration["histogram"]["dataPoints"][0];
+        for holder in [&span, point] {
+            assert_eq!(["http.request.method", "server.address"].map(|key| attribute(holder, key)), ["GET", "orders"]);
+            for key in ["http.response.status_code", "server.port"] {
+                assert!(
+                    list(&holder["attributes"]).any(|one| one["key"] == key && one["value"]["intValue"].is_string()),
+                    "{key}"
+                );
+            }
+        }
+
         let counts: Vec<u64> =
             list(&point["bucketCounts"]).map(|count| count.as_str().unwrap().parse().unwrap()).collect();
         assert_eq!((counts.len(), counts.iter().sum::<u64>()), (list(&point["explicitBounds"]).count() + 1, 1));

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use http::Method;
 use starling_config as config;
 use starling_proto::Protocol;
-use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
+use starling_telemetry::{Delivery, Direction, Peer, RequestRecord, Telemetry};
 
 pub use decisions::{Authorization, RateLimit, Resilience, Routes};
 pub use heads::{Edge, GET, Heads};
@@ -34,6 +34,8 @@ impl Metrics {
             protocol: Protocol::Http,
             at: SystemTime::UNIX_EPOCH,
             duration: Duration::from_micros(400),
+            delivery: Delivery::Ordinary,
+            called: None,
             src: "web".parse().ok(),
             dst: "orders".parse().expect("a name"),
             endpoint: "spiffe://bench.example/node/b".parse().ok(),

@@ -1,5 +1,8 @@
 //! The budget of memory and disk, with an hour of requests on virtual time.
 
+#[path = "support/memory.rs"]
+mod memory;
+
 use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message as _;
@@ -10,19 +13,11 @@ use starling_proto::{Protocol, ServiceName};
 use starling_store::Store;
 use starling_telemetry::{Direction, Hop, RequestRecord, Telemetry};
 
+use crate::memory::resident_bytes;
+
 const START: u64 = 1_800_000_000;
 const SERVICES: usize = 1_500;
 const RATE: u64 = 5_000;
-
-/// The peak of resident memory, without the pages of the program's file: the kernel maps up to 2 MiB for each function.
-fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let [peak, files] = ["VmHWM:", "RssFile:"].map(|key| {
-        let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
-    });
-    peak - files
-}
 
 /// One node calls all services alike. Latencies vary by a factor of 20, 1 % of the requests fail, and 1 % are sampled.
 #[test]
