@@ -35,6 +35,10 @@ impl Diagnosis<'_> {
             }
         }
 
+        for (problem, rank) in problems.iter_mut().zip(&ranks).filter(|(problem, _)| problem.severity == Severity::Degraded) {
+            problem.severity = *rank;
+        }
+
         let mut ranked: Vec<_> = ranks.into_iter().zip(problems).collect();
         ranked.sort_by_cached_key(|(rank, problem)| {
             let traffic = problem.service.as_ref().and_then(|service| self.mesh.traffic.get(service));
