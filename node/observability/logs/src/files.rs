@@ -82,13 +82,24 @@ struct Position {
     offset: u64,
     fingerprint: Option<u64>,
     modified: u64,
+    /// The time that the last lines got.
+    #[serde(default)]
+    last_time: u64,
     splitter: Splitter,
 }
 
 impl Position {
     fn new(path: PathBuf, file: &File, metadata: &Metadata, offset: u64) -> Self {
         let (id, fingerprint) = (file_id(metadata), fingerprint(file, offset));
-        Self { path, id, offset, fingerprint, modified: modified(metadata), splitter: Splitter::default() }
+        Self {
+            path,
+            id,
+            offset,
+            fingerprint,
+            modified: modified(metadata),
+            last_time: 0,
+            splitter: Splitter::default(),
+        }
     }
 
     fn is_unchanged(&self, metadata: &Metadata) -> bool {
@@ -99,8 +110,13 @@ impl Position {
         self.fingerprint.is_some() && fingerprint(file, self.offset) == self.fingerprint
     }
 
+    /// Lines are ordered by time, so the rest of a backlog must not get an earlier time than its start.
     fn line_time(&self, now: u64) -> u64 {
-        if now.saturating_sub(self.modified) > MAX_READ_DELAY { self.modified } else { now }
+        if now.saturating_sub(self.modified) > MAX_READ_DELAY {
+            self.modified.max(self.last_time).min(now)
+        } else {
+            now
+        }
     }
 }
 
@@ -141,7 +157,8 @@ impl Tail {
                 if length == 0 {
                     break;
                 }
-                position.splitter.feed(&buffer[..length], position.line_time(sink.now), sink);
+                position.last_time = position.line_time(sink.now);
+                position.splitter.feed(&buffer[..length], position.last_time, sink);
                 position.offset += length as u64;
                 sink.cost += length;
             }
