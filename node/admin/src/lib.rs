@@ -27,7 +27,7 @@ pub use report::{
     ServiceTotals, SettingReport, StatusReport, WhyReport,
 };
 pub use search::{
-    Cursors, Found, LOGS_PATH, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, REQUESTS_PATH,
-    RequestsQuery, search_bounds,
+    Continuation, Cursors, Found, LOGS_PATH, LogKind, LogLine, LogPage, LogsQuery, MAX_FOUND, MeshFound, MeshSearch,
+    REQUESTS_PATH, RequestsQuery, search_bounds,
 };
 pub use tunnel::{Tunnel, TunnelError, TunnelErrorKind};

@@ -1,6 +1,9 @@
 //! Searches in the requests and log lines of nodes. They contain paths and text of programs, so only the admin socket of
 //! the same host serves them, and other hosts need the key of an auditor.
 
+mod continuation;
+mod log_page;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +13,12 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_history::{HOUR, MemberState, Missing, MissingReason, Span, SpanKind, StatusPattern};
-use starling_logs::Level;
+use starling_logs::{Level, Position};
 use starling_proto::ServiceName;
 use tokio::time::Instant;
 
+pub use self::continuation::Continuation;
+pub use self::log_page::LogPage;
 use crate::client::{Client, ClientError, SharedSigner};
 use crate::fan_out::FanOut;
 use crate::report::ErrorResponse;
@@ -24,7 +29,7 @@ pub const REQUESTS_PATH: &str = "/v1/requests";
 pub const LOGS_PATH: &str = "/v1/logs";
 /// Maximum number of requests or lines in the response of one node.
 pub const MAX_FOUND: usize = 5_000;
-/// A node searches for up to a second, and each read takes two round trips.
+/// A node searches for up to 2.5 s, and each read takes two round trips.
 const DEADLINE: Duration = Duration::from_secs(4);
 /// Each read takes one of the 64 connections of the admin socket.
 const MAX_CONCURRENT: usize = 48;
@@ -83,10 +88,36 @@ pub struct LogsQuery {
     pub since: Option<u64>,
     /// Latest time, on the clock of the node.
     pub until: Option<Timestamp>,
+    /// Continues a search that stopped early.
+    #[serde(rename = "continue")]
+    pub continuation: Option<Continuation>,
+    /// Number of lines of the same program to add before each of its matches.
+    pub before_context: Option<usize>,
+    /// Number of lines of the same program to add after each of its matches.
+    pub after_context: Option<usize>,
     /// The cursor of an earlier response: only what came after it.
     pub after: Option<String>,
     /// Maximum number of results, the newest; 200 by default.
     pub limit: Option<usize>,
+}
+
+impl LogsQuery {
+    /// The highest position that matches. `until` includes its whole millisecond, as times are printed.
+    pub fn highest_position(&self) -> Position {
+        let until = self.until.map_or(u64::MAX, |until| (until.as_millisecond() * 1000 + 999).try_into().unwrap_or(0));
+        let continued = self.continuation.as_ref().map_or(Position::MAX, |continuation| continuation.position);
+        continued.min(Position::end_of(until))
+    }
+
+    /// Whether context lines are requested.
+    pub fn has_context(&self) -> bool {
+        self.before_context.max(self.after_context) > Some(0)
+    }
+
+    fn for_node(&self, node: &str, after: Option<String>) -> Self {
+        let continuation = self.continuation.as_ref().map(|continuation| continuation.for_node(node));
+        Self { continuation, after, ..self.clone() }
+    }
 }
 
 /// Maximum age in seconds and number of results of a query.
@@ -121,6 +152,12 @@ pub struct LogLine {
     pub text: String,
     /// Trace id of its request.
     pub trace_id: Option<String>,
+    /// Identifies the line on its host. Released nodes send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<Position>,
+    /// The line is included because it is near a match.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub context: bool,
 }
 
 /// The result of a search on one node.
@@ -134,6 +171,9 @@ pub struct Found<T> {
     pub cursor: String,
     /// A limit of number or time was reached: there may be older results.
     pub incomplete: bool,
+    /// With `incomplete`: the highest position that is left to search. Released nodes send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_at: Option<Position>,
     /// With `after`: requests or lines that the reader was too slow for.
     pub missed: u64,
     /// Why lines may be missing, such as a log that the agent may not read.
@@ -160,6 +200,20 @@ pub struct MeshFound<T> {
     pub problems: Vec<ErrorResponse>,
 }
 
+impl<T> MeshFound<T> {
+    const fn new(missing: Vec<Missing>, need_key: usize) -> Self {
+        Self {
+            items: Vec::new(),
+            nodes: BTreeSet::new(),
+            missing,
+            need_key,
+            incomplete: false,
+            missed: 0,
+            problems: Vec::new(),
+        }
+    }
+}
+
 /// Where a reader that follows stands on each node.
 #[derive(Debug, Default)]
 pub struct Cursors(BTreeMap<String, String>);
@@ -181,13 +235,14 @@ struct MemberNames {
     down: Vec<String>,
 }
 
-/// How the results of the nodes are merged.
-#[derive(Debug, Clone, Copy)]
-struct Merge {
-    limit: Option<usize>,
-    /// Later results are dropped: released nodes do not know this condition.
-    until: Option<Timestamp>,
-    corrects_clocks: bool,
+/// The results of one node, before they are merged.
+struct NodeItems<T> {
+    name: String,
+    items: Vec<T>,
+    /// The time by which its clock is behind; zero within the tolerance.
+    offset: SignedDuration,
+    incomplete: bool,
+    stopped_at: Option<Position>,
 }
 
 impl MeshSearch {
@@ -205,31 +260,54 @@ impl MeshSearch {
         only: Option<&str>,
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<Span>, ClientError> {
-        let target = |after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
-        let merge = Merge { limit: query.limit, until: None, corrects_clocks: query.trace.is_none() };
-        self.search(target, only, cursors, merge, |span: &mut Span| &mut span.time).await
+        // The cursors pass all items, so a reader that follows gets all of them.
+        let limit = if cursors.is_some() { usize::MAX } else { search_bounds(None, query.limit).1 };
+        let target = |_: &str, after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
+        let (mut found, nodes) = self.ask_nodes::<Span>(target, only, cursors).await?;
+
+        for node in nodes {
+            for mut span in node.items {
+                if query.trace.is_none() {
+                    span.time = span.time.checked_add(node.offset).unwrap_or(span.time);
+                }
+                found.items.push(span);
+            }
+        }
+        found.items.sort_by_key(|span| span.time);
+
+        let excess = found.items.len().saturating_sub(limit);
+        found.items.drain(..excess);
+        found.incomplete |= excess > 0;
+        Ok(found)
     }
 
-    /// The same for log lines.
+    /// The same for log lines. After the first call with `cursors`, the limit applies to each node.
     pub async fn logs(
         &self,
         query: &LogsQuery,
         only: Option<&str>,
         cursors: Option<&mut Cursors>,
-    ) -> Result<MeshFound<LogLine>, ClientError> {
-        let target = |after| path(LOGS_PATH, &LogsQuery { after, ..query.clone() });
-        let merge = Merge { limit: query.limit, until: query.until, corrects_clocks: true };
-        self.search(target, only, cursors, merge, |line: &mut LogLine| &mut line.time).await
+    ) -> Result<LogPage, ClientError> {
+        let started = Timestamp::now();
+        let mut query = query.clone();
+        if let Some(since) = query.continuation.as_ref().and_then(|continuation| continuation.since) {
+            query.since = Some(started.duration_since(since).unsigned_abs().as_secs() + 1);
+        }
+
+        let follows = cursors.as_ref().is_some_and(|cursors| !cursors.0.is_empty());
+        let limit = if follows { usize::MAX } else { search_bounds(None, query.limit).1 };
+        let target = |node: &str, after| path(LOGS_PATH, &query.for_node(node, after));
+        let (found, nodes) = self.ask_nodes(target, only, cursors).await?;
+        Ok(LogPage::merge(&query, limit, started, found, nodes))
     }
 
-    async fn search<T: DeserializeOwned + Send + 'static>(
+    /// Returns a result without items, and the items of each node. `target` gets the node and its cursor.
+    async fn ask_nodes<T: DeserializeOwned + Send + 'static>(
         &self,
-        target: impl Fn(Option<String>) -> String,
+        target: impl Fn(&str, Option<String>) -> String,
         only: Option<&str>,
         mut cursors: Option<&mut Cursors>,
-        Merge { limit, until, corrects_clocks }: Merge,
-        time: fn(&mut T) -> &mut Timestamp,
-    ) -> Result<MeshFound<T>, ClientError> {
+    ) -> Result<(MeshFound<T>, Vec<NodeItems<T>>), ClientError> {
         let members = self.members().await?;
         let is_meant = |node: &&String| only.is_none_or(|only| only == *node);
         let (asked, locked): (Vec<_>, Vec<_>) =
@@ -239,7 +317,7 @@ impl MeshSearch {
                 Some(key) if node != members.this => self.client.clone().at(node, Arc::clone(key)),
                 _ => self.client.clone(),
             };
-            let target = target(cursors.as_ref().and_then(|cursors| cursors.0.get(node).cloned()));
+            let target = target(node, cursors.as_ref().and_then(|cursors| cursors.0.get(node).cloned()));
             let prefix = format!("{node}: ");
             async move {
                 let found: Found<T> = client.get(&target).await.map_err(|error| reason(error, &prefix))?;
@@ -250,21 +328,19 @@ impl MeshSearch {
         let down = members.down.iter().filter(is_meant).filter(|_| self.key.is_some());
         missing.extend(down.map(|node| Missing { node: node.clone(), reason: MissingReason::Down }));
         missing.sort();
-        let (items, nodes, problems) = (Vec::new(), BTreeSet::new(), Vec::new());
-        let mut all =
-            MeshFound { items, nodes, missing, need_key: locked.len(), incomplete: false, missed: 0, problems };
-        let mut timed = Vec::new();
+
+        let mut all = MeshFound::new(missing, locked.len());
+        let mut nodes = Vec::new();
         for (node, (found, received), elapsed) in responses {
-            let offset = Some(received.duration_since(found.now));
-            let offset = offset.filter(|offset| corrects_clocks && offset.unsigned_abs() > CLOCK_TOLERANCE + elapsed);
-            for mut item in found.items {
-                let time = time(&mut item);
-                if until.is_some_and(|until| *time > until) {
-                    continue;
-                }
-                *time = time.checked_add(offset.unwrap_or(SignedDuration::ZERO)).unwrap_or(*time);
-                timed.push((*time, item));
-            }
+            let offset = received.duration_since(found.now);
+            nodes.push(NodeItems {
+                name: node.clone(),
+                items: found.items,
+                offset: if offset.unsigned_abs() > CLOCK_TOLERANCE + elapsed { offset } else { SignedDuration::ZERO },
+                incomplete: found.incomplete,
+                stopped_at: found.stopped_at,
+            });
+
             all.incomplete |= found.incomplete;
             all.missed = all.missed.saturating_add(found.missed);
             let named = |ErrorResponse { error, hint }| ErrorResponse { error: format!("host {node}: {error}"), hint };
@@ -274,12 +350,7 @@ impl MeshSearch {
             }
             all.nodes.insert(node);
         }
-        timed.sort_by_key(|(time, _)| *time);
-        // The cursors have passed all items, so a reader that follows gets all of them.
-        let excess = if cursors.is_some() { 0 } else { timed.len().saturating_sub(search_bounds(None, limit).1) };
-        all.incomplete |= excess > 0;
-        all.items = timed.into_iter().skip(excess).map(|(_, item)| item).collect();
-        Ok(all)
+        Ok((all, nodes))
     }
 
     async fn members(&self) -> Result<Arc<MemberNames>, ClientError> {

@@ -4,7 +4,6 @@
 mod endpoints;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,13 +20,15 @@ use starling_membership::Membership;
 use starling_proto::{MeshName, ServiceName, clock};
 use starling_proxy::ProxyState;
 use starling_routes::{FAULT_KIND, Fault, RouteTable};
-use starling_store::{Order, Store};
+use starling_store::Store;
 use starling_telemetry::Telemetry;
+use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use self::endpoints::EndpointWatcher;
 pub(crate) use self::endpoints::HealthChange;
+use crate::search;
 
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
@@ -35,8 +36,8 @@ const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
 const SAVE_INTERVAL: u64 = 10;
 /// Ticks are in the middle of a second, so that no jitter moves one into another second.
 const TICK_OFFSET_MS: u64 = 500;
-/// Maximum time that a stop waits for the disk.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that a stop or a reload waits for the disk.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// With more changed documents at once, one event gives their number.
 const MAX_DOCUMENT_EVENTS: usize = 10;
 
@@ -48,6 +49,8 @@ pub(crate) struct Recorder {
     history: Store,
     pub(crate) traces: Store,
     pub(crate) logs: Logs,
+    /// The last change of the log sources. The next one waits for it.
+    log_update: Mutex<Option<JoinHandle<()>>>,
     /// Why the health check of a local endpoint fails.
     check_failures: Mutex<BTreeMap<(ServiceName, EndpointId), String>>,
 }
@@ -90,6 +93,7 @@ impl Recorder {
                 traces: Store::open(&directory.join("traces"), traces),
                 logs: Logs::new(&directory.join("logs"), logs, telemetry.log_exporter()),
                 telemetry,
+                log_update: Mutex::default(),
                 check_failures: Mutex::default(),
             };
             recorder.logs.set_services(service_logs(&config));
@@ -134,7 +138,7 @@ impl Recorder {
                     }
                     spawn_blocking(move || this.save(true)).await
                 };
-                let _ = tokio::time::timeout(STOP_TIMEOUT, saved).await;
+                let _ = tokio::time::timeout(DISK_TIMEOUT, saved).await;
                 return;
             }
             // A disk that hangs delays no tick.
@@ -175,8 +179,26 @@ impl Recorder {
             let text = format!("host {} applies a changed configuration", self.node);
             self.add_event(EventKind::Reload, &self.node, "", text);
         }
-        let (this, logs) = (Arc::clone(self), service_logs(config));
-        let _ = spawn_blocking(move || this.logs.set_services(logs)).await;
+
+        // A stalled disk delays the new sources, but not the reload.
+        let _ = tokio::time::timeout(DISK_TIMEOUT, self.update_logs(service_logs(config))).await;
+    }
+
+    /// Replaces the log sources in the background, in the order of the calls.
+    fn update_logs(self: &Arc<Self>, logs: Vec<ServiceLog>) -> oneshot::Receiver<()> {
+        let (done, finished) = oneshot::channel();
+        let this = Arc::clone(self);
+        let mut update = self.log_update.lock();
+        let previous = update.take();
+
+        *update = Some(tokio::spawn(async move {
+            if let Some(previous) = previous {
+                let _ = previous.await;
+            }
+            let _ = spawn_blocking(move || this.logs.set_services(logs)).await;
+            let _ = done.send(());
+        }));
+        finished
     }
 
     /// Logs that cannot be read, and files that cannot be written or were damaged. A journal that only `cgroup`
@@ -224,14 +246,14 @@ impl Recorder {
 
     fn restore(&self) {
         let an_hour_ago = clock::now_millis().saturating_sub(HOUR * 1_000);
-        self.history.read(an_hour_ago..=u64::MAX, Order::OldestFirst, |mut block| {
+        for block in self.history.read(an_hour_ago) {
+            let mut block = &*block;
             while !block.is_empty()
                 && let Ok(frame) = Frame::decode_length_delimited(&mut block)
             {
                 self.telemetry.restore(frame);
             }
-            ControlFlow::Continue(())
-        });
+        }
     }
 
     /// Blocks. An idle node writes nothing.
@@ -244,11 +266,14 @@ impl Recorder {
             self.clock.to_wall(frame);
             frame.encode_length_delimited(&mut block).expect("a vector grows");
         }
-        for (store, count, block) in
-            [(&self.history, frames.len() as u64, &block), (&self.traces, kept.count, &kept.records)]
-        {
+
+        let first_request = search::positions(&kept.records).min().map_or(now, |position| position.micros / 1_000);
+        for (store, first, count, block) in [
+            (&self.history, now, frames.len() as u64, &block),
+            (&self.traces, first_request, kept.count, &kept.records),
+        ] {
             if count > 0 {
-                store.append(now..=now, count, block);
+                store.append(first..=now, count, block);
             }
             store.expire(now.saturating_sub(HOUR * 1_000));
         }

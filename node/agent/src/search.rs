@@ -1,20 +1,20 @@
 //! Searches the requests and log lines of this node. Searches block.
 
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use starling_admin::{ErrorResponse, Found, LogKind, LogLine, LogsQuery, RequestsQuery, search_bounds};
 use starling_history::{Span, SpanFilter, SpanKind, SpanRef};
-use starling_logs::Level;
+use starling_logs::{Level, Newest, Position};
 use starling_proto::clock;
-use starling_store::Order;
+use starling_store::Scan;
 
 use crate::state::State;
 
 /// Maximum time of a search in the requests.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
+/// Released versions give a block of traces only the time of saving. Its requests ended up to this many milliseconds earlier.
+const MAX_SAVE_DELAY: u64 = 60_000;
 
 pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {
     let RequestsQuery { service, from, method, path, status, trace, traced, kind, grep, since, after, limit } = query;
@@ -29,18 +29,55 @@ pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {
         kind,
         ..filter(trace.as_deref(), grep.as_deref(), seconds)
     };
-    find_spans(state, &filter, |_| true, after.and_then(|after| after.parse().ok()), limit)
+    let bounds = Bounds { after: after.and_then(|after| after.parse().ok()), until: Position::MAX, limit };
+
+    let mut found = find_spans(state, &filter, |_| true, bounds, |_, span| span);
+    found.items.sort_by_key(|span| span.time);
+    found
+}
+
+#[derive(Clone, Copy)]
+struct Bounds {
+    /// The cursor of a reader that follows.
+    after: Option<u64>,
+    until: Position,
+    limit: usize,
 }
 
 /// The lines of programs and of the access log. The cursor has a part for each.
 pub(crate) fn logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
     let (seconds, limit) = search_bounds(query.since, query.limit);
-    let cursors = query.after.as_ref().and_then(|after| after.split_once('.'));
-    let (after_request, after_line) =
-        cursors.map_or((None, None), |(one, other)| (one.parse().ok(), other.parse().ok()));
-    let until = query.until.map_or(u64::MAX, |until| until.as_millisecond().try_into().unwrap_or(0));
-    let limit_of = |kind| query.only.is_none_or(|only| only == kind).then_some(limit);
+    let cursors = query.after.as_ref().and_then(|after| after.split_once('.')).unwrap_or_default();
+    let bounds = |cursor: &str| Bounds { after: cursor.parse().ok(), until: query.highest_position(), limit };
+    let includes = |kind| query.only.is_none_or(|only| only == kind);
 
+    let parts = [
+        includes(LogKind::Access).then(|| access_lines(state, query, seconds, bounds(cursors.0))),
+        includes(LogKind::Program).then(|| program_lines(state, query, seconds, bounds(cursors.1))),
+    ];
+
+    let mut found = Found {
+        now: Timestamp::now(),
+        items: Vec::new(),
+        cursor: parts.each_ref().map(|part| part.as_ref().map_or("", |part| &part.cursor)).join("."),
+        incomplete: false,
+        stopped_at: None,
+        missed: 0,
+        problems: Vec::new(),
+    };
+    for part in parts.into_iter().flatten() {
+        found.items.extend(part.items);
+        found.incomplete |= part.incomplete;
+        found.stopped_at = found.stopped_at.max(part.stopped_at);
+        found.missed += part.missed;
+        found.problems.extend(part.problems);
+    }
+
+    found.items.sort_by_key(|line| line.position);
+    found
+}
+
+fn access_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds) -> Found<LogLine> {
     let filter = SpanFilter {
         service: query.service.clone(),
         kind: query.notable.then_some(SpanKind::Notable),
@@ -49,48 +86,31 @@ pub(crate) fn logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
     // The called node has a line for each attempt that arrived. The caller adds what that node cannot know.
     let has_line = |span: &SpanRef<'_>| {
         let is_new = span.is_inbound || !span.failed_attempts.is_empty() || span.error.is_some();
-        is_new
-            && span.at / 1_000 <= until
-            && query.level.is_none_or(|least| level(span.is_failed, span.is_slow || span.is_retried()) >= least)
+        is_new && query.level.is_none_or(|least| level(span.is_failed, span.is_slow || span.is_retried()) >= least)
     };
-    let access = limit_of(LogKind::Access).map(|limit| find_spans(state, &filter, has_line, after_request, limit));
 
+    find_spans(state, &filter, has_line, bounds, access_line)
+}
+
+fn program_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds) -> Found<LogLine> {
     let service = query.service.as_ref().map(ToString::to_string);
-    let program = limit_of(LogKind::Program).map(|limit| {
-        let (grep, trace, level) = (query.grep.clone(), query.trace.clone(), query.level);
-        let since = filter.since / 1_000;
-        state.recorder.logs.search(&starling_logs::Query {
-            service: service.clone(),
-            grep,
-            trace,
-            level,
-            since,
-            until,
-            after: after_line,
-            limit,
-        })
+    let found = state.recorder.logs.search(&starling_logs::Query {
+        service: service.clone(),
+        grep: query.grep.clone(),
+        trace: query.trace.clone(),
+        level: query.level,
+        since: clock::now_millis().saturating_sub(seconds * 1_000),
+        until: bounds.until,
+        after: bounds.after,
+        limit: bounds.limit,
+        before_context: query.before_context.unwrap_or(0),
+        after_context: query.after_context.unwrap_or(0),
     });
 
-    let mut found = Found {
-        now: Timestamp::now(),
-        items: Vec::new(),
-        cursor: ".".to_owned(),
-        incomplete: false,
-        missed: 0,
-        problems: Vec::new(),
-    };
-    if let Some(Found { items, cursor, incomplete, missed, .. }) = access {
-        found = Found {
-            items: items.into_iter().map(access_line).collect(),
-            cursor: cursor + ".",
-            incomplete,
-            missed,
-            ..found
-        };
-    }
-    if let Some(starling_logs::Found { lines, cursor, is_incomplete, stopped_at, missed }) = program {
-        let node = &state.config.load().node.name;
-        found.items.extend(lines.into_iter().map(|line| LogLine {
+    let node = &state.config.load().node.name;
+    let mut items = Vec::new();
+    for (lines, context) in [(found.lines, false), (found.context, true)] {
+        items.extend(lines.into_iter().map(|(position, line)| LogLine {
             time: timestamp(line.at),
             node: node.clone(),
             service: line.service,
@@ -98,42 +118,47 @@ pub(crate) fn logs(state: &State, query: &LogsQuery) -> Found<LogLine> {
             level: line.level,
             text: line.text,
             trace_id: line.trace,
+            position: Some(position),
+            context,
         }));
-        found.cursor += &cursor.to_string();
-        (found.incomplete, found.missed) = (found.incomplete || is_incomplete, found.missed + missed);
-        let status = state.recorder.logs.status();
-        let problems = status.problems.into_iter();
-        let problems = problems.filter(|(name, _)| service.as_ref().is_none_or(|service| service == name));
-        found.problems = problems
-            .map(|(name, one)| ErrorResponse { error: format!("{name}: {}", one.text), hint: one.hint })
-            .collect();
+    }
 
-        if after_line.is_none() {
-            let evicted_until =
-                status.store.evicted_until.filter(|time| *time >= filter.since / 1_000 && !is_incomplete);
-            found.problems.extend(stopped_at.map(stopped_search).or_else(|| evicted_until.map(evicted_lines)));
+    let mut problems = Vec::new();
+    for (name, problem) in state.recorder.logs.status().problems {
+        if service.as_ref().is_none_or(|service| *service == name) {
+            problems.push(ErrorResponse { error: format!("{name}: {}", problem.text), hint: problem.hint });
         }
     }
-    found.items.sort_by_key(|line| line.time);
-    found
+    if bounds.after.is_none() {
+        problems.extend(found.evicted_until.map(|until| evicted_lines(service.as_deref(), until)));
+    }
+    if found.lacks_context {
+        problems.push(ErrorResponse {
+            error: "the older matches lack their context, which reached the limit of size or time".to_owned(),
+            hint: "lower --limit or the number of context lines".to_owned(),
+        });
+    }
+
+    Found {
+        now: Timestamp::now(),
+        items,
+        cursor: found.cursor.to_string(),
+        incomplete: found.stopped_at.is_some(),
+        stopped_at: found.stopped_at,
+        missed: found.missed,
+        problems,
+    }
 }
 
 fn timestamp(millis: u64) -> Timestamp {
     Timestamp::from_millisecond(millis.cast_signed()).unwrap_or_default()
 }
 
-fn stopped_search(at: u64) -> ErrorResponse {
-    let at = timestamp(at);
-    ErrorResponse {
-        error: format!("the search ran out of time, and covers only the lines since {at:.3}"),
-        hint: format!("continue it with `starling logs --until {at:.3}`, or search for a service or a text"),
-    }
-}
-
-fn evicted_lines(until: u64) -> ErrorResponse {
+fn evicted_lines(service: Option<&str>, until: u64) -> ErrorResponse {
     ErrorResponse {
         error: format!(
-            "the lines of programs up to {:.3} were deleted to stay within the disk budget",
+            "the lines of {} up to {:.3} were deleted to stay within the disk budget",
+            service.unwrap_or("the services that log the most"),
             timestamp(until)
         ),
         hint: "raise `telemetry.disk`, or set `log = \"off\"` for a service that writes too much".to_owned(),
@@ -151,48 +176,65 @@ fn filter(trace: Option<&str>, text: Option<&str>, seconds: u64) -> SpanFilter {
 }
 
 /// The newest matches: of the recent requests, and without a cursor also of the kept traces.
-fn find_spans(
+fn find_spans<T>(
     state: &State,
     filter: &SpanFilter,
     is_wanted: impl Fn(&SpanRef<'_>) -> bool,
-    after: Option<u64>,
-    limit: usize,
-) -> Found<Span> {
-    let (log, node) = (state.proxy.telemetry.requests(), &state.config.load().node.name);
-    let (recent, deadline) = (log.recent(after), Instant::now() + SEARCH_TIMEOUT);
-    let (mut items, mut seen, mut skipped) = (Vec::new(), BTreeSet::new(), 0);
-    let mut search = |block: &[u8]| {
-        let matches = SpanRef::records(block).filter_map(|record| filter.select(record)).filter(&is_wanted);
-        for span in matches.collect::<Vec<_>>().into_iter().rev() {
-            if items.len() >= limit {
-                skipped += 1;
-            } else if seen.insert((span.at, span.span, span.duration)) {
-                items.push(span.to_span(node));
-            }
+    Bounds { after, until, limit }: Bounds,
+    to_item: impl Fn(Position, Span) -> T,
+) -> Found<T> {
+    let mut newest = Newest::new(limit, until, Instant::now() + SEARCH_TIMEOUT);
+    let follows = after.is_some();
+    let log = state.proxy.telemetry.requests();
+    let recent = log.recent(after);
+    let kept = if follows { Vec::new() } else { log.kept().records };
+
+    let mut scan = Scan::new(&state.recorder.traces, |block| {
+        let overlaps = block.last >= filter.since / 1_000 && block.first <= until.micros / 1_000 + MAX_SAVE_DELAY;
+        (overlaps && !follows).then_some(Position::end_of(block.last * 1_000 + 999))
+    });
+
+    // Each thread fills its own blocks, so their order is not that of the requests.
+    for block in recent.blocks.iter().map(|block| &**block).chain([&*kept]) {
+        let highest = positions(block).filter(|position| *position <= until && position.micros >= filter.since).max();
+        if let Some(highest) = highest {
+            scan.include(highest, block);
         }
-        // A reader that follows gets the exact number of those that it missed.
-        let is_over = after.is_none() && (skipped > 0 || Instant::now() > deadline);
-        if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    };
-    let mut flow = recent.blocks.iter().rev().try_for_each(|block| search(block));
-    if flow.is_continue() && after.is_none() {
-        flow = search(&log.kept().records);
-        state.recorder.traces.read(filter.since / 1_000..=u64::MAX, Order::NewestFirst, |block| {
-            flow?;
-            flow = search(block);
-            flow
-        });
     }
-    items.sort_by_key(|span| span.time);
-    let missed = if after.is_some() { recent.missed + skipped } else { 0 };
+
+    // A reader that follows gets the exact number of those that it missed.
+    let node = &state.config.load().node.name;
+    while let Some(block) =
+        scan.next_if(|&highest| follows || (newest.has_room_for(highest) && newest.has_time_for(highest)))
+    {
+        let spans = SpanRef::records(&block).filter_map(|record| filter.select(record));
+        let matches: Vec<_> = spans.filter(|span| position(span) <= until && is_wanted(span)).collect();
+        for span in matches.iter().rev() {
+            // Spans are small, so only their number is limited.
+            newest.insert(position(span), || (span.to_span(node), 0));
+        }
+    }
+
+    let stopped_at = if follows { None } else { newest.stopped_at() };
     Found {
         now: Timestamp::now(),
-        items,
         cursor: recent.cursor.to_string(),
-        incomplete: flow.is_break(),
-        missed,
+        incomplete: stopped_at.is_some(),
+        stopped_at,
+        missed: if follows { recent.missed + newest.dropped() } else { 0 },
+        items: newest.into_matches().map(|(position, span)| to_item(position, span)).collect(),
         problems: Vec::new(),
     }
+}
+
+/// Requests are ordered by their end. A request has the same position in the ring and in a kept trace.
+const fn position(span: &SpanRef<'_>) -> Position {
+    Position { micros: span.at.saturating_add(span.duration), number: span.span ^ span.duration }
+}
+
+/// The positions of the requests in a block.
+pub(crate) fn positions(block: &[u8]) -> impl Iterator<Item = Position> {
+    SpanRef::records(block).filter_map(SpanRef::decode).map(|span| position(&span))
 }
 
 const fn level(is_failed: bool, is_unusual: bool) -> Level {
@@ -204,7 +246,7 @@ const fn level(is_failed: bool, is_unusual: bool) -> Level {
 }
 
 /// Like other access logs, it has the time of the end of the request.
-fn access_line(span: Span) -> LogLine {
+fn access_line(position: Position, span: Span) -> LogLine {
     let mut parts =
         vec![format!("{} {} {:.1}ms from {}", span.request(), span.result(), span.latency * 1e3, span.source)];
     parts.extend(span.failed_attempts.iter().map(|attempt| format!("{} at host {}", attempt.error, attempt.node)));
@@ -217,5 +259,7 @@ fn access_line(span: Span) -> LogLine {
         node: span.node,
         service: span.destination,
         trace_id: span.trace_id,
+        position: Some(position),
+        context: false,
     }
 }

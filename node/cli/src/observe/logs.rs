@@ -1,11 +1,12 @@
 //! `starling logs`: searches the log lines of programs and requests.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
-use starling_admin::{Cursors, LogKind, LogLine, LogsQuery, MAX_FOUND};
-use starling_logs::Level;
+use starling_admin::{Continuation, Cursors, LogKind, LogLine, LogPage, LogsQuery, MAX_FOUND};
+use starling_logs::{Level, MAX_CONTEXT, Position};
 use starling_proto::ServiceName;
 
 use crate::args::{Global, service};
@@ -37,7 +38,19 @@ pub(crate) struct LogsArguments {
     /// Only lines up to this time, such as 2026-01-02T10:00:00Z, or of at least this age, such as 10m
     #[arg(long, value_name = "TIME", value_parser = until, conflicts_with = "follow")]
     until: Option<Timestamp>,
-    /// Maximum number of lines, the newest; up to 5000
+    /// Continue a search that stopped early, with the token that it printed
+    #[arg(long = "continue", value_name = "TOKEN", conflicts_with = "follow", overrides_with = "continuation")]
+    continuation: Option<Continuation>,
+    /// Also show N lines of the same service and host after each match; up to 100
+    #[arg(short = 'A', long, value_name = "N", value_parser = context)]
+    after_context: Option<usize>,
+    /// Also show N lines before each match
+    #[arg(short = 'B', long, value_name = "N", value_parser = context)]
+    before_context: Option<usize>,
+    /// Also show N lines before and after each match
+    #[arg(short = 'C', long, value_name = "N", value_parser = context)]
+    context_lines: Option<usize>,
+    /// Maximum number of matching lines, the newest; up to 5000
     #[arg(short = 'n', long, value_name = "N", default_value_t = 200, value_parser = limit)]
     limit: usize,
     /// Go on with new lines
@@ -60,8 +73,15 @@ fn until(text: &str) -> Result<Timestamp, String> {
         .map_err(|_| "write a time such as 2026-01-02T10:00:00Z, or an age of up to 1h such as 10m".to_owned())
 }
 
+fn context(text: &str) -> Result<usize, String> {
+    text.parse()
+        .ok()
+        .filter(|lines| *lines <= MAX_CONTEXT)
+        .ok_or_else(|| format!("write a number from 0 to {MAX_CONTEXT}"))
+}
+
 pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<(), Failure> {
-    let LogsArguments { service, grep, trace, level, only, since, until, limit, follow } = arguments;
+    let LogsArguments { service, grep, trace, level, only, since, until, limit, follow, .. } = arguments;
     if let Some(service) = &service {
         warn_of_unknown(global, service).await?;
     }
@@ -74,35 +94,80 @@ pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<()
         only,
         since: Some(since),
         until,
+        continuation: arguments.continuation,
+        before_context: arguments.before_context.or(arguments.context_lines),
+        after_context: arguments.after_context.or(arguments.context_lines),
         limit: Some(limit),
         ..LogsQuery::default()
     };
-    let (search, node, started) = (mesh_search(global), global.remote.as_deref(), Instant::now());
-    let (mut cursors, mut warnings) = (Cursors::default(), Warnings::default());
-    let found = search.logs(&query, node, Some(&mut cursors)).await?;
-    warnings.check(global, &found)?;
-    let older = found.items.len().saturating_sub(limit);
-    if found.items.is_empty() && found.incomplete && !follow {
-        eprintln!("no line matches in the part that was searched; there may be older lines");
-    } else if found.items.is_empty() && !follow {
-        eprintln!("no line matches on {}", counted(found.nodes.len(), "host"));
-    } else if (found.incomplete || older > 0) && !follow {
-        eprintln!("note: there may be older lines; narrow the search, or raise --limit");
-    }
-    print_stream(global.output, &found.items[older..], log_line)?;
+    let format_line = if query.has_context() { marked_line } else { log_line };
+
+    let search = mesh_search(global);
+    let node = global.remote.as_deref();
+    let started = Instant::now();
+    let mut cursors = Cursors::default();
+    let mut warnings = Warnings::default();
+    let mut printed = Printed::default();
+
+    let page = search.logs(&query, node, Some(&mut cursors)).await?;
+    warnings.check(global, &page.found)?;
+    print_stream(global.output, page.found.items.iter().filter(|line| printed.insert(line)), format_line)?;
     if !follow {
+        print_coverage(&page);
         return Ok(());
     }
+
     loop {
         let query =
             LogsQuery { since: Some(since + started.elapsed().as_secs()), limit: Some(MAX_FOUND), ..query.clone() };
-        let result = search.logs(&query, node, Some(&mut cursors)).await;
+        let result = search.logs(&query, node, Some(&mut cursors)).await.map(|page| page.found);
         if let Ok(found) = &result {
             warnings.print(found);
-            print_stream(global.output, &found.items, log_line)?;
+            if found.incomplete && found.missed == 0 {
+                eprintln!("warning: lines may be missing: they came faster than they were searched");
+            }
+            print_stream(global.output, found.items.iter().filter(|line| printed.insert(line)), format_line)?;
         }
         warnings.pause(result).await;
     }
+}
+
+fn print_coverage(LogPage { found, since, until, continuation }: &LogPage) {
+    if found.items.is_empty() && found.incomplete {
+        eprintln!("no line matches in the part that was searched");
+    } else if found.items.is_empty() {
+        eprintln!("no line matches on {}", counted(found.nodes.len(), "host"));
+    }
+
+    if let Some(token) = continuation {
+        eprintln!("note: the search stopped early, and covers {since:.3} to {until:.3}");
+        eprintln!("  hint: for older lines, repeat it with --continue {}", sanitize(&token.to_string()));
+    } else if found.incomplete {
+        eprintln!("note: there may be older lines; narrow the search, or raise --limit");
+    }
+}
+
+/// The last printed lines of each host and service. With `--follow`, they may return as the context of a later match.
+#[derive(Default)]
+struct Printed(BTreeMap<(String, String), BTreeSet<Position>>);
+
+impl Printed {
+    /// Returns whether the line is new.
+    fn insert(&mut self, line: &LogLine) -> bool {
+        let (LogKind::Program, Some(position)) = (line.kind, line.position) else { return true };
+
+        let positions = self.0.entry((line.node.clone(), line.service.clone())).or_default();
+        let is_new = positions.insert(position);
+        if positions.len() > MAX_CONTEXT {
+            positions.pop_first();
+        }
+        is_new
+    }
+}
+
+/// Sets matches apart from their context.
+fn marked_line(line: &LogLine) -> String {
+    format!("{} {}", if line.context { ' ' } else { '>' }, log_line(line))
 }
 
 /// Further lines of a message are indented, so that none can pass for a line of its own.
@@ -130,6 +195,8 @@ mod tests {
             level: Level::Info,
             text: "\u{1b}[2J\u{9b}x\r\nforged".to_owned(),
             trace_id: None,
+            position: None,
+            context: false,
         };
         assert_eq!(log_line(&line), "1970-01-01T00:00:00.000Z a web info \u{fffd}[2J\u{fffd}x\n    forged");
         let json = escape_controls(&serde_json::to_string(&line).unwrap());

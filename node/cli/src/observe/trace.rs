@@ -87,7 +87,7 @@ pub(crate) async fn find_trace(
     let requests = RequestsQuery { trace: trace.clone(), limit, ..RequestsQuery::default() };
     let logs = LogsQuery { trace, limit, only: Some(LogKind::Program), ..LogsQuery::default() };
     let (spans, lines) = tokio::try_join!(search.requests(&requests, only, None), search.logs(&logs, only, None))?;
-    Ok((spans, lines.items))
+    Ok((spans, lines.found.items))
 }
 
 pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<(), Failure> {

@@ -21,7 +21,9 @@ use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
 use crate::line::{Line, Pattern};
 use crate::problem::LogProblem;
-use crate::records::{Forward, Found, Query, RETENTION, Records, SEARCH_TIMEOUT, Sink};
+use crate::query::Query;
+use crate::records::{Forward, RETENTION, Records, Sink};
+use crate::search::{Found, SEARCH_TIMEOUT, search};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Work of one poll, in bytes. The sources with a backlog share it.
@@ -113,9 +115,9 @@ impl Logs {
         }
     }
 
-    /// The newest matching lines. Blocks for at most about 1 s.
+    /// The newest matching lines. Blocks for at most about 1 s, or 2 s with context.
     pub fn search(&self, query: &Query) -> Found {
-        self.shared.records.search(query, clock::now_millis(), SEARCH_TIMEOUT)
+        search(&self.shared.records, query, clock::now_millis(), SEARCH_TIMEOUT)
     }
 
     /// Counters and problems.

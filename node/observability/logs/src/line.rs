@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-use regex::Regex;
+use regex::{Captures, Regex};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -21,6 +21,8 @@ const SPAN_KEYS: [&str; 4] = ["spanid", "otelspanid", "xb3spanid", "sp"];
 const MAX_DEPTH: u8 = 3;
 /// Number of bytes at the start of a line in which a plain word is taken as the level.
 const MAX_LEVEL_OFFSET: usize = 160;
+/// The name of an exception, before its message.
+pub(crate) const EXCEPTION: &str = r"[\w.$]*(?:Error|Exception)(?::|$| \[)";
 
 /// A level in upper case, also after a color escape; one in brackets or before a colon; or the letter of klog.
 static LEVEL_WORD: LazyLock<Regex> = LazyLock::new(|| {
@@ -31,8 +33,7 @@ static LEVEL_WORD: LazyLock<Regex> = LazyLock::new(|| {
 /// What runtimes print when a program crashes.
 static CRASH: LazyLock<Regex> = LazyLock::new(|| {
     let starts = r"Traceback \(most recent|Exception in thread |Unhandled exception|fatal error: |Fatal Python error|fail: |thread '.*panicked at ";
-    let exception = r"[\w.$]*(?:Error|Exception)(?::|$| \[)";
-    Regex::new(&format!("^(?:{starts}|{exception})|PHP (?:Fatal|Parse) error|http: panic serving"))
+    Regex::new(&format!("^(?:{starts}|{EXCEPTION})|PHP (?:Fatal|Parse) error|http: panic serving"))
         .expect("a valid expression")
 });
 /// A pair of logfmt, also inside of other text.
@@ -104,6 +105,24 @@ impl FromStr for Level {
 #[derive(Debug, Clone)]
 pub struct Pattern(Regex);
 
+impl Pattern {
+    /// A pattern may span the lines of an entry, or end with `$` after the first one.
+    pub(crate) fn captures<'a>(&self, entry: &'a str) -> Option<Captures<'a>> {
+        self.0.captures(entry).or_else(|| self.0.captures(entry.split_once('\n')?.0))
+    }
+}
+
+/// Replaces the lines that a pattern has matched by its group `message`.
+fn with_message(entry: &str, groups: &Captures<'_>) -> Option<String> {
+    let message = groups.name("message")?;
+    let matched = groups.get(0)?;
+    let matched_end = matched.start() + matched.as_str().trim_end_matches('\n').len();
+
+    let start = entry[..matched.start()].rfind('\n').map_or(0, |newline| newline + 1);
+    let end = entry[matched_end..].find('\n').map_or(entry.len(), |newline| matched_end + newline);
+    Some([&entry[..start], message.as_str(), &entry[end.max(message.end())..]].concat())
+}
+
 impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_str() == other.0.as_str()
@@ -165,11 +184,11 @@ impl RawLine<'_> {
         let mut fields = Fields::default();
         let mut message = None;
         let (first_line, further_lines) = raw.split_at(raw.find('\n').unwrap_or(raw.len()));
-        if let Some(groups) = pattern.and_then(|pattern| pattern.0.captures(first_line)) {
+        if let Some(groups) = pattern.and_then(|pattern| pattern.captures(&raw)) {
             for key in ["trace_id", "level"] {
                 fields.add(key, groups.name(key).map_or("", |group| group.as_str()));
             }
-            message = groups.name("message").map(|group| [group.as_str(), further_lines].concat());
+            message = with_message(&raw, &groups);
         }
         let message = message.as_deref().unwrap_or(&raw);
         let text = if let Some(object) = Object::parse(message) {
@@ -197,7 +216,7 @@ fn has_stack_frames(lines: &str) -> bool {
 }
 
 /// Words in a URL or in quotes do not count: they may come from a client.
-fn level_of_words(text: &str) -> Option<Level> {
+pub(crate) fn level_of_words(text: &str) -> Option<Level> {
     let start = &text[..text.floor_char_boundary(MAX_LEVEL_OFFSET)];
     let is_in_url = |at: usize| {
         start[..at].rsplit([' ', '\t']).next().is_some_and(|word| word.starts_with('/') || word.contains('?'))
@@ -368,6 +387,11 @@ mod tests {
             (r#"{"message":"a","level":200,"level_name":"INFO"}"#, Level::Info),
             (r#"{"message":"a","level":300}"#, Level::Warning),
             ("\"GET /jobs?status=ERROR HTTP/1.1\" 200", Level::Info),
+            (r#"{"message":"a","context":{},"level":100,"level_name":"DEBUG","channel":"app"}"#, Level::Debug),
+            (r#"{"message":"a","context":{},"level":250,"level_name":"NOTICE","channel":"app"}"#, Level::Info),
+            ("[2026-01-02T10:00:00.000000+00:00] app.DEBUG: a [] []", Level::Debug),
+            ("[2026-01-02T10:00:00.000000+00:00] app.NOTICE: a [] []", Level::Info),
+            (r#"::1 - - [02/Jan/2026:10:00:00 +0000] "GET /a?status=ERROR HTTP/1.1" 200 2 "-" "curl""#, Level::Info),
             ("started\n  options: level=error ERROR", Level::Info),
             ("GET /error?level=error 200 level=1", Level::Info),
         ] {
@@ -401,5 +425,17 @@ mod tests {
         assert_eq!(parse(&format!("E|{TRACE}|failed\n  at Main"), Some(&pattern)).text, "failed\n  at Main");
         assert_eq!(parse("  at Main", Some(&pattern)).text, "  at Main");
         assert!("(".parse::<Pattern>().is_err() && "(?<other>a)".parse::<Pattern>().is_err());
+    }
+
+    #[test]
+    fn pattern_may_span_lines_or_end_after_the_first() {
+        for (pattern, entry, text) in [
+            (r"^(?<message>.*)\nseverity (?<level>\w+)", "slow\nseverity W", "slow"),
+            (r"(?s)^(?<message>.*?)(?: <(?<level>\w)>)?$", "slow\nquery <W>", "slow\nquery"),
+            (r"^(?<level>\w)\|(?<message>.*)$", "W|slow\n  query", "slow\n  query"),
+        ] {
+            let line = parse(entry, Some(&pattern.parse().unwrap()));
+            assert_eq!((line.level, &*line.text), (Level::Warning, text), "{pattern}");
+        }
     }
 }

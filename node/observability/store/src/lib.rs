@@ -1,32 +1,35 @@
 //! Compressed blocks in rotated files, within a budget. History, traces and logs each have one store.
 //!
 //! Times are Unix milliseconds. All I/O blocks.
-//!
-//! A block is a skippable zstd frame with its header, followed by one zstd frame. `zstdcat` reads the files.
 
-use std::collections::VecDeque;
+mod block;
+mod scan;
+
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
-use std::ops::{ControlFlow, RangeInclusive};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::block::Block;
+pub use crate::block::{Label, Summary, checksum};
+pub use crate::scan::Scan;
+
 /// Size at which a file is rotated, in bytes. Small budgets are divided into [`MIN_FILES`] files.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 const MIN_FILES: u64 = 16;
+/// Files in the fair share of a partition, so that an eviction takes only a part of it.
+const MIN_PARTITION_FILES: u64 = 4;
 /// Time after which a file is rotated, in milliseconds, so that old blocks of a quiet store can expire.
 const MAX_FILE_SPAN: u64 = 10 * 60 * 1000;
-/// Time for which a damaged file is reported as a problem.
+/// Time for which a damaged or unreadable file is reported as a problem.
 const DAMAGE_REPORT_TIME: Duration = Duration::from_hours(1);
 /// The last file without any good block is kept under this name, until its space is needed.
 const SET_ASIDE: &str = "damaged";
-const COMPRESSION_LEVEL: i32 = 1;
-const HEADER_BYTES: usize = 56;
-/// Magic number and length of a skippable frame (RFC 8878, section 3.1.2).
-const MAGIC: u64 = 0x184D_2A50 | (HEADER_BYTES as u64 - 8) << 32;
 
 /// A write error or a damaged file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,15 +46,6 @@ impl StoreProblem {
     }
 }
 
-/// Order in which blocks are read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    /// The order of appending.
-    OldestFirst,
-    /// The reverse order.
-    NewestFirst,
-}
-
 /// Size of a store, and its losses since it was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreStatus {
@@ -59,13 +53,13 @@ pub struct StoreStatus {
     pub bytes: u64,
     /// Records deleted to stay within the budget.
     pub evicted_records: u64,
-    /// Time of the newest of them.
-    pub evicted_until: Option<u64>,
+    /// Time of the newest of them, by partition, until that time expires.
+    pub evicted_until: BTreeMap<Option<u64>, u64>,
     /// Records lost to write errors, or in a block larger than the budget.
     pub unwritten_records: u64,
     /// Files that were set aside, cut, or have an unreadable block.
     pub damaged_files: u64,
-    /// The current write error, or else damage found in the last hour.
+    /// The current write error, or else a damaged or unreadable file found in the last hour.
     pub problem: Option<StoreProblem>,
 }
 
@@ -82,80 +76,37 @@ pub struct Store {
 
 #[derive(Debug, Clone, Default)]
 struct State {
-    segments: VecDeque<Segment>,
+    /// Oldest first.
+    segments: Vec<Segment>,
     next_number: u64,
     set_aside_bytes: u64,
     status: StoreStatus,
     damage: Option<(Instant, StoreProblem)>,
 }
 
-/// Summary of one file.
+/// One file.
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     number: u64,
     bytes: u64,
-    records: u64,
-    first: u64,
-    last: u64,
-    /// End of the first block.
-    started: u64,
+    summary: Summary,
+    /// End of the first block. `None` if the file could not be read at the start; nothing is appended to it then.
+    started: Option<u64>,
     is_damaged: bool,
 }
 
 impl Segment {
-    fn new(number: u64, header: &Header) -> Self {
-        let Header { first, last, .. } = *header;
-        Self { number, bytes: 0, records: 0, first, last, started: last, is_damaged: false }
+    fn new(number: u64, summary: Summary, bytes: u64) -> Self {
+        Self { number, bytes, summary, started: Some(summary.last), is_damaged: false }
     }
 
-    fn add(&mut self, header: &Header) {
-        self.bytes += header.block_bytes();
-        self.records = self.records.saturating_add(header.records);
-        self.first = self.first.min(header.first);
-        self.last = self.last.max(header.last);
+    /// A file with unknown content. It counts toward the budget, expires, and is read once it can be opened.
+    fn unread(number: u64, metadata: &fs::Metadata) -> Self {
+        // File times are coarse, and lag behind the clock.
+        let last = u64::try_from(metadata.mtime()).unwrap_or(0).saturating_add(2).saturating_mul(1000);
+        let summary = Summary { first: 0, last, records: 0, label: None };
+        Self { started: None, ..Self::new(number, summary, metadata.len()) }
     }
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Header {
-    first: u64,
-    last: u64,
-    records: u64,
-    plain_bytes: u64,
-    compressed_bytes: u64,
-}
-
-impl Header {
-    fn encode(&self) -> Vec<u8> {
-        let words = [MAGIC, self.first, self.last, self.records, self.plain_bytes, self.compressed_bytes];
-        let mut bytes = words.map(u64::to_le_bytes).concat();
-        bytes.extend(checksum(&bytes).to_le_bytes());
-        bytes
-    }
-
-    fn read(file: &File, offset: u64) -> Option<Self> {
-        let mut bytes = [0; HEADER_BYTES];
-        file.read_exact_at(&mut bytes, offset).ok()?;
-        let [_, first, last, records, plain_bytes, compressed_bytes] =
-            std::array::from_fn(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
-        let header = Self { first, last, records, plain_bytes, compressed_bytes };
-        (header.encode() == bytes).then_some(header)
-    }
-
-    fn block_bytes(&self) -> u64 {
-        self.compressed_bytes.saturating_add(HEADER_BYTES as u64)
-    }
-
-    fn decompress(&self, file: &File, offset: u64) -> Option<Vec<u8>> {
-        let mut compressed = vec![0; self.compressed_bytes.try_into().ok()?];
-        file.read_exact_at(&mut compressed, offset + HEADER_BYTES as u64).ok()?;
-        zstd::bulk::decompress(&compressed, self.plain_bytes.try_into().ok()?).ok()
-    }
-}
-
-/// FNV-1a. The value is stored, so it must be the same in every version.
-pub fn checksum(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Creates a directory that only the agent can read, unless it exists.
@@ -169,22 +120,6 @@ fn create_private(directory: &Path, path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Offsets and headers of the complete blocks within the first `bytes` bytes, and the end of the last one.
-fn blocks(file: &File, bytes: u64) -> (Vec<(u64, Header)>, u64) {
-    let (mut blocks, mut offset) = (Vec::new(), 0);
-    while let Some(header) = Header::read(file, offset).filter(|header| header.block_bytes() <= bytes - offset) {
-        blocks.push((offset, header));
-        offset += header.block_bytes();
-    }
-    (blocks, offset)
-}
-
-fn compress(data: &[u8]) -> io::Result<Vec<u8>> {
-    let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
-    compressor.include_checksum(true)?;
-    compressor.compress(data)
-}
-
 fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
@@ -192,6 +127,31 @@ fn remove(path: &Path) -> io::Result<()> {
 impl State {
     fn bytes(&self) -> u64 {
         self.set_aside_bytes + self.segments.iter().map(|segment| segment.bytes).sum::<u64>()
+    }
+
+    fn bytes_by_partition(&self) -> BTreeMap<Option<u64>, u64> {
+        let mut sizes = BTreeMap::new();
+        for segment in &self.segments {
+            *sizes.entry(segment.summary.partition()).or_default() += segment.bytes;
+        }
+        sizes
+    }
+
+    /// Index of the oldest file of the partition that is the largest once `writer` has added `bytes`.
+    fn next_to_evict(&self, writer: Option<u64>, bytes: u64) -> Option<usize> {
+        let mut sizes = self.bytes_by_partition();
+        sizes.entry(writer).and_modify(|size| *size += bytes);
+
+        let largest = sizes.values().max()?;
+        self.segments.iter().position(|segment| sizes[&segment.summary.partition()] == *largest)
+    }
+
+    fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
+        let text = format!("cannot read {}: {error}", path.display());
+        tracing::warn!("{text}");
+
+        let hint = "check its owner, its permissions and the limit of open files; reading resumes without a restart";
+        self.damage = Some((Instant::now(), StoreProblem::new(text, hint)));
     }
 
     fn report_damage(&mut self, path: &Path) {
@@ -222,18 +182,28 @@ impl Store {
         let mut state = State::default();
         for number in numbers {
             state.next_number = number.saturating_add(1);
-            let segment = store.recover(number);
-            state.segments.extend(segment);
-            if segment.is_none_or(|segment| segment.is_damaged) {
-                state.report_damage(&store.path(number));
-            }
-            if segment.is_none() {
-                let _ = fs::rename(store.path(number), directory.join(SET_ASIDE));
+            let path = store.path(number);
+            match store.recover(number) {
+                Ok(Some(segment)) => {
+                    if segment.is_damaged {
+                        state.report_damage(&path);
+                    }
+                    state.segments.push(segment);
+                }
+                Ok(None) => {
+                    state.report_damage(&path);
+                    let _ = fs::rename(path, directory.join(SET_ASIDE));
+                }
+                Err(error) => {
+                    state.report_unreadable(&path, &error);
+                    state.segments.extend(fs::metadata(path).map(|metadata| Segment::unread(number, &metadata)));
+                }
             }
         }
+
         state.set_aside_bytes = fs::metadata(directory.join(SET_ASIDE)).map_or(0, |file| file.len());
         // The budget may have been lowered. The next append reports an error.
-        let _ = store.make_room(&mut state, 0);
+        let _ = store.make_room(&mut state, None, 0);
         store.change(|empty| *empty = state);
         store
     }
@@ -249,37 +219,45 @@ impl Store {
     }
 
     /// Summarizes a file and cuts it after its last good block. `None` if it has none.
-    fn recover(&self, number: u64) -> Option<Segment> {
-        let file = File::open(self.path(number)).ok()?;
-        let bytes = file.metadata().ok()?.len();
-        let (mut blocks, _) = blocks(&file, bytes);
-        while blocks.pop_if(|(offset, header)| header.decompress(&file, *offset).is_none()).is_some() {}
-        let mut segment = Segment::new(number, &blocks.first()?.1);
-        for (_, header) in &blocks {
-            segment.add(header);
+    fn recover(&self, number: u64) -> io::Result<Option<Segment>> {
+        let file = File::open(self.path(number))?;
+        let bytes = file.metadata()?.len();
+        let mut blocks = Block::list(&file, bytes);
+        while blocks.pop_if(|block| block.decompress(&file).is_none()).is_some() {}
+
+        let Some((first, further)) = blocks.split_first() else { return Ok(None) };
+        let mut segment = Segment::new(number, first.summary, first.end());
+        for block in further {
+            segment.summary.add(&block.summary);
+            segment.bytes = block.end();
         }
+
         segment.is_damaged = segment.bytes < bytes;
         if segment.is_damaged {
             // On a read-only disk the rest stays, and is never read.
             let _ = OpenOptions::new().write(true).open(self.path(number)).and_then(|file| file.set_len(segment.bytes));
         }
-        Some(segment)
+        Ok(Some(segment))
     }
 
-    /// Appends one block, without fsync. The oldest files are deleted to stay within the budget.
+    /// Appends one block without a label.
     pub fn append(&self, times: RangeInclusive<u64>, records: u64, data: &[u8]) {
+        let first = *times.start().min(times.end());
+        let last = *times.start().max(times.end());
+        self.append_block(&Summary { first, last, records, label: None }, data);
+    }
+
+    /// Appends one block, without fsync. The oldest files of the largest partition are deleted to stay within the budget.
+    pub fn append_block(&self, summary: &Summary, data: &[u8]) {
         if self.max_bytes == 0 {
             return;
         }
-        let (first, last) = (*times.start().min(times.end()), *times.start().max(times.end()));
-        let compressed = compress(data);
+
+        let block = Block::encode(summary, data);
         self.change(|state| {
-            let written = compressed.and_then(|compressed| {
-                let (plain_bytes, compressed_bytes) = (data.len() as u64, compressed.len() as u64);
-                self.write(state, &Header { first, last, records, plain_bytes, compressed_bytes }, &compressed)
-            });
+            let written = block.and_then(|block| self.write(state, summary, &block));
             state.status.problem = written.err().map(|error| {
-                state.status.unwritten_records += records;
+                state.status.unwritten_records += summary.records;
                 StoreProblem::new(
                     format!("cannot write to {}: {error}", self.directory.display()),
                     "check the budget, the free space and the permissions; writing resumes without a restart",
@@ -288,44 +266,51 @@ impl Store {
         });
     }
 
-    fn write(&self, state: &mut State, header: &Header, compressed: &[u8]) -> io::Result<()> {
-        let bytes = header.block_bytes();
+    fn write(&self, state: &mut State, summary: &Summary, block: &[u8]) -> io::Result<()> {
+        let bytes = block.len() as u64;
         if bytes > self.max_bytes {
             return Err(io::Error::other(format!("a block of {bytes} bytes is larger than the budget")));
         }
-        self.make_room(state, bytes)?;
-        let block = [&header.encode(), compressed].concat();
-        if let Some(segment) = state.segments.back_mut()
+
+        let partition = summary.partition();
+        self.make_room(state, partition, bytes)?;
+
+        let min_files = MIN_FILES.max(MIN_PARTITION_FILES * state.bytes_by_partition().len() as u64);
+        if let Some(segment) = state.segments.iter_mut().rfind(|segment| segment.summary.partition() == partition)
             && !segment.is_damaged
-            && segment.bytes + bytes <= MAX_FILE_BYTES.min(self.max_bytes / MIN_FILES)
-            && segment.started.abs_diff(header.last) < MAX_FILE_SPAN
+            && segment.bytes + bytes <= MAX_FILE_BYTES.min(self.max_bytes / min_files)
+            && segment.started.is_some_and(|started| started.abs_diff(summary.last) < MAX_FILE_SPAN)
             && let Ok(file) = OpenOptions::new().write(true).open(self.path(segment.number))
         {
-            file.write_all_at(&block, segment.bytes).inspect_err(|_| drop(file.set_len(segment.bytes)))?;
-            segment.add(header);
+            file.write_all_at(block, segment.bytes).inspect_err(|_| drop(file.set_len(segment.bytes)))?;
+            segment.summary.add(summary);
+            segment.bytes += bytes;
             return Ok(());
         }
-        let mut segment = Segment::new(state.next_number, header);
+
+        let segment = Segment::new(state.next_number, *summary, bytes);
         state.next_number = state.next_number.saturating_add(1);
         let path = self.path(segment.number);
-        create_private(&self.directory, &path)?.write_all_at(&block, 0).inspect_err(|_| drop(remove(&path)))?;
-        segment.add(header);
-        state.segments.push_back(segment);
+        create_private(&self.directory, &path)?.write_all_at(block, 0).inspect_err(|_| drop(remove(&path)))?;
+        state.segments.push(segment);
         Ok(())
     }
 
-    fn make_room(&self, state: &mut State, bytes: u64) -> io::Result<()> {
+    fn make_room(&self, state: &mut State, writer: Option<u64>, bytes: u64) -> io::Result<()> {
         while state.bytes() + bytes > self.max_bytes {
             if state.set_aside_bytes > 0 {
                 remove(&self.directory.join(SET_ASIDE))?;
                 state.set_aside_bytes = 0;
                 continue;
             }
-            let Some(oldest) = state.segments.front() else { break };
-            remove(&self.path(oldest.number))?;
-            state.status.evicted_records += oldest.records;
-            state.status.evicted_until = state.status.evicted_until.max(Some(oldest.last));
-            state.segments.pop_front();
+
+            let Some(index) = state.next_to_evict(writer, bytes) else { break };
+            remove(&self.path(state.segments[index].number))?;
+
+            let evicted = state.segments.remove(index).summary;
+            let until = state.status.evicted_until.entry(evicted.partition()).or_default();
+            *until = evicted.last.max(*until);
+            state.status.evicted_records += evicted.records;
         }
         Ok(())
     }
@@ -333,35 +318,43 @@ impl Store {
     /// Deletes the files whose blocks all ended before `time`. This is not counted as a loss.
     pub fn expire(&self, time: u64) {
         self.change(|state| {
-            state.segments.retain(|segment| segment.last >= time || remove(&self.path(segment.number)).is_err());
+            state
+                .segments
+                .retain(|segment| segment.summary.last >= time || remove(&self.path(segment.number)).is_err());
+            state.status.evicted_until.retain(|_, until| *until >= time);
         });
     }
 
-    /// Visits the decompressed blocks that overlap `times`. Appends go on meanwhile, and are not visited.
-    pub fn read(&self, times: RangeInclusive<u64>, order: Order, mut visit: impl FnMut(&[u8]) -> ControlFlow<()>) {
-        let overlaps = |first, last| first <= *times.end() && last >= *times.start();
-        let mut segments = Vec::from(self.snapshot.lock().segments.clone());
-        if order == Order::NewestFirst {
-            segments.reverse();
+    /// Decompresses the blocks that end at `since` or later, file by file. Appends go on meanwhile, and are not read.
+    pub fn read(&self, since: u64) -> impl Iterator<Item = Vec<u8>> {
+        let segments = self.segments().into_iter().filter(move |segment| segment.summary.last >= since);
+        segments.flat_map(move |segment| {
+            let blocks = self.blocks(&segment).into_iter().filter(move |block| block.summary.last >= since);
+            blocks.filter_map(move |block| self.decompress(segment.number, &block))
+        })
+    }
+
+    fn segments(&self) -> Vec<Segment> {
+        self.snapshot.lock().segments.clone()
+    }
+
+    fn blocks(&self, segment: &Segment) -> Vec<Block> {
+        // The file may have been evicted by now.
+        let Ok(file) = File::open(self.path(segment.number)) else { return Vec::new() };
+
+        let blocks = Block::list(&file, segment.bytes);
+        if blocks.last().map_or(0, Block::end) < segment.bytes {
+            self.mark_damaged(segment.number);
         }
-        for segment in segments.iter().filter(|segment| overlaps(segment.first, segment.last)) {
-            // The file may have been evicted by now.
-            let Ok(file) = File::open(self.path(segment.number)) else { continue };
-            let (mut blocks, end) = blocks(&file, segment.bytes);
-            if end < segment.bytes {
-                self.mark_damaged(segment.number);
-            }
-            if order == Order::NewestFirst {
-                blocks.reverse();
-            }
-            for (offset, header) in blocks.iter().filter(|(_, header)| overlaps(header.first, header.last)) {
-                match header.decompress(&file, *offset) {
-                    Some(data) if visit(&data).is_break() => return,
-                    Some(_) => {}
-                    None => self.mark_damaged(segment.number),
-                }
-            }
+        blocks
+    }
+
+    fn decompress(&self, number: u64, block: &Block) -> Option<Vec<u8>> {
+        let data = block.decompress(&File::open(self.path(number)).ok()?);
+        if data.is_none() {
+            self.mark_damaged(number);
         }
+        data
     }
 
     fn mark_damaged(&self, number: u64) {
@@ -383,7 +376,7 @@ impl Store {
         let state = self.snapshot.lock();
         let damage = state.damage.clone().filter(|(found, _)| found.elapsed() < DAMAGE_REPORT_TIME);
         let problem = state.status.problem.clone().or(damage.map(|(_, problem)| problem));
-        StoreStatus { bytes: state.bytes(), problem, ..state.status }
+        StoreStatus { bytes: state.bytes(), problem, ..state.status.clone() }
     }
 }
 
@@ -399,13 +392,7 @@ mod tests {
 
         store.change(|state| {
             assert_eq!(store.status().bytes, state.bytes());
-
-            let mut read = Vec::new();
-            store.read(0..=1, Order::OldestFirst, |block| {
-                read.extend_from_slice(block);
-                ControlFlow::Continue(())
-            });
-            assert_eq!(read, b"block");
+            assert_eq!(store.read(0).next().unwrap(), b"block");
         });
     }
 }

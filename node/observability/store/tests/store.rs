@@ -1,24 +1,23 @@
 //! The store: order, budget, expiry and damage.
 
 use std::fs;
-use std::ops::{ControlFlow, RangeInclusive};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use starling_store::{Order, Store};
+use starling_store::{Label, Scan, Store, Summary};
 use tempfile::tempdir;
 
-fn read(store: &Store, times: RangeInclusive<u64>, order: Order) -> String {
-    let mut text = String::new();
-    store.read(times, order, |block| {
-        text += str::from_utf8(block).unwrap();
-        ControlFlow::Continue(())
-    });
-    text
+fn read(store: &Store, since: u64) -> String {
+    String::from_utf8(store.read(since).flatten().collect()).unwrap()
 }
 
 fn all(store: &Store) -> String {
-    read(store, 0..=u64::MAX, Order::OldestFirst)
+    read(store, 0)
+}
+
+fn append_to(store: &Store, partition: u64, time: u64, data: &[u8]) {
+    let label = Label { partition, first_number: time, last_number: time };
+    store.append_block(&Summary { first: time, last: time, records: 1, label: Some(label) }, data);
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {
@@ -38,7 +37,7 @@ fn blocks_are_private_and_read_by_time_after_reopening() {
         store.append(time..=time + 5, 1, block.as_bytes());
     }
     let store = Store::open(&directory, 1 << 20);
-    assert_eq!((&*all(&store), &*read(&store, 15..=20, Order::NewestFirst)), ("abc", "ba"));
+    assert_eq!((&*all(&store), &*read(&store, 16)), ("abc", "ac"));
     let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
     assert_eq!((mode(&directory), mode(&files(&directory)[0])), (0o700, 0o600));
     assert_eq!(zstd::decode_all(&*fs::read(&files(&directory)[0]).unwrap()).unwrap(), b"ab");
@@ -99,9 +98,40 @@ fn reader_does_not_block_appends() {
     let directory = tempdir().unwrap();
     let store = Store::open(directory.path(), 1 << 20);
     store.append(1..=1, 1, b"a");
-    store.read(0..=9, Order::OldestFirst, |_| {
-        store.append(2..=2, 1, b"b");
-        ControlFlow::Continue(())
-    });
+    store.read(0).for_each(|_| store.append(2..=2, 1, b"b"));
     assert_eq!(all(&store), "ab");
+}
+
+#[test]
+fn noisy_partitions_evict_only_themselves_while_others_come_and_go_across_restarts() {
+    const BUDGET: u64 = 40_000;
+    let directory = tempdir().unwrap();
+
+    for run in 0..100 {
+        let store = Store::open(directory.path(), BUDGET);
+        append_to(&store, 1000 + run, run, b"q");
+        for _ in 0..30 {
+            append_to(&store, run / 4, run, b"n");
+        }
+
+        let bytes: u64 = files(directory.path()).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
+        assert!(bytes <= BUDGET);
+    }
+
+    assert_eq!(all(&Store::open(directory.path(), BUDGET / 2)).matches('q').count(), 100);
+}
+
+#[test]
+fn scan_merges_partitions_and_memory_by_rank() {
+    let directory = tempdir().unwrap();
+    let store = Store::open(directory.path(), 1 << 20);
+    for (partition, time, data) in [(1, 5, b"e"), (2, 4, b"d"), (1, 2, b"b"), (2, 1, b"a")] {
+        append_to(&store, partition, time, data);
+    }
+
+    let mut scan = Scan::new(&store, |summary| Some(summary.last));
+    scan.include(3, b"c");
+    let blocks: Vec<_> = std::iter::from_fn(|| scan.next_if(|time| *time > 1)).collect();
+    assert_eq!(blocks.concat(), b"edcb");
+    assert_eq!(zstd::decode_all(&*fs::read(&files(directory.path())[0]).unwrap()).unwrap(), b"eb");
 }

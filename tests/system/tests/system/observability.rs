@@ -246,6 +246,43 @@ fn hour_goes_on_over_restarts_and_a_damaged_one_is_set_aside() {
     });
 }
 
+#[test]
+fn log_search_continues_without_loss_and_shows_context() {
+    let shop = Shop::start("log-pages");
+    let auditor = shop.administrator("auditor", &["auditor"]);
+    let logs = |options: &[&str]| shop.mesh.starling(2, &[&["logs", "--remote-key", &auditor], options].concat());
+    let write = |text: &str| File::options().append(true).open(&shop.log).unwrap().write_all(text.as_bytes()).unwrap();
+
+    shop.call("/[1-20]", &[]);
+    write(&("same time\n".repeat(20) + "one\nERROR two\n"));
+    wait_until(WAIT_TIMEOUT, "all lines are there", || {
+        let lines = logs(&[]).stdout;
+        lines.contains("ERROR two") && lines.matches(" access ").count() == 20
+    });
+
+    let mut page = logs(&["-n", "7"]);
+    let mut lines = page.stdout.clone();
+    while let Some((note, token)) = page.stderr.split_once("--continue ") {
+        assert!(note.contains("covers 20") && page.stdout.lines().count() == 7, "{page:?}");
+        page = logs(&["-n", "7", "--continue", token.trim()]);
+        lines.insert_str(0, &page.stdout);
+    }
+    assert_eq!(lines, logs(&[]).stdout);
+
+    let json = logs(&["--level", "error", "-B", "1", "-o", "json"]).stdout;
+    let json: Vec<Value> = json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(json[0]["text"] == "one" && json[0]["context"] == true && json[1]["context"].is_null(), "{json:?}");
+
+    let follow = shop.spawn(2, &["logs", "--level", "error", "-C", "1", "-f", "--remote-key", &auditor]);
+    for (text, last) in [("", "two"), ("three\n", "three"), ("ERROR four\nfive\nsix\nseven\nERROR eight\n", "eight")] {
+        write(text);
+        wait_until(WAIT_TIMEOUT, "the follower has the line", || follow.log().contains(last));
+    }
+    let shown: Vec<_> =
+        follow.log().lines().map(|line| [&line[..1], line.rsplit(' ').next().unwrap()].concat()).collect();
+    assert_eq!(shown, [" one", ">two", " three", ">four", " five", " seven", ">eight"]);
+}
+
 /// Runs `argv[1:]` in a terminal of changing size, ends it by SIGTERM, and prints what it left behind.
 const TERMINAL: &str = r#"
 import fcntl, os, pty, signal, struct, subprocess, sys, termios

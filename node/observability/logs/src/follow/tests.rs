@@ -89,11 +89,11 @@ impl Host {
     }
 
     fn search(&self, query: &Query) -> Found {
-        self.agent().records.search(query, clock::now_millis(), SEARCH_TIMEOUT)
+        search(&self.agent().records, query, clock::now_millis(), SEARCH_TIMEOUT)
     }
 
     fn texts_of(&self, query: &Query) -> Vec<String> {
-        self.search(query).lines.into_iter().map(|line| line.text).collect()
+        self.search(query).lines.into_values().map(|line| line.text).collect()
     }
 
     fn texts_after(&self, polls: u32) -> Vec<String> {
@@ -217,7 +217,7 @@ fn file_that_was_quiet_for_an_hour_is_resumed() {
 #[test]
 fn odd_bytes_cost_only_themselves_and_long_line_is_cut_between_characters() {
     let host = Host::started(&["log/*"]);
-    host.write("log/a", b"\xEF\xBB\xBFone\r\ncaf\xE9\n\0\0\0two\n");
+    host.write("log/a", b"\xEF\xBB\xBFone\r\n  \ncaf\xE9\n\0\0\0two\n");
     host.write("log/a", format!("{}\nlast", "€".repeat(100_000)));
     host.write("log/compressed", zstd::encode_all(&b"hidden\n"[..], 1).unwrap());
     assert_eq!(host.texts_after(15), ["one", "caf\u{FFFD}", "two", &"€".repeat(21_845), "last"]);
@@ -231,6 +231,18 @@ fn last_line_without_newline_keeps_its_order() {
     host.agent().poll(clock::now_millis() + 100);
     (0..15).for_each(|_| host.agent().poll(clock::now_millis() + 3000));
     assert_eq!(host.texts_after(0), ["one", "two"]);
+}
+
+#[test]
+fn backlog_that_takes_seconds_to_read_keeps_its_order() {
+    let host = Host::started(&["log/a"]);
+    host.write("log/a", format!("{}\n", "x".repeat(999)).repeat(5000) + "last\n");
+    for _ in 0..4 {
+        let is_started = host.agent().status().lines > 0;
+        host.agent().poll(clock::now_millis() + if is_started { 3000 } else { 100 });
+    }
+
+    assert_eq!(host.texts_of(&Query { limit: 1, ..Query::default() }), ["last"]);
 }
 
 #[test]
@@ -286,7 +298,7 @@ fn parts_of_container_lines_are_joined_by_stream_also_across_a_restart() {
     }
     assert_eq!(host.texts_after(3), ["oops", &format!("paid level=error trace_id={TRACE}"), "docker"]);
     let found = host.search(&Query { trace: Some(TRACE.into()), level: Some(Level::Error), ..Query::default() });
-    assert_eq!(found.lines.iter().map(|line| line.at).collect::<Vec<_>>(), [at]);
+    assert_eq!(found.lines.values().map(|line| line.at).collect::<Vec<_>>(), [at]);
 }
 
 #[test]
@@ -334,24 +346,50 @@ fn colored_line_is_found_by_the_text_that_one_sees() {
 }
 
 #[test]
-fn search_that_runs_out_of_time_says_where_and_can_be_continued() {
+fn line_breaks_in_the_message_of_an_exception_do_not_split_the_entry() {
+    let traceback = "Traceback (most recent call last):\n  File \"a.py\", line 1";
+    let psycopg = format!("{traceback}\npsycopg2.errors.UniqueViolation: duplicate key\nDETAIL:  Key (id)=(1) exists.");
+    let chain = "The above exception was the direct cause of the following exception:";
+    let entries = [
+        &format!("ERROR failed\n{psycopg}\n[SQL: INSERT INTO orders\nVALUES (1)]\n[parameters: ('10:00:00',)]"),
+        "::1 - - [02/Jan/2026:10:00:00 +0000] \"GET / HTTP/1.1\" 500 0",
+        &format!("{traceback}\nValueError: two\nlines\n{chain}\n{psycopg}"),
+        "served",
+        "ERROR failed\nshop.CartException: two\nlines\n\tat A.b(A.java:1)\nCaused by: Timeout: a\nb\n\t... 1 more",
+        "served",
+        "Exception in thread \"main\" java.lang.AssertionError:\nExpected: 1\n     but: 2\nsorry\n\tat A.b(A.java:1)",
+        "TypeError: without frames",
+        "options:\n  port 80",
+        "served",
+    ];
+
     let host = Host::started(&["log/a"]);
-    let records = &host.agent().records;
-    let now = clock::now_millis();
-    for (age, text) in [(30, "ERROR old"), (20, "served"), (10, "served")] {
-        Sink::new(records, "a", now, 0).push(now - age, 6, text.as_bytes());
-        records.flush();
+    host.write("log/a", entries.join("\n") + "\n");
+    assert_eq!(host.texts_after(3), entries);
+}
+
+#[test]
+fn stored_file_that_cannot_be_opened_at_the_start_is_kept_and_read_later() {
+    let mut host = Host::started(&["log/a"]);
+    host.write("log/a", "one\n");
+    host.poll(30);
+
+    let set_mode = |path: PathBuf, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    for (name, mode) in [("", 0o755), ("store", 0o777), ("store/0000000000.zst", 0)] {
+        set_mode(host.path(name), mode);
     }
 
-    let search = |until| {
-        let found =
-            records.search(&Query { level: Some(Level::Error), until, ..Query::default() }, now, Duration::ZERO);
-        (found.lines.len(), found.stopped_at)
-    };
-    assert_eq!(search(now), (0, Some(now - 10)));
-    assert_eq!(search(now - 10), (0, Some(now - 20)));
-    assert_eq!(search(now - 20).0, 1);
-    assert_eq!(search(now - 31), (0, None));
+    // Root may open any file. This changes only the current thread, and does nothing for other users.
+    let user = nix::unistd::setfsuid(65534.into());
+    host.agent = Some(Shared::new(&host.path("store"), 1 << 20, None, Programs::default()));
+    nix::unistd::setfsuid(user);
+
+    let status = host.agent().status().store;
+    assert!(status.damaged_files == 0 && status.bytes > 0, "{status:?}");
+    assert!(status.problem.unwrap().text.contains("Permission denied"));
+
+    set_mode(host.path("store/0000000000.zst"), 0o600);
+    assert_eq!(host.texts_after(0), ["one"]);
 }
 
 #[test]
@@ -367,7 +405,7 @@ fn search_filters_and_hides_expired_lines() {
     assert_eq!(host.texts_of(&Query { service: Some("log/b".into()), ..Query::default() }), ["other"]);
     assert_eq!(host.texts_of(&Query { level: Some(Level::Warning), ..Query::default() }), ["WARN aXb"]);
     let later = clock::now_millis() + RETENTION + 1000;
-    assert!(host.agent().records.search(&Query::default(), later, SEARCH_TIMEOUT).lines.is_empty());
+    assert!(search(&host.agent().records, &Query::default(), later, SEARCH_TIMEOUT).lines.is_empty());
     host.agent().poll(later);
     assert_eq!(host.agent().status().store.bytes, 0);
 }
@@ -385,11 +423,11 @@ fn stopped_reader_gets_no_line_twice_and_a_count_of_missed_ones() {
     host.poll(1);
     let found = host.search(&query);
     assert_eq!(host.texts_of(&query), ["two", "three"]);
-    assert!(found.missed == 20_000 && found.is_incomplete);
+    assert!(found.missed == 20_000 && found.stopped_at.is_some());
     host.restart();
     host.poll(3);
     let next = host.search(&Query { after: Some(found.cursor), ..query });
-    assert!(next.lines.is_empty() && !next.is_incomplete);
+    assert!(next.lines.is_empty() && next.stopped_at.is_none());
 }
 
 #[test]
