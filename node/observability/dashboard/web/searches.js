@@ -10,11 +10,16 @@ import { glyph, linkRow, note, panel, searchResult, segments, table } from './wi
 /** @import { Found, FoundTrace, LogLine, Page, Resource, Trace, TraceRow, TraceSummary } from './api.js' */
 /** @import { Child } from './dom.js' */
 
+/** @typedef {LogLine & { position?: string, context?: boolean }} LogEntry */
+/** @typedef {Found<LogEntry> & { since: string, until: string, continue?: string | null }} LogPage */
+
 /** Searches cover this many seconds. */
 const SEARCH_PERIOD = 3600;
 const MAX_TRACE_ROWS = 100;
 /** Deeper calls are not indented further. */
 const MAX_INDENT = 8;
+/** Choices for the number of lines on each side of an entry; the first is the default. */
+const CONTEXT_LINES = ['10', '30', '100'];
 const TRACE_ID = /^[0-9a-f]{32}$/i;
 
 /** The trace that is shown while none is chosen. It stays when newer ones arrive. */
@@ -30,10 +35,11 @@ export function searchTraces(filter) {
 
 /**
  * @param {Record<string, string | number | undefined>} filter
- * @returns {Resource<Found<LogLine>>}
+ * @returns {Resource<LogPage>}
  */
 export function searchLogs(filter) {
-  return use(`logs ${filter.service} ${filter.limit}`, `/v1/mesh/logs${queryString({ ...filter, notable: filter.trace ? '' : 'true', since: SEARCH_PERIOD })}`);
+  const name = `logs ${filter.service} ${filter.limit} ${filter.continue}`;
+  return use(name, `/v1/mesh/logs${queryString({ ...filter, notable: filter.trace ? '' : 'true', since: SEARCH_PERIOD })}`);
 }
 
 /**
@@ -129,13 +135,26 @@ function highlighted(text, searched) {
 }
 
 /**
- * @param {LogLine[]} lines
- * @param {{ searched?: string, isBrief?: boolean, isOldestFirst?: boolean }} options
+ * The time of an entry, as a link to its context if the host can find that.
+ * @param {LogEntry} line
  */
-export function logTable(lines, { searched = '', isBrief = false, isOldestFirst = false }) {
+function entryTime({ time, kind, node, service, position }) {
+  if (kind !== 'program' || !position) return clock(time);
+
+  const id = `${position} ${service} ${node}`;
+  const href = route().view === 'logs' ? linkWith({ id }) : link('logs', { id, service });
+  return h('a.link.item', { href, title: `${time}: show the lines before and after` }, clock(time));
+}
+
+/**
+ * @param {LogEntry[]} lines
+ * @param {{ searched?: string, isBrief?: boolean, isOldestFirst?: boolean, selected?: LogEntry }} options
+ */
+export function logTable(lines, { searched = '', isBrief = false, isOldestFirst = false, selected }) {
   const columns = ['Time', 'Host.optional', 'Service', ...(isBrief ? [] : ['Trace.optional']), 'Line'];
-  const row = (/** @type {LogLine} */ line) => h('tr', { key: `${line.time} ${line.node}`, class: line.level },
-    h('td.muted', { title: line.time }, clock(line.time)),
+  const row = (/** @type {LogEntry} */ line) => h('tr',
+    { key: `${line.position ?? line.time} ${line.node}`, class: line.level, 'aria-current': line === selected || null },
+    h('td.muted', { title: line.time }, entryTime(line)),
     h('td.optional', line.node),
     h('td', short(line.service)),
     !isBrief && h('td.optional', line.trace_id && h('a.link.item', { href: link('traces', { id: line.trace_id }) }, line.trace_id.slice(0, 8))),
@@ -146,12 +165,45 @@ export function logTable(lines, { searched = '', isBrief = false, isOldestFirst 
   return table(columns, isOldestFirst ? lines.map(row) : rowsWithFault(lines, columns.length, row), 'log');
 }
 
+/** @param {string} id Position, service and host of an entry. */
+function contextPanel(id) {
+  const [position, service = '', node] = id.split(' ');
+  const { q, context = CONTEXT_LINES[0] } = route().parameters;
+  const found = searchLogs({ service, node, only: 'program', continue: position, limit: 1, before_context: context, after_context: context });
+
+  const header = [
+    h('span.muted', `${short(service)} on host ${node}, oldest first`),
+    h('div.controls',
+      segments('Lines before and after', CONTEXT_LINES.map((lines) => [lines, `±${lines}`]), context, (value) => go(linkWith({ context: value }))),
+      h('a.button', { href: linkWith({ id: '' }) }, 'Back to the search')),
+  ];
+  return panel('Context', header, searchResult(found, 'log lines', ({ items }) => {
+    const selected = items.find((line) => line.position === position);
+    return selected ? logTable(items, { searched: q, isOldestFirst: true, selected }) : note('This line was not found. Hosts keep lines for up to an hour.');
+  }));
+}
+
+/**
+ * The period of a search that covers only a part of the hour, with links to the rest.
+ * @param {LogPage} page
+ */
+function pager({ since, until, continue: token }) {
+  const isContinued = Boolean(route().parameters.continue);
+  return (token || isContinued) && h('p.body.pager',
+    h('span.muted', `This search covers ${clock(since)} to ${clock(until)}.`),
+    isContinued && h('a.button', { href: linkWith({ continue: '' }) }, 'Newest lines'),
+    token && h('a.button', { href: linkWith({ continue: token }) }, 'Older lines'));
+}
+
 /** @param {Page} page */
 export function logsView({ choices }) {
   const { parameters } = route();
-  const { q = '', service, node, level = '' } = parameters;
-  const found = searchLogs({ [TRACE_ID.test(q) ? 'trace' : 'grep']: q, service, node, level });
+  if (parameters.id) return contextPanel(parameters.id);
+
+  const { q = '', service, node, level = '', continue: token } = parameters;
+  const found = searchLogs({ [TRACE_ID.test(q) ? 'trace' : 'grep']: q, service, node, level, continue: token });
   const { items = [], nodes = [], incomplete = false } = found.data ?? {};
+  const isPartial = incomplete || Boolean(token);
   const choice = (/** @type {keyof typeof choices} */ name, /** @type {string} */ label, /** @type {string} */ all) => {
     const value = parameters[name] ?? '';
     // Lines can be older than the removal of their service.
@@ -161,14 +213,17 @@ export function logsView({ choices }) {
     return h('select', { 'aria-label': label, value, onchange }, options);
   };
   const header = [
-    found.data && h('span.muted', `${incomplete ? 'the last ' : ''}${count(items.length, 'line')}, newest first, from ${count(nodes.length, 'host')}`),
+    found.data && h('span.muted', `${isPartial && !token ? 'the last ' : ''}${count(items.length, 'line')}, newest first, from ${count(nodes.length, 'host')}`),
     h('div.controls',
       choice('service', 'Service', 'All services'),
       choice('node', 'Host', 'All hosts'),
       segments('Level', [['', 'All'], ['warning', 'Warnings'], ['error', 'Errors']], level, (value) => go(linkWith({ level: value })))),
   ];
-  const reason = q || service || node || level
-    ? [`No line ${incomplete ? 'of the part that was searched' : 'of the last hour'} matches. `, h('a.link', { href: link('logs') }, 'Clear all filters')]
+  const reason = q || service || node || level || isPartial
+    ? [`No line ${isPartial ? 'of the part that was searched' : 'of the last hour'} matches. `, h('a.link', { href: link('logs') }, 'Clear all filters')]
     : ['No lines in the last hour. The key ', h('code', 'log'), ' of a ', h('code', '[[service]]'), ' names the files or the journal unit of its program.'];
-  return panel('Logs', header, searchResult(found, 'log lines', () => (items.length > 0 ? logTable(items.toReversed(), { searched: q }) : note(reason))));
+  return panel('Logs', header, searchResult(found, 'log lines', (page) => [
+    pager(page),
+    items.length > 0 ? [logTable(items.toReversed(), { searched: q }), pager(page)] : note(reason),
+  ]));
 }
