@@ -8,6 +8,7 @@ mod carrier;
 mod check;
 mod churn;
 mod container_bridge;
+mod disk_faults;
 mod examples;
 mod experiments;
 mod goodput;
