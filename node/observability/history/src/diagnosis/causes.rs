@@ -1,13 +1,16 @@
 //! Finds the cause of a symptom. A fault counts only if it can lead to what the callers get.
 
+use std::time::Duration;
+
 use starling_proto::ErrorCode;
 
 use super::Diagnosis;
-use super::dependencies::Harm;
+use super::dependencies::{Harm, SUFFICIENT_TCP_DELAY};
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Evidence, Finding, Symptom};
 use super::symptoms::{main_error, tcp_delay};
 use super::text::hosts;
+use crate::node_history::MIN_SLOWDOWN;
 use crate::{Counts, EndpointId};
 
 /// A lost endpoint may have overloaded the others if it was lost at most this many seconds before.
@@ -126,19 +129,19 @@ impl Diagnosis<'_> {
             return Some(self.with_doubt(health, slow_program(health, &hosts(slow.iter()), since)));
         }
 
-        let is_measured = |id| {
-            let program = self.mesh.program(health.name, id);
-            program.is_some_and(|program| program.traffic.usual_p95 > 0 || program.traffic.recent.requests == 0)
-        };
         let mut up = health.service.endpoints.keys().filter(|id| !self.outages.contains_key(&*id.node));
-        up.all(is_measured).then(|| between_hosts(health, since))
+        up.all(|id| self.mesh.program(health.name, id).is_some()).then(|| between_hosts(health, since))
     }
 
     /// Empty unless the programs account for half of the requests that callers have waited for.
     fn slow_programs<'h>(&self, health: &ServiceHealth<'h>) -> Vec<&'h EndpointId> {
-        let slow = self.endpoints_with(health, |counts| counts.slow);
+        // A new instance has no usual latency, so that of the callers applies.
+        let limit = (2 * Duration::from_micros(health.traffic.usual_p95)).max(MIN_SLOWDOWN);
+        let late = |counts: &Counts| counts.latencies().slower_than(limit).saturating_sub(counts.cancelled);
+
+        let slow = self.endpoints_with(health, late);
         let programs = slow.iter().filter_map(|id| self.mesh.program(health.name, id));
-        let count = programs.fold(0u64, |sum, program| sum.saturating_add(program.traffic.recent.slow));
+        let count = programs.fold(0u64, |sum, program| sum.saturating_add(late(&program.traffic.recent)));
 
         let recent = &health.traffic.recent;
         if count.saturating_mul(2) >= recent.slow.saturating_add(recent.timed_out) { slow } else { Vec::new() }
@@ -172,7 +175,11 @@ impl Diagnosis<'_> {
             Cause::ProgramErrors => calls.any(|call| call.is_tcp() && !call.traffic.window.is_empty()),
             Cause::ProgramSlow | Cause::ProgramHangs => calls.any(|call| {
                 let traffic = &call.traffic;
-                (traffic.open > 0 || !traffic.recent.is_empty()) && traffic.tcp.is_none() && traffic.usual_p95 == 0
+                let is_new =
+                    traffic.tcp.is_none() && traffic.usual_p95 == 0 && (traffic.open > 0 || !traffic.recent.is_empty());
+                is_new
+                    || tcp_delay(traffic, finding.at, self.mesh.now)
+                        .is_some_and(|delay| delay.total >= SUFFICIENT_TCP_DELAY)
             }),
             _ => false,
         };
@@ -186,7 +193,7 @@ impl Diagnosis<'_> {
     }
 
     /// The endpoints that have lately received any of the requests that `count` counts.
-    fn endpoints_with<'h>(&self, health: &ServiceHealth<'h>, count: fn(&Counts) -> u64) -> Vec<&'h EndpointId> {
+    fn endpoints_with<'h>(&self, health: &ServiceHealth<'h>, count: impl Fn(&Counts) -> u64) -> Vec<&'h EndpointId> {
         let has_any = |id: &&EndpointId| {
             self.mesh.program(health.name, id).is_some_and(|program| count(&program.traffic.recent) > 0)
         };

@@ -5,16 +5,16 @@ use std::time::Duration;
 use super::Diagnosis;
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Dependency, Evidence, Finding, Symptom};
-use super::symptoms::{ONSET_SECONDS, tcp_delay};
+use super::symptoms::{ONSET_SECONDS, TcpDelay, tcp_delay};
 use crate::mesh::{Call, Traffic};
 use crate::message::{Pair, Run, UNKNOWN};
 
 /// A called service must account for at least one of this many parts of the harm.
 const MIN_PART: u32 = 4;
-/// Bounds of the delay that a TCP server must account for. Requests that queue for a worker wait much longer than the queries
-/// which block the workers.
+/// A smaller delay of a TCP server explains nothing.
 const MIN_TCP_DELAY: Duration = Duration::from_millis(300);
-const SUFFICIENT_TCP_DELAY: Duration = Duration::from_secs(2);
+/// A larger one may explain anything: requests that queue for a worker wait much longer than the queries that block it.
+pub(super) const SUFFICIENT_TCP_DELAY: Duration = Duration::from_secs(2);
 /// Failures of a caller may outlast their cause by this many seconds.
 const MAX_LAG: u64 = 3;
 
@@ -33,7 +33,7 @@ impl Harm {
     pub(super) fn of_failures(traffic: &Traffic, since: u64) -> Self {
         let requests = traffic.recent.failures();
         let waiting = Self::of_waiting(traffic, since);
-        let have_waited = waiting.requests.saturating_mul(MIN_PART.into()) >= requests;
+        let have_waited = waiting.requests.saturating_mul(2) >= requests;
 
         let last_failure = traffic.failing.map_or(0, |run| run.last);
         Self { since, last_failure, requests, delay: if have_waited { waiting.delay } else { None } }
@@ -60,6 +60,14 @@ impl Harm {
         // A caller that backs off, or that lost its connection pool, makes few calls.
         let is_outage = count.saturating_mul(2) >= traffic.recent.calls() && run.first + ONSET_SECONDS >= self.since;
         (is_outage || self.is_matched_by(count)).then_some(run.first)
+    }
+
+    fn is_explained_by_tcp(&self, tcp: &TcpDelay) -> bool {
+        // Slightly slower queries add up to slow requests, but hardly to failed ones.
+        let explained = if self.last_failure == 0 { tcp.total } else { tcp.severe };
+        self.delay.is_some_and(|delay| {
+            tcp.severe >= SUFFICIENT_TCP_DELAY || explained >= (delay / MIN_PART).max(MIN_TCP_DELAY)
+        })
     }
 
     fn is_matched_by(&self, count: u64) -> bool {
@@ -122,31 +130,32 @@ impl<'m> Diagnosis<'m> {
     }
 
     fn delay(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
+        harm.delay?;
+
         let traffic = &call.traffic;
-        let needed = (harm.delay? / MIN_PART).clamp(MIN_TCP_DELAY, SUFFICIENT_TCP_DELAY);
-        let trouble = |symptom, text| move |since| Trouble { symptom: Some(symptom), since, text };
+        let now = self.mesh.now;
+        let silent = |since| Trouble { symptom: Some(Symptom::Silence), since, text: "which does not respond" };
+        let slow = |symptom, since| Trouble { symptom: Some(symptom), since, text: "which is slow" };
 
-        let hang = || {
-            let hangs_since = self.health(&pair.destination)?.fault(Cause::ProgramHangs)?.at;
-            (traffic.open > 0).then_some(hangs_since)
-        };
-        let slow = || {
-            // One slow call of many that a request makes is no run.
-            let is_matched = harm.is_matched_by(traffic.recent.slow);
-            harm.explained_by(traffic.recent.slow, traffic.slow, traffic).or(is_matched.then_some(harm.since))
-        };
-        let slow_tcp = || tcp_delay(traffic, harm.since, self.mesh.now).filter(|delay| delay.total >= needed);
-        let silent = || {
-            // A request that a fault holds is not open yet.
-            let is_waiting = traffic.waiting > 0 || self.injected_wait(&pair.destination, harm.since).is_some();
-            let has_fallen_silent = traffic.last_response.abs_diff(harm.since) <= MAX_LAG
-                && traffic.last_response + MAX_LAG < self.mesh.now;
-            (is_waiting && has_fallen_silent).then_some(traffic.last_response)
-        };
+        if traffic.open > 0
+            && let Some(hang) = self.health(&pair.destination)?.fault(Cause::ProgramHangs)
+        {
+            return Some(silent(hang.at));
+        }
 
-        (hang().map(trouble(Symptom::Silence, "which does not respond")))
-            .or_else(|| slow().map(trouble(Symptom::Slowness, "which is slow")))
-            .or_else(|| slow_tcp().map(|delay| delay.since).map(trouble(Symptom::SlowTcp, "which is slow")))
-            .or_else(|| silent().map(trouble(Symptom::Silence, "which does not respond")))
+        // One slow call among the many of a request is too rare for a run.
+        let since = harm.explained_by(traffic.recent.slow, traffic.slow, traffic);
+        if since.is_some() || harm.is_matched_by(traffic.recent.slow) {
+            return Some(slow(Symptom::Slowness, since.unwrap_or(harm.since)));
+        }
+
+        if let Some(delay) = tcp_delay(traffic, harm.since, now).filter(|delay| harm.is_explained_by_tcp(delay)) {
+            return Some(slow(Symptom::SlowTcp, delay.since));
+        }
+
+        // A request that a fault holds does not count as waiting yet.
+        let is_waiting = traffic.waiting > 0 || self.injected_wait(&pair.destination, harm.since).is_some();
+        let last = traffic.last_response;
+        (is_waiting && last.abs_diff(harm.since) <= MAX_LAG && last + MAX_LAG < now).then(|| silent(last))
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Diagnosis;
 use super::problem::{Cause, MeshProblem, Severity, Step};
+use super::symptoms::ONSET_SECONDS;
 
 /// Maximum number of steps of a problem.
 const MAX_STEPS: usize = 6;
@@ -35,7 +36,9 @@ impl Diagnosis<'_> {
             }
         }
 
-        for (problem, rank) in problems.iter_mut().zip(&ranks).filter(|(problem, _)| problem.severity == Severity::Degraded) {
+        for (problem, rank) in
+            problems.iter_mut().zip(&ranks).filter(|(problem, _)| problem.severity == Severity::Degraded)
+        {
             problem.severity = *rank;
         }
 
@@ -49,7 +52,9 @@ impl Diagnosis<'_> {
 
             // A program's own errors may come from a call that the mesh cannot assign to it.
             let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
-            (Reverse(*rank), problem.is_masked, tier, Reverse(weight))
+            // A fault that callers have long stopped noticing must not hide a new problem.
+            let is_settled = problem.is_masked && problem.since + ONSET_SECONDS < self.mesh.now;
+            (Reverse(*rank), is_settled, tier, Reverse(weight))
         });
         ranked.into_iter().map(|(_, problem)| problem).collect()
     }

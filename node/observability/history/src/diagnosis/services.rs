@@ -135,10 +135,14 @@ fn slowness(p95: Option<Duration>, usual_micros: u64) -> String {
     let usual = Duration::from_micros(usual_micros);
     match p95 {
         Some(p95) if p95 > 2 * usual => format!("is slow (p95 {}, usually {})", latency(p95), latency(usual)),
-        _ => "keeps some callers waiting".to_owned(),
+        _ => "keeps callers waiting".to_owned(),
     }
 }
 
+/// Percentiles would mislead while the slowest responses have not arrived yet.
 fn tcp_slowness(traffic: &Traffic) -> String {
-    slowness(traffic.recent.tcp_times().quantile(0.95), traffic.tcp.as_ref().map_or(0, |tcp| tcp.usual_p95))
+    let tcp = traffic.tcp.clone().unwrap_or_default();
+    let longest_wait = tcp.overdue.into_iter().max().unwrap_or(0);
+    let p95 = traffic.recent.tcp_times().quantile(0.95).filter(|p95| p95.as_secs() >= longest_wait);
+    slowness(p95, tcp.usual_p95)
 }

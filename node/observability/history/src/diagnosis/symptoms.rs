@@ -8,7 +8,7 @@ use super::problem::DEGRADED_SHARE;
 use crate::Counts;
 use crate::mesh::Traffic;
 use crate::message::Run;
-use crate::node_history::TIMEOUTS_ONE_OF;
+use crate::node_history::{MIN_SLOWDOWN, TIMEOUTS_ONE_OF};
 use crate::windows::RECENT;
 
 /// A cause and its effect begin at most this many seconds apart.
@@ -54,23 +54,27 @@ pub(super) struct TcpDelay {
     pub(super) since: u64,
     /// Beyond the usual response time, of all connections together.
     pub(super) total: Duration,
+    /// The part that remains if each response may take [`MIN_SLOWDOWN`] longer, as on a busy host.
+    pub(super) severe: Duration,
 }
 
 /// Waits that began long before the symptom at `since` are left out: they belong to blocking commands or one-way protocols.
 pub(super) fn tcp_delay(traffic: &Traffic, since: u64, now: u64) -> Option<TcpDelay> {
     let tcp = traffic.tcp.as_ref()?;
 
-    let slow = tcp.slow.filter(|run| run.last + RECENT > now).map(|run| TcpDelay {
-        since: run.first,
-        total: traffic.recent.tcp_times().excess(Duration::from_micros(tcp.usual_p95)),
-    });
-    let overdue = tcp
-        .overdue
-        .iter()
-        .map(|wait| TcpDelay { since: now.saturating_sub(*wait), total: Duration::from_secs(RECENT.min(*wait)) });
+    let excess = |tolerance| traffic.recent.tcp_times().excess(Duration::from_micros(tcp.usual_p95) + tolerance);
+    let run = tcp.slow.filter(|run| run.last + RECENT > now);
+    let slow =
+        run.map(|run| TcpDelay { since: run.first, total: excess(Duration::ZERO), severe: excess(MIN_SLOWDOWN) });
 
-    overdue
-        .filter(|delay| delay.since + ONSET_SECONDS >= since)
-        .chain(slow)
-        .reduce(|a, b| TcpDelay { since: a.since.min(b.since), total: a.total.saturating_add(b.total) })
+    let overdue = tcp.overdue.iter().map(|wait| {
+        let total = Duration::from_secs(RECENT.min(*wait));
+        TcpDelay { since: now.saturating_sub(*wait), total, severe: total }
+    });
+
+    overdue.filter(|delay| delay.since + ONSET_SECONDS >= since).chain(slow).reduce(|a, b| TcpDelay {
+        since: a.since.min(b.since),
+        total: a.total.saturating_add(b.total),
+        severe: a.severe.saturating_add(b.severe),
+    })
 }

@@ -523,3 +523,29 @@ fn locked_database_explains_a_hang_but_an_old_blocking_command_does_not() {
         assert_eq!(mesh.merged().problems[0].subject, subject);
     }
 }
+
+#[test]
+fn slightly_slow_database_does_not_explain_errors() {
+    let failed = Counts { failed: 20, ..requests(20, 300) };
+    assert!(headline_with("orders", &failed, &queries(60, 80)).starts_with("orders fails"));
+}
+
+#[test]
+fn timeouts_do_not_become_the_usual_latency_of_a_program() {
+    let mut mesh = shop();
+    mesh.run(30, |mesh| time_out(mesh, 20));
+    mesh.run(20, healthy);
+    mesh.run(10, |mesh| mesh.route("b", "front", "orders", true).1 = 7);
+
+    assert_eq!(mesh.merged().problems[0].kind, Cause::ProgramHangs);
+}
+
+#[test]
+fn host_that_died_long_ago_does_not_hide_a_slow_service() {
+    let mut mesh = shop();
+    mesh.set_down("c");
+    mesh.run(200, only_b);
+    mesh.run(10, |mesh| mesh.call("b", "orders", "d", "db", &requests(20, 400)));
+
+    assert!(headline(&mesh).starts_with("db is slow"));
+}

@@ -20,7 +20,7 @@ pub(crate) const INCIDENT_SECONDS: u64 = 900;
 /// Maximum number of earlier incidents: the largest.
 const MAX_INCIDENTS: usize = 3;
 /// A slow request takes at least this much longer than usual.
-const MIN_SLOWDOWN: Duration = Duration::from_millis(100);
+pub(crate) const MIN_SLOWDOWN: Duration = Duration::from_millis(100);
 /// A program hangs if it has left several requests without a response for this long, in seconds, or one for
 /// [`SINGLE_HANG_SECONDS`].
 const HANG_SECONDS: u64 = 4;
@@ -84,7 +84,7 @@ impl RouteHistory {
         self.waiting = waiting.saturating_sub(self.parked[0].min(self.parked[1]));
 
         // Requests that were given up belong to a hang, which may be over by now.
-        let late = self.usual.slow_after(MIN_SLOWDOWN).map_or(0, |limit| counts.latencies().slower_than(limit));
+        let late = self.late(&counts);
         counts.slow = late.saturating_sub(counts.cancelled);
 
         // If a third of the clients leave, it does not matter that others wait longer.
@@ -112,6 +112,11 @@ impl RouteHistory {
             self.bucket.add(&counts);
         }
         counts
+    }
+
+    /// Requests that took much longer than usual, however they ended.
+    fn late(&self, counts: &Counts) -> u64 {
+        self.usual.slow_after(MIN_SLOWDOWN).map_or(0, |limit| counts.latencies().slower_than(limit))
     }
 
     /// A second counts as failing from 0.1 % of its calls, and as slow from a fifth.
@@ -151,7 +156,9 @@ impl RouteHistory {
         self.buckets.push(second / BUCKET, &counts);
         self.tcp.close_bucket(second, counts.tcp_times());
 
-        if counts.share(counts.unsuccessful()) < 0.5 && counts.timed_out * TIMEOUTS_ONE_OF < counts.requests {
+        // A called node counts no timeouts, but must not learn their times either.
+        let timed_out = counts.timed_out.max(self.late(&counts).min(counts.cancelled));
+        if counts.share(counts.unsuccessful()) < 0.5 && timed_out * TIMEOUTS_ONE_OF < counts.requests {
             let slow = (counts.slow * 20 >= counts.requests).then_some(self.slow);
             self.usual.learn(second, counts.latencies(), slow);
         }
