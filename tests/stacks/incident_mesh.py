@@ -74,6 +74,16 @@ class Shop:
         (row,) = (call for call in self.stat("--mesh", "--since=1h")["calls"] if call["destination"] == service)
         return row
 
+    def spans(self):
+        """The spans that the programs' SDKs have recorded."""
+        lines = (line for log in self.mesh.directory.glob("*-gunicorn.log") for line in log.read_text().splitlines())
+        return [json.loads(line.removeprefix("span ")) for line in lines if line.startswith("span ") and line.endswith("}")]
+
+    def assert_counts(self, service, sent, unsuccessful):
+        until(f"all requests to {service} are counted", lambda: self.row(service)["requests"] >= sent)
+        row = self.row(service)
+        assert (row["requests"], round((1 - row["success"]) * row["requests"])) == (sent, unsuccessful), service
+
     def get(self, path):
         """Returns whether the client is content. It ends polls and event streams itself."""
         is_endless = path in ("/poll", "/events")
@@ -88,7 +98,7 @@ class Shop:
 
     @contextlib.contextmanager
     def clients(self, paths=("/orders/{}",), rate=REQUESTS_PER_SECOND):
-        """Sends requests at a fixed rate. Afterwards, Starling must have counted exactly what the clients have."""
+        """Sends requests at a fixed rate. Afterwards, Starling must have counted exactly what these clients and front have."""
 
         def send():
             number = next(self.numbers)
@@ -101,6 +111,6 @@ class Shop:
             self.sent += len(load.results)
             self.unsuccessful += sum(not call.result() for call in load.results)
 
-        until("all requests are counted", lambda: self.row("front")["requests"] >= self.sent)
-        row = self.row("front")
-        assert (row["requests"], round((1 - row["success"]) * row["requests"])) == (self.sent, self.unsuccessful)
+        self.assert_counts("front", self.sent, self.unsuccessful)
+        calls = [span["status"]["status_code"] for span in self.spans() if span["kind"] == "SpanKind.CLIENT"]
+        self.assert_counts("orders", len(calls), calls.count("ERROR"))

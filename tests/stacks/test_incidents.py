@@ -106,8 +106,7 @@ def test_plain_ingress_is_shown_as_such(shop):
 
 
 def test_sdk_records_each_request_as_one_whole_trace(shop):
-    lines = "".join(log.read_text() for log in shop.mesh.directory.glob("*-gunicorn.log")).splitlines()
-    spans = {span["context"]["span_id"]: span for span in (json.loads(line[5:]) for line in lines if line.startswith("span "))}
+    spans = {span["context"]["span_id"]: span for span in shop.spans()}
 
     def depth(span):
         return 1 + (depth(spans[span["parent_id"]]) if span["parent_id"] else 0)

@@ -13,11 +13,14 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
-use starling_history::{CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport, UsageReport};
+use starling_history::{
+    BreakdownReport, CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport, UsageReport,
+};
 use starling_proto::ServiceName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
+use crate::breakdown::{BREAKDOWN_PATH, BreakdownQuery};
 use crate::report::identity::{
     DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
 };
@@ -301,6 +304,11 @@ impl Client {
         self.get(&format!("/v1/mesh/stat?since={seconds}")).await
     }
 
+    /// The requests to a service in the whole mesh, by any dimension but the path.
+    pub async fn mesh_breakdown(&self, query: &BreakdownQuery) -> Result<BreakdownReport, ClientError> {
+        self.get(&path(BREAKDOWN_PATH, query)).await
+    }
+
     /// The faults on all members.
     pub async fn mesh_faults(&self) -> Result<FaultsReport, ClientError> {
         self.get("/v1/mesh/faults").await
@@ -453,4 +461,8 @@ fn is_plain(member: &str) -> bool {
 fn unknown_member(member: &str) -> ClientError {
     let error = format!("no member is called '{}'", member.escape_default());
     ClientError::NotFound(ErrorResponse { error, hint: String::new() })
+}
+
+pub(crate) fn path(route: &str, query: &impl serde::Serialize) -> String {
+    format!("{route}?{}", serde_urlencoded::to_string(query).expect("a query is flat"))
 }

@@ -12,14 +12,17 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use starling_history::{HOUR, MemberState, Missing, MissingReason, Span, SpanKind, StatusPattern};
+use starling_history::{
+    HOUR, MemberState, Missing, MissingReason, NO_BREAKDOWNS, NodeBreakdown, Span, SpanKind, StatusPattern,
+};
 use starling_logs::{Level, Position};
-use starling_proto::ServiceName;
+use starling_proto::{NO_HISTORY, ServiceName};
 use tokio::time::Instant;
 
 pub use self::continuation::Continuation;
 pub use self::log_page::LogPage;
-use crate::client::{Client, ClientError, SharedSigner};
+use crate::breakdown::{BreakdownQuery, PATHS_PATH};
+use crate::client::{Client, ClientError, SharedSigner, path};
 use crate::fan_out::FanOut;
 use crate::report::ErrorResponse;
 
@@ -181,6 +184,21 @@ pub struct Found<T> {
     pub problems: Vec<ErrorResponse>,
 }
 
+impl<T> Found<T> {
+    /// All items that there are.
+    pub fn complete(items: Vec<T>) -> Self {
+        Self {
+            now: Timestamp::now(),
+            items,
+            cursor: String::new(),
+            incomplete: false,
+            stopped_at: None,
+            missed: 0,
+            problems: Vec::new(),
+        }
+    }
+}
+
 /// The result of a search on all nodes.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MeshFound<T> {
@@ -263,7 +281,7 @@ impl MeshSearch {
         // The cursors pass all items, so a reader that follows gets all of them.
         let limit = if cursors.is_some() { usize::MAX } else { search_bounds(None, query.limit).1 };
         let target = |_: &str, after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
-        let (mut found, nodes) = self.ask_nodes::<Span>(target, only, cursors).await?;
+        let (mut found, nodes) = self.ask_nodes::<Span, _>(target, only, cursors).await?;
 
         for node in nodes {
             for mut span in node.items {
@@ -301,13 +319,30 @@ impl MeshSearch {
         Ok(LogPage::merge(&query, limit, started, found, nodes))
     }
 
+    /// The requests to a service by path. Each table comes with the name of its node.
+    pub async fn paths(
+        &self,
+        query: &BreakdownQuery,
+        only: Option<&str>,
+    ) -> Result<MeshFound<(String, NodeBreakdown)>, ClientError> {
+        let (mut found, nodes) = self.ask_nodes(|_, _| path(PATHS_PATH, query), only, None).await?;
+        for NodeItems { name, items, .. } in nodes {
+            found.items.extend(items.into_iter().map(|table| (name.clone(), table)));
+        }
+
+        for missing in found.missing.iter_mut().filter(|missing| missing.reason.as_str() == NO_HISTORY) {
+            missing.reason = NO_BREAKDOWNS.into();
+        }
+        Ok(found)
+    }
+
     /// Returns a result without items, and the items of each node. `target` gets the node and its cursor.
-    async fn ask_nodes<T: DeserializeOwned + Send + 'static>(
+    async fn ask_nodes<T: DeserializeOwned + Send + 'static, M>(
         &self,
         target: impl Fn(&str, Option<String>) -> String,
         only: Option<&str>,
         mut cursors: Option<&mut Cursors>,
-    ) -> Result<(MeshFound<T>, Vec<NodeItems<T>>), ClientError> {
+    ) -> Result<(MeshFound<M>, Vec<NodeItems<T>>), ClientError> {
         let members = self.members().await?;
         let is_meant = |node: &&String| only.is_none_or(|only| only == *node);
         let (asked, locked): (Vec<_>, Vec<_>) =
@@ -378,16 +413,10 @@ impl MeshSearch {
     }
 }
 
-fn path(route: &str, query: &impl Serialize) -> String {
-    format!("{route}?{}", serde_urlencoded::to_string(query).expect("a query is flat"))
-}
-
 /// Why a node was not searched, without its name.
 fn reason(error: ClientError, prefix: &str) -> String {
     match error {
-        ClientError::NotFound(response) if response.error.starts_with("nothing is at") => {
-            "its version keeps no history".to_owned()
-        }
+        ClientError::NotFound(response) if response.error.starts_with("nothing is at") => NO_HISTORY.to_owned(),
         ClientError::Refused { response, .. } => response.error.trim_start_matches(prefix).to_owned(),
         other => other.to_string(),
     }

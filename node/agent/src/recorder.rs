@@ -225,7 +225,8 @@ impl Recorder {
             (history.memory() + ring_bytes, history.losses())
         };
         let [history, traces] = [self.history.status(), self.traces.status()];
-        gauge!("starling_history_bytes", "place" => "memory").set(memory as f64);
+        gauge!("starling_history_bytes", "place" => "memory")
+            .set((memory + self.telemetry.breakdowns().memory()) as f64);
         gauge!("starling_history_bytes", "place" => "disk")
             .set((history.bytes + traces.bytes + logs.store.bytes) as f64);
         let lost = |store: &starling_store::StoreStatus| store.evicted_records + store.unwritten_records;

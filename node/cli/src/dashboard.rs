@@ -18,10 +18,10 @@ use axum::routing::{get, post};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_admin::{Client, ClientError, LogsQuery, MeshSearch, RequestsQuery};
+use starling_admin::{BREAKDOWN_PATH, BreakdownQuery, Client, ClientError, LogsQuery, MeshSearch, RequestsQuery};
 use starling_admin_server::{dashboard_files, error_response, require_local_host, serve_routes};
 use starling_documents::{Document, MESH_KIND, Store};
-use starling_history::{SpanKind, SpanVerdict, Trace};
+use starling_history::{BreakdownReport, Dimension, SpanKind, SpanVerdict, Trace};
 use starling_proto::ServiceName;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
@@ -111,6 +111,7 @@ fn open_browser(address: &str) -> Result<NamedTempFile, String> {
 fn router(dashboard: Arc<Dashboard>) -> Router {
     Router::new()
         .route("/v1/mesh", get(forward))
+        .route(BREAKDOWN_PATH, get(breakdown))
         .route("/v1/mesh/traces", get(traces))
         .route("/v1/mesh/traces/{id}", get(trace))
         .route("/v1/mesh/logs", get(logs))
@@ -163,6 +164,18 @@ fn respond(result: Result<impl IntoResponse, ClientError>) -> Response {
 async fn forward(State(dashboard): Shared, uri: Uri) -> Response {
     let response = dashboard.client.get_raw(&format!("/v1/mesh?{}", uri.query().unwrap_or_default())).await;
     respond(response.map(|(status, body)| (status, [(header::CONTENT_TYPE, "application/json")], body)))
+}
+
+async fn breakdown(State(dashboard): Shared, Query(query): Query<BreakdownQuery>) -> Response {
+    if query.by != Dimension::Path {
+        return respond(dashboard.client.mesh_breakdown(&query).await.map(Json));
+    }
+
+    respond(dashboard.search.paths(&query, None).await.map(|found| {
+        let mut report = json!(BreakdownReport::new(query.by, &found.items, found.missing));
+        report["need_key"] = found.need_key.into();
+        Json(report)
+    }))
 }
 
 #[derive(Debug, Deserialize)]

@@ -1,5 +1,6 @@
 //! Commands that show traffic, events, logs and traces.
 
+mod breakdown;
 pub(crate) mod edges;
 pub(crate) mod events;
 pub(crate) mod logs;

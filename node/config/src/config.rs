@@ -200,6 +200,7 @@ otlp_timeout = "1s"
 otlp_interval = "10s"
 sampling = 1
 share = false
+long_polls = ["/jobs/*/next"]
 memory = "8MiB"
 disk = "off"
 [limits]

@@ -38,6 +38,7 @@ mod propagation;
 mod quotas;
 mod registry;
 mod reports;
+mod results;
 mod retries;
 mod routed_protection;
 mod routes;

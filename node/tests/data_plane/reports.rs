@@ -25,7 +25,7 @@ fn two_copies<'m>(mesh: &'m TestMesh, [blue, green]: [SocketAddr; 2], keys: &str
         .with(&format!("instance = 'green'\n{keys}\n"))
 }
 
-async fn poll<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
+pub(crate) async fn poll<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
     let polling = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(50));
         loop {

@@ -15,8 +15,9 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use starling_admin::{
-    BREAKDOWN_PATH, BreakdownQuery, DocumentsPart, ErrorResponse, ForceLeaveError, InstancePortReport, KeyringError,
-    LOGS_PATH, REQUESTS_PATH, ReloadError, RemoteError, RemoteRequest, RemoteResponse, ServiceChange,
+    BREAKDOWN_PATH, BreakdownQuery, DocumentsPart, ErrorResponse, ForceLeaveError, Found, InstancePortReport,
+    KeyringError, LOGS_PATH, PATHS_PATH, REQUESTS_PATH, ReloadError, RemoteError, RemoteRequest, RemoteResponse,
+    ServiceChange,
 };
 use starling_dashboard::{CONTENT_SECURITY_POLICY, FILES, PageQuery};
 use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
@@ -79,6 +80,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         Router::new()
             .route(REQUESTS_PATH, requests)
             .route(LOGS_PATH, logs)
+            .route(PATHS_PATH, get(paths))
             .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
             .route("/v1/calls", get(calls))
@@ -123,6 +125,10 @@ async fn calls(State(node): State<Node>, readable: Option<Extension<ReadableName
     }
 
     Json(report).into_response()
+}
+
+async fn paths(State(node): State<Node>, Query(query): Query<BreakdownQuery>) -> impl IntoResponse {
+    Json(Found::complete(node.paths(&query.service, query.since.unwrap_or(LIVE_SECONDS))))
 }
 
 /// Length of a period in seconds.

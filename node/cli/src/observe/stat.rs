@@ -1,17 +1,20 @@
 //! `starling stat`: request rate, success rate and latency of this node, or of the whole mesh.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use starling_admin::RouteStatReport;
 use starling_admin_server::LIVE_SECONDS;
+use starling_history::Dimension;
 use starling_telemetry::UNKNOWN;
 
 use crate::args::Global;
 use crate::failure::Failure;
+use crate::observe::breakdown::{breakdown, dimension};
 use crate::observe::mesh::{CALLS, mesh_stats, print_calls, since};
 use crate::output::{Format, Listing, column, filter_by_names, millis, percent, sanitize, wide_column, write_stdout};
 use crate::services::is_named;
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("whole_mesh").args(["mesh", "by"]).multiple(true))]
 pub(crate) struct StatArguments {
     /// Show only requests to or from these services
     #[arg(value_name = "SERVICE")]
@@ -19,8 +22,11 @@ pub(crate) struct StatArguments {
     /// Ask all members, and show each pair of services once
     #[arg(long)]
     mesh: bool,
-    /// Length of the period of --mesh, up to 1h [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = since, requires = "mesh")]
+    /// Ask all members, and group the requests to one service
+    #[arg(long, value_name = "DIMENSION", value_parser = dimension())]
+    by: Option<Dimension>,
+    /// Length of the period of --mesh and --by, up to 1h [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = since, requires = "whole_mesh")]
     since: Option<u64>,
 }
 
@@ -51,6 +57,9 @@ fn src(route: &RouteStatReport) -> &str {
 }
 
 pub(crate) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(), Failure> {
+    if let Some(by) = arguments.by {
+        return breakdown(global, &arguments.services, by, arguments.since).await;
+    }
     if arguments.mesh {
         return stat_of_mesh(global, &arguments.services, arguments.since).await;
     }

@@ -13,6 +13,8 @@ use crate::mesh::{Missing, Response};
 use crate::message::NodeBreakdown;
 use crate::{Counts, TrafficStats};
 
+/// Why a released node is missing.
+pub const NO_BREAKDOWNS: &str = "its version has no breakdowns";
 /// Maximum number of rows of paths, and of any other dimension.
 const MAX_PATH_ROWS: usize = 50;
 const MAX_ROWS: usize = 500;
@@ -86,7 +88,7 @@ impl BreakdownReport {
             if let Some(table) = report.breakdowns.iter().find(|table| table.by == by.as_str()) {
                 tables.push((node.clone(), table.clone()));
             } else {
-                let reason = if report.refusal.is_empty() { "its version has no breakdowns" } else { &report.refusal };
+                let reason = if report.refusal.is_empty() { NO_BREAKDOWNS } else { &report.refusal };
                 missing.push(Missing { node: node.clone(), reason: reason.into() });
             }
         }

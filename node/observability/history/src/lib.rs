@@ -21,7 +21,7 @@ mod traffic_stats;
 mod waterfall;
 mod windows;
 
-pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension};
+pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension, NO_BREAKDOWNS};
 pub use counts::Counts;
 pub use diagnosis::Diagnosis;
 pub use diagnosis::problem::{Cause, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};

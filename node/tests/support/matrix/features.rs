@@ -87,7 +87,9 @@ impl Cell<'_> {
 
     fn count(&self, node: &Node, name: &str, label: &str) -> u64 {
         let destination = format!("dst=\"{}\"", self.service.name);
-        metric(&node.get("/metrics").unwrap(), name, &["src=\"web\"", &destination, label]).unwrap_or(0)
+        let is_outsider = self.way.is_ingress && std::ptr::eq(node, self.caller);
+        let source = if is_outsider { "src=\"unknown\"" } else { "src=\"web\"" };
+        metric(&node.get("/metrics").unwrap(), name, &[source, &destination, label]).unwrap_or(0)
     }
 
     /// A refused connection carries no reason, but the caller's metrics do.

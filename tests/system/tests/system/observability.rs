@@ -177,8 +177,16 @@ fn paths_traces_and_log_lines_of_other_hosts_need_an_auditor() {
                 "{path}: {response}"
             );
         }
-        for path in ["/v1/requests", "/v1/logs", "/v1/mesh/logs", "/v1/mesh/traces", "/v1/mesh/policy", "/v1/documents"]
-        {
+        for path in [
+            "/v1/requests",
+            "/v1/logs",
+            "/v1/paths?service=orders&by=path",
+            "/v1/mesh/breakdown?service=orders&by=path",
+            "/v1/mesh/logs",
+            "/v1/mesh/traces",
+            "/v1/mesh/policy",
+            "/v1/documents",
+        ] {
             assert!(get(path).ends_with("404"), "{path}");
         }
     }

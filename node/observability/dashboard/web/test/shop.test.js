@@ -31,6 +31,17 @@ test('headline names a stopped program, and its trace and log lines are three cl
   await sees(page, '.waterfall .log', /no price for \/carts\/\w+.*UNAVAILABLE/);
 });
 
+test('requests of a service are broken down by status, instance and path', async () => {
+  await page.evaluate(() => (location.hash = '#/service/cart.shop'));
+  const row = '.panel:has(h2:text-is("Requests")) tr:has(.bad)';
+  await sees(page, row, /^502/);
+
+  for (const [name, text] of [['Instance', /^b/], ['Path', /^(GET|POST) \/carts\//]]) {
+    await page.getByRole('button', { name, exact: true }).click();
+    await sees(page, row, text);
+  }
+});
+
 test('logs and documents of other hosts are shown', async () => {
   await page.click('nav >> text=Logs');
   await page.getByLabel('Host', { exact: true }).selectOption('b');
