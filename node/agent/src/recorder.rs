@@ -14,7 +14,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_config::Config;
 use starling_documents::{DocumentName, Hash, MESH_KIND};
 use starling_gossip::{Member, State as GossipState, View};
-use starling_history::{EndpointId, Event, EventKind, Frame, HOUR};
+use starling_history::{EndpointId, Event, EventKind, Frame, HOUR, SpanRef};
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
 use starling_proto::{MeshName, ServiceName, clock};
@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::endpoints::EndpointWatcher;
 pub(crate) use self::endpoints::HealthChange;
-use crate::search;
 
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
@@ -268,7 +267,8 @@ impl Recorder {
             frame.encode_length_delimited(&mut block).expect("a vector grows");
         }
 
-        let first_request = search::positions(&kept.records).min().map_or(now, |position| position.micros / 1_000);
+        let spans = SpanRef::records(&kept.records).filter_map(SpanRef::decode);
+        let first_request = spans.map(|span| span.end() / 1_000).min().unwrap_or(now);
         for (store, first, count, block) in [
             (&self.history, now, frames.len() as u64, &block),
             (&self.traces, first_request, kept.count, &kept.records),

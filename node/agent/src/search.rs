@@ -229,11 +229,11 @@ fn find_spans<T>(
 
 /// Requests are ordered by their end. A request has the same position in the ring and in a kept trace.
 const fn position(span: &SpanRef<'_>) -> Position {
-    Position { micros: span.at.saturating_add(span.duration), number: span.span ^ span.duration }
+    Position { micros: span.end(), number: span.span ^ span.duration }
 }
 
 /// The positions of the requests in a block.
-pub(crate) fn positions(block: &[u8]) -> impl Iterator<Item = Position> {
+fn positions(block: &[u8]) -> impl Iterator<Item = Position> {
     SpanRef::records(block).filter_map(SpanRef::decode).map(|span| position(&span))
 }
 

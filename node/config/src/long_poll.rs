@@ -5,8 +5,7 @@ use http::Method;
 use crate::read::{Read, invalid};
 
 /// Common names, and those of Consul, etcd, Kubernetes, Socket.IO and `CouchDB`.
-pub(crate) const DEFAULTS: &str =
-    "*/poll, */longpoll, */long-poll, ?wait=*, ?watch=true, ?watch=1, ?transport=polling, ?feed=longpoll";
+pub(crate) const DEFAULTS: &str = "*/poll, */longpoll, */long-poll, */Watch, */Subscribe, ?wait=*, ?watch=true, ?watch=1, ?transport=polling, ?feed=longpoll";
 
 /// A path or a query parameter, with at most one `*`.
 #[derive(Debug, Clone, PartialEq, Eq)]

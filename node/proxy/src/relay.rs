@@ -68,7 +68,7 @@ impl Side {
     pub(crate) fn on_data(self, bytes: usize, counts: &ByteCounts) {
         match self {
             _ if bytes == 0 => {}
-            Self::Client => counts.timer.on_client_data(Instant::now()),
+            Self::Client => counts.timer.on_client_data(bytes, Instant::now()),
             Self::Server => counts.timer.on_server_data(Instant::now()),
         }
     }

@@ -72,9 +72,9 @@ async fn of_members(global: &Global, query: &BreakdownQuery) -> Result<Breakdown
 
 async fn by_path(global: &Global, query: &BreakdownQuery) -> Result<BreakdownReport, Failure> {
     let mut found = mesh_search(global).paths(query, global.remote.as_deref()).await?;
-    let report = BreakdownReport::new(query.by, &found.items, found.missing);
+    let report = BreakdownReport::new(query.by, &found.items, found.missing.clone());
 
-    found.missing = report.missing.clone();
+    found.missing.clone_from(&report.missing);
     Warnings::default().check(global, &found)?;
     Ok(report)
 }

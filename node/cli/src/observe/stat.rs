@@ -73,6 +73,9 @@ async fn stat_of_mesh(global: &Global, services: &[String], since: Option<u64>) 
     print_calls(global.output, &CALLS, &report, services)?;
     if let (Format::Table | Format::Wide, Some(headline)) = (global.output, &report.headline) {
         write_stdout(&format!("\n{}\n", sanitize(headline)))?;
+        for problem in &report.other_problems {
+            write_stdout(&format!("  {}\n", sanitize(problem)))?;
+        }
     }
     Ok(())
 }

@@ -160,6 +160,9 @@ impl Screen {
             (Some(error), _) => Line::styled(sanitize(&format!("these figures are old: {error}")), bad.patch(bold)),
             (_, Some(headline)) => Line::styled(sanitize(headline), bad.patch(bold)),
             _ if calls.is_empty() => Line::styled("no calls in this time", bold),
+            _ if calls.iter().any(|call| failed(call) >= FAILING_SHARE) => {
+                Line::styled("no incident now, but not all recent calls were served", bold)
+            }
             _ => Line::styled("all services respond", bold),
         };
         let missing = joined(self.report.missing.iter().map(|missing| &missing.node));

@@ -39,7 +39,7 @@ function breakdownRow(row, total) {
 
   return h('tr', { key: row.name },
     h('td', h('span.strong.endpoint-name', row.name)),
-    h('td.number.unbroken', row.requests.toLocaleString('en'), ' ', h('span.meter.optional', h('i', { style: `width: ${(row.requests / total) * 100}%` }))),
+    h('td.number.unbroken', h('span.meter.optional', h('i', { style: `width: ${(row.requests / total) * 100}%` })), row.requests.toLocaleString('en')),
     [row.failed, row.abandoned, row.refused + row.over_quota].map(shareCell),
     h('td.number.optional', row.retries > 0 ? row.retries.toLocaleString('en') : NONE),
     h('td.number.optional', latency(row.p50)),

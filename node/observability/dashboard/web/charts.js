@@ -18,7 +18,7 @@ import { setState, state } from './state.js';
 
 /** Shares of failed calls from which traffic is degraded, and failing. */
 const DEGRADED_SHARE = 0.001;
-const FAILING_SHARE = 0.01;
+export const FAILING_SHARE = 0.01;
 /** Period of all figures, and minimum length of the axis, in seconds. */
 const MOMENT = 30;
 const MIN_AXIS = 60;

@@ -1,9 +1,9 @@
 // The frame around the views: navigation, headline, timeline and keys. Draws the page after each change.
 
 import { dropUnused, isSettled, openSession, poll, queryString, store, stored, use } from './api.js';
-import { axisLabels, figures, flags, mainProblem, plot, timeRange, trafficLines } from './charts.js';
+import { FAILING_SHARE, axisLabels, figures, flags, mainProblem, plot, timeRange, trafficLines } from './charts.js';
 import { h, measure, patch, visible } from './dom.js';
-import { clock, count, minute, number, short, stepText } from './format.js';
+import { clock, count, minute, number, percent, short, stepText } from './format.js';
 import { mapView } from './map.js';
 import { policyView } from './policy.js';
 import { logsView, tracesView } from './searches.js';
@@ -136,7 +136,10 @@ function headline() {
   const [problem, { mesh, total }] = [mainProblem(), state.page];
   if (!problem) {
     const text = total.rate > 0 || total.series.bytes.at(-1) ? 'All services respond' : `No requests ${mesh.calls > 0 ? 'now' : 'in the last hour'}`;
-    return h('div', h('h1', glyph(mesh.calls > 0 ? 'ok' : 'degraded'), text));
+    // Impatient clients look like long polls that are cancelled.
+    const abandoned = total.abandoned / total.requests;
+    const caveat = abandoned >= FAILING_SHARE && `, but clients have given up ${percent(abandoned)} of the recent requests`;
+    return h('div', h('h1', glyph(mesh.calls > 0 ? 'ok' : 'degraded'), text, caveat));
   }
   const effect = short(problem.effect).split(/([\d.]+ %)/).map((part, index) => (index % 2 ? h('span.unbroken.bad', part) : part));
   return h('div',

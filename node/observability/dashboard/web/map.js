@@ -150,7 +150,8 @@ function serviceNode(service, title, { nodeWidth, isDense }) {
   const isCalled = rate > 0 || bytes > 0 || service.open > 0;
   const isSlow = callGrade === 'ok' && problemOf(service.name)?.effect.includes('slow');
   const usual = isStream(service) && !isSlow ? `${service.open} open` : latency(p99);
-  const hasOneFigure = isDense || (nodeWidth < MIN_FULL_NODE_WIDTH && (callGrade !== 'ok' || isStream(service)));
+  const isWide = callGrade !== 'ok' && outcome(service).endsWith('abandoned');
+  const hasOneFigure = isDense || isWide || (nodeWidth < MIN_FULL_NODE_WIDTH && (callGrade !== 'ok' || isStream(service)));
   return [
     h('b', grade !== 'ok' && glyph(grade, grade), h('span.name', title),
       h('em', faulty.slice(0, 3).map((endpoint) => glyph(endpoint.state, `endpoint on host ${endpoint.name}: ${endpoint.state}`)))),

@@ -90,6 +90,7 @@ export function serviceView(page, name) {
     return h('div.columns', panel(name, null, reason), routesPanel(page.rules), quotasPanel(page.limits), outgoing.length > 0 && callsPanel);
   }
   const [grade, problem, refused] = [serviceGrade(service), problemOf(name), page.calls.filter((call) => call.refusals)];
+  const lanes = service.endpoints.map((endpoint) => endpointLane(endpoint, !isStream(service)));
   const failures = searchResult(searchTraces({ service: name }), 'traces', ({ items }) =>
     (items.length > 0 ? traceTable(items.slice(0, MAX_RECENT), (id) => link('traces', { service: name, id })) : note('None in the last hour.')));
   const lines = searchResult(searchLogs({ service: name, limit: MAX_RECENT }), 'log lines', ({ items }) =>
@@ -100,7 +101,7 @@ export function serviceView(page, name) {
         h('span.muted', [name, service.protocol, service.port && `port ${service.port}`].filter(Boolean).join(', ')),
         problem && problem !== page.problems[0] && h('span', tone(problem.severity), short(`${problem.subject} ${problem.effect}: ${problem.cause}`)),
         h('a.link.end', { href: link('map', { q: page.mesh.namespace ? '' : name, sel: name }) }, 'Show on the map')),
-      h('div.body.charts', trafficCharts(service), service.endpoints.map(endpointLane), h('div.row', h('div'), axisLabels(), h('div'))),
+      h('div.body.charts', trafficCharts(service), lanes, h('div.row', h('div'), axisLabels(), h('div'))),
       service.all_endpoints > service.endpoints.length && note(`${service.endpoints.length} of ${service.all_endpoints} endpoints, faulty ones first.`)),
     (!isStream(service) || service.requests > 0) && breakdownPanel(name),
     routesPanel(page.rules),
@@ -207,14 +208,17 @@ function trafficCharts(service) {
   ];
 }
 
-/** @param {Endpoint} endpoint */
-function endpointLane(endpoint) {
+/**
+ * @param {Endpoint} endpoint
+ * @param {boolean} hasRequests Connections are counted only if they have a limit.
+ */
+function endpointLane(endpoint, hasRequests) {
   const isReady = !isFaulty(endpoint);
   const detail = [endpoint.instance, endpoint.port && `port ${endpoint.port}`].filter(Boolean).join(', ');
   const start = isReady ? 100 : position(endpoint.since ?? state.page.mesh.now);
   const reason = isReady ? '' : endpointState(endpoint) + (endpoint.since ? `, since ${clock(endpoint.since)}` : '');
   const isLate = start > MAX_LABELLED_START;
-  const load = endpoint.limit ? `${endpoint.in_flight} of ${endpoint.limit}` : `${endpoint.in_flight} open`;
+  const load = endpoint.limit ? `${endpoint.in_flight} of ${endpoint.limit}` : hasRequests && `${endpoint.in_flight} open`;
   return chartRow(
     [glyph(endpoint.state, endpoint.state), ' ',
       h('a.link', { href: link('members', { q: endpoint.node }), title: endpoint.address }, `host ${endpoint.node}`),

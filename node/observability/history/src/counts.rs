@@ -14,7 +14,7 @@ use starling_proto::ErrorCode;
 /// Error numbers and latency buckets are below this. Higher keys of other nodes are ignored.
 const MAX_KEY: u64 = 256;
 /// Number of the plain counters of [`Counts`].
-const NUMBERS: usize = 12;
+const NUMBERS: usize = 13;
 
 /// The traffic of a route in a period. Sums saturate, since other nodes may send any number.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
@@ -65,6 +65,9 @@ pub struct Counts {
     /// Response times within TCP connections, in the format of [`Self::latency`].
     #[prost(uint64, repeated, tag = "15")]
     pub response_times: Vec<u64>,
+    /// Served requests with status 4xx, or with a gRPC status that is no server error.
+    #[prost(uint64, tag = "16")]
+    pub client_errors: u64,
 }
 
 impl Counts {
@@ -251,6 +254,7 @@ impl Counts {
             self.abandoned,
             self.timed_out,
             self.streams,
+            self.client_errors,
         ]
     }
 
@@ -268,6 +272,7 @@ impl Counts {
             &mut self.abandoned,
             &mut self.timed_out,
             &mut self.streams,
+            &mut self.client_errors,
         ]
     }
 }

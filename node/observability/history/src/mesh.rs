@@ -19,6 +19,7 @@ use crate::{Counts, EndpointId, states};
 
 /// Maximum number of events of the mesh: the newest.
 const MAX_EVENTS: usize = 5_000;
+const MAX_OTHER_PROBLEMS: usize = 5;
 /// Maximum number of incidents, and of overdue connections, that are taken from one route.
 const MAX_LIST_LENGTH: usize = 64;
 /// Openings of circuit breakers for one endpoint within this time are one event, in milliseconds.
@@ -363,6 +364,13 @@ impl Mesh {
             seconds: self.seconds,
             calls: calls.map(|(pair, call)| self.call_stats(pair, call)).collect(),
             headline: self.problems.first().and_then(MeshProblem::headline),
+            other_problems: self
+                .problems
+                .iter()
+                .skip(1)
+                .filter_map(MeshProblem::headline)
+                .take(MAX_OTHER_PROBLEMS)
+                .collect(),
             missing: self.missing.clone(),
         }
     }
@@ -603,6 +611,7 @@ impl Traffic {
         if let Some(other) = &other.tcp {
             let tcp = self.tcp.get_or_insert_default();
             tcp.usual_p95 = tcp.usual_p95.max(other.usual_p95);
+            tcp.overdue_for = tcp.overdue_for.max(other.overdue_for);
             tcp.overdue.extend(other.overdue.iter().take(MAX_LIST_LENGTH));
             Run::merge(&mut tcp.slow, other.slow);
         }
@@ -628,6 +637,11 @@ impl Traffic {
             self.recent.response_times = received.recent.response_times;
             self.window.response_times = received.window.response_times;
         }
+    }
+
+    /// The total time by which the recent requests have exceeded the usual p95.
+    pub(crate) fn delay(&self) -> Duration {
+        self.recent.latencies().excess(Duration::from_micros(self.usual_p95))
     }
 
     /// Severity of the failures, timeouts and refusals in the window.
@@ -673,6 +687,9 @@ pub struct StatsReport {
     pub calls: Vec<CallStats>,
     /// The worst problem now.
     pub headline: Option<String>,
+    /// The next worst ones, including its consequences.
+    #[serde(default)]
+    pub other_problems: Vec<String>,
     /// Members that are not included.
     pub missing: Vec<Missing>,
 }

@@ -335,6 +335,9 @@ pub struct TcpReport {
     /// See [`Sample::overdue`](crate::Sample::overdue).
     #[prost(uint64, repeated, tag = "3")]
     pub overdue: Vec<u64>,
+    /// For how long some response has always been overdue, in seconds.
+    #[prost(uint64, tag = "4")]
+    pub overdue_for: u64,
 }
 
 /// An endpoint whose circuit breaker is not closed.

@@ -191,6 +191,11 @@ impl<'a> SpanRef<'a> {
         })
     }
 
+    /// In Unix microseconds.
+    pub const fn end(&self) -> u64 {
+        self.at.saturating_add(self.duration)
+    }
+
     /// Whether it needed more than one attempt.
     pub const fn is_retried(&self) -> bool {
         self.attempts > 1 || (!self.failed_attempts.is_empty() && self.error.is_none())
@@ -477,7 +482,7 @@ impl SpanFilter {
         let is = |service: &Option<ServiceName>, path: &[u8]| {
             service.as_ref().is_none_or(|one| one.path().as_bytes() == path)
         };
-        let is_selected = span.at.saturating_add(span.duration) >= self.since
+        let is_selected = span.end() >= self.since
             && (!self.traced || span.trace != 0)
             && is(&self.service, span.destination)
             && is(&self.from, span.source)

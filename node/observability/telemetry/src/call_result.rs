@@ -2,7 +2,7 @@
 
 use starling_balancing::Outcome;
 use starling_proto::error_code::Processed;
-use starling_proto::{ErrorCode, labels};
+use starling_proto::{ErrorCode, Protocol, labels};
 
 use crate::{Delivery, RequestRecord};
 
@@ -38,6 +38,20 @@ impl CallResult {
 
     pub(crate) const fn is_success(self) -> bool {
         matches!(self, Self::Served | Self::Stream)
+    }
+}
+
+/// gRPC clients limit a stream with a deadline. Whether client, mesh or server notices it first must not change the result.
+pub(crate) fn end_stream_at_deadline(record: &mut RequestRecord) {
+    let is_stream =
+        record.protocol == Protocol::Grpc && matches!(record.delivery, Delivery::Stream(_) | Delivery::LongPoll);
+    let is_deadline = record.error == Some(ErrorCode::Deadline)
+        || record.grpc_status.map(Outcome::from_grpc_status) == Some(Outcome::TimedOut);
+
+    if is_stream && is_deadline {
+        record.error = Some(ErrorCode::Cancelled);
+        record.grpc_status = None;
+        record.status = record.status.min(ErrorCode::Cancelled.status());
     }
 }
 
@@ -91,6 +105,23 @@ mod tests {
         ] {
             let record = RequestRecord { delivery, status, error, ..record() };
             assert_eq!(CallResult::of(&record), expected, "{delivery:?} {status} {error:?}");
+        }
+    }
+
+    #[test]
+    fn deadline_ends_a_grpc_stream_but_fails_a_unary_call() {
+        for (delivery, expected) in [(Delivery::LongPoll, CallResult::Stream), (Delivery::Ordinary, CallResult::Failed)]
+        {
+            let mut record = RequestRecord {
+                protocol: Protocol::Grpc,
+                delivery,
+                status: 504,
+                error: Some(ErrorCode::Deadline),
+                ..record()
+            };
+            end_stream_at_deadline(&mut record);
+
+            assert_eq!(CallResult::of(&record), expected);
         }
     }
 }

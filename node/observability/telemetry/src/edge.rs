@@ -113,6 +113,7 @@ pub struct Edge {
     received_retries: AtomicU64,
     /// Requests by [`CallResult`].
     results: [AtomicU64; CallResult::ALL.len()],
+    client_errors: AtomicU64,
     /// Abandoned requests that had waited no longer than served ones do, such as long polls.
     left_early: AtomicU64,
     longest_served: LongestWaits,
@@ -232,6 +233,7 @@ impl Edge {
             open_bytes: Mutex::default(),
             received_retries: AtomicU64::new(0),
             results: Default::default(),
+            client_errors: AtomicU64::new(0),
             left_early: AtomicU64::new(0),
             longest_served: LongestWaits::default(),
             unopened: AtomicU64::new(0),
@@ -249,8 +251,13 @@ impl Edge {
     #[inline]
     pub(crate) fn on_finished(&self, record: &RequestRecord, result: CallResult, is_retry: bool) {
         if let Some(method) = &record.method {
-            self.on_request(method, call_result::status(record), record.endpoint.is_some(), record.latency());
+            let status = call_result::status(record);
+            self.on_request(method, status, record.endpoint.is_some(), record.latency());
             self.results[result as usize].fetch_add(1, Relaxed);
+
+            if result == CallResult::Served && status >= 400 {
+                self.client_errors.fetch_add(1, Relaxed);
+            }
             if self.longest_served.has_left_early(record, result) {
                 self.left_early.fetch_add(1, Relaxed);
             }
@@ -470,6 +477,7 @@ impl Edge {
             // A called node cannot tell a timeout from a hedge that lost.
             abandoned: if self.id.inbound { 0 } else { cancelled },
             streams: self.results(CallResult::Stream),
+            client_errors: self.client_errors.load(Relaxed),
             bytes_in: from_client + uploads + self.bytes_in.load(Relaxed),
             bytes_out: to_client + self.bytes_out.load(Relaxed),
             errors: Counts::pairs(self.errors.met().map(|(code, count)| (code.number().into(), count))),

@@ -3,14 +3,14 @@
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http::{HeaderMap, StatusCode};
 use rand::Rng;
 use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
 use starling_routes::BackendCounts;
 
-use crate::call_result::CallResult;
+use crate::call_result::{self, CallResult};
 use crate::edge::LiveBytes;
 use crate::request_log::{Details, FailedAttempt};
 use crate::response_progress::ResponseProgress;
@@ -46,6 +46,8 @@ struct Running {
     failed_attempts: Vec<FailedAttempt>,
     /// See [`Details::replaced`].
     replaced: Vec<Arc<Endpoint>>,
+    /// The time from the start after which each of them was replaced.
+    replaced_after: Vec<Duration>,
     record: RequestRecord,
 }
 
@@ -84,6 +86,7 @@ impl RequestObserver {
             is_retry: false,
             failed_attempts: Vec::new(),
             replaced: Vec::new(),
+            replaced_after: Vec::new(),
             record,
         }))
     }
@@ -118,6 +121,7 @@ impl RequestObserver {
             running.record.dst = service.clone();
             running.record.called = None;
             running.replaced.clear();
+            running.replaced_after.clear();
         }
     }
 
@@ -131,6 +135,7 @@ impl RequestObserver {
             && record.protocol.is_http()
         {
             self.0.replaced.push(earlier);
+            self.0.replaced_after.push(self.0.started.elapsed());
         }
 
         if self.0.edge.is_none() && self.0.record.protocol.is_http() {
@@ -357,6 +362,28 @@ impl Running {
             } else {
                 response.delivery(record.protocol, self.started, ended, record.error == Some(ErrorCode::Cancelled))
             };
+        }
+
+        if record.error.is_some() || record.grpc_status.is_some() {
+            call_result::end_stream_at_deadline(record);
+            self.blame_longest_attempt();
+        }
+    }
+
+    /// A request that runs out of time counts for the instance that has used most of it.
+    fn blame_longest_attempt(&mut self) {
+        if self.response.is_some() || !matches!(self.record.error, Some(ErrorCode::Cancelled | ErrorCode::Deadline)) {
+            return;
+        }
+
+        let starts = [&Duration::ZERO].into_iter().chain(&self.replaced_after);
+        let ends = self.replaced_after.iter().chain([&self.record.duration]);
+        let longest = starts.zip(ends).enumerate().max_by_key(|(_, (start, end))| end.saturating_sub(**start));
+
+        if let Some((index, _)) = longest
+            && let Some((earlier, last)) = self.replaced.get_mut(index).zip(self.record.called.as_mut())
+        {
+            std::mem::swap(earlier, last);
         }
     }
 

@@ -10,6 +10,8 @@ use crate::Delivery;
 const BURST_INTERVAL: Duration = Duration::from_millis(250);
 /// A body of unknown length is a stream from this many bursts on. A page that flushes its header early has two.
 const STREAM_BURSTS: u8 = 3;
+/// Such a body has stalled after this many times its longest pause.
+const STALL_FACTOR: u32 = 3;
 /// The time of a longer transfer depends on its size and on the client.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(30);
 /// A client that leaves sooner after the head did not want the body.
@@ -56,13 +58,14 @@ pub(crate) struct ResponseProgress {
     pub(crate) began: Instant,
     bursts: u8,
     last_burst: Instant,
+    longest_pause: Duration,
     /// The client has all the data that has arrived.
     is_awaited: bool,
 }
 
 impl ResponseProgress {
     pub(crate) const fn new(kind: BodyKind, now: Instant) -> Self {
-        Self { kind, began: now, bursts: 0, last_burst: now, is_awaited: false }
+        Self { kind, began: now, bursts: 0, last_burst: now, longest_pause: Duration::ZERO, is_awaited: false }
     }
 
     #[inline]
@@ -71,10 +74,11 @@ impl ResponseProgress {
 
         match &mut self.kind {
             BodyKind::Sized(remaining) => *remaining = remaining.saturating_sub(bytes),
-            BodyKind::Unsized if bytes > 0 && self.bursts < STREAM_BURSTS => {
+            BodyKind::Unsized if bytes > 0 => {
                 let now = now();
                 if self.bursts == 0 || now >= self.last_burst + BURST_INTERVAL {
-                    self.bursts += 1;
+                    self.bursts = self.bursts.saturating_add(1);
+                    self.longest_pause = self.longest_pause.max(now.duration_since(self.last_burst));
                     self.last_burst = now;
                 }
             }
@@ -92,15 +96,18 @@ impl ResponseProgress {
         let transfer = ended.duration_since(self.began);
         let stream = || Delivery::Stream(self.began.duration_since(started));
 
-        // The trailers of a unary call follow its message at once.
-        let is_grpc_stream =
-            || is_cut || self.bursts > 1 || (self.bursts == 1 && ended >= self.last_burst + BURST_INTERVAL);
+        let is_stream = || {
+            let silence = ended.duration_since(self.last_burst);
+            if protocol == Protocol::Grpc {
+                // A unary call has one message, which its trailers follow at once.
+                return self.bursts > 1 || (self.bursts == 1 && (is_cut || silence >= BURST_INTERVAL));
+            }
+            self.bursts >= STREAM_BURSTS && !(is_cut && silence > self.longest_pause * STALL_FACTOR)
+        };
 
         match self.kind {
             BodyKind::Stream => stream(),
-            BodyKind::Unsized if self.bursts == STREAM_BURSTS || (protocol == Protocol::Grpc && is_grpc_stream()) => {
-                stream()
-            }
+            BodyKind::Unsized if is_stream() => stream(),
             BodyKind::Unsized | BodyKind::Sized(1..) if is_cut && transfer >= MIN_STALL => {
                 if self.is_awaited {
                     Delivery::Stalled
@@ -148,7 +155,9 @@ mod tests {
             (Http, Sized(1), &[900], 900, LeftWaiting, Ordinary),
             (Grpc, Unsized, &[2_000], 2_000, Complete, Ordinary),
             (Grpc, Unsized, &[5], 2_000, Complete, stream),
-            (Grpc, Unsized, &[], 2_000, LeftWaiting, stream),
+            (Grpc, Unsized, &[5], 2_000, LeftWaiting, stream),
+            (Grpc, Unsized, &[], 2_000, LeftWaiting, Stalled),
+            (Http, Unsized, &[5, 500, 1_000], 3_000, LeftWaiting, Stalled),
         ] {
             let mut progress = ResponseProgress::new(kind, at(5));
             for millis in data {

@@ -5,11 +5,12 @@ use std::time::Duration;
 use starling_proto::ErrorCode;
 
 use super::Diagnosis;
-use super::dependencies::{Harm, SUFFICIENT_TCP_DELAY};
+use super::dependencies::{Harm, SUFFICIENT_DELAY};
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Evidence, Finding, Symptom};
 use super::symptoms::{main_error, tcp_delay};
 use super::text::hosts;
+use crate::mesh::Call;
 use crate::node_history::MIN_SLOWDOWN;
 use crate::{Counts, EndpointId};
 
@@ -83,6 +84,19 @@ impl Diagnosis<'_> {
     }
 
     fn program_errors(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
+        // Whether a 404 or a 429 is the fault of the server, of the client, or of neither, only the programs know.
+        let failures = health.traffic.recent.failures();
+        let is_rejected = |call: &Call| {
+            (failures.div_ceil(2)..=failures.saturating_mul(4)).contains(&call.traffic.recent.client_errors)
+        };
+        if let Some((pair, _)) = self.calls_of(health).find(|(_, call)| is_rejected(call))
+            && !self.has_unaffected_endpoint(health, Counts::program_failures)
+        {
+            let text =
+                format!("about as many of its calls to {} get a client error; {UNKNOWN_CAUSE}", pair.destination);
+            return Finding::new(Cause::Unknown, since, text, Evidence::Service(pair.destination.clone()));
+        }
+
         let failing = self.endpoints_with(health, Counts::program_failures);
         let place = if failing.is_empty() { String::new() } else { format!(" on {}", hosts(failing.iter())) };
 
@@ -179,7 +193,7 @@ impl Diagnosis<'_> {
                     traffic.tcp.is_none() && traffic.usual_p95 == 0 && (traffic.open > 0 || !traffic.recent.is_empty());
                 is_new
                     || tcp_delay(traffic, finding.at, self.mesh.now)
-                        .is_some_and(|delay| delay.total >= SUFFICIENT_TCP_DELAY)
+                        .is_some_and(|delay| delay.total >= SUFFICIENT_DELAY)
             }),
             _ => false,
         };

@@ -8,19 +8,23 @@ use super::problem::{Cause, Dependency, Evidence, Finding, Symptom};
 use super::symptoms::{ONSET_SECONDS, TcpDelay, tcp_delay};
 use crate::mesh::{Call, Traffic};
 use crate::message::{Pair, Run, UNKNOWN};
+use crate::node_history::MIN_SLOWDOWN;
+use crate::windows::RECENT;
 
 /// A called service must account for at least one of this many parts of the harm.
 const MIN_PART: u32 = 4;
 /// A smaller delay of a TCP server explains nothing.
 const MIN_TCP_DELAY: Duration = Duration::from_millis(300);
-/// A larger one may explain anything: requests that queue for a worker wait much longer than the queries that block it.
-pub(super) const SUFFICIENT_TCP_DELAY: Duration = Duration::from_secs(2);
+/// A larger delay may explain anything: requests that queue for a worker wait much longer than the calls that block it.
+pub(super) const SUFFICIENT_DELAY: Duration = Duration::from_secs(2);
 /// Failures of a caller may outlast their cause by this many seconds.
 const MAX_LAG: u64 = 3;
 
 /// The trouble of a service in the last ten seconds.
 pub(super) struct Harm {
     since: u64,
+    /// When the first request began that has had any symptom.
+    first_request: u64,
     /// Last second with failures; 0 if they are not the trouble.
     last_failure: u64,
     /// Number of the affected requests.
@@ -36,13 +40,23 @@ impl Harm {
         let have_waited = waiting.requests.saturating_mul(2) >= requests;
 
         let last_failure = traffic.failing.map_or(0, |run| run.last);
-        Self { since, last_failure, requests, delay: if have_waited { waiting.delay } else { None } }
+        Self { last_failure, requests, delay: if have_waited { waiting.delay } else { None }, ..waiting }
     }
 
     pub(super) fn of_waiting(traffic: &Traffic, since: u64) -> Self {
         let recent = &traffic.recent;
-        let delay = recent.latencies().excess(Duration::from_micros(traffic.usual_p95));
-        Self { since, last_failure: 0, requests: recent.slow.saturating_add(recent.cancelled), delay: Some(delay) }
+
+        let runs = [traffic.slow, traffic.timeouts, traffic.failing].into_iter().flatten();
+        let onset = runs.filter(|run| run.last + MAX_LAG >= since).map(|run| run.first).fold(since, u64::min);
+        let first_request = onset.saturating_sub(recent.quantile(1.0).unwrap_or_default().as_secs());
+
+        Self {
+            since,
+            first_request,
+            last_failure: 0,
+            requests: recent.slow.saturating_add(recent.cancelled),
+            delay: Some(traffic.delay()),
+        }
     }
 
     pub(super) fn of_hang(traffic: &Traffic, since: u64) -> Self {
@@ -50,7 +64,7 @@ impl Harm {
     }
 
     pub(super) const fn of_tcp_delay(delay: Duration, since: u64) -> Self {
-        Self { since, last_failure: 0, requests: 0, delay: Some(delay) }
+        Self { since, first_request: since, last_failure: 0, requests: 0, delay: Some(delay) }
     }
 
     /// The start of `run`, if its `count` recent calls explain the harm.
@@ -65,9 +79,20 @@ impl Harm {
     fn is_explained_by_tcp(&self, tcp: &TcpDelay) -> bool {
         // Slightly slower queries add up to slow requests, but hardly to failed ones.
         let explained = if self.last_failure == 0 { tcp.total } else { tcp.severe };
-        self.delay.is_some_and(|delay| {
-            tcp.severe >= SUFFICIENT_TCP_DELAY || explained >= (delay / MIN_PART).max(MIN_TCP_DELAY)
-        })
+        self.delay
+            .is_some_and(|delay| tcp.severe >= SUFFICIENT_DELAY || explained >= (delay / MIN_PART).max(MIN_TCP_DELAY))
+    }
+
+    /// Whether responses were overdue before the harm, as those of blocking commands are, and the others are still fast.
+    fn is_preceded_by_waits(&self, traffic: &Traffic, now: u64) -> bool {
+        let Some(tcp) = traffic.tcp.as_ref().filter(|tcp| tcp.overdue_for > 0) else { return false };
+
+        let times = traffic.recent.tcp_times();
+        let slow = times.slower_than(Duration::from_micros(tcp.usual_p95) + MIN_SLOWDOWN);
+        let is_widespread =
+            times.samples() == 0 || (self.is_matched_by(slow) && slow.saturating_mul(5) >= times.samples());
+
+        now.saturating_sub(tcp.overdue_for) + RECENT < self.first_request && !is_widespread
     }
 
     fn is_matched_by(&self, count: u64) -> bool {
@@ -83,13 +108,15 @@ struct Trouble {
 }
 
 impl<'m> Diagnosis<'m> {
-    /// Refusals come before failures, and failures before slowness.
+    /// Failures are explained by refusals and failures first, and waiting by waiting.
     pub(super) fn dependency(&self, health: &ServiceHealth<'_>, harm: &Harm) -> Option<Finding> {
         let troubles = self.calls_of(health).filter_map(|(pair, call)| {
             Some((pair, self.failure(pair, call, harm).or_else(|| self.delay(pair, call, harm))?))
         });
-        let (pair, Trouble { symptom, since, text }) =
-            troubles.min_by_key(|(_, trouble)| (trouble.symptom, trouble.since.abs_diff(harm.since)))?;
+        let (pair, Trouble { symptom, since, text }) = troubles.min_by_key(|(_, trouble)| {
+            let is_unlike = harm.last_failure == 0 && trouble.symptom <= Some(Symptom::Failures);
+            (is_unlike, trouble.symptom, trouble.since.abs_diff(harm.since))
+        })?;
 
         let service = pair.destination.clone();
         let caller = if pair.source == UNKNOWN { "a program on its host" } else { "it" };
@@ -130,8 +157,7 @@ impl<'m> Diagnosis<'m> {
     }
 
     fn delay(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
-        harm.delay?;
-
+        let needed = (harm.delay? / MIN_PART).min(SUFFICIENT_DELAY);
         let traffic = &call.traffic;
         let now = self.mesh.now;
         let silent = |since| Trouble { symptom: Some(Symptom::Silence), since, text: "which does not respond" };
@@ -145,11 +171,14 @@ impl<'m> Diagnosis<'m> {
 
         // One slow call among the many of a request is too rare for a run.
         let since = harm.explained_by(traffic.recent.slow, traffic.slow, traffic);
-        if since.is_some() || harm.is_matched_by(traffic.recent.slow) {
+        if (since.is_some() || harm.is_matched_by(traffic.recent.slow)) && traffic.delay() >= needed {
             return Some(slow(Symptom::Slowness, since.unwrap_or(harm.since)));
         }
 
-        if let Some(delay) = tcp_delay(traffic, harm.since, now).filter(|delay| harm.is_explained_by_tcp(delay)) {
+        if let Some(delay) = tcp_delay(traffic, harm.since, now)
+            && harm.is_explained_by_tcp(&delay)
+            && !harm.is_preceded_by_waits(traffic, now)
+        {
             return Some(slow(Symptom::SlowTcp, delay.since));
         }
 

@@ -12,7 +12,7 @@ use super::text::hosts;
 use crate::EndpointId;
 use crate::mesh::{Endpoint, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts};
-use crate::windows::HOUR;
+use crate::windows::{HOUR, MINUTE};
 
 /// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
 const PARTITION_SECONDS: u64 = 3;
@@ -191,8 +191,22 @@ impl<'m> Diagnosis<'m> {
             }
             _ => slow_since(traffic)
                 .map(|since| in_program(Cause::ProgramSlow, since, "responds slowly"))
-                .or_else(ejected),
+                .or_else(ejected)
+                .or_else(|| {
+                    Some(in_program(
+                        Cause::ProgramErrors,
+                        self.avoided_since(service, traffic)?,
+                        "has failed its last requests",
+                    ))
+                }),
         }
+    }
+
+    /// Load balancing avoids an endpoint that fails, often before its circuit breaker opens.
+    fn avoided_since(&self, service: &str, received: &Traffic) -> Option<u64> {
+        let run = received.failing.filter(|run| run.calls >= 3 && run.last + MINUTE > self.mesh.now)?;
+        let others_respond = self.mesh.traffic.get(service)?.last_response > run.last + RUNNING_SECONDS;
+        (others_respond && received.last_response == run.last).then_some(run.first)
     }
 
     /// The catalog learns later than the node that a program has started.

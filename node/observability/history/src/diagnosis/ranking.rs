@@ -18,11 +18,13 @@ impl Diagnosis<'_> {
         let causes = direct_causes(&problems);
 
         let mut ranks: Vec<Severity> = problems.iter().map(|problem| problem.severity).collect();
+        let mut reach = vec![0; problems.len()];
         let mut consequences = Vec::new();
         for (index, problem) in problems.iter().enumerate() {
             let chain = std::iter::successors(causes[index], |cause| causes[*cause]).take(MAX_DEPTH);
             for (depth, cause) in chain.take_while(|cause| *cause != index).enumerate() {
                 ranks[cause] = ranks[cause].max(problem.severity);
+                reach[cause] += 1;
                 let text = format!("{} {}", problem.subject, problem.effect);
                 consequences.push((depth, cause, Step { at: problem.since, text, evidence: problem.evidence.clone() }));
             }
@@ -42,8 +44,9 @@ impl Diagnosis<'_> {
             problem.severity = *rank;
         }
 
-        let mut ranked: Vec<_> = ranks.into_iter().zip(problems).collect();
-        ranked.sort_by_cached_key(|(rank, problem)| {
+        let mut ranked: Vec<_> = problems.into_iter().enumerate().collect();
+        ranked.sort_by_cached_key(|(index, problem)| {
+            let rank = ranks[*index];
             let traffic = problem.service.as_ref().and_then(|service| self.mesh.traffic.get(service));
             let weight = match rank {
                 Severity::Ok => Some((problem.since, 0)),
@@ -54,7 +57,7 @@ impl Diagnosis<'_> {
             let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
             // A fault that callers have long stopped noticing must not hide a new problem.
             let is_settled = problem.is_masked && problem.since + ONSET_SECONDS < self.mesh.now;
-            (Reverse(*rank), is_settled, tier, Reverse(weight))
+            (Reverse(rank), is_settled, tier, Reverse(reach[*index]), Reverse(weight))
         });
         ranked.into_iter().map(|(_, problem)| problem).collect()
     }

@@ -549,3 +549,54 @@ fn host_that_died_long_ago_does_not_hide_a_slow_service() {
 
     assert!(headline(&mesh).starts_with("db is slow"));
 }
+
+#[test]
+fn failing_endpoint_that_callers_avoid_is_named_until_it_serves() {
+    let mut mesh = shop();
+    mesh.run(3, |mesh| mesh.call("a", "front", "c", "orders", &program_errors(1)));
+    mesh.run(30, only_b);
+    assert_eq!(headline(&mesh), "orders has a failing endpoint: its program on host c has failed its last requests");
+
+    mesh.run(1, healthy);
+    assert_eq!(headline(&mesh), "");
+}
+
+#[test]
+fn blocking_commands_do_not_explain_a_later_slowness_but_hide_no_slow_database() {
+    for (query_millis, subject) in [(1, "orders"), (700, "db")] {
+        let mut mesh = shop_with_database("orders");
+        mesh.overdue.insert("db".to_owned(), vec![3]);
+
+        for (request_millis, query_millis) in [(5, 1), (700, query_millis)] {
+            mesh.run(20, |mesh| {
+                mesh.call("a", "front", "b", "orders", &requests(20, request_millis));
+                mesh.call("b", "orders", "d", "db", &queries(20, query_millis));
+                mesh.call("b", "orders", "d", "db", &queries(1, 5_000));
+            });
+        }
+
+        assert_eq!(mesh.merged().problems[0].subject, subject);
+    }
+}
+
+#[test]
+fn caller_that_fails_on_the_client_errors_of_a_service_is_not_blamed() {
+    let mut mesh = shop();
+    mesh.run(10, |mesh| {
+        mesh.call("a", "front", "b", "orders", &program_errors(20));
+        mesh.call("b", "orders", "d", "db", &Counts { client_errors: 20, ..requests(20, 2) });
+    });
+
+    assert!(headline(&mesh).ends_with("calls to db get a client error; the cause is unknown"));
+}
+
+#[test]
+fn report_lists_the_consequences_of_the_headline() {
+    let mut mesh = shop_with_database("orders");
+    mesh.run(10, |mesh| {
+        mesh.call("a", "front", "b", "orders", &Counts { failed: 5, ..requests(20, 700) });
+        mesh.call("b", "orders", "d", "db", &queries(20, 700));
+    });
+
+    assert_eq!(mesh.merged().stats().other_problems, ["orders fails 25 % of requests: it calls db, which is slow"]);
+}

@@ -1,16 +1,22 @@
 //! Notices when the server of TCP connections responds more slowly than usual.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::clock::Clock;
 use super::usual::Usual;
 use crate::counts::Times;
 use crate::message::{Run, TcpReport};
+use crate::windows::MINUTE;
 
 /// Lower than for requests, because one request may wait for many queries in turn.
 const MIN_SLOWDOWN: Duration = Duration::from_millis(10);
 /// A second is slow from one slow response of this many. Handshakes and `BEGIN` stay fast while queries are slow.
 const SLOW_ONE_OF: u64 = 50;
+/// A blocking command that is repeated is overdue again within this many seconds.
+const MAX_OVERDUE_GAP: u64 = 5;
+/// No sample sees a command as overdue that blocks for just one second.
+const NEARLY_OVERDUE: Duration = Duration::from_millis(900);
 
 /// The response times within the TCP connections of a route.
 #[derive(Debug, Default)]
@@ -20,10 +26,16 @@ pub(super) struct TcpHistory {
     /// Of the last sample.
     overdue: Vec<u64>,
     second: u64,
+    /// The latest seconds with overdue responses, except those that are older than a minute.
+    overdue_seconds: Range<u64>,
 }
 
 impl TcpHistory {
     pub(super) fn add_second(&mut self, second: u64, times: Times<'_>, overdue: Vec<u64>) {
+        if overdue.iter().any(|wait| *wait <= MINUTE) || times.slower_than(NEARLY_OVERDUE) > 0 {
+            self.overdue_seconds = second - self.overdue_for(second)..second;
+        }
+
         self.second = second;
         self.overdue = overdue;
 
@@ -37,6 +49,11 @@ impl TcpHistory {
         self.usual.learn(second, times, slow);
     }
 
+    const fn overdue_for(&self, now: u64) -> u64 {
+        let Range { start, end } = self.overdue_seconds;
+        if end + MAX_OVERDUE_GAP < now { 0 } else { now - start }
+    }
+
     /// `None` if they are few.
     fn slow_responses(&self, times: Times<'_>) -> Option<u64> {
         let limit = self.usual.slow_after(MIN_SLOWDOWN)?.max(self.usual.quantile(0.99)?);
@@ -45,11 +62,11 @@ impl TcpHistory {
     }
 
     pub(super) fn report(&self, clock: Clock) -> Option<TcpReport> {
-        let is_telling = self.second == clock.own && self.usual.is_prompt();
         Some(TcpReport {
             usual_p95: self.usual.p95_micros()?,
             slow: clock.run(self.slow),
-            overdue: if is_telling { self.overdue.clone() } else { Vec::new() },
+            overdue_for: self.overdue_for(clock.own),
+            overdue: if self.second == clock.own { self.overdue.clone() } else { Vec::new() },
         })
     }
 }

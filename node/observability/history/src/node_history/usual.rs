@@ -48,7 +48,7 @@ impl Usual {
         self.quantile(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + min_slowdown))
     }
 
-    /// Whether a wait of several seconds is unusual. For long polls and blocking commands it is not.
+    /// Whether a wait of several seconds is unusual. For long polls it is not.
     pub(super) fn is_prompt(&self) -> bool {
         self.quantile(0.99).is_some_and(|usual| usual < Duration::from_secs(1))
     }
