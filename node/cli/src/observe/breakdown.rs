@@ -54,7 +54,7 @@ pub(super) async fn breakdown(
     if report.rows.is_empty() {
         warn_of_unknown(global, &query.service).await?;
         let period = duration::short(Duration::from_secs(report.seconds));
-        let message = format!("no HTTP or gRPC requests to {} in the last {period}", query.service);
+        let message = format!("no host has reported HTTP or gRPC requests to {} in the last {period}", query.service);
         return Err(Failure::new(Exit::NotFound, message, "--since 1h looks further back"));
     }
 

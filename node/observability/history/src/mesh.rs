@@ -223,6 +223,7 @@ pub struct Traffic {
     pub(crate) waiting: u64,
     /// In microseconds: the highest of its routes.
     pub(crate) usual_p95: u64,
+    pub(crate) usual_p50: u64,
 }
 
 /// The calls of one service to another.
@@ -590,6 +591,7 @@ impl Traffic {
             tcp: route.tcp.take().map(|tcp| TcpReport { slow: tcp.slow.map(past), ..tcp }),
             last_response: route.last_response.min(now),
             usual_p95: route.usual_p95,
+            usual_p50: route.usual_p50,
         }
     }
 
@@ -600,6 +602,7 @@ impl Traffic {
         self.waiting = self.waiting.saturating_add(other.waiting);
         self.last = self.last.max(other.last);
         self.usual_p95 = self.usual_p95.max(other.usual_p95);
+        self.usual_p50 = self.usual_p50.max(other.usual_p50);
         Run::merge(&mut self.failing, other.failing);
         Run::merge(&mut self.refused, other.refused);
         Run::merge(&mut self.slow, other.slow);

@@ -321,6 +321,9 @@ pub struct RouteReport {
     /// Requests that wait for their response now, without long polls.
     #[prost(uint64, tag = "22")]
     pub waiting: u64,
+    /// Usual median of the latency in microseconds; 0 if unknown.
+    #[prost(uint64, tag = "23")]
+    pub usual_p50: u64,
 }
 
 /// How fast the server of TCP connections responds.

@@ -15,7 +15,7 @@ use self::clock::Clock;
 pub use self::endpoint::EndpointHistory;
 use self::route::RouteHistory;
 pub use self::route::Sample;
-pub(crate) use self::route::{INCIDENT_SECONDS, MIN_SLOWDOWN, TIMEOUTS_ONE_OF};
+pub(crate) use self::route::{INCIDENT_SECONDS, MIN_SLOWDOWN, TIMEOUTS_ONE_OF, has_slow_median};
 use crate::Counts;
 use crate::counts::Periods;
 use crate::message::{

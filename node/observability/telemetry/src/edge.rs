@@ -255,10 +255,12 @@ impl Edge {
             self.on_request(method, status, record.endpoint.is_some(), record.latency());
             self.results[result as usize].fetch_add(1, Relaxed);
 
-            if result == CallResult::Served && status >= 400 {
-                self.client_errors.fetch_add(1, Relaxed);
-            }
-            if self.longest_served.has_left_early(record, result) {
+            if result == CallResult::Served {
+                self.longest_served.on_served(record);
+                if status >= 400 {
+                    self.client_errors.fetch_add(1, Relaxed);
+                }
+            } else if result == CallResult::Abandoned && self.longest_served.has_left_early(record) {
                 self.left_early.fetch_add(1, Relaxed);
             }
         } else if result == CallResult::Failed {

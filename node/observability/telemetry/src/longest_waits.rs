@@ -1,49 +1,98 @@
 //! Tells clients that time out from those that leave early: the latter have waited less than others did for their response.
 
 use std::hash::BuildHasher as _;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
+use parking_lot::Mutex;
 
-use crate::call_result::CallResult;
 use crate::{RequestRecord, path_group};
 
-/// Groups of paths are hashed to this many slots, so that one slow path hides few timeouts of others.
-const SLOTS: usize = 32;
-/// No timeout is shorter, and equal timeouts differ by less.
+/// Maximum number of path groups of an edge: those with the longest requests.
+const MAX_PATHS: usize = 8;
+/// A client that leaves sooner has changed its mind.
+const MIN_TIMEOUT: Duration = Duration::from_millis(25);
+/// Equal timeouts differ by less than this.
 const TOLERANCE: Duration = Duration::from_millis(25);
+/// From this wait on, a few slow responses are no excuse: the mean of the path must be a quarter of it.
+const LONG_WAIT: Duration = Duration::from_millis(500);
 
-/// The longest served requests of an edge in milliseconds: of this minute, and of the last one with traffic.
+/// The paths of an edge that have served slow requests in this minute, or in the last one with traffic.
 #[derive(Debug, Default)]
-pub(crate) struct LongestWaits([[AtomicU32; 2]; SLOTS]);
+pub(crate) struct LongestWaits {
+    paths: Mutex<Vec<SlowPath>>,
+    /// Spares fast requests the lock.
+    has_long_waits: AtomicBool,
+}
+
+#[derive(Debug)]
+struct SlowPath {
+    hash: u64,
+    /// Of this minute and of the last one.
+    longest: [Duration; 2],
+    /// Both are halved each minute.
+    served: u32,
+    total: Duration,
+}
+
+impl SlowPath {
+    fn longest(&self) -> Duration {
+        self.longest[0].max(self.longest[1])
+    }
+
+    fn excuses(&self, wait: Duration) -> bool {
+        wait + TOLERANCE <= self.longest() && (wait < LONG_WAIT || wait / 4 <= self.total / self.served.max(1))
+    }
+}
 
 impl LongestWaits {
-    /// Learns from a served request, and judges an abandoned one.
     #[inline]
-    pub(crate) fn has_left_early(&self, record: &RequestRecord, result: CallResult) -> bool {
-        if record.duration <= TOLERANCE {
-            return result == CallResult::Abandoned;
+    pub(crate) fn on_served(&self, record: &RequestRecord) {
+        if record.duration > MIN_TIMEOUT + TOLERANCE || self.has_long_waits.load(Relaxed) {
+            self.add(hash(record), record.duration);
+        }
+    }
+
+    fn add(&self, hash: u64, duration: Duration) {
+        let mut paths = self.paths.lock();
+        if let Some(path) = paths.iter_mut().find(|path| path.hash == hash) {
+            path.longest[0] = path.longest[0].max(duration);
+            path.served = path.served.saturating_add(1);
+            path.total = path.total.saturating_add(duration);
+        } else if duration > MIN_TIMEOUT {
+            paths.push(SlowPath { hash, longest: [duration, Duration::ZERO], served: 1, total: duration });
+            paths.sort_by_key(|path| std::cmp::Reverse(path.longest()));
+            paths.truncate(MAX_PATHS);
         }
 
-        #[allow(clippy::cast_possible_truncation, reason = "any bits do")]
-        let slot = path_group::hash(FixedState::default().build_hasher(), record.path()) as usize % SLOTS;
-        let [current, last] = &self.0[slot];
-        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-
-        if result == CallResult::Served {
-            current.fetch_max(millis(record.duration), Relaxed);
+        if duration >= LONG_WAIT {
+            self.has_long_waits.store(true, Relaxed);
         }
-        result == CallResult::Abandoned
-            && millis(record.duration + TOLERANCE) <= current.load(Relaxed).max(last.load(Relaxed))
+    }
+
+    pub(crate) fn has_left_early(&self, abandoned: &RequestRecord) -> bool {
+        let hash = hash(abandoned);
+        abandoned.duration <= MIN_TIMEOUT
+            || self.paths.lock().iter().any(|path| path.hash == hash && path.excuses(abandoned.duration))
     }
 
     pub(crate) fn begin_minute(&self) {
-        for [current, last] in &self.0 {
-            last.store(current.swap(0, Relaxed), Relaxed);
+        let mut paths = self.paths.lock();
+        for path in paths.iter_mut() {
+            path.longest = [Duration::ZERO, path.longest[0]];
+            path.served /= 2;
+            path.total /= 2;
         }
+
+        paths.retain(|path| path.longest() > MIN_TIMEOUT);
+        self.has_long_waits.store(paths.iter().any(|path| path.longest() >= LONG_WAIT), Relaxed);
     }
+}
+
+fn hash(record: &RequestRecord) -> u64 {
+    path_group::hash(FixedState::default().build_hasher(), record.path())
 }
 
 #[cfg(test)]
@@ -51,18 +100,28 @@ mod tests {
     use super::*;
     use crate::record::testing::record;
 
+    fn request(path: &'static str, millis: u64) -> RequestRecord {
+        RequestRecord { target: path.into(), duration: Duration::from_millis(millis), ..record() }
+    }
+
+    #[test]
+    fn one_patient_client_hides_no_timeouts_of_a_fast_path() {
+        let waits = LongestWaits::default();
+        waits.on_served(&request("/cart", 2_500));
+        for _ in 0..20 {
+            waits.on_served(&request("/cart", 5));
+        }
+
+        assert!(!waits.has_left_early(&request("/cart", 1_000)));
+    }
+
     #[test]
     fn client_leaves_early_if_its_path_has_lately_served_longer_requests() {
         let waits = LongestWaits::default();
-        let request = |path: &'static str, millis| RequestRecord {
-            target: path.into(),
-            duration: Duration::from_millis(millis),
-            ..record()
-        };
-        let is_early = |path, millis| waits.has_left_early(&request(path, millis), CallResult::Abandoned);
+        let is_early = |path, millis| waits.has_left_early(&request(path, millis));
         assert!(is_early("/news/1", 5) && !is_early("/news/1", 3_000));
 
-        waits.has_left_early(&request("/news/2", 5_000), CallResult::Served);
+        waits.on_served(&request("/news/2", 5_000));
         assert!(is_early("/news/1", 3_000) && !is_early("/news/1", 6_000) && !is_early("/cart", 3_000));
 
         for is_remembered in [true, false] {

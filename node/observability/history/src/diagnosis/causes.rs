@@ -144,7 +144,8 @@ impl Diagnosis<'_> {
         }
 
         let mut up = health.service.endpoints.keys().filter(|id| !self.outages.contains_key(&*id.node));
-        up.all(|id| self.mesh.program(health.name, id).is_some()).then(|| between_hosts(health, since))
+        let is_comparable = health.traffic.recent.slow > 0 && up.all(|id| self.mesh.program(health.name, id).is_some());
+        is_comparable.then(|| between_hosts(health, since))
     }
 
     /// Empty unless the programs account for half of the requests that callers have waited for.

@@ -8,7 +8,7 @@ use super::problem::{Cause, Dependency, Evidence, Finding, Symptom};
 use super::symptoms::{ONSET_SECONDS, TcpDelay, tcp_delay};
 use crate::mesh::{Call, Traffic};
 use crate::message::{Pair, Run, UNKNOWN};
-use crate::node_history::MIN_SLOWDOWN;
+use crate::node_history::{MIN_SLOWDOWN, has_slow_median};
 use crate::windows::RECENT;
 
 /// A called service must account for at least one of this many parts of the harm.
@@ -175,6 +175,10 @@ impl<'m> Diagnosis<'m> {
             return Some(slow(Symptom::Slowness, since.unwrap_or(harm.since)));
         }
 
+        if median_delay(traffic) >= Some(needed) {
+            return Some(slow(Symptom::Slowness, harm.since));
+        }
+
         if let Some(delay) = tcp_delay(traffic, harm.since, now)
             && harm.is_explained_by_tcp(&delay)
             && !harm.is_preceded_by_waits(traffic, now)
@@ -187,4 +191,11 @@ impl<'m> Diagnosis<'m> {
         let last = traffic.last_response;
         (is_waiting && last.abs_diff(harm.since) <= MAX_LAG && last + MAX_LAG < now).then(|| silent(last))
     }
+}
+
+/// The delay of all recent requests, if their median is slow. Rare long requests, such as reports, put the usual p95 out of reach.
+fn median_delay(traffic: &Traffic) -> Option<Duration> {
+    let usual = Duration::from_micros(traffic.usual_p50);
+    let is_slow = !usual.is_zero() && has_slow_median(&traffic.recent, usual);
+    is_slow.then(|| traffic.recent.latencies().excess(usual))
 }

@@ -600,3 +600,18 @@ fn report_lists_the_consequences_of_the_headline() {
 
     assert_eq!(mesh.merged().stats().other_problems, ["orders fails 25 % of requests: it calls db, which is slow"]);
 }
+
+#[test]
+fn chain_is_followed_through_a_service_with_some_long_requests() {
+    let mut mesh = Simulation::new(&[("a", &["front"]), ("b", &["orders"]), ("d", &["db"])]);
+    for millis in [5, 500] {
+        mesh.run(30, |mesh| {
+            mesh.call("a", UNKNOWN, "a", "front", &requests(21, millis));
+            mesh.call("a", "front", "b", "orders", &requests(20, millis));
+            mesh.call("a", "front", "b", "orders", &requests(2, 1_500));
+            mesh.call("b", "orders", "d", "db", &requests(20, millis));
+        });
+    }
+
+    assert!(headline(&mesh).starts_with("db is slow"));
+}

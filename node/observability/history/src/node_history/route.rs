@@ -6,7 +6,7 @@ use starling_proto::Protocol;
 
 use super::clock::Clock;
 use super::tcp::TcpHistory;
-use super::usual::Usual;
+use super::usual::{Usual, slow_after};
 use crate::counts::{Counts, Periods};
 use crate::message::{RouteId, RouteReport, Run};
 use crate::windows::{BUCKET, MINUTE, RECENT};
@@ -64,6 +64,8 @@ pub(super) struct RouteHistory {
     failing: Run,
     refused: Run,
     slow: Run,
+    /// Buckets whose median was slow, whatever the usual p95 is.
+    slow_median: Run,
     over_quota: Run,
     timeouts: Run,
     /// Runs of failures and timeouts. The latest one is last.
@@ -159,8 +161,12 @@ impl RouteHistory {
         // A called node counts no timeouts, but must not learn their times either.
         let timed_out = counts.timed_out.max(self.late(&counts).min(counts.cancelled));
         if counts.share(counts.unsuccessful()) < 0.5 && timed_out * TIMEOUTS_ONE_OF < counts.requests {
-            let slow = (counts.slow * 20 >= counts.requests).then_some(self.slow);
-            self.usual.learn(second, counts.latencies(), slow);
+            if self.usual.quantile(0.5).is_some_and(|usual| has_slow_median(&counts, usual)) {
+                self.slow_median.hit(second, counts.requests);
+            }
+
+            let slow = if counts.slow * 20 >= counts.requests { self.slow } else { self.slow_median };
+            self.usual.learn(second, counts.latencies(), Some(slow));
         }
         Some(counts)
     }
@@ -202,7 +208,8 @@ impl RouteHistory {
             incidents: incidents.filter_map(|run| clock.run(*run)).collect(),
             tcp: self.tcp.report(clock),
             last_response: clock.to_other(self.last_response),
-            usual_p95: self.usual.p95_micros().unwrap_or(0),
+            usual_p95: self.usual.micros(0.95).unwrap_or(0),
+            usual_p50: self.usual.micros(0.5).unwrap_or(0),
             ..RouteReport::default()
         }
     }
@@ -214,4 +221,8 @@ impl RouteHistory {
     pub(super) fn memory(&self) -> usize {
         ROUTE_BYTES + self.seconds.memory() + self.buckets.memory()
     }
+}
+
+pub(crate) fn has_slow_median(counts: &Counts, usual: Duration) -> bool {
+    counts.quantile(0.5) > Some(slow_after(usual, MIN_SLOWDOWN))
 }

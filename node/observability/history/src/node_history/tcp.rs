@@ -63,7 +63,7 @@ impl TcpHistory {
 
     pub(super) fn report(&self, clock: Clock) -> Option<TcpReport> {
         Some(TcpReport {
-            usual_p95: self.usual.p95_micros()?,
+            usual_p95: self.usual.micros(0.95)?,
             slow: clock.run(self.slow),
             overdue_for: self.overdue_for(clock.own),
             overdue: if self.second == clock.own { self.overdue.clone() } else { Vec::new() },

@@ -6,7 +6,7 @@ use crate::counts::{Counts, Times, add_pairs};
 use crate::message::Run;
 use crate::windows::BUCKET;
 
-/// A time is slow from this many times the usual p95.
+/// A time is slow from this many times the usual one.
 const SLOW_FACTOR: u32 = 3;
 /// Number of samples from which the usual time is known.
 const MIN_SAMPLES: u64 = 30;
@@ -39,17 +39,21 @@ impl Usual {
         if times.samples() < MIN_SAMPLES { None } else { times.quantile(q) }
     }
 
-    pub(super) fn p95_micros(&self) -> Option<u64> {
-        self.quantile(0.95)?.as_micros().try_into().ok()
+    pub(super) fn micros(&self, q: f64) -> Option<u64> {
+        self.quantile(q)?.as_micros().try_into().ok()
     }
 
     /// Times above this one are slow.
     pub(super) fn slow_after(&self, min_slowdown: Duration) -> Option<Duration> {
-        self.quantile(0.95).map(|usual| (usual * SLOW_FACTOR).max(usual + min_slowdown))
+        self.quantile(0.95).map(|usual| slow_after(usual, min_slowdown))
     }
 
     /// Whether a wait of several seconds is unusual. For long polls it is not.
     pub(super) fn is_prompt(&self) -> bool {
         self.quantile(0.99).is_some_and(|usual| usual < Duration::from_secs(1))
     }
+}
+
+pub(super) fn slow_after(usual: Duration, min_slowdown: Duration) -> Duration {
+    (usual * SLOW_FACTOR).max(usual + min_slowdown)
 }
