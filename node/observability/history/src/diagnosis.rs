@@ -29,6 +29,9 @@ use crate::EndpointId;
 use crate::mesh::{Call, Mesh};
 use crate::message::{EventKind, FailedAttempts, Pair};
 
+/// Breakers are reported at once, but the failed calls that may explain them only after the next tick.
+const MIN_EJECTION_SECONDS: u64 = 2;
+
 /// The mesh, with the indexes that the rules need.
 pub struct Diagnosis<'m> {
     mesh: &'m Mesh,
@@ -56,7 +59,7 @@ impl<'m> Diagnosis<'m> {
                 attempts.entry((&*failed.service, &*failed.node)).or_default().push((&**caller, failed));
             }
 
-            for ejection in &state.ejections {
+            for ejection in state.ejections.iter().filter(|ejection| ejection.seconds >= MIN_EJECTION_SECONDS) {
                 let since = ejections.entry((&*ejection.service, &*ejection.endpoint)).or_insert(mesh.now);
                 *since = mesh.now.saturating_sub(ejection.seconds).min(*since);
             }

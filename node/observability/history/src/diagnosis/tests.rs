@@ -400,6 +400,9 @@ fn ended_outage_stays_listed_beside_later_failures() {
 fn ejected_endpoint_is_named_although_it_gets_no_requests() {
     let mut mesh = shop();
     let ejection = Ejection { service: "orders".to_owned(), endpoint: "c".to_owned(), seconds: 10 };
+    mesh.ejections.insert("d".to_owned(), vec![Ejection { seconds: 0, ..ejection.clone() }]);
+    assert_eq!(mesh.merged().problems, [], "its cause is not known yet");
+
     mesh.ejections.insert("d".to_owned(), vec![ejection]);
 
     let headline =
@@ -614,4 +617,16 @@ fn chain_is_followed_through_a_service_with_some_long_requests() {
     }
 
     assert!(headline(&mesh).starts_with("db is slow"));
+}
+
+#[test]
+fn minor_slowdown_does_not_hide_a_later_one() {
+    let mut mesh = shop();
+    mesh.run(300, |mesh| {
+        only_b(mesh);
+        mesh.call("a", "front", "b", "orders", &requests(3, 2_000));
+    });
+    mesh.run(10, |mesh| mesh.call("a", "front", "b", "orders", &requests(20, 500)));
+
+    assert!(headline(&mesh).starts_with("orders is slow"));
 }

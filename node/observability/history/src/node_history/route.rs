@@ -64,8 +64,6 @@ pub(super) struct RouteHistory {
     failing: Run,
     refused: Run,
     slow: Run,
-    /// Buckets whose median was slow, whatever the usual p95 is.
-    slow_median: Run,
     over_quota: Run,
     timeouts: Run,
     /// Runs of failures and timeouts. The latest one is last.
@@ -161,12 +159,9 @@ impl RouteHistory {
         // A called node counts no timeouts, but must not learn their times either.
         let timed_out = counts.timed_out.max(self.late(&counts).min(counts.cancelled));
         if counts.share(counts.unsuccessful()) < 0.5 && timed_out * TIMEOUTS_ONE_OF < counts.requests {
-            if self.usual.quantile(0.5).is_some_and(|usual| has_slow_median(&counts, usual)) {
-                self.slow_median.hit(second, counts.requests);
-            }
-
-            let slow = if counts.slow * 20 >= counts.requests { self.slow } else { self.slow_median };
-            self.usual.learn(second, counts.latencies(), Some(slow));
+            let is_slow = counts.slow * 20 >= counts.requests
+                || self.usual.quantile(0.5).is_some_and(|usual| has_slow_median(&counts, usual));
+            self.usual.learn(second, counts.latencies(), is_slow);
         }
         Some(counts)
     }

@@ -45,8 +45,8 @@ impl TcpHistory {
     }
 
     pub(super) fn close_bucket(&mut self, second: u64, times: Times<'_>) {
-        let slow = self.slow_responses(times).map(|_| self.slow);
-        self.usual.learn(second, times, slow);
+        let is_slow = self.slow_responses(times).is_some();
+        self.usual.learn(second, times, is_slow);
     }
 
     const fn overdue_for(&self, now: u64) -> u64 {

@@ -17,25 +17,29 @@ const HALF_LIFE: u64 = 60;
 
 /// A histogram of the buckets without an incident.
 #[derive(Debug, Default)]
-pub(super) struct Usual(Vec<u64>);
+pub(super) struct Usual {
+    histogram: Vec<u64>,
+    slow_buckets: Run,
+}
 
 impl Usual {
-    /// Adds the bucket that ends at `second`, unless it is part of a `slow` run that began lately.
-    pub(super) fn learn(&mut self, second: u64, times: Times<'_>, slow: Option<Run>) {
-        let number = second / BUCKET;
-        if slow.is_some_and(|run| run.last / BUCKET == number && run.first + MAX_SLOW_SECONDS >= second && run.hits > 0)
-        {
-            return;
+    /// Adds the bucket that ends at `second`. Slow ones count only once they have lasted.
+    pub(super) fn learn(&mut self, second: u64, times: Times<'_>, is_slow: bool) {
+        if is_slow {
+            self.slow_buckets.hit(second, 1);
+            if self.slow_buckets.first + MAX_SLOW_SECONDS >= second {
+                return;
+            }
         }
 
-        if number.is_multiple_of(HALF_LIFE) && Times(&self.0).samples() > 10 * MIN_SAMPLES {
-            self.0 = Counts::pairs(self.0.as_chunks().0.iter().map(|[key, count]| (*key, count / 2)));
+        if (second / BUCKET).is_multiple_of(HALF_LIFE) && Times(&self.histogram).samples() > 10 * MIN_SAMPLES {
+            self.histogram = Counts::pairs(self.histogram.as_chunks().0.iter().map(|[key, count]| (*key, count / 2)));
         }
-        add_pairs(&mut self.0, times.0);
+        add_pairs(&mut self.histogram, times.0);
     }
 
     pub(super) fn quantile(&self, q: f64) -> Option<Duration> {
-        let times = Times(&self.0);
+        let times = Times(&self.histogram);
         if times.samples() < MIN_SAMPLES { None } else { times.quantile(q) }
     }
 
