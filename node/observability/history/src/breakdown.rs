@@ -110,11 +110,11 @@ mod tests {
 
     #[test]
     fn request_that_both_nodes_report_counts_once() {
-        let rate = |tables: &[_]| BreakdownReport::new(Dimension::Path, tables, Vec::new()).rows[0].traffic.rate;
+        let count = |tables: &[_]| BreakdownReport::new(Dimension::Path, tables, Vec::new()).rows[0].traffic.requests;
 
         assert_eq!(
-            [rate(&[table(false, 10), table(false, 20), table(true, 30)]), rate(&[table(true, 20)])],
-            [3.0, 2.0]
+            [count(&[table(false, 10), table(false, 20), table(true, 30)]), count(&[table(true, 20)])],
+            [30, 20]
         );
     }
 

@@ -1,144 +1,30 @@
 //! The reports of all members, merged: calls by pair of services, endpoints and events.
 
+mod catalog;
+mod traffic;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use starling_proto::{ErrorCode, Protocol, ServicePattern};
+use starling_proto::Protocol;
 
+pub use self::catalog::{Catalog, Endpoint, InjectedFault, Member, MemberState, Service};
+use self::traffic::complete_released_route;
+pub use self::traffic::{Traffic, add_unreported};
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::problem::{DEGRADED_SHARE, FAILING_SHARE, MeshProblem, Severity};
-use crate::message::{
-    Ejection, Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, Run, TcpReport, UNKNOWN,
-};
+use crate::diagnosis::problem::{MeshProblem, Severity};
+use crate::message::{Ejection, Event, EventKind, FailedAttempts, Instance, OTHER, Pair, Report, RouteReport, UNKNOWN};
 use crate::traffic_stats::TrafficStats;
-use crate::windows::RECENT;
-use crate::{Counts, EndpointId, states};
+use crate::{EndpointId, states};
 
 /// Maximum number of events of the mesh: the newest.
 const MAX_EVENTS: usize = 5_000;
 const MAX_OTHER_PROBLEMS: usize = 5;
-/// Maximum number of incidents, and of overdue connections, that are taken from one route.
-const MAX_LIST_LENGTH: usize = 64;
 /// Openings of circuit breakers for one endpoint within this time are one event, in milliseconds.
 const BREAKER_EVENT_INTERVAL: u64 = 60_000;
-
-/// Members and services, as a node knows them from gossip.
-#[derive(Debug, Clone, Default)]
-pub struct Catalog {
-    /// Trust domain.
-    pub mesh: String,
-    /// Name of this node.
-    pub node: String,
-    /// Service names resolve on this host. `None` before the first test lookup, or without a DNS server.
-    pub is_captured: Option<bool>,
-    /// Members by name.
-    pub members: BTreeMap<String, Member>,
-    /// Services by name.
-    pub services: BTreeMap<String, Service>,
-    /// The faults that are injected now.
-    pub faults: Vec<InjectedFault>,
-}
-
-/// A running fault of `starling chaos`.
-#[derive(Debug, Clone, Default)]
-pub struct InjectedFault {
-    /// Namespace and name.
-    pub name: String,
-    /// Such as `delay 500ms`.
-    pub effect: String,
-    /// The services whose requests it may hit.
-    pub services: BTreeSet<String>,
-    /// Their callers; empty for all.
-    pub callers: Vec<ServicePattern>,
-    /// It delays or holds requests.
-    pub delays: bool,
-    /// It aborts or resets requests.
-    pub aborts: bool,
-    /// For a fault of links: the side of each host.
-    pub sides: BTreeMap<String, usize>,
-}
-
-states! {
-    /// The state of a member in a report.
-    pub enum MemberState {
-        /// Responds to probes.
-        Alive = "alive",
-        /// Has missed a probe.
-        Suspect = "suspect",
-        /// Declared down by the failure detector.
-        Down = "down",
-        /// Has left the mesh.
-        Left = "left",
-        /// Removed from the member list. Only `members --watch` reports this.
-        Forgotten = "forgotten",
-    }
-}
-
-impl MemberState {
-    /// Alive or suspect.
-    pub const fn is_up(&self) -> bool {
-        matches!(self, Self::Alive | Self::Suspect)
-    }
-}
-
-/// A member of the mesh.
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct Member {
-    /// Zone; empty if unset.
-    pub zone: String,
-    /// State in the view of this node.
-    pub state: MemberState,
-    /// When this node saw it enter that state, in Unix seconds.
-    pub since: u64,
-    /// IP address.
-    pub address: String,
-    /// Software version.
-    pub version: String,
-    /// CPU usage of its host, 0 to 1.
-    pub load: f64,
-    /// End of its certificate in Unix seconds; 0 if unknown.
-    pub certificate: u64,
-    /// The member fails and returns repeatedly.
-    pub flapping: bool,
-}
-
-impl Member {
-    /// Whether the member has failed. A member that left has not.
-    pub fn is_down(&self) -> bool {
-        self.state == MemberState::Down
-    }
-}
-
-/// A service of the catalog.
-#[derive(Debug, Clone, Default)]
-pub struct Service {
-    /// Protocol, such as `http`.
-    pub protocol: String,
-    /// Port that clients use.
-    pub port: u16,
-    /// All ports of all instances.
-    pub endpoints: BTreeMap<EndpointId, Endpoint>,
-    /// The label `version` of the endpoints that have one.
-    pub versions: BTreeMap<EndpointId, String>,
-}
-
-/// An endpoint, as this node sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Endpoint {
-    /// The endpoint can get requests.
-    Ready,
-    /// The program fails the health check, or accepts no connections.
-    Unhealthy,
-    /// The program responds, but does not pass its strict health check.
-    Standby,
-    /// The instance or its node drains.
-    Draining,
-    /// The node is down.
-    Down,
-}
 
 /// The report of a member.
 #[derive(Debug, Clone)]
@@ -198,32 +84,6 @@ pub struct Mesh {
     pub is_partial: bool,
     /// Worst first.
     pub(crate) problems: Vec<MeshProblem>,
-}
-
-/// Traffic with its symptoms.
-#[derive(Debug, Clone, Default)]
-pub struct Traffic {
-    pub(crate) recent: Counts,
-    /// Counts in the window of the query.
-    pub window: Counts,
-    /// Requests and connections that are open now.
-    pub open: u64,
-    /// Time of the last traffic, in Unix seconds.
-    pub last: u64,
-    pub(crate) failing: Option<Run>,
-    /// The latest period of refusals.
-    pub refused: Option<Run>,
-    pub(crate) slow: Option<Run>,
-    pub(crate) over_quota: Option<Run>,
-    pub(crate) timeouts: Option<Run>,
-    /// Those of several routes may overlap.
-    pub(crate) incidents: Vec<Run>,
-    pub(crate) tcp: Option<TcpReport>,
-    pub(crate) last_response: u64,
-    pub(crate) waiting: u64,
-    /// In microseconds: the highest of its routes.
-    pub(crate) usual_p95: u64,
-    pub(crate) usual_p50: u64,
 }
 
 /// The calls of one service to another.
@@ -545,142 +405,6 @@ fn set_if_known(text: &mut String, reported: String) {
     }
 }
 
-/// Released nodes report no runs of timeouts and of quota refusals, so the recent counts stand in for them.
-fn complete_released_route(route: &mut RouteReport) {
-    let last = route.last;
-    let run =
-        |calls: u64| Run { first: last.saturating_sub(RECENT), last, hits: calls.min(RECENT), calls, is_active: true };
-
-    if route.recent.over_quota() > 0 {
-        route.over_quota.get_or_insert(run(route.recent.over_quota()));
-    }
-
-    // Fewer than a third may be long polls.
-    let Counts { requests, cancelled, abandoned, .. } = route.recent;
-    if cancelled > abandoned && cancelled.saturating_mul(3) >= requests {
-        route.timeouts = Some(run(cancelled));
-        route.recent.timed_out = cancelled;
-        route.window.timed_out = route.window.cancelled;
-    }
-
-    route.recent.count_cancelled_as_abandoned();
-    route.window.count_cancelled_as_abandoned();
-}
-
-impl Traffic {
-    fn take(route: &mut RouteReport, now: u64) -> Self {
-        let past = |run: Run| Run { first: run.first.min(now), last: run.last.min(now), ..run };
-
-        // Released nodes report only their latest failures.
-        if route.incidents.is_empty() {
-            route.incidents.extend(route.failing);
-        }
-
-        Self {
-            recent: std::mem::take(&mut route.recent),
-            window: std::mem::take(&mut route.window),
-            open: route.open,
-            waiting: route.waiting,
-            last: route.last.min(now),
-            failing: route.failing.map(past),
-            refused: route.refused.map(past),
-            slow: route.slow.map(past),
-            over_quota: route.over_quota.map(past),
-            timeouts: route.timeouts.map(past),
-            incidents: route.incidents.drain(..).take(MAX_LIST_LENGTH).map(past).collect(),
-            tcp: route.tcp.take().map(|tcp| TcpReport { slow: tcp.slow.map(past), ..tcp }),
-            last_response: route.last_response.min(now),
-            usual_p95: route.usual_p95,
-            usual_p50: route.usual_p50,
-        }
-    }
-
-    fn add(&mut self, other: &Self) {
-        self.recent.add(&other.recent);
-        self.window.add(&other.window);
-        self.open = self.open.saturating_add(other.open);
-        self.waiting = self.waiting.saturating_add(other.waiting);
-        self.last = self.last.max(other.last);
-        self.usual_p95 = self.usual_p95.max(other.usual_p95);
-        self.usual_p50 = self.usual_p50.max(other.usual_p50);
-        Run::merge(&mut self.failing, other.failing);
-        Run::merge(&mut self.refused, other.refused);
-        Run::merge(&mut self.slow, other.slow);
-        Run::merge(&mut self.over_quota, other.over_quota);
-        Run::merge(&mut self.timeouts, other.timeouts);
-        self.incidents.extend(&other.incidents);
-        self.last_response = self.last_response.max(other.last_response);
-
-        if let Some(other) = &other.tcp {
-            let tcp = self.tcp.get_or_insert_default();
-            tcp.usual_p95 = tcp.usual_p95.max(other.usual_p95);
-            tcp.overdue_for = tcp.overdue_for.max(other.overdue_for);
-            tcp.overdue.extend(other.overdue.iter().take(MAX_LIST_LENGTH));
-            Run::merge(&mut tcp.slow, other.slow);
-        }
-    }
-
-    /// Adds the calls of nodes that did not report, from what the called nodes have received.
-    fn complete(&mut self, received: &Self, has_no_caller: bool) {
-        add_unreported(&mut self.recent, &received.recent);
-        add_unreported(&mut self.window, &received.window);
-        (self.open, self.last) = (self.open.max(received.open), self.last.max(received.last));
-        if has_no_caller {
-            let Self { failing, refused, slow, usual_p95, .. } = *received;
-            (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
-            self.over_quota = received.over_quota;
-            self.incidents.clone_from(&received.incidents);
-        }
-    }
-
-    /// Released nodes measure no response times, but the nodes that they call may.
-    fn add_response_times(&mut self, received: Self) {
-        if self.tcp.is_none() && self.window.response_times.is_empty() {
-            self.tcp = received.tcp;
-            self.recent.response_times = received.recent.response_times;
-            self.window.response_times = received.window.response_times;
-        }
-    }
-
-    /// The total time by which the recent requests have exceeded the usual p95.
-    pub(crate) fn delay(&self) -> Duration {
-        self.recent.latencies().excess(Duration::from_micros(self.usual_p95))
-    }
-
-    /// Severity of the failures, timeouts and refusals in the window.
-    pub fn severity(&self) -> Severity {
-        match self.window.share(self.window.losses()) {
-            FAILING_SHARE.. => Severity::Failing,
-            _ if self.window.refused() > 0 || self.window.over_quota() > 0 => Severity::Refused,
-            DEGRADED_SHARE.. => Severity::Degraded,
-            _ => Severity::Ok,
-        }
-    }
-
-    /// Rates and percentiles for a window of `seconds`.
-    pub fn stats(&self, seconds: u64) -> TrafficStats {
-        TrafficStats { open: self.open, ..TrafficStats::new(&self.window, seconds) }
-    }
-}
-
-/// Completes the calls of a pair if some callers may be missing. Callers know the result after retries, so their figures
-/// count. The called nodes only add the first attempts that no caller has reported.
-pub fn add_unreported(sent: &mut Counts, received: &Counts) {
-    let first = |attempts: u64| attempts.saturating_sub(received.retries);
-    let (requests, connections) = (first(received.requests), first(received.connections));
-    if sent.is_empty() {
-        let (failed, failed_connections) = (first(received.failed), first(received.failed_connections));
-        *sent = Counts { requests, failed, connections, failed_connections, ..received.clone() };
-        return;
-    }
-    (sent.requests, sent.connections) = (requests.max(sent.requests), connections.max(sent.connections));
-
-    // A refused call is not retried, so the called nodes know its result.
-    let unreported = |code: ErrorCode| (code.number().into(), received.error(code).saturating_sub(sent.error(code)));
-    let errors = Counts::pairs([ErrorCode::Denied, ErrorCode::Quota].map(unreported));
-    sent.add(&Counts { errors, ..Counts::default() });
-}
-
 /// `starling stat --mesh`, `top` and `edges`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StatsReport {
@@ -769,7 +493,10 @@ impl From<&Event> for EventReport {
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::ErrorCode;
+
     use super::*;
+    use crate::Counts;
     use crate::testing::{Simulation, errors, requests};
 
     /// `web` on a sends 10 requests to `orders` on b, of which 2 succeed only at the second attempt.

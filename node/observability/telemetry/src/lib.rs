@@ -11,6 +11,7 @@ mod counters;
 mod direct;
 mod durations;
 mod edge;
+mod edges;
 mod endpoint_traffic;
 mod exposition;
 mod longest_waits;
@@ -41,7 +42,8 @@ pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
 };
 use counters::{ErrorCounts, occurred};
-pub use edge::{Edge, EdgeKey, Edges};
+pub use edge::{Edge, EdgeKey};
+pub use edges::Edges;
 pub use endpoint_traffic::EndpointTraffic;
 use exposition::Exposition;
 pub use exposition::MetricsFormat;

@@ -434,3 +434,29 @@ impl Drop for Running {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use starling_history::Dimension;
+    use starling_proto::testing::endpoint;
+
+    use super::*;
+    use crate::record::testing::record;
+
+    #[test]
+    fn timeout_counts_for_the_instance_that_held_the_request_longest() {
+        let telemetry = Arc::new(Telemetry::try_new(None, &starling_config::Telemetry::default(), 0).unwrap());
+        let started = Instant::now().checked_sub(Duration::from_mins(1)).unwrap();
+
+        let mut observer =
+            RequestObserver::new(&telemetry, RequestRecord { status: 0, attempts: 0, ..record() }, started);
+        for number in [1, 2] {
+            observer.on_attempt(&Arc::new(endpoint("orders.shop", number)));
+        }
+        drop(observer);
+        telemetry.tick(1);
+
+        let rows = telemetry.breakdowns().report("orders.shop", false, Dimension::Instance, 1).rows;
+        assert_eq!([rows["n1"].abandoned, rows["n2"].abandoned, rows["n2"].retries], [1, 0, 1]);
+    }
+}
