@@ -9,7 +9,9 @@ import { note, panel, searchResult, segments, table, tone } from './widgets.js';
 /** @import { Breakdown, BreakdownRow, Resource } from './api.js' */
 
 const DIMENSIONS = new Map([['status', 'Status'], ['instance', 'Instance'], ['version', 'Version'], ['path', 'Path']]);
-const COLUMNS = ['Requests.number', 'Failed.number', 'Abandoned.number', 'Refused.number', 'Retries.number.optional', 'p50.number.optional', 'p99.number.optional'];
+const COLUMNS = [
+  'Requests.number', 'Failed.number', 'Abandoned.number', 'Refused.number', 'Retries.number.optional', 'p50.number.optional', 'p99.number.optional',
+];
 
 /** @param {string} service */
 export function breakdownPanel(service) {

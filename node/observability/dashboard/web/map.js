@@ -280,7 +280,8 @@ function details(page) {
 
 /** @param {Page} page */
 function problemList({ problems, mesh }) {
-  const items = problems.map((problem) => h('li', { key: `${problem.subject} ${problem.to} ${problem.severity === 'ok' && problem.since}` }, glyph(problem.severity, problem.severity),
+  const items = problems.map((problem) => h('li', { key: `${problem.subject} ${problem.to} ${problem.severity === 'ok' && problem.since}` },
+    glyph(problem.severity, problem.severity),
     h('div.line', h('a.strong', { href: problem.to }, short(`${problem.subject} ${problem.effect}`)),
       h('time.muted', { title: `since ${clock(problem.since)}` }, minute(problem.since))),
     h('p', sentence(short(problem.cause)))));
