@@ -54,13 +54,16 @@ struct RequestNames {
 }
 
 impl BreakdownRecorder {
+    /// The sums and the tables share `max_bytes`.
     pub(crate) fn new(now: u64, max_bytes: usize) -> Self {
+        let sum_bytes = max_bytes / 4;
+
         Self {
             hasher: RandomState::default(),
             buffers: Default::default(),
             sums: AtomicUsize::new(0),
-            max_sums: max_bytes / 2 / SUM_BYTES,
-            tables: Mutex::new(Breakdowns::new(now, max_bytes)),
+            max_sums: sum_bytes / SUM_BYTES,
+            tables: Mutex::new(Breakdowns::new(now, max_bytes - sum_bytes)),
         }
     }
 
