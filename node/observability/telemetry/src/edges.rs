@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn edge_is_created_once() {
         let edges = Edges::default();
-        let (web, orders) = (service("web"), service("orders"));
+        let web = service("web");
+        let orders = service("orders");
         let first = edges.edge(Direction::Outbound, Some(&web), &orders);
         assert!(Arc::ptr_eq(&first, &edges.edge(Direction::Outbound, Some(&web), &orders)));
         for (direction, src, dst) in [

@@ -62,7 +62,8 @@ impl<'m> Diagnosis<'m> {
 
 /// Why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
 fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Finding {
-    let (this, members) = (&*mesh.catalog.node, &mesh.catalog.members);
+    let this = &*mesh.catalog.node;
+    let members = &mesh.catalog.members;
     let has_expired =
         |one: &Member| one.certificate > 0 && one.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
     let expired = [this, node].into_iter().find(|name| members.get(*name).is_some_and(has_expired));

@@ -138,9 +138,11 @@ impl Traffic {
 /// count. The called nodes only add the first attempts that no caller has reported.
 pub fn add_unreported(sent: &mut Counts, received: &Counts) {
     let first = |attempts: u64| attempts.saturating_sub(received.retries);
-    let (requests, connections) = (first(received.requests), first(received.connections));
+    let requests = first(received.requests);
+    let connections = first(received.connections);
     if sent.is_empty() {
-        let (failed, failed_connections) = (first(received.failed), first(received.failed_connections));
+        let failed = first(received.failed);
+        let failed_connections = first(received.failed_connections);
         *sent = Counts { requests, failed, connections, failed_connections, ..received.clone() };
         return;
     }

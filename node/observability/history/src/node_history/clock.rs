@@ -33,7 +33,8 @@ impl Clock {
     }
 
     pub(super) fn run(self, run: Run) -> Option<Run> {
-        let (first, last) = (self.to_other(run.first), self.to_other(run.last));
+        let first = self.to_other(run.first);
+        let last = self.to_other(run.last);
         (run.hits > 0 && run.last + HOUR > self.own).then_some(Run {
             first,
             last,
