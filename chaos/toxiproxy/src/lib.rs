@@ -4,11 +4,13 @@
 //!
 //! - `api`: the HTTP server and its routes
 //! - `proxy`: the proxies, their listeners and connections
-//! - `link`: toxics, and their effect on one direction of a connection
+//! - `toxic`: the settings of a toxic
+//! - `link`: the effect of toxics on one direction of a connection
 
 mod api;
 mod link;
 mod proxy;
+mod toxic;
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Toxics, and one direction of a connection: a queue between two sockets, which they delay, cut or discard.
+//! One direction of a connection: a queue between two sockets, whose data the toxics delay, cut or discard.
 //!
 //! The toxics only decide when the front of the queue is written, so a change of toxics cannot reorder data. The API
 //! publishes a change and does not wait for any link, so a blocked connection cannot block the API.
@@ -7,13 +7,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::Error;
+use crate::toxic::{Effect, Stream, Toxic};
 
 const MAX_CHUNK_BYTES: usize = 32 << 10;
 /// Small, so that a sender feels the backpressure of `bandwidth` or of a slow receiver.
@@ -28,7 +26,7 @@ const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 /// `bandwidth` writes at least this often, in milliseconds.
 const MAX_PACING_INTERVAL_MS: usize = 100;
 
-/// The end of a whole connection, caused by a toxic.
+/// The end of a whole connection, caused by a toxic or by a peer's reset.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Abort {
     Close,
@@ -37,12 +35,13 @@ pub(crate) enum Abort {
 }
 
 /// A toxic and its state on one link.
+#[derive(Clone)]
 struct Applied {
     toxic: Toxic,
     selected: bool,
     /// Time at which the link got this version of the toxic.
     since: Instant,
-    /// Bytes written since the toxic was added.
+    /// Bytes written while the toxic acted on this link.
     written: usize,
 }
 
@@ -78,6 +77,10 @@ pub(crate) struct Link {
     /// End of the previous slice and of its pause.
     idle_since: Instant,
     source_closed: Option<Instant>,
+    /// The source ended with an error such as a reset, so its peer cannot receive either.
+    source_failed: bool,
+    /// `timeout` has discarded data.
+    has_gap: bool,
 }
 
 impl Link {
@@ -91,10 +94,13 @@ impl Link {
             slice: None,
             idle_since: Instant::now(),
             source_closed: None,
+            source_failed: false,
+            has_gap: false,
         }
     }
 
     /// Copies until `source` ends or `sink` fails. Neither ends the other direction, which may have queued data.
+    /// A `source` that fails ends the whole connection, after the data that it had sent.
     pub(crate) async fn run(
         mut self,
         mut source: impl AsyncRead + Unpin,
@@ -115,7 +121,7 @@ impl Link {
                 Step::Wait(until) => (&[][..], until.into_iter().chain(deadline).min()),
                 Step::Shutdown => {
                     sink.shutdown().await.ok();
-                    return Ok(());
+                    return if self.source_failed { Err(Abort::Close) } else { Ok(()) };
                 }
             };
             let room = self.room();
@@ -132,7 +138,10 @@ impl Link {
                         self.queue.push_back(Chunk { data, received: Instant::now(), due: None });
                         self.queued_bytes += len;
                     }
-                    _ => self.source_closed = Some(Instant::now()),
+                    end => {
+                        self.source_closed = Some(Instant::now());
+                        self.source_failed = end.is_err();
+                    }
                 },
             }
         }
@@ -153,23 +162,34 @@ impl Link {
         if toxics.clone().eq(self.toxics.iter().map(|applied| &applied.toxic)) {
             return Ok(());
         }
-        let (now, discarded) = (Instant::now(), self.discards());
-        let applied = toxics.map(|toxic| {
-            let old = self.toxics.iter().find(|old| old.toxic.name == toxic.name);
-            let (selected, since) = match old {
-                Some(old) if old.toxic == *toxic => (old.selected, old.since),
-                _ => (toxic.selects(self.connection), now),
-            };
-            Applied { toxic: toxic.clone(), selected, since, written: old.map_or(0, |old| old.written) }
+
+        let timeout_removed = self.active().any(|(effect, applied)| {
+            matches!(effect, Effect::Timeout { .. }) && toxics.clone().all(|toxic| toxic.id != applied.toxic.id)
+        });
+        if timeout_removed {
+            return Err(Abort::Close);
+        }
+
+        let now = Instant::now();
+        let applied = toxics.map(|toxic| match self.toxics.iter().find(|old| old.toxic.id == toxic.id) {
+            Some(old) if old.toxic == *toxic => old.clone(),
+            old => Applied {
+                toxic: toxic.clone(),
+                selected: toxic.selects(self.connection),
+                since: now,
+                written: old.map_or(0, |old| old.written),
+            },
         });
         self.toxics = applied.collect();
+
         self.slice = None;
         self.idle_since = now;
         if let Some(chunk) = self.queue.front_mut() {
             chunk.due = None;
         }
-        // The stream has a gap after `timeout`, and must not continue.
-        if discarded && !self.discards() { Err(Abort::Close) } else { Ok(()) }
+
+        // A stream with a gap must not continue: the receiver would misread it.
+        if self.has_gap && !self.discards() { Err(Abort::Close) } else { Ok(()) }
     }
 
     /// Bytes that may be read now.
@@ -184,7 +204,8 @@ impl Link {
 
     /// Applies `timeout`: empties the queue, and returns the time at which the connection closes.
     fn discard_until(&mut self, now: Instant) -> Result<Option<Instant>, Abort> {
-        if self.discards() {
+        if self.discards() && !self.queue.is_empty() {
+            self.has_gap = true;
             self.queue.clear();
             self.queued_bytes = 0;
         }
@@ -211,11 +232,10 @@ impl Link {
             return if reset > now { Ok(Step::Wait(Some(reset))) } else { Err(Abort::Reset) };
         }
         let (due, step) = if let Some(chunk) = self.queue.front() {
-            let slice = match self.slice {
-                Some(slice) => slice,
-                None => self.cut(chunk.data.len(), due, now)?,
-            };
-            self.slice = Some(slice);
+            if self.slice.is_none() {
+                self.slice = self.cut(chunk.data.len(), due, now)?;
+            }
+            let Some(slice) = self.slice else { return Ok(Step::Wait(None)) };
             (slice.due, Step::Write(slice.len))
         } else {
             let delays = self.active().filter_map(|(effect, _)| match effect {
@@ -243,27 +263,37 @@ impl Link {
     }
 
     /// Applies `http`, `limit_data`, `slicer` and `bandwidth` to the `len` bytes of the front chunk.
-    fn cut(&self, mut len: usize, due: Instant, now: Instant) -> Result<Slice, Abort> {
-        let (mut pause_after, mut bytes_per_ms) = (Duration::ZERO, usize::MAX);
+    /// Returns `None` while a rate of 0 holds the data.
+    fn cut(&self, mut len: usize, due: Instant, now: Instant) -> Result<Option<Slice>, Abort> {
+        let mut pause_after = Duration::ZERO;
+        let mut bytes_per_ms = usize::MAX;
         for (effect, applied) in self.active() {
             match effect {
                 Effect::Http { status } => return Err(Abort::Respond { status }),
                 Effect::LimitData { bytes } => len = len.min(size(bytes).saturating_sub(applied.written)),
-                Effect::Slicer { average_size: average @ 1.., size_variation, delay } => {
-                    len = len.min(size(vary(average, size_variation)).max(1));
+                Effect::Slicer { average_size, size_variation, delay } if average_size > 0 || size_variation > 0 => {
+                    let largest_slice = size(average_size).saturating_add(size(size_variation));
+                    if len > largest_slice {
+                        len = size(vary(average_size.max(0), size_variation)).max(1);
+                    }
                     pause_after += Duration::from_micros(size(delay) as u64).min(MAX_DELAY);
                 }
-                Effect::Bandwidth { rate: rate @ 1.. } => bytes_per_ms = bytes_per_ms.min(size(rate)),
+                Effect::Bandwidth { rate } => bytes_per_ms = bytes_per_ms.min(size(rate)),
                 _ => {}
             }
         }
-        len = len.min(bytes_per_ms.saturating_mul(MAX_PACING_INTERVAL_MS));
+
         if len == 0 {
             return Err(Abort::Close);
         }
+        if bytes_per_ms == 0 {
+            return Ok(None);
+        }
+
+        len = len.min(bytes_per_ms.saturating_mul(MAX_PACING_INTERVAL_MS));
         let start = due.max(self.idle_since).max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now));
         let transfer = Duration::from_nanos(len as u64 * 1_000_000 / bytes_per_ms as u64);
-        Ok(Slice { len, due: start + transfer, pause_after })
+        Ok(Some(Slice { len, due: start + transfer, pause_after }))
     }
 
     /// Removes `len` written bytes from the queue.
@@ -275,7 +305,7 @@ impl Link {
             self.idle_since = slice.due + slice.pause_after;
             self.slice = (len < slice.len).then(|| Slice { len: slice.len - len, ..slice });
         }
-        for applied in &mut self.toxics {
+        for applied in self.toxics.iter_mut().filter(|applied| applied.selected) {
             applied.written = applied.written.saturating_add(len);
         }
         let exhausted = self
@@ -299,154 +329,6 @@ fn vary(mean: i64, spread: i64) -> i64 {
     mean.saturating_add(rand::random_range(-spread..=spread))
 }
 
-/// Direction of the data that a toxic acts on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Stream {
-    /// From the client to the server.
-    Upstream,
-    /// From the server to the client.
-    Downstream,
-}
-
-/// Type and attributes of a toxic. Times are in milliseconds, and negative values act as 0.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "type", content = "attributes", rename_all = "snake_case")]
-pub(crate) enum Effect {
-    Latency {
-        latency: i64,
-        jitter: i64,
-    },
-    /// `rate` is in units of 1,000 bytes per second.
-    Bandwidth {
-        rate: i64,
-    },
-    SlowClose {
-        delay: i64,
-    },
-    Timeout {
-        timeout: i64,
-    },
-    ResetPeer {
-        timeout: i64,
-    },
-    /// `delay` is in microseconds.
-    Slicer {
-        average_size: i64,
-        size_variation: i64,
-        delay: i64,
-    },
-    LimitData {
-        bytes: i64,
-    },
-    Loss {
-        percent: f64,
-        delay: i64,
-    },
-    Http {
-        status: u16,
-    },
-}
-
-impl Effect {
-    fn with_defaults(type_name: &str) -> Result<Self, Error> {
-        Ok(match type_name {
-            "latency" => Self::Latency { latency: 0, jitter: 0 },
-            "bandwidth" => Self::Bandwidth { rate: 0 },
-            "slow_close" => Self::SlowClose { delay: 0 },
-            "timeout" => Self::Timeout { timeout: 0 },
-            "reset_peer" => Self::ResetPeer { timeout: 0 },
-            "slicer" => Self::Slicer { average_size: 0, size_variation: 0, delay: 0 },
-            "limit_data" => Self::LimitData { bytes: 0 },
-            // The minimum retransmission timeout of Linux.
-            "loss" => Self::Loss { percent: 0.0, delay: 200 },
-            "http" => Self::Http { status: 503 },
-            _ => return Err(Error::InvalidToxicType),
-        })
-    }
-
-    /// Unknown attributes are ignored.
-    fn with_attributes(self, attributes: Map<String, Value>) -> Result<Self, Error> {
-        let mut merged = json!(self);
-        for (key, value) in attributes {
-            merged["attributes"][key] = value;
-        }
-        match serde_json::from_value(merged)? {
-            Self::Loss { percent, .. } if !(0.0..=100.0).contains(&percent) => {
-                Err(Error::BadBody("percent must be from 0 to 100".into()))
-            }
-            Self::Http { status } if !(200..=599).contains(&status) => {
-                Err(Error::BadBody("status must be from 200 to 599".into()))
-            }
-            effect => Ok(effect),
-        }
-    }
-}
-
-/// Body of a request that creates or updates a toxic.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ToxicFields {
-    name: String,
-    #[serde(rename = "type")]
-    type_name: String,
-    stream: Option<String>,
-    toxicity: Option<f64>,
-    first: Option<u64>,
-    attributes: Map<String, Value>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Toxic {
-    pub(crate) name: String,
-    #[serde(flatten)]
-    pub(crate) effect: Effect,
-    stream: Stream,
-    toxicity: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first: Option<u64>,
-    /// Number of connections that the proxy had accepted when the toxic was added.
-    #[serde(skip)]
-    accepted_before: u64,
-}
-
-impl Toxic {
-    pub(crate) fn new(fields: ToxicFields, accepted_before: u64) -> Result<Self, Error> {
-        let stream_name = fields.stream.as_deref().unwrap_or("downstream");
-        let stream = match stream_name.to_ascii_lowercase().as_str() {
-            "upstream" => Stream::Upstream,
-            "downstream" => Stream::Downstream,
-            _ => return Err(Error::InvalidStream),
-        };
-        let name =
-            if fields.name.is_empty() { format!("{}_{stream_name}", fields.type_name) } else { fields.name.clone() };
-        let effect = Effect::with_defaults(&fields.type_name)?;
-        Self { name, effect, stream, toxicity: 1.0, first: None, accepted_before }.updated(fields)
-    }
-
-    /// Name, type and stream cannot change. Absent fields and attributes keep their value.
-    pub(crate) fn updated(&self, fields: ToxicFields) -> Result<Self, Error> {
-        Ok(Self {
-            effect: self.effect.with_attributes(fields.attributes)?,
-            toxicity: fields.toxicity.unwrap_or(self.toxicity),
-            first: fields.first.or(self.first),
-            ..self.clone()
-        })
-    }
-
-    /// The direction whose data triggers the toxic. For `http`, that is always the request.
-    pub(crate) fn stream(&self) -> Stream {
-        if matches!(self.effect, Effect::Http { .. }) { Stream::Upstream } else { self.stream }
-    }
-
-    /// Decides by `first` and, at random, by `toxicity`. A proxy numbers its connections from 0.
-    pub(crate) fn selects(&self, connection: u64) -> bool {
-        let position = connection.checked_sub(self.accepted_before);
-        self.first.is_none_or(|first| position.is_some_and(|position| position < first))
-            && rand::random::<f64>() < self.toxicity
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -463,6 +345,10 @@ mod tests {
         let mut fields = json!({ "type": type_name });
         fields["attributes"] = attributes;
         Toxic::new(serde_json::from_value(fields).unwrap(), 0).unwrap()
+    }
+
+    fn updated(toxic: &Toxic, fields: Value) -> Toxic {
+        toxic.updated(serde_json::from_value(fields).unwrap()).unwrap()
     }
 
     fn pattern(len: usize) -> Vec<u8> {
@@ -484,6 +370,11 @@ mod tests {
             let (toxics, receiver) = watch::channel(toxics.into());
             let link = tokio::spawn(Link::new(Stream::Downstream, 0).run(source, sink, receiver));
             Self { input, output, toxics, link, start: Instant::now() }
+        }
+
+        /// Updates the first toxic.
+        fn update(&self, fields: Value) {
+            self.toxics.send_modify(|toxics| toxics[0] = updated(&toxics[0], fields));
         }
 
         async fn send(&mut self, data: &[u8]) {
@@ -512,8 +403,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn latencies_add_up_and_overlap_between_chunks() {
         let first = toxic("latency", json!({ "latency": 300 }));
-        let mut second = first.clone();
-        second.name = "second".into();
+        let second = toxic("latency", json!({ "latency": 300 }));
         let mut rig = Rig::new([first, second]);
         rig.send(b"a").await;
         rig.expect_silence(100).await;
@@ -535,11 +425,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn jitter_above_the_latency_leaves_some_chunks_undelayed() {
+        let mut rig = Rig::new([toxic("latency", json!({ "latency": 10, "jitter": 100 }))]);
+        let mut delays = Vec::new();
+        for _ in 0..200 {
+            let sent = rig.start.elapsed().as_millis();
+            rig.send(b"a").await;
+            delays.push(rig.expect(b"a").await - sent);
+        }
+
+        delays.sort_unstable();
+        assert!(delays[20] == 0 && (60..=110).contains(&delays[199]), "{delays:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn changed_latency_applies_to_queued_data() {
         let mut rig = Rig::new([toxic("latency", json!({ "latency": HOUR_MS }))]);
         rig.send(b"a").await;
         rig.expect_silence(100).await;
-        rig.toxics.send_replace(vec![toxic("latency", json!({ "latency": 250 }))]);
+        rig.update(json!({ "attributes": { "latency": 250 } }));
         assert_eq!(rig.expect(b"a").await, 250);
     }
 
@@ -549,6 +453,63 @@ mod tests {
         rig.expect_silence(1000).await;
         rig.send(&vec![7; 30_000]).await;
         assert_eq!((rig.expect(&[7; 1000]).await, rig.expect(&vec![7; 29_000]).await), (1100, 4000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_of_zero_holds_data_and_the_close_until_it_is_removed() {
+        for attributes in [json!({ "rate": 0 }), json!({ "rate": -1 }), json!({})] {
+            let mut rig = Rig::new([toxic("bandwidth", attributes), toxic("bandwidth", json!({ "rate": 10 }))]);
+            rig.send(b"abc").await;
+            rig.input.shutdown().await.unwrap();
+            rig.expect_silence(HOUR_MS).await;
+
+            rig.toxics.send_replace(vec![]);
+            rig.expect(b"abc").await;
+            assert_eq!(rig.end().await, (Ok(()), HOUR_MS.into()));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_of_zero_passes_a_close_without_data() {
+        let mut rig = Rig::new([toxic("bandwidth", json!({ "rate": 0 }))]);
+        rig.input.shutdown().await.unwrap();
+        assert_eq!(rig.end().await, (Ok(()), 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_changed_to_zero_and_back_pauses_a_transfer() {
+        let mut rig = Rig::new([toxic("bandwidth", json!({ "rate": 10 }))]);
+        rig.send(&[7; 3000]).await;
+        assert_eq!(rig.expect(&[7; 1000]).await, 100);
+
+        rig.update(json!({ "attributes": { "rate": 0 } }));
+        rig.expect_silence(900).await;
+
+        rig.update(json!({ "attributes": { "rate": 10 } }));
+        assert_eq!(rig.expect(&[7; 2000]).await, 1200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slicer_does_not_cut_a_chunk_within_the_variation() {
+        let attributes = json!({ "average_size": 10, "size_variation": 5, "delay": 1000 });
+        let mut rig = Rig::new([toxic("slicer", attributes)]);
+        for elapsed in 0..50 {
+            rig.send(&[7; 15]).await;
+            assert_eq!(rig.expect(&[7; 15]).await, elapsed);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slicer_with_a_variation_above_the_average_cuts_and_loses_nothing() {
+        for average in [-1, 0, 2] {
+            let attributes = json!({ "average_size": average, "size_variation": 8, "delay": 1000 });
+            let mut rig = Rig::new([toxic("slicer", attributes)]);
+            rig.send(&pattern(1000)).await;
+
+            // Slices have from 1 to 10 bytes.
+            let elapsed = rig.expect(&pattern(1000)).await;
+            assert!((99..1000).contains(&elapsed), "{elapsed} at {average}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -593,6 +554,44 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn timeout_closes_when_it_is_removed_despite_another_timeout() {
+        let mut rig = Rig::new([toxic("timeout", json!({}))]);
+        rig.expect_silence(100).await;
+
+        rig.toxics.send_replace(vec![toxic("timeout", json!({ "timeout": 500 }))]);
+        assert_eq!(rig.end().await, (Err(Abort::Close), 100));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_updated_to_toxicity_zero_keeps_an_intact_stream_open() {
+        let mut rig = Rig::new([toxic("timeout", json!({}))]);
+        rig.expect_silence(100).await;
+
+        rig.update(json!({ "toxicity": 0 }));
+        rig.send(b"a").await;
+        assert_eq!(rig.expect(b"a").await, 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_updated_to_toxicity_zero_closes_a_stream_with_a_gap() {
+        let mut rig = Rig::new([toxic("timeout", json!({}))]);
+        rig.send(b"a").await;
+        rig.expect_silence(100).await;
+
+        rig.update(json!({ "toxicity": 0 }));
+        assert_eq!(rig.end().await, (Err(Abort::Close), 100));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn update_with_the_same_values_restarts_the_timeout() {
+        let mut rig = Rig::new([toxic("timeout", json!({ "timeout": 500 }))]);
+        rig.expect_silence(300).await;
+
+        rig.update(json!({}));
+        assert_eq!(rig.end().await, (Err(Abort::Close), 800));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn reset_peer_counts_from_the_first_data() {
         let mut rig = Rig::new([toxic("reset_peer", json!({ "timeout": 200 }))]);
         rig.expect_silence(1000).await;
@@ -605,9 +604,34 @@ mod tests {
         let mut rig = Rig::new([toxic("limit_data", json!({ "bytes": 4 }))]);
         rig.send(b"abc").await;
         rig.expect(b"abc").await;
-        rig.toxics.send_replace(vec![toxic("limit_data", json!({ "bytes": 5 }))]);
+        rig.update(json!({ "attributes": { "bytes": 5 } }));
         rig.send(b"defg").await;
         rig.expect(b"de").await;
+        assert_eq!(rig.end().await, (Err(Abort::Close), 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_data_counts_nothing_at_toxicity_zero() {
+        let limit = toxic("limit_data", json!({ "bytes": 2 }));
+        let mut rig = Rig::new([updated(&limit, json!({ "toxicity": 0 }))]);
+        rig.send(b"abc").await;
+        rig.expect(b"abc").await;
+
+        rig.update(json!({ "toxicity": 1 }));
+        rig.send(b"def").await;
+        rig.expect(b"de").await;
+        assert_eq!(rig.end().await, (Err(Abort::Close), 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_data_added_again_with_the_same_name_counts_from_zero() {
+        let mut rig = Rig::new([toxic("limit_data", json!({ "bytes": 4 }))]);
+        rig.send(b"abc").await;
+        rig.expect(b"abc").await;
+
+        rig.toxics.send_replace(vec![toxic("limit_data", json!({ "bytes": 4 }))]);
+        rig.send(b"defgh").await;
+        rig.expect(b"defg").await;
         assert_eq!(rig.end().await, (Err(Abort::Close), 0));
     }
 
@@ -628,6 +652,7 @@ mod tests {
         for (held, limit) in [
             (toxic("latency", json!({ "latency": HOUR_MS })), MAX_DELAYED_BYTES),
             (toxic("loss", json!({ "percent": 100, "delay": HOUR_MS })), MAX_QUEUED_BYTES),
+            (toxic("bandwidth", json!({ "rate": 0 })), MAX_QUEUED_BYTES),
         ] {
             let mut rig = Rig::new([held]);
             let (data, mut sent) = (pattern(2 * limit), 0);

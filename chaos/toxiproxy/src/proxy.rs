@@ -23,7 +23,8 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
-use crate::link::{Abort, Link, Stream, Toxic, ToxicFields};
+use crate::link::{Abort, Link};
+use crate::toxic::{Stream, Toxic, ToxicFields};
 
 const MAX_PROXIES: usize = 1024;
 const MAX_TOXICS_PER_PROXY: usize = 64;
@@ -72,17 +73,8 @@ impl Proxies {
         if self.0.len() >= MAX_PROXIES {
             return Err(Error::TooManyProxies(MAX_PROXIES));
         }
-        let mut proxy = Proxy {
-            name: fields.name,
-            listen: fields.listen.unwrap_or_default(),
-            upstream: fields.upstream.unwrap_or_default(),
-            toxics: watch::Sender::default(),
-            accepted: Arc::default(),
-            task: None,
-        };
-        if fields.enabled.unwrap_or(true) {
-            proxy.enable().await?;
-        }
+
+        let proxy = Proxy::new(fields).await?;
         Ok(self.0.entry(proxy.name.clone()).or_insert(proxy))
     }
 
@@ -103,14 +95,17 @@ impl Proxies {
         }
         let mut described = Vec::new();
         for fields in list {
-            if let Some(proxy) = self.0.get(&fields.name) {
-                if !proxy.differs(&fields).await? {
-                    described.push(proxy.describe());
-                    continue;
-                }
-                self.delete(&fields.name).await?;
+            let Some(proxy) = self.0.get_mut(&fields.name) else {
+                described.push(self.create(fields).await?.describe());
+                continue;
+            };
+
+            if proxy.differs(&fields).await? {
+                // The replacement may need the same port. If it cannot listen, the old proxy stays, disabled.
+                proxy.disable().await;
+                *proxy = Proxy::new(fields).await?;
             }
-            described.push(self.create(fields).await?.describe());
+            described.push(proxy.describe());
         }
         Ok(described)
     }
@@ -138,6 +133,22 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
+    async fn new(fields: ProxyFields) -> Result<Self, Error> {
+        let mut proxy = Self {
+            name: fields.name,
+            listen: fields.listen.unwrap_or_default(),
+            upstream: fields.upstream.unwrap_or_default(),
+            toxics: watch::Sender::default(),
+            accepted: Arc::default(),
+            task: None,
+        };
+
+        if fields.enabled.unwrap_or(true) {
+            proxy.enable().await?;
+        }
+        Ok(proxy)
+    }
+
     pub(crate) fn describe(&self) -> Value {
         let Self { name, listen, upstream, .. } = self;
         let enabled = self.task.is_some();
@@ -174,17 +185,29 @@ impl Proxy {
         }
         let listener = Listener::bind(resolve(&self.listen).await?).await?;
         self.listen = listener.address().to_string();
+
+        let name = self.name.clone();
         let upstream = with_default_host(&self.upstream, Ipv4Addr::LOCALHOST);
-        let (toxics, accepted) = (self.toxics.subscribe(), self.accepted.clone());
+        let toxics = self.toxics.subscribe();
+        let accepted = self.accepted.clone();
         let serve = listener.serve(move |client| {
-            let (upstream, toxics) = (upstream.clone(), toxics.clone());
+            let proxy = name.clone();
+            let upstream = upstream.clone();
+            let toxics = toxics.clone();
             let number = accepted.fetch_add(1, Ordering::Relaxed);
+
             async move {
-                if let Err(error) = relay(client, &upstream, number, toxics).await {
-                    tracing::warn!(upstream, %error, "cannot relay a connection");
+                match connect(&upstream).await {
+                    Ok(server) => {
+                        if let Err(error) = relay(client, server, number, toxics).await {
+                            tracing::warn!(proxy, upstream, %error, "cannot relay a connection");
+                        }
+                    }
+                    Err(error) => tracing::warn!(proxy, upstream, %error, "cannot connect to the upstream"),
                 }
             }
         });
+
         self.task = Some(AbortOnDropHandle::new(tokio::spawn(serve)));
         Ok(())
     }
@@ -238,14 +261,17 @@ impl Proxy {
     }
 }
 
-/// Connects to `upstream` and runs both links of the connection.
+async fn connect(upstream: &str) -> io::Result<TcpStream> {
+    timeout(CONNECT_TIMEOUT, TcpStream::connect(upstream)).await?
+}
+
+/// Runs both links of a connection.
 async fn relay(
     mut client: TcpStream,
-    upstream: &str,
+    mut server: TcpStream,
     number: u64,
     toxics: watch::Receiver<Vec<Toxic>>,
 ) -> io::Result<()> {
-    let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(upstream)).await??;
     // Nagle's algorithm would join the slices of `slicer`, and add delays of its own.
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;

@@ -189,6 +189,57 @@ async fn populate_replaces_only_proxies_whose_addresses_differ() {
 }
 
 #[tokio::test]
+async fn populate_keeps_a_proxy_whose_replacement_cannot_listen() {
+    let rig = Rig::start().await;
+    let mut proxy = rig.get("/proxies/db").await;
+
+    let replacement = json!([{ "name": "db", "listen": rig.api, "upstream": proxy["upstream"] }]);
+    assert_eq!(rig.post("/populate", replacement).await.0, 500);
+
+    proxy["enabled"] = json!(false);
+    assert_eq!(rig.get("/proxies/db").await, proxy);
+}
+
+#[tokio::test]
+async fn noop_passes_data() {
+    let rig = Rig::start().await;
+    let toxic = rig.add(json!({ "type": "noop", "attributes": { "unknown": 1 } })).await;
+    assert_eq!(toxic["attributes"], json!({}));
+
+    let (mut client, mut server) = rig.connect().await;
+    assert!(passes(&mut server, &mut client).await);
+}
+
+#[tokio::test]
+async fn rate_of_zero_holds_a_request_until_the_toxic_is_removed() {
+    let rig = Rig::start().await;
+    let (mut client, mut server) = rig.connect().await;
+    rig.add(json!({ "name": "cut", "type": "bandwidth", "stream": "upstream", "attributes": { "rate": 0 } })).await;
+
+    client.write_all(b"request").await.unwrap();
+    client.shutdown().await.unwrap();
+    assert!(passes(&mut server, &mut client).await);
+    assert!(timeout(Duration::from_millis(100), server.read_u8()).await.is_err());
+
+    assert_eq!(rig.call("DELETE", "/proxies/db/toxics/cut").await.0, 204);
+    assert_eq!(read_all(&mut server).await, "request");
+}
+
+#[tokio::test]
+async fn reset_by_the_client_closes_a_server_whose_data_is_discarded() {
+    let rig = Rig::start().await;
+    rig.add(json!({ "type": "timeout" })).await;
+    let (mut client, mut server) = rig.connect().await;
+    assert!(passes(&mut client, &mut server).await);
+
+    SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(client);
+
+    let write_until_closed = async { while server.write_all(&[7; 1024]).await.is_ok() {} };
+    timeout(Duration::from_secs(30), write_until_closed).await.expect("the connection stays open");
+}
+
+#[tokio::test]
 async fn listen_name_matches_its_resolved_address() {
     let rig = Rig::start().await;
     let (_, proxy) = rig.post("/proxies/db", json!({ "listen": "localhost:0" })).await;
