@@ -140,7 +140,7 @@ impl RunRecorder {
         }
     }
 
-    fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events }: NodeTimeline) {
+    fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events, .. }: NodeTimeline) {
         let (known, offset) = (self.last_of(&node), last.wrapping_sub(own_last).cast_signed());
         // A second must have the same number in each response. A larger change is a step of the node's clock.
         let before = self.nodes.get(&node).and_then(|record| record.offset);
@@ -194,7 +194,7 @@ mod tests {
             last,
             own_last,
             services: [("orders".to_owned(), seconds.collect())].into(),
-            events: Vec::new(),
+            ..NodeTimeline::default()
         }
     }
 

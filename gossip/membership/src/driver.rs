@@ -55,7 +55,7 @@ pub(crate) struct Driver {
     this: NodeId,
     zone: String,
     leave_time: Duration,
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     commands: mpsc::Receiver<Command>,
     shared: Arc<Shared>,
     views: watch::Sender<Arc<View>>,
@@ -106,7 +106,7 @@ impl Driver {
             engine,
             zone: config.zone,
             leave_time: config.timings.leave,
-            socket,
+            socket: Arc::new(socket),
             commands,
             shared,
             views,
@@ -496,9 +496,15 @@ impl Driver {
     }
 
     fn send(&self, to: SocketAddr, bytes: &Bytes) {
-        if self.shared.peers.tunnels.send(to, bytes) || self.tls.link_faults().drops(to.ip(), bytes.len()) {
+        let defer = || {
+            let socket = Arc::downgrade(&self.socket);
+            let bytes = bytes.clone();
+            move || drop(socket.upgrade().map(|socket| socket.try_send_to(&bytes, to)))
+        };
+        if self.shared.peers.tunnels.send(to, bytes) || self.tls.link_faults().intercepts(to.ip(), bytes.len(), defer) {
             return;
         }
+
         match self.socket.try_send_to(bytes, to) {
             Ok(_) => {
                 increment(&self.shared.counters.datagrams_sent);

@@ -314,6 +314,12 @@ impl Client {
         self.get("/v1/mesh/faults").await
     }
 
+    /// The faults on one member.
+    pub async fn member_faults(&self, node: &str) -> Result<FaultsReport, ClientError> {
+        let query = serde_urlencoded::to_string([("node", node)]).unwrap_or_default();
+        self.get(&format!("/v1/mesh/faults?{query}")).await
+    }
+
     /// The calls to these services in each of the last `seconds`, on these members. An empty list means all.
     pub async fn mesh_timeline(
         &self,

@@ -153,6 +153,7 @@ impl Node {
             Arc::clone(tls.link_faults()),
             membership.clone(),
             policies.clone(),
+            config.mesh.virtual_network,
         ));
         let quotas = Arc::clone(proxy.local_services.quotas());
         let serves_gateways = config.quota.listen.is_some();

@@ -21,14 +21,16 @@ const MAX_NOTIFIED_MEMBERS: usize = 3;
 /// Keeps `links` current with the faults in `documents` and with the members. Runs until the membership ends.
 ///
 /// Turns the faults of links, which name zones and hosts, into addresses for the transport and gossip.
+/// `is_virtual`: the network of virtual hosts applies the faults, so the node only counts the calls that they hit.
 pub(crate) async fn follow_link_faults(
     proxy: Arc<ProxyState>,
     links: Arc<LinkFaults>,
     membership: Membership,
     mut documents: watch::Receiver<Arc<Store>>,
+    is_virtual: bool,
 ) {
     let mut faults: Vec<(Arc<Fault>, Instant)> = Vec::new();
-    let mut applied: Vec<(Arc<Fault>, IpAddr, LinkEffect)> = Vec::new();
+    let mut applied: Vec<(Arc<Fault>, IpAddr, Option<LinkEffect>)> = Vec::new();
     let mut views = membership.subscribe();
 
     loop {
@@ -49,11 +51,13 @@ pub(crate) async fn follow_link_faults(
             .collect();
 
         // Most views change only the load of members, and must not reset the limits of bandwidth.
-        let key = |(fault, to, _): &(Arc<Fault>, IpAddr, LinkEffect)| (Arc::as_ptr(fault).addr(), *to);
+        let key = |(fault, to, _): &(Arc<Fault>, IpAddr, Option<LinkEffect>)| (Arc::as_ptr(fault).addr(), *to);
         if !effects.iter().map(key).eq(applied.iter().map(key)) {
             let mut by_address: BTreeMap<IpAddr, Vec<LinkFault>> = BTreeMap::new();
             for (fault, to, effect) in &effects {
-                by_address.entry(*to).or_default().push(LinkFault::new(*effect, Arc::clone(&fault.hits)));
+                let effect = if is_virtual { None } else { *effect };
+                let link_fault = LinkFault::new(effect, Arc::clone(&fault.hits), Arc::clone(&fault.link_calls));
+                by_address.entry(*to).or_default().push(link_fault);
             }
             links.set(by_address);
 
@@ -86,8 +90,8 @@ fn time_to_start(fault: &Fault) -> Duration {
     (remaining + LINK_LEAD_TIME).saturating_sub(fault.duration.unwrap_or_default()).min(LINK_LEAD_TIME)
 }
 
-/// The addresses to which a fault affects what this node sends.
-fn effects<'v>(fault: &'v Fault, view: &'v View) -> impl Iterator<Item = (IpAddr, LinkEffect)> + 'v {
+/// The addresses on the other side of a fault, each with the effect on what this node sends there.
+fn effects<'v>(fault: &'v Fault, view: &'v View) -> impl Iterator<Item = (IpAddr, Option<LinkEffect>)> + 'v {
     let host = |member: &'v Member| (&*member.name, &*member.zone);
     let this = view.members.get(&view.this);
     view.members.values().filter_map(move |peer| {
@@ -96,7 +100,7 @@ fn effects<'v>(fault: &'v Fault, view: &'v View) -> impl Iterator<Item = (IpAddr
             return None;
         }
 
-        let address = peer.address.ip.to_canonical();
-        Some((address, fault.links.as_ref()?.effect(host(this), host(peer))?))
+        let links = fault.links.as_ref().filter(|links| links.separates(host(this), host(peer)))?;
+        Some((peer.address.ip.to_canonical(), links.effect(host(this), host(peer))))
     })
 }

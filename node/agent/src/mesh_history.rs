@@ -84,7 +84,10 @@ impl MeshHistory {
         }
 
         let mut report = proxy.telemetry.report(query, is_own);
-        if query.series.is_some() || query.timeline.is_some() {
+        if query.timeline.is_some() {
+            return Report { hanging: proxy.telemetry.hanging_calls(), ..report };
+        }
+        if query.series.is_some() {
             return report;
         }
 

@@ -157,8 +157,14 @@ pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
         name: Fault::label(&fault.name),
         is_running,
         hits: fault.hits(),
+        program_hits: fault.program_hits(),
     });
-    RouteCounts { backends: backends.collect(), faults: faults.collect(), ..RouteCounts::default() }
+    RouteCounts {
+        backends: backends.collect(),
+        faults: faults.collect(),
+        has_latency_faults: true,
+        ..RouteCounts::default()
+    }
 }
 
 /// The running faults, for the diagnosis.

@@ -91,7 +91,11 @@ impl Instances {
                 "set port to an HTTP or gRPC port",
             )
         } else {
-            Problem::new(key, format!("{service} is a {protocol} service"), "routes and faults apply to HTTP and gRPC")
+            Problem::new(
+                key,
+                format!("{service} is a {protocol} service"),
+                "routes and faults apply to HTTP and gRPC, and a delay also to TCP",
+            )
         };
         Err(problem)
     }

@@ -63,7 +63,8 @@ pub(super) async fn review(
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
-            if !instances.offered.may_serve_http(service) {
+            let delays_tcp = fault.acts_on_tcp() && instances.offered.has_tcp_port(service);
+            if !delays_tcp && !instances.offered.may_serve_http(service) {
                 instances
                     .check_protocol("spec.services", service, None)
                     .map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;

@@ -71,6 +71,8 @@ keys! {
         ).default("auto").key("carrier").restart();
         /// Time for which TCP connections wait for an unreachable node, at most `10m`. Set it on both nodes.
         outage_grace: Duration = Type::new("duration or `\"off\"`", read_outage_grace).default("30s").restart();
+        /// Set by `starling chaos up`, whose network applies the faults of links in place of the agent. Leave it off on real hosts.
+        virtual_network: bool = schema::boolean().default(false).restart();
     }
 }
 

@@ -137,6 +137,7 @@ gossip_port = 1
 quic_port = 2
 carrier = "tcp"
 outage_grace = "1m"
+virtual_network = true
 seeds = ["10.0.0.2:7947", "dns:starling-seeds:7947", "[fd00::2]:7947"]
 [identity]
 dir = "/id"

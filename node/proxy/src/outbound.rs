@@ -27,6 +27,7 @@ mod session;
 mod socks5;
 mod switchover;
 mod tcp;
+mod tcp_delay;
 pub(crate) mod udp;
 
 use std::net::IpAddr;

@@ -326,7 +326,7 @@ impl ActivityTracker {
     }
 
     fn begin_request(&self) -> OutstandingRequest {
-        self.connection.lock().begin_request()
+        self.connection.lock().begin_call()
     }
 
     #[inline]

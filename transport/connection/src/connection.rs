@@ -21,7 +21,7 @@ use crate::limits::MIN_IDLE_TIMEOUT;
 use crate::outage::OutageState;
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
-use crate::{Alpn, CloseReason, RecvHalf, SendHalf, TransportProtocol, congestion};
+use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol, congestion};
 
 /// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
 const MAX_STREAM_RESETS: usize = 4096;
@@ -63,6 +63,7 @@ impl Connection {
             is_classical: AtomicBool::new(false),
             opened_at: Instant::now(),
             counts: Arc::clone(&open.counts),
+            link_faults: Arc::clone(&open.link_faults),
         });
         open.add(&link.peer.spiffe, Arc::downgrade(&link));
         Self(link)
@@ -226,6 +227,12 @@ impl Connection {
         OutstandingRequest(self.clone())
     }
 
+    /// Like [`Self::begin_request`], for the traffic of a program. A fault of the link counts it.
+    pub fn begin_call(&self) -> OutstandingRequest {
+        self.0.link_faults.count_call(|| self.remote_address().ip());
+        self.begin_request()
+    }
+
     /// Number of outstanding requests.
     pub fn outstanding(&self) -> usize {
         self.0.outstanding.load(Ordering::Relaxed)
@@ -354,6 +361,7 @@ pub(crate) struct ConnectionInner {
     is_classical: AtomicBool,
     opened_at: Instant,
     counts: Arc<ConnectionCounts>,
+    link_faults: Arc<LinkFaults>,
 }
 
 impl ConnectionInner {
@@ -430,6 +438,7 @@ impl Drop for ConnectionInner {
 pub(crate) struct OpenConnections {
     by_peer: Mutex<BTreeMap<SpiffeId, Vec<Weak<ConnectionInner>>>>,
     counts: Arc<ConnectionCounts>,
+    pub(crate) link_faults: Arc<LinkFaults>,
 }
 
 impl OpenConnections {

@@ -1,55 +1,86 @@
-//! Faults that `starling chaos` injects between nodes: partitions, packet loss and limited bandwidth. Each node impairs only
-//! what it sends, by the IP address of the peer.
+//! Faults that `starling chaos` injects between nodes: partitions, packet loss, limited bandwidth and latency. Each node
+//! impairs only what it sends, by the IP address of the peer.
+
+mod tcp;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_proto::LinkEffect;
-use tokio::time::{Instant, Sleep};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+
+pub(crate) use self::tcp::TcpLink;
 
 /// Time until TCP sends lost data again: the minimum retransmission timeout of Linux.
 const TCP_RETRANSMISSION: Duration = Duration::from_millis(200);
 /// A link with limited bandwidth may send this far ahead of its rate.
 const MAX_BURST: Duration = Duration::from_millis(100);
+/// Maximum size of the delayed datagrams of all links, in bytes. Further ones are lost.
+const MAX_DELAYED_BYTES: usize = 32 << 20;
 
 /// The faults of all links of a node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LinkFaults {
     is_active: AtomicBool,
-    links: ArcSwap<BTreeMap<IpAddr, Vec<LinkFault>>>,
+    links: ArcSwap<BTreeMap<IpAddr, Link>>,
+    /// One permit for each byte that may still be delayed.
+    delay_budget: Arc<Semaphore>,
+}
+
+/// The faults of the link to one peer.
+#[derive(Debug)]
+struct Link {
+    faults: Vec<LinkFault>,
+    /// Set if the link has latency.
+    delayed: Option<mpsc::UnboundedSender<DelayedDatagram>>,
+}
+
+struct DelayedDatagram {
+    due: Instant,
+    send: Box<dyn FnOnce() + Send>,
+    _budget: OwnedSemaphorePermit,
 }
 
 /// One fault on the link to one peer.
 #[derive(Debug)]
 pub struct LinkFault {
-    effect: LinkEffect,
+    /// `None`: the peer or the network applies the fault, and this node only counts its calls.
+    effect: Option<LinkEffect>,
     /// Counts the packets and writes that it drops or delays.
     hits: Arc<AtomicU64>,
+    /// Counts the calls of programs that use the link.
+    calls: Arc<AtomicU64>,
     /// When the data so far has left at the limited rate.
     busy_until: Mutex<Instant>,
 }
 
 impl LinkFault {
-    /// A fault that counts in `hits`.
+    /// A fault that counts packets in `hits`, and calls of programs in `calls`.
     #[must_use]
-    pub fn new(effect: LinkEffect, hits: Arc<AtomicU64>) -> Self {
-        Self { effect, hits, busy_until: Mutex::new(Instant::now()) }
+    pub fn new(effect: Option<LinkEffect>, hits: Arc<AtomicU64>, calls: Arc<AtomicU64>) -> Self {
+        Self { effect, hits, calls, busy_until: Mutex::new(Instant::now()) }
+    }
+
+    /// Draws the latency of a packet or a write.
+    fn latency(&self) -> Option<Duration> {
+        let Some(LinkEffect::Latency(delay)) = self.effect else { return None };
+        self.hits.fetch_add(1, Relaxed);
+        Some(rand::random_range(delay.range()))
     }
 
     /// `None` if the data passes; otherwise the time after which TCP tries again.
     fn holds(&self, bytes: usize) -> Option<Duration> {
-        let wait = match self.effect {
+        let wait = match self.effect? {
             LinkEffect::Partition => TCP_RETRANSMISSION,
             LinkEffect::Loss(share) if rand::random_bool(share) => TCP_RETRANSMISSION,
-            LinkEffect::Loss(_) | LinkEffect::NoTcpHandshake => return None,
+            LinkEffect::Loss(_) | LinkEffect::NoTcpHandshake | LinkEffect::Latency(_) => return None,
             LinkEffect::Bandwidth(rate) => {
                 let (mut busy_until, now) = (self.busy_until.lock(), Instant::now());
                 let ahead = busy_until.saturating_duration_since(now);
@@ -65,28 +96,106 @@ impl LinkFault {
     }
 }
 
-impl LinkFaults {
-    /// Replaces all faults.
-    pub fn set(&self, links: BTreeMap<IpAddr, Vec<LinkFault>>) {
-        self.is_active.store(!links.is_empty(), Relaxed);
-        self.links.store(Arc::new(links));
+impl Link {
+    fn new(faults: Vec<LinkFault>) -> Self {
+        let has_latency = faults.iter().any(|fault| matches!(fault.effect, Some(LinkEffect::Latency(_))));
+        let delayed = has_latency.then(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            tokio::spawn(send_in_order(receiver));
+            sender
+        });
+        Self { faults, delayed }
     }
 
-    /// Decides whether a datagram is lost.
+    fn holds(&self, bytes: usize) -> Option<Duration> {
+        self.faults.iter().find_map(|fault| fault.holds(bytes))
+    }
+
+    /// The time at which data that is sent now may leave; `None` without latency.
+    fn departure(&self) -> Option<Instant> {
+        let latency = self.faults.iter().filter_map(LinkFault::latency).reduce(Duration::saturating_add)?;
+        Some(Instant::now() + latency)
+    }
+}
+
+async fn send_in_order(mut delayed: mpsc::UnboundedReceiver<DelayedDatagram>) {
+    while let Some(datagram) = delayed.recv().await {
+        // A timer would round up to the next millisecond.
+        if datagram.due > Instant::now() {
+            tokio::time::sleep_until(datagram.due).await;
+        }
+        (datagram.send)();
+    }
+}
+
+impl Default for LinkFaults {
+    fn default() -> Self {
+        Self {
+            is_active: AtomicBool::new(false),
+            links: ArcSwap::default(),
+            delay_budget: Arc::new(Semaphore::new(MAX_DELAYED_BYTES)),
+        }
+    }
+}
+
+impl LinkFaults {
+    /// Replaces all faults. The current runtime sends the datagrams that they delay.
+    pub fn set(&self, links: BTreeMap<IpAddr, Vec<LinkFault>>) {
+        self.is_active.store(!links.is_empty(), Relaxed);
+        self.links.store(Arc::new(links.into_iter().map(|(peer, faults)| (peer, Link::new(faults))).collect()));
+    }
+
+    /// Whether a fault drops or delays a datagram, so that the caller must not send it. For a delay, `defer` returns the
+    /// function that sends a copy.
     #[inline]
-    pub fn drops(&self, to: IpAddr, bytes: usize) -> bool {
-        self.is_active.load(Relaxed) && self.holds(to, bytes).is_some()
+    pub fn intercepts<F>(&self, to: IpAddr, bytes: usize, defer: impl FnOnce() -> F) -> bool
+    where
+        F: FnOnce() + Send + 'static,
+    {
+        let intercept = |link: &Link| {
+            if link.holds(bytes).is_some() {
+                return Some(());
+            }
+
+            let (due, delayed) = link.departure().zip(link.delayed.as_ref())?;
+            let budget = Arc::clone(&self.delay_budget).try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX));
+            if let Ok(budget) = budget {
+                // The receiver is gone only while the node stops.
+                let _ = delayed.send(DelayedDatagram { due, send: Box::new(defer()), _budget: budget });
+            }
+            Some(())
+        };
+        self.is_active() && self.with_link(to, intercept).is_some()
+    }
+
+    /// Counts a call of a program for the faults of its link.
+    #[inline]
+    pub(crate) fn count_call(&self, peer: impl FnOnce() -> IpAddr) {
+        if self.is_active() {
+            self.with_link(peer(), |link| {
+                for fault in &link.faults {
+                    fault.calls.fetch_add(1, Relaxed);
+                }
+                Some(())
+            });
+        }
+    }
+
+    #[inline]
+    fn is_active(&self) -> bool {
+        self.is_active.load(Relaxed)
     }
 
     #[cold]
-    fn holds(&self, to: IpAddr, bytes: usize) -> Option<Duration> {
-        self.links.load().get(&to.to_canonical())?.iter().find_map(|fault| fault.holds(bytes))
+    fn with_link<T>(&self, peer: IpAddr, read: impl FnOnce(&Link) -> Option<T>) -> Option<T> {
+        read(self.links.load().get(&peer.to_canonical())?)
     }
 
     /// Is a direction between this node and the peer cut, so that no TCP handshake can succeed?
     pub(crate) fn is_partitioned(&self, peer: IpAddr) -> bool {
-        let is_cut = |fault: &LinkFault| matches!(fault.effect, LinkEffect::Partition | LinkEffect::NoTcpHandshake);
-        self.links.load().get(&peer.to_canonical()).is_some_and(|faults| faults.iter().any(is_cut))
+        let is_cut =
+            |fault: &LinkFault| matches!(fault.effect, Some(LinkEffect::Partition | LinkEffect::NoTcpHandshake));
+        self.links.load().get(&peer.to_canonical()).is_some_and(|link| link.faults.iter().any(is_cut))
     }
 
     /// Waits until a TCP handshake with the peer can succeed.
@@ -97,56 +206,74 @@ impl LinkFaults {
     }
 }
 
-/// Applies the faults to the writes of one TCP connection.
-#[derive(Debug)]
-pub(crate) struct TcpLink {
-    faults: Arc<LinkFaults>,
-    to: IpAddr,
-    wait: Option<Pin<Box<Sleep>>>,
-}
-
-impl TcpLink {
-    pub(crate) const fn new(faults: Arc<LinkFaults>, to: IpAddr) -> Self {
-        Self { faults, to, wait: None }
-    }
-
-    /// Ready when data of this size may be written.
-    #[inline]
-    pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, bytes: impl Fn() -> usize) -> Poll<()> {
-        while self.faults.is_active.load(Relaxed) {
-            if let Some(wait) = &mut self.wait {
-                ready!(wait.as_mut().poll(cx));
-            }
-            self.wait = self.faults.holds(self.to, bytes()).map(|time| Box::pin(tokio::time::sleep(time)));
-            if self.wait.is_none() {
-                break;
-            }
-        }
-        Poll::Ready(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
     use std::net::Ipv4Addr;
 
+    use starling_proto::Delay;
+
     use super::*;
 
+    const LATENCY: LinkEffect =
+        LinkEffect::Latency(Delay { by: Duration::from_millis(80), jitter: Duration::from_millis(20) });
     const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 
     fn faults(effect: LinkEffect) -> Arc<LinkFaults> {
         let faults = Arc::new(LinkFaults::default());
-        faults.set([(PEER, vec![LinkFault::new(effect, Arc::default())])].into());
+        faults.set([(PEER, vec![LinkFault::new(Some(effect), Arc::default(), Arc::default())])].into());
         faults
     }
 
     #[test]
     fn loss_has_its_share_and_spares_other_peers() {
         let faults = faults(LinkEffect::Loss(0.25));
-        let lost = |to: &str| (0..20_000).filter(|_| faults.drops(to.parse().unwrap(), 100)).count();
+        let lost = |to: &str| (0..20_000).filter(|_| faults.intercepts(to.parse().unwrap(), 100, || || ())).count();
         assert!((4_500..5_500).contains(&lost("::ffff:10.0.0.1")));
         assert_eq!(lost("10.0.0.2"), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_datagrams_keep_their_order_and_are_bounded() {
+        let faults = faults(LATENCY);
+        let (sent, mut arrived) = mpsc::unbounded_channel();
+        let began = Instant::now();
+
+        for number in 0..100 {
+            let sent = sent.clone();
+            let send = move || sent.send((number, began.elapsed().as_millis())).unwrap();
+            assert!(faults.intercepts(PEER, MAX_DELAYED_BYTES / 64, || send));
+        }
+        drop(sent);
+
+        for expected in 0..64 {
+            let (number, millis) = arrived.recv().await.unwrap();
+            assert!(number == expected && (60..=101).contains(&millis), "{number} after {millis} ms");
+        }
+        assert_eq!(arrived.recv().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tcp_writes_are_delayed_together_and_none_overtakes_them_after_the_fault() {
+        let faults = faults(LATENCY);
+        let mut link = TcpLink::new(Arc::clone(&faults), PEER);
+        let mut socket = Vec::new();
+        let began = Instant::now();
+
+        for number in 0..100 {
+            if number == 99 {
+                faults.set(BTreeMap::new());
+            }
+            let due = poll_fn(|cx| link.poll_write(cx, 1)).await.unwrap();
+            link.delay(due, vec![number].into());
+            poll_fn(|cx| link.poll_room(cx, &mut socket)).await.unwrap();
+        }
+        assert!(socket.is_empty());
+
+        poll_fn(|cx| link.poll_flush(cx, &mut socket)).await.unwrap();
+        assert_eq!(socket, (0..100).collect::<Vec<u8>>());
+        assert!((60..=101).contains(&began.elapsed().as_millis()));
+        assert_eq!(poll_fn(|cx| link.poll_write(cx, 1)).await, None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -154,7 +281,7 @@ mod tests {
         let (mut link, began) =
             (TcpLink::new(faults(LinkEffect::Bandwidth(100_000.try_into().unwrap())), PEER), Instant::now());
         for _ in 0..100 {
-            poll_fn(|cx| link.poll_write(cx, || 10_000)).await;
+            poll_fn(|cx| link.poll_write(cx, 10_000)).await;
         }
         assert!((9_700..=10_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
     }
@@ -163,7 +290,7 @@ mod tests {
     async fn tcp_write_waits_until_the_partition_ends() {
         let faults = faults(LinkEffect::Partition);
         let mut link = TcpLink::new(Arc::clone(&faults), PEER);
-        let mut writing = std::pin::pin!(poll_fn(|cx| link.poll_write(cx, || 1)));
+        let mut writing = std::pin::pin!(poll_fn(|cx| link.poll_write(cx, 1)));
         assert!(tokio::time::timeout(Duration::from_mins(1), &mut writing).await.is_err());
         faults.set(BTreeMap::new());
         assert!(tokio::time::timeout(TCP_RETRANSMISSION * 2, writing).await.is_ok());

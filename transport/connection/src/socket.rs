@@ -32,8 +32,8 @@ const MIN_SHORT_PACKET: usize = 1 + 8;
 /// causes a wake-up for each datagram sent.
 #[derive(Debug)]
 pub(crate) struct Socket {
-    io: AsyncFd<UdpSocket>,
-    state: UdpSocketState,
+    /// Shared with the datagrams that a fault delays.
+    udp: Arc<Udp>,
     /// The send buffer was full.
     is_full: AtomicBool,
     /// Counts unknown packets, on listening sockets.
@@ -41,11 +41,34 @@ pub(crate) struct Socket {
     faults: Arc<LinkFaults>,
 }
 
+#[derive(Debug)]
+struct Udp {
+    io: AsyncFd<UdpSocket>,
+    state: UdpSocketState,
+}
+
 impl Socket {
     pub(crate) fn new(socket: UdpSocket, refusals: Option<Arc<Refusals>>, faults: Arc<LinkFaults>) -> io::Result<Self> {
         // Also makes the socket non-blocking.
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(Self { io: watch(socket, Interest::READABLE)?, state, is_full: AtomicBool::new(false), refusals, faults })
+        let udp = Arc::new(Udp { io: watch(socket, Interest::READABLE)?, state });
+        Ok(Self { udp, is_full: AtomicBool::new(false), refusals, faults })
+    }
+
+    /// A function that sends a copy of the datagrams. If the send buffer is full then, they are lost.
+    #[cold]
+    fn deferred(&self, transmit: &Transmit<'_>) -> impl FnOnce() + Send + use<> {
+        let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
+        let contents = contents.to_vec();
+        // A closed socket must free its port at once.
+        let udp = Arc::downgrade(&self.udp);
+
+        move || {
+            if let Some(udp) = udp.upgrade() {
+                let transmit = Transmit { destination, ecn, contents: &contents, segment_size, src_ip };
+                let _ = udp.state.send(udp.io.get_ref().into(), &transmit);
+            }
+        }
     }
 }
 
@@ -55,10 +78,10 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.faults.drops(transmit.destination.ip(), transmit.contents.len()) {
+        if self.faults.intercepts(transmit.destination.ip(), transmit.contents.len(), || self.deferred(transmit)) {
             return Ok(());
         }
-        let sent = self.state.send(self.io.get_ref().into(), transmit);
+        let sent = self.udp.state.send(self.udp.io.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Relaxed);
         }
@@ -72,8 +95,10 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            let mut ready = ready!(self.io.poll_read_ready(cx))?;
-            let Ok(received) = ready.try_io(|io| self.state.recv(io.get_ref().into(), bufs, meta)) else { continue };
+            let mut ready = ready!(self.udp.io.poll_read_ready(cx))?;
+            let Ok(received) = ready.try_io(|io| self.udp.state.recv(io.get_ref().into(), bufs, meta)) else {
+                continue;
+            };
             // Fewer datagrams than buffers: the kernel has no more, and reports later ones.
             if received.as_ref().is_ok_and(|received| *received < bufs.len()) {
                 ready.clear_ready();
@@ -86,19 +111,19 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.io.get_ref().local_addr()
+        self.udp.io.get_ref().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments()
+        self.udp.state.max_gso_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.state.gro_segments()
+        self.udp.state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.state.may_fragment()
+        self.udp.state.may_fragment()
     }
 }
 
@@ -160,7 +185,7 @@ enum WritableWait {
 
 impl WritableWait {
     fn begin(socket: &Socket) -> Self {
-        let readiness = socket.io.get_ref().try_clone().and_then(|same| watch(same, Interest::WRITABLE));
+        let readiness = socket.udp.io.get_ref().try_clone().and_then(|same| watch(same, Interest::WRITABLE));
         readiness.map_or_else(|_| Self::timed(), Self::Readiness)
     }
 

@@ -63,7 +63,6 @@ impl Tls {
             keys: Keys::derive(identity.load().gossip_seed()),
             refusals: Arc::default(),
             udp_reachability: Arc::default(),
-            link_faults: Arc::default(),
             open: OpenConnections::default(),
             reverse_dials: ReverseDials::default(),
             certificate_backoff: CertificateBackoff::default(),
@@ -76,7 +75,7 @@ impl Tls {
 
     /// Injected faults of the links to other nodes.
     pub fn link_faults(&self) -> &Arc<LinkFaults> {
-        &self.0.link_faults
+        &self.0.open.link_faults
     }
 
     /// Refused handshakes and unknown packets since the start, by reason.
@@ -264,7 +263,6 @@ struct Shared {
     keys: Keys,
     refusals: Arc<Refusals>,
     udp_reachability: Arc<UdpReachability>,
-    link_faults: Arc<LinkFaults>,
     open: OpenConnections,
     reverse_dials: ReverseDials,
     certificate_backoff: CertificateBackoff,

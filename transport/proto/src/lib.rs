@@ -20,6 +20,7 @@ pub mod frame;
 pub mod header_name;
 pub mod hop_header;
 mod instance;
+mod link_effect;
 mod macros;
 pub mod mesh;
 mod node;
@@ -40,9 +41,10 @@ pub use endpoint::{
 };
 pub use error_code::ErrorCode;
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
+pub use link_effect::{Delay, LinkEffect};
 pub use node::{
-    Generation, LinkEffect, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError,
-    POD_SUFFIX, Seed, SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
+    Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, POD_SUFFIX, Seed,
+    SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
 pub use pod::{CallerAddress, Pod, PodInfo, PodsByNode};
 pub use rejected::Rejected;

@@ -284,19 +284,6 @@ pub enum TransportMode {
     Tcp,
 }
 
-/// An injected fault of the link from one node to another.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum LinkEffect {
-    /// Nothing arrives.
-    Partition,
-    /// Only the other direction is cut. Datagrams arrive, but no TCP connection can be opened.
-    NoTcpHandshake,
-    /// This share of the packets is lost, above 0 and below 1.
-    Loss(f64),
-    /// At most this many bytes per second.
-    Bandwidth(std::num::NonZeroU64),
-}
-
 /// End of the names of pods' nodes, such as `web-0.shop.pod`. Hosts that join with a token cannot have such a name.
 pub const POD_SUFFIX: &str = ".pod";
 

@@ -138,10 +138,18 @@ impl MeshView {
         BreakdownReport::of_responses(by, responses, missing.clone())
     }
 
-    /// The faults on all members.
-    pub async fn faults(&self) -> FaultsReport {
-        let responses = self.route_counts("").await;
-        FaultsReport::new(&responses.0, responses.1.clone())
+    /// The faults on one member, or on all.
+    pub async fn faults(&self, node: Option<&str>) -> FaultsReport {
+        let Some(node) = node else {
+            let responses = self.route_counts("").await;
+            return FaultsReport::new(&responses.0, responses.1.clone());
+        };
+
+        let mut catalog = self.members.catalog();
+        catalog.members.retain(|name, _| name == node);
+        let query = Query { routes_of: Some(String::new()), ..Query::default() };
+        let (responses, missing) = self.ask_members(&catalog, query).await;
+        FaultsReport::new(&responses, missing)
     }
 
     /// The calls of each second on these members, or on all if none is named.

@@ -149,7 +149,10 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     let events = |State(view): View, Query(SinceQuery { since })| async move {
         Json(view().mesh(LIVE_SECONDS).await.events(since.unwrap_or(HOUR)))
     };
-    let faults = |State(view): View| async move { Json(view().faults().await) };
+    let faults = |State(view): View, Query(all): Query<Vec<(String, String)>>| async move {
+        let node = all.iter().find(|(key, _)| key == "node").map(|(_, name)| name.as_str());
+        Json(view().faults(node).await)
+    };
     let timeline = |State(view): View, Query(SinceQuery { since }), Query(all): Query<Vec<(String, String)>>| async move {
         let values = |key: &str| all.iter().filter(|(name, _)| name == key).map(|(_, value)| value.clone()).collect();
         let (services, nodes): (Vec<_>, Vec<_>) = (values("service"), values("node"));

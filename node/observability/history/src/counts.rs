@@ -87,6 +87,16 @@ impl Counts {
         counts
     }
 
+    /// Calls that have waited for this time without a response. Messages within TCP connections do not count as requests.
+    pub fn of_hanging(calls: u64, time: Duration, is_tcp: bool) -> Self {
+        let times = Self::pairs([(bucket_of(time), calls)]);
+        if is_tcp {
+            Self { response_times: times, ..Self::default() }
+        } else {
+            Self { requests: calls, failed: calls, latency: times, ..Self::default() }
+        }
+    }
+
     /// Adds a sample to the latency histogram.
     #[inline]
     pub fn record_latency(&mut self, latency: Duration) {
@@ -151,6 +161,21 @@ impl Counts {
             *part = share(whole);
         }
         part
+    }
+
+    /// The calls that took longer than `limit`. The counters do not say which calls have failed, so the slowest stand for them.
+    #[must_use]
+    pub fn slower_than(&self, limit: Duration) -> Self {
+        let slower = |times: &[u64]| Self::pairs(pairs(times).filter(|(key, _)| *key > bucket_of(limit)));
+        let requests = self.latencies().slower_than(limit);
+
+        Self {
+            requests,
+            failed: requests.min(self.failed.saturating_add(self.abandoned)),
+            latency: slower(&self.latency),
+            response_times: slower(&self.response_times),
+            ..Self::default()
+        }
     }
 
     /// Whether nothing happened.

@@ -27,13 +27,19 @@ pub struct FaultsReport {
     /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
     #[serde(default)]
     pub clocks_ahead: BTreeMap<String, u64>,
+    /// Members whose version has no latency of links and no delay of TCP, and counts no [`FaultState::program_hits`].
+    #[serde(default)]
+    pub outdated: Vec<String>,
 }
 
 /// A fault on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultState {
-    /// Requests that it has hit.
+    /// Requests or packets that it has hit, including those of the mesh itself.
     pub hits: u64,
+    /// Calls and packets of programs that it has hit.
+    #[serde(default)]
+    pub program_hits: u64,
     /// Members on which it is in effect.
     pub running_on: Vec<String>,
 }
@@ -53,19 +59,39 @@ impl FaultsReport {
             };
             merged.members.push(node.clone());
 
+            if !counts.has_latency_faults {
+                merged.outdated.push(node.clone());
+            }
             if counts.clock_ahead >= MIN_CLOCK_AHEAD {
                 merged.clocks_ahead.insert(node.clone(), counts.clock_ahead);
             }
 
-            for FaultCount { name, is_running, hits } in counts.faults.iter().take(MAX_FAULTS) {
+            for FaultCount { name, is_running, hits, program_hits } in counts.faults.iter().take(MAX_FAULTS) {
                 let state = merged.faults.entry(name.clone()).or_default();
                 state.hits = state.hits.saturating_add(*hits);
+                state.program_hits = state.program_hits.saturating_add(*program_hits);
                 if *is_running {
                     state.running_on.push(node.clone());
                 }
             }
         }
         Self { missing, ..merged }
+    }
+
+    /// Adds the report of other members.
+    pub fn add(&mut self, mut other: Self) {
+        for (name, mut added) in other.faults {
+            let state = self.faults.entry(name).or_default();
+            state.hits = state.hits.saturating_add(added.hits);
+            state.program_hits = state.program_hits.saturating_add(added.program_hits);
+            state.running_on.append(&mut added.running_on);
+        }
+
+        self.members.append(&mut other.members);
+        self.unsupported.append(&mut other.unsupported);
+        self.missing.append(&mut other.missing);
+        self.clocks_ahead.append(&mut other.clocks_ahead);
+        self.outdated.append(&mut other.outdated);
     }
 }
 
@@ -80,7 +106,8 @@ mod tests {
     fn hits_are_summed_and_older_nodes_are_named() {
         let counts = |is_running, hits| Report {
             route_counts: Some(RouteCounts {
-                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits }],
+                faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits, program_hits: 1 }],
+                has_latency_faults: is_running,
                 ..RouteCounts::default()
             }),
             ..Report::default()
@@ -89,7 +116,11 @@ mod tests {
         let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
         let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
         let merged = FaultsReport::new(&responses, Vec::new());
-        assert_eq!(merged.faults["shop/slow"], FaultState { hits: 5, running_on: vec!["a".to_owned()] });
+        assert_eq!(
+            merged.faults["shop/slow"],
+            FaultState { hits: 5, program_hits: 2, running_on: vec!["a".to_owned()] }
+        );
+        assert_eq!(merged.outdated, ["b"]);
         assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
     }
 }

@@ -32,9 +32,9 @@ pub use mesh::{
     MissingReason, NodeState, Program, Response, Service, StatsReport, Traffic, add_unreported,
 };
 pub use message::{
-    ALL, BackendCount, Ejection, Event, EventKind, FailedAttempts, FaultCount, Frame, Instance, NodeBreakdown, OTHER,
-    Pair, Query, QuotaQuery, RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series, SeriesQuery,
-    TcpReport, TimelineQuery, TimelineRange, UNKNOWN,
+    ALL, BackendCount, Ejection, Event, EventKind, FailedAttempts, FaultCount, Frame, HangingCalls, Instance,
+    NodeBreakdown, OTHER, Pair, Query, QuotaQuery, RecentPath, Report, RouteCounts, RouteId, RouteReport, Run, Series,
+    SeriesQuery, TcpReport, TimelineQuery, TimelineRange, UNKNOWN,
 };
 pub use node_history::{EndpointHistory, History, Sample};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
@@ -42,7 +42,7 @@ pub use span::{
     AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanDirection, SpanFilter, SpanKind, SpanRef, SpanVerdict,
     StatusPattern,
 };
-pub use timeline::{NodeTimeline, TimelineReport};
+pub use timeline::{MAX_HANGING_GROUPS, NodeTimeline, TimelineReport};
 pub use traffic_stats::TrafficStats;
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};
 pub use windows::{BUCKET, HOUR};

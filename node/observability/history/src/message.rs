@@ -195,6 +195,9 @@ pub struct Report {
     /// The response to [`Query::breakdowns_of`].
     #[prost(message, repeated, tag = "13")]
     pub breakdowns: Vec<NodeBreakdown>,
+    /// In the response to [`Query::timeline`]: the calls that still wait.
+    #[prost(message, repeated, tag = "14")]
+    pub hanging: Vec<HangingCalls>,
 }
 
 impl Report {
@@ -222,6 +225,9 @@ pub struct RouteCounts {
     /// Seconds by which the clock of the node is ahead of [`Query::now`].
     #[prost(uint64, tag = "3")]
     pub clock_ahead: u64,
+    /// The node applies latency to links and delays to TCP, and reports [`FaultCount::program_hits`].
+    #[prost(bool, tag = "4")]
+    pub has_latency_faults: bool,
 }
 
 /// Requests for one backend of one rule, since the last change of its route.
@@ -247,9 +253,29 @@ pub struct FaultCount {
     /// The fault has not expired.
     #[prost(bool, tag = "2")]
     pub is_running: bool,
-    /// Requests that it has hit.
+    /// Requests or packets that it has hit.
     #[prost(uint64, tag = "3")]
     pub hits: u64,
+    /// Calls of programs that it has hit.
+    #[prost(uint64, tag = "4")]
+    pub program_hits: u64,
+}
+
+/// Calls of local programs that have waited for their response for a second or more.
+#[derive(Clone, PartialEq, Eq, Message, serde::Serialize, serde::Deserialize)]
+pub struct HangingCalls {
+    /// The called service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// Time for which each has waited, in whole seconds.
+    #[prost(uint64, tag = "2")]
+    pub seconds: u64,
+    /// Number of calls.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    /// They are messages within TCP connections, which may block on purpose.
+    #[prost(bool, tag = "4")]
+    pub is_tcp: bool,
 }
 
 /// The state of one route.

@@ -7,10 +7,12 @@ use serde::{Deserialize, Serialize};
 use crate::counts::decode_periods;
 use crate::mesh::{EventReport, Missing, Response};
 use crate::message::MAX_NODE_POINTS;
-use crate::{Counts, TimelineRange};
+use crate::{Counts, HangingCalls, TimelineRange};
 
 /// Maximum number of seconds of all services and nodes of a report together.
 const MAX_POINTS: usize = 200_000;
+/// Maximum number of groups of hanging calls in the timeline of a node.
+pub const MAX_HANGING_GROUPS: usize = 1_000;
 
 /// The response of `GET /v1/mesh/timeline`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -34,6 +36,9 @@ pub struct NodeTimeline {
     pub services: BTreeMap<String, BTreeMap<u64, Counts>>,
     /// Oldest first. They include the changes of members.
     pub events: Vec<EventReport>,
+    /// The calls that still wait for their response.
+    #[serde(default)]
+    pub hanging: Vec<HangingCalls>,
 }
 
 impl TimelineReport {
@@ -51,8 +56,9 @@ impl TimelineReport {
                 continue;
             };
             let events = report.events.iter().map(EventReport::from).collect();
-            let (mut timeline, mut left) =
-                (NodeTimeline { first, last, own_last, events, services: BTreeMap::new() }, MAX_NODE_POINTS);
+            let hanging = report.hanging.into_iter().take(MAX_HANGING_GROUPS).collect();
+            let mut timeline = NodeTimeline { first, last, own_last, events, hanging, services: BTreeMap::new() };
+            let mut left = MAX_NODE_POINTS;
             for series in report.series {
                 let seconds: BTreeMap<_, _> =
                     decode_periods(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();

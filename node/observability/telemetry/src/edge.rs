@@ -10,7 +10,7 @@ use foldhash::fast::RandomState;
 use http::Method;
 use parking_lot::Mutex;
 use starling_history::counts::Histogram;
-use starling_history::{Counts, HOUR, OTHER, Pair, RouteId, Sample, UNKNOWN};
+use starling_history::{Counts, HOUR, HangingCalls, OTHER, Pair, RouteId, Sample, UNKNOWN};
 use starling_proto::{ErrorCode, Protocol, ServiceName};
 
 use super::call_result::{self, CallResult};
@@ -18,6 +18,7 @@ use super::counters::{AuthorizationResult, ByteCounts, BytesRead, ErrorCounts};
 use super::durations::{Buckets, Durations, RequestKind};
 use super::longest_waits::LongestWaits;
 use super::record::{METHODS, method_class};
+use super::waiting_requests::WaitingRequests;
 use super::{Direction, RequestRecord, TraceId};
 
 /// `0xx`: no status.
@@ -98,7 +99,7 @@ pub struct Edge {
     open_flows: AtomicU64,
     open_requests: AtomicU64,
     /// Requests without the head of their response, except long polls.
-    pub(crate) waiting: AtomicU64,
+    pub(crate) waiting: WaitingRequests,
     /// Bytes of HTTP requests and responses, except those in `open_bytes`.
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
@@ -221,7 +222,7 @@ impl Edge {
             flows: AtomicU64::new(0),
             open_flows: AtomicU64::new(0),
             open_requests: AtomicU64::new(0),
-            waiting: AtomicU64::new(0),
+            waiting: WaitingRequests::new(Instant::now()),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
             open_bytes: Mutex::default(),
@@ -420,6 +421,7 @@ impl Edge {
             .map(|count| count.load(Relaxed));
         let parts = [self.latency.sum_nanos(), self.connections(), tcp.0, tcp.1, tunnels.0, tunnels.1, uploads];
         let checksum = parts.into_iter().chain(counters).fold(1, u64::wrapping_add);
+        let waiting = self.waiting.sample(Instant::now());
         let mut sampled = self.sampled.lock();
         if checksum == sampled.checksum && open == 0 {
             return None;
@@ -437,7 +439,20 @@ impl Edge {
             overdue: self.overdue(),
             left_early: self.left_early.swap(0, Relaxed),
             open,
-            waiting: self.waiting.load(Relaxed),
+            waiting,
+        })
+    }
+
+    /// The calls that have waited for their response for a second or more.
+    pub(crate) fn hanging_calls(&self) -> impl Iterator<Item = HangingCalls> {
+        let requests = self.waiting.hanging(Instant::now()).into_iter().map(|(seconds, count)| (seconds, count, false));
+        let messages = self.overdue().into_iter().map(|seconds| (seconds, 1, true));
+
+        requests.chain(messages).map(|(seconds, count, is_tcp)| HangingCalls {
+            service: self.id.pair.destination.clone(),
+            seconds,
+            count,
+            is_tcp,
         })
     }
 

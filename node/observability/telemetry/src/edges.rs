@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use starling_history::{HangingCalls, MAX_HANGING_GROUPS};
 use starling_proto::{ErrorCode, ServiceName};
 
 use crate::{Direction, Edge, EdgeKey, RequestRecord};
@@ -53,6 +54,12 @@ impl Edges {
     /// All edges.
     pub fn all(&self) -> Vec<Arc<Edge>> {
         self.known.load().to_vec()
+    }
+
+    pub(crate) fn hanging_calls(&self) -> Vec<HangingCalls> {
+        let edges = self.all();
+        let outbound = edges.iter().filter(|edge| edge.key.direction == Direction::Outbound);
+        outbound.flat_map(|edge| edge.hanging_calls()).take(MAX_HANGING_GROUPS).collect()
     }
 
     /// Makes room for new edges once a limit is reached. Before that, counters are never reset.

@@ -25,6 +25,7 @@ mod response_progress;
 mod response_timer;
 mod summary;
 mod trace;
+mod waiting_requests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -323,6 +324,11 @@ impl Telemetry {
     /// Calls `observer` on each scrape, to publish metrics with the macros of `metrics`.
     pub fn on_render(&self, observer: impl Fn() + Send + 'static) {
         self.observers.lock().push(Box::new(observer));
+    }
+
+    /// The outbound calls that have waited for their response for a second or more.
+    pub fn hanging_calls(&self) -> Vec<starling_history::HangingCalls> {
+        self.edges.hanging_calls()
     }
 
     /// Completes a second of the history. `second`: Unix time on a clock that does not jump.

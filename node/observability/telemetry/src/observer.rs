@@ -157,7 +157,7 @@ impl RequestObserver {
     pub fn count_for(&mut self, endpoint: &Arc<EndpointTraffic>) {
         endpoint.counters.on_start(self.0.record.protocol);
         if self.0.is_waiting {
-            endpoint.counters.waiting.fetch_add(1, Ordering::Relaxed);
+            endpoint.counters.waiting.add(self.0.started);
         }
         self.0.endpoint = Some(Arc::clone(endpoint));
     }
@@ -290,7 +290,7 @@ impl Running {
 
         self.is_waiting = protocol.is_http() && self.record.delivery != Delivery::LongPoll;
         if self.is_waiting {
-            edge.waiting.fetch_add(1, Ordering::Relaxed);
+            edge.waiting.add(self.started);
         }
 
         self.edge = Some(edge);
@@ -303,9 +303,9 @@ impl Running {
 
     fn stop_waiting(&mut self) {
         if let (true, Some(edge)) = (std::mem::take(&mut self.is_waiting), &self.edge) {
-            edge.waiting.fetch_sub(1, Ordering::Relaxed);
+            edge.waiting.remove(self.started);
             if let Some(endpoint) = &self.endpoint {
-                endpoint.counters.waiting.fetch_sub(1, Ordering::Relaxed);
+                endpoint.counters.waiting.remove(self.started);
             }
         }
     }

@@ -1,7 +1,6 @@
 //! The document `Fault`: delays and failures that calling nodes inject into requests, or faults of the links between hosts.
 
 use std::fmt;
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,9 +10,10 @@ use http::StatusCode;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, shown, unquote};
-use starling_proto::{LinkEffect, ServiceName, ServicePattern, duration};
+use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, unquote};
+use starling_proto::{Delay, ServiceName, ServicePattern, duration};
 
+use crate::links::{LinkSpec, Links, Side};
 use crate::validation::Validation;
 
 /// Kind of the document.
@@ -56,6 +56,7 @@ struct FaultSpec {
     partition: bool,
     loss: Option<f64>,
     bandwidth: Option<String>,
+    latency: Option<DelaySpec>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -108,12 +109,13 @@ pub struct Fault {
     pub duration: Option<Duration>,
     /// See [`FaultBody::until`].
     pub until: Option<u64>,
-    delay: Duration,
-    jitter: Duration,
+    delay: Delay,
     percent: f64,
     first: Option<u64>,
     /// Requests, or packets, that it has hit since the start of the node.
     pub hits: Arc<AtomicU64>,
+    /// Calls that have used a link of this fault since the start of the node. A busy stream counts once a second.
+    pub link_calls: Arc<AtomicU64>,
 }
 
 impl Fault {
@@ -148,7 +150,7 @@ impl Fault {
         }
         let next = |hits: u64| self.first.is_none_or(|first| hits < first).then_some(hits + 1);
         self.hits.fetch_update(Relaxed, Relaxed, next).ok()?;
-        Some(rng.random_range(self.delay.saturating_sub(self.jitter)..=self.delay + self.jitter))
+        Some(rng.random_range(self.delay.range()))
     }
 
     /// Namespace and name, as commands and metrics show it.
@@ -166,7 +168,13 @@ impl Fault {
     /// Whether it makes requests wait.
     #[must_use]
     pub fn delays(&self) -> bool {
-        !self.delay.is_zero() || self.action == FaultAction::Hang
+        !self.delay.by.is_zero() || self.action == FaultAction::Hang
+    }
+
+    /// Whether it also acts on TCP connections: it does nothing but delay.
+    #[must_use]
+    pub fn acts_on_tcp(&self) -> bool {
+        self.links.is_none() && self.action == FaultAction::Forward
     }
 
     /// Share of the requests that it makes fail for as long as it runs, 0 to 1. A fault with `first` has none.
@@ -180,12 +188,19 @@ impl Fault {
     pub fn hits(&self) -> u64 {
         self.hits.load(Relaxed)
     }
+
+    /// The hits on traffic of programs. The packets that a fault of links hits include gossip.
+    #[must_use]
+    pub fn program_hits(&self) -> u64 {
+        if self.links.is_some() { self.link_calls.load(Relaxed) } else { self.hits() }
+    }
 }
 
 impl FaultSpec {
     /// Only the owner can sign documents without a namespace.
     fn read_links(&mut self, validation: &mut Validation, name: &DocumentName) -> Option<Links> {
-        let has_effect = self.one_way || self.partition || self.loss.is_some() || self.bandwidth.is_some();
+        let has_effect =
+            self.one_way || self.partition || self.loss.is_some() || self.bandwidth.is_some() || self.latency.is_some();
         let Some(between) = self.between.take() else {
             if has_effect || name.namespace.is_empty() {
                 validation.error("", "a fault of links needs between", "write between: [{ zone: a }, { zone: b }]");
@@ -206,13 +221,19 @@ impl FaultSpec {
             self.first.is_some(),
         ];
         if of_requests.contains(&true) {
-            validation.error("between", "a fault concerns either links or requests", "write two documents");
+            let hint = if self.delay.is_some() { "write latency to delay packets" } else { "write two documents" };
+            validation.error("between", "a fault concerns either links or requests", hint);
         }
-        let (is_one_way, is_partition) = (self.one_way, self.partition);
-        Links::read(
-            validation,
-            LinkSpec { between, is_one_way, is_partition, loss: self.loss, bandwidth: self.bandwidth.take() },
-        )
+
+        let spec = LinkSpec {
+            between,
+            is_one_way: self.one_way,
+            is_partition: self.partition,
+            loss: self.loss,
+            bandwidth: self.bandwidth.take(),
+            latency: self.latency.take().map(|delay| validation.at("latency", |validation| delay.read(validation))),
+        };
+        Links::read(validation, spec)
     }
 
     fn read(mut self, validation: &mut Validation, name: &DocumentName, until: Option<u64>) -> Fault {
@@ -267,9 +288,7 @@ impl FaultSpec {
             (None, false, true) => Some(FaultAction::Reset),
             _ => validation.check("", Err("a fault has delay, one of abort, hang and reset, or both")),
         };
-        let (by, jitter) = self.delay.map_or((None, None), |delay| (Some(delay.by), delay.jitter));
-        let [delay, jitter] = [("delay.by", by), ("delay.jitter", jitter)]
-            .map(|(key, text)| validation.duration(key, text.as_deref()).unwrap_or_default());
+        let delay = self.delay.map(|delay| validation.at("delay", |validation| delay.read(validation)));
         Fault {
             name: name.clone(),
             services,
@@ -278,11 +297,20 @@ impl FaultSpec {
             duration: duration.map(|time| if links.is_some() { time + LINK_LEAD_TIME } else { time }),
             links,
             until,
-            delay,
-            jitter,
+            delay: delay.unwrap_or_default(),
             percent,
             first: self.first,
             hits: Arc::default(),
+            link_calls: Arc::default(),
+        }
+    }
+}
+
+impl DelaySpec {
+    fn read(self, validation: &mut Validation) -> Delay {
+        Delay {
+            by: validation.duration("by", Some(&self.by)).unwrap_or_default(),
+            jitter: validation.duration("jitter", self.jitter.as_deref()).unwrap_or_default(),
         }
     }
 }
@@ -314,12 +342,8 @@ impl fmt::Display for Fault {
         if let Some(links) = &self.links {
             return links.fmt(f);
         }
-        let jitter = if self.jitter.is_zero() {
-            String::new()
-        } else {
-            format!(" ± {}", duration::format_compound(self.jitter))
-        };
-        let delay = (!self.delay.is_zero()).then(|| format!("delay {}{jitter}", duration::format_compound(self.delay)));
+
+        let delay = (!self.delay.by.is_zero()).then(|| format!("delay {}", self.delay));
         let action = match self.action {
             FaultAction::Forward => None,
             FaultAction::Abort(status, _) => Some(format!("abort {}", status.as_u16())),
@@ -329,124 +353,6 @@ impl fmt::Display for Fault {
         let percent = (self.percent < 100.0).then(|| format!("{} %", self.percent));
         let first = self.first.map(|first| format!("first {first}"));
         f.write_str(&[delay, action, percent, first].into_iter().flatten().collect::<Vec<_>>().join(", "))
-    }
-}
-
-/// Units of a bandwidth, in bits per second.
-const UNITS: [(&str, u64); 3] = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
-
-/// Some hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Side {
-    /// Hosts of a zone.
-    Zone(String),
-    /// Hosts with these names.
-    Nodes(Vec<String>),
-}
-
-impl Side {
-    /// Does it include the host with this name and zone?
-    #[must_use]
-    pub fn contains(&self, (name, zone): (&str, &str)) -> bool {
-        match self {
-            Self::Zone(own) => own == zone,
-            Self::Nodes(names) => names.iter().any(|one| one == name),
-        }
-    }
-}
-
-impl fmt::Display for Side {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Zone(zone) => write!(f, "zone={zone}"),
-            Self::Nodes(names) => write!(f, "nodes={}", names.join(",")),
-        }
-    }
-}
-
-/// The keys of a `Fault` that concern links.
-struct LinkSpec {
-    between: Vec<Side>,
-    is_one_way: bool,
-    is_partition: bool,
-    loss: Option<f64>,
-    bandwidth: Option<String>,
-}
-
-/// A fault of the links between two groups of hosts.
-#[derive(Debug)]
-pub struct Links {
-    /// One or two. Without a second one, all other hosts are the second side.
-    pub sides: Vec<Side>,
-    /// Only packets from the first side to the second are affected.
-    is_one_way: bool,
-    effect: LinkEffect,
-}
-
-impl Links {
-    fn read(validation: &mut Validation, spec: LinkSpec) -> Option<Self> {
-        let is_empty =
-            |side: &Side| matches!(side, Side::Zone(zone) if zone.is_empty()) || *side == Side::Nodes(vec![]);
-        if !(1..=2).contains(&spec.between.len()) || spec.between.iter().any(is_empty) {
-            validation.error(
-                "between",
-                "it names one or two groups of hosts",
-                "write [{ zone: a }, { nodes: [b-1, b-2] }]",
-            );
-        }
-        let effect = match (spec.is_partition, spec.loss, spec.bandwidth) {
-            (true, None, None) => LinkEffect::Partition,
-            (false, Some(percent), None) if percent > 0.0 && percent < 100.0 => LinkEffect::Loss(percent / 100.0),
-            (false, Some(_), None) => return validation.check("loss", Err("it is a percentage above 0 and below 100")),
-            (false, None, Some(text)) => {
-                let invalid = || format!("{} is no bandwidth: write it as 500kbit, 10mbit or 1gbit", shown(&text));
-                LinkEffect::Bandwidth(validation.check("bandwidth", parse_bandwidth(&text).ok_or_else(invalid))?)
-            }
-            _ => return validation.check("", Err("a fault with between has one of partition, loss and bandwidth")),
-        };
-        Some(Self { sides: spec.between, is_one_way: spec.is_one_way, effect })
-    }
-
-    /// Index of the side of a host, by its name and zone. A host that both sides include is on the first.
-    #[must_use]
-    pub fn side_of(&self, host: (&str, &str)) -> Option<usize> {
-        self.sides.iter().position(|side| side.contains(host)).or((self.sides.len() == 1).then_some(1))
-    }
-
-    /// The effect on what one host sends to another.
-    #[must_use]
-    pub fn effect(&self, from: (&str, &str), to: (&str, &str)) -> Option<LinkEffect> {
-        match (self.side_of(from)?, self.side_of(to)?) {
-            (0, 1) => Some(self.effect),
-            (1, 0) if !self.is_one_way => Some(self.effect),
-            (1, 0) if self.effect == LinkEffect::Partition => Some(LinkEffect::NoTcpHandshake),
-            _ => None,
-        }
-    }
-}
-
-/// In bytes per second.
-fn parse_bandwidth(text: &str) -> Option<NonZeroU64> {
-    let lower = text.to_ascii_lowercase();
-    let (number, unit) = UNITS.iter().find_map(|(name, unit)| Some((lower.strip_suffix(name)?, unit)))?;
-    NonZeroU64::new(number.parse::<u64>().ok()?.checked_mul(*unit)? / 8)
-}
-
-impl fmt::Display for Links {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.effect {
-            LinkEffect::Partition | LinkEffect::NoTcpHandshake => f.write_str("partition")?,
-            LinkEffect::Loss(share) => write!(f, "loss {} %", (share * 1e4).round() / 1e2)?,
-            LinkEffect::Bandwidth(rate) => write!(f, "bandwidth {}kbit", rate.get() / 125)?,
-        }
-        let [first, second] =
-            [0, 1].map(|at| self.sides.get(at).map_or_else(|| "all others".to_owned(), ToString::to_string));
-        if self.is_one_way {
-            write!(f, " from {first} to {second}")
-        } else {
-            write!(f, " between {first} and {second}")
-        }
     }
 }
 
@@ -484,6 +390,21 @@ mod tests {
     }
 
     #[test]
+    fn latency_is_limited_and_has_a_key_of_its_own() {
+        let read = |key: &str, by: &str| {
+            let spec = json!({"between": [{"zone": "a"}], key: {"by": by, "jitter": "5ms"}, "for": "1m"});
+            let name = DocumentName { namespace: String::new(), ..document_name(FAULT_KIND, "shop/slow") };
+            Fault::read(&name, &FaultBody { api_version: String::new(), until: None, spec })
+        };
+
+        assert_eq!(read("latency", "80ms").unwrap().to_string(), "latency 80ms ± 5ms between zone=a and all others");
+        assert_eq!(read("delay", "80ms").unwrap_err()[0].hint, "write latency to delay packets");
+        for by in ["0s", "11s"] {
+            assert_eq!(read("latency", by).unwrap_err()[0].key, "spec.latency");
+        }
+    }
+
+    #[test]
     fn invalid_faults_are_refused_with_key_and_cause() {
         for (spec, expected) in [
             (json!({"services": ["orders"], "hang": true}), "spec: a fault with services or between needs an end"),
@@ -503,28 +424,5 @@ mod tests {
             let error = read(spec).unwrap_err();
             assert!(error.starts_with(expected), "{error}");
         }
-    }
-
-    fn partition(between: Vec<Side>, is_one_way: bool) -> Links {
-        let spec = LinkSpec { between, is_one_way, is_partition: true, loss: None, bandwidth: None };
-        Links::read(&mut Validation::default(), spec).unwrap()
-    }
-
-    #[test]
-    fn host_of_neither_side_keeps_its_links_unless_there_is_one_side() {
-        let ([a, b, c], zone) = ([("a-1", "a"), ("b-1", "b"), ("c-1", "c")], |name: &str| Side::Zone(name.to_owned()));
-        let cut = |links: &Links| [(a, b), (b, a), (a, c), (c, b), (a, a)].map(|(from, to)| links.effect(from, to));
-        let (both, back) = (Some(LinkEffect::Partition), Some(LinkEffect::NoTcpHandshake));
-        assert_eq!(cut(&partition(vec![zone("a"), zone("b")], false)), [both, both, None, None, None]);
-        assert_eq!(cut(&partition(vec![zone("a"), zone("b")], true)), [both, back, None, None, None]);
-        assert_eq!(cut(&partition(vec![Side::Nodes(vec!["a-1".to_owned()])], false)), [both, both, both, None, None]);
-    }
-
-    #[test]
-    fn bandwidth_is_in_bits() {
-        assert_eq!(
-            ["8kbit", "1Mbit", "0kbit", "1MB", "1"].map(|text| parse_bandwidth(text).map(NonZeroU64::get)),
-            [Some(1_000), Some(125_000), None, None, None]
-        );
     }
 }

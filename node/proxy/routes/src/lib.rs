@@ -12,6 +12,7 @@ mod authorizer;
 pub mod baggage;
 mod fault;
 mod filter;
+mod links;
 mod matching;
 mod offered_ports;
 mod rights;
@@ -23,8 +24,9 @@ mod testing;
 mod validation;
 
 pub use authorizer::{Arrival, Authorizer, Gap};
-pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME, Links, Side};
+pub use fault::{FAULT_KIND, Fault, FaultAction, FaultBody, LINK_LEAD_TIME};
 pub use filter::{Filter, HeaderModifier, Mirror, Redirect, Rewrite, remove_connection_options};
+pub use links::{Links, Side};
 pub use matching::Request;
 pub use offered_ports::{OfferedEndpoint, OfferedPorts, resolve_port};
 pub use rights::Rights;

@@ -110,6 +110,11 @@ impl OfferedPorts {
         self.groups(service).iter().any(|group| group.port.protocol.may_be_http())
     }
 
+    /// Whether any port of a service is a TCP port, with or without HTTP.
+    pub fn has_tcp_port(&self, service: &ServiceName) -> bool {
+        self.groups(service).iter().any(|group| group.port.protocol != Protocol::Udp)
+    }
+
     /// Whether a call to this number leaves the pool of the default ports. If TCP and UDP both have the number, TCP counts.
     pub fn is_further(&self, service: &ServiceName, called: u16) -> bool {
         self.declaring(service, called).iter().any(|group| !group.port.is_default())

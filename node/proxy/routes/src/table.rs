@@ -114,6 +114,13 @@ impl RouteTable {
         self.services.get(service)
     }
 
+    /// The running faults that name a called service.
+    #[inline]
+    #[must_use]
+    pub fn faults_of(&self, service: &ServiceName) -> &[Arc<Fault>] {
+        if self.faults.is_empty() { &[] } else { self.service(service).map_or(&[], ServiceRoutes::faults) }
+    }
+
     /// The services that have routes or faults.
     pub fn services(&self) -> impl Iterator<Item = (&ServiceName, &ServiceRoutes)> {
         self.services.iter()

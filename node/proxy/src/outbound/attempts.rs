@@ -537,7 +537,7 @@ impl OutboundRequest<'_> {
         let mut connection = bulk.unwrap_or_else(|| primary.clone());
         self.observer.lock().on_attempt(&endpoint);
         let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
-        let outstanding = connection.begin_request();
+        let outstanding = connection.begin_call();
         let result = match opened {
             Ok(stream) => self.exchange(&connection, stream, number, endpoint.key.instance).await,
             Err(failure) => Err(failure),

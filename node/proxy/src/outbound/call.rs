@@ -421,6 +421,7 @@ fn into_proxy_response(
                 handover: None,
                 primary,
                 opener: None,
+                faults: None,
             };
             return ProxyResponse::Tunnel(response, Box::new(tunnel));
         }

@@ -26,6 +26,7 @@ use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use crate::outbound::outage::{self, OutageWait};
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::select::ReconnectWait;
+use crate::outbound::tcp_delay::{Delayed, TcpFaults};
 use crate::outbound::{Caller, Context, Destination, select, session, switchover};
 
 /// Maximum time that an application has to close a connection that was discarded unused.
@@ -69,7 +70,13 @@ pub(super) async fn open_with(
     match opener.open(cluster, &mut observer).await {
         Ok(OpenStream { send, recv, pick, handover, primary }) => {
             let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
-            Ok(Tunnel { send, recv, first_data: Bytes::new(), pick, observer, drain_hold, handover, primary, opener })
+            let faults = Some(TcpFaults {
+                context: Arc::clone(context),
+                caller: caller.source.clone(),
+                service: to.service.clone(),
+            });
+            let first_data = Bytes::new();
+            Ok(Tunnel { send, recv, first_data, pick, observer, drain_hold, handover, primary, opener, faults })
         }
         Err(failure) => Err((observer, failure)),
     }
@@ -342,7 +349,7 @@ async fn open_stream(
     leave: impl Future<Output = ()>,
 ) -> Result<(SendHalf, RecvHalf), Failure> {
     // Only the opening counts as an outstanding request, since a connection may be idle for hours.
-    let _outstanding = connection.begin_request();
+    let _outstanding = connection.begin_call();
     let exchange = async {
         send.send_head_and(head, Bytes::new(), false).await?;
         let head = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await?;
@@ -381,6 +388,8 @@ pub(super) struct Tunnel {
     pub(super) primary: Option<Box<PrimaryWatch>>,
     /// Opens another stream if the node is lost before the service has responded. `None`: the route is not repeatable.
     pub(super) opener: Option<Box<Opener>>,
+    /// `None` after an HTTP upgrade, whose request has met the faults.
+    pub(super) faults: Option<TcpFaults>,
 }
 
 impl Tunnel {
@@ -442,7 +451,8 @@ impl Tunnel {
     }
 
     pub(super) async fn relay_between(self, ends: (impl Source, impl Sink), mut buffered: Bytes) {
-        let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, primary, mut opener } = self;
+        let Self { send, recv, first_data, pick, mut observer, drain_hold, handover, primary, mut opener, faults } =
+            self;
         let counts = Arc::new(ByteCounts::default());
         observer.on_switched(&counts);
         let (source, mut sink) = ends;
@@ -450,6 +460,10 @@ impl Tunnel {
         if !first_data.is_empty() && sink.send(first_data).await.is_err() {
             return observer.on_done();
         }
+
+        let mut source = Delayed::new(source, faults);
+        buffered = source.admit(buffered);
+
         let is_repeatable = opener.is_some() && counts.total() == 0;
         let mut client = Replay::new((source, sink), is_repeatable.then_some(&buffered));
         let mut stream = OpenStream { send, recv, pick, handover, primary };

@@ -170,7 +170,13 @@ impl TlsStream {
     /// Writes all sealed records, and the alerts and key updates of rustls.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.connection.wants_write() {
-            ready!(self.link.poll_write(cx, || self.unwritten_bytes));
+            if let Some(due) = ready!(self.link.poll_write(cx, self.unwritten_bytes)) {
+                let mut ciphertext = Vec::new();
+                let written = self.connection.write_tls(&mut ciphertext)?;
+                self.unwritten_bytes = self.unwritten_bytes.saturating_sub(written);
+                self.link.delay(due, ciphertext.into());
+                continue;
+            }
 
             match self.connection.write_tls(&mut SocketWriter { stream: &mut self.stream, cx }) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -187,7 +193,7 @@ impl TlsStream {
         }
 
         self.batched_records = 0;
-        Poll::Ready(Ok(()))
+        self.link.poll_room(cx, &mut self.stream)
     }
 
     /// Times the socket buffer had space again after being full.
@@ -201,6 +207,7 @@ impl TlsStream {
         self.connection.send_close_notify();
 
         ready!(self.poll_flush(cx))?;
+        ready!(self.link.poll_flush(cx, &mut self.stream))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 

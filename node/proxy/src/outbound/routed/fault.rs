@@ -13,7 +13,7 @@ use super::own_response::OwnResponse;
 use crate::outbound::call::Call;
 
 /// Interval at which a delayed request checks whether its fault has ended.
-const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(in crate::outbound) const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Applies a fault, if it hits the request. Its delay counts toward the deadline. When the fault ends, requests that wait
 /// continue.
