@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Measures how soon a fault acts on an open connection between two nodes, and how soon Ctrl-C ends it.
 
-Run it on the virtual hosts of examples/chaos/first: the host b-1 calls `db`, which only zone a has. The commands treat the hosts as a live
-mesh, so that faults and their deletions travel through it.
+Run it on the virtual hosts of examples/chaos/first: the host b-1 calls `db`, which only zone a has.
 """
 import json
 import os
@@ -21,7 +20,7 @@ CASES = [(["abort", "db"], 1), (PARTITION, 1), (PARTITION, 15)]
 
 
 def chaos(*arguments: str) -> list[str]:
-    return ["env", "-C", "/", "-u", "CHAOS_DIR", "starling", "chaos", *arguments, "--force", "--dir", os.environ["CHAOS_CA"]]
+    return ["starling", "chaos", *arguments]
 
 
 def succeeds() -> bool:

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_admin::{Client, ClientError, EndpointReport, MemberState};
 use starling_history::{EndpointId, EventKind, EventReport, HOUR};
 use starling_proto::{MeshName, Port, Protocol, ServiceName};
-use starling_routes::{Fault, Links};
+use starling_routes::Fault;
 
 use self::pool::{Loss, Pool};
 
@@ -77,10 +77,11 @@ impl BlastRadius {
             let passing: f64 = of_requests.map(|fault| 1.0 - fault.failing_share()).product();
             let left = passing * loss.share_left();
 
-            let Loss { all, dead, apart } = loss;
+            let Loss { all, dead, apart, lossy, .. } = loss;
             let port = port.map(|port| format!(":{}", port.number)).unwrap_or_default();
             let causes = [
                 (apart > 0).then(|| format!("{apart} of {all} endpoints cut off")),
+                (lossy > 0).then(|| format!("{lossy} of {all} endpoints losing packets")),
                 (dead > 0).then(|| format!("{dead} of {all} endpoints dead")),
                 (passing < 1.0).then(|| format!("{:.0}% of the requests failing", (1.0 - passing) * 100.0)),
             ];
@@ -89,7 +90,7 @@ impl BlastRadius {
         })
     }
 
-    /// The services of which these faults take something. A delay takes nothing.
+    /// The services of which these faults take something. A delay or a latency takes nothing.
     fn concerned(&self, faults: &[&Fault]) -> BTreeSet<ServiceName> {
         let cut = self.cut_off(faults);
         let of_links = self.services.iter().filter(|(_, ports)| ports.values().any(|pool| pool.has_any_host(&cut)));
@@ -97,13 +98,18 @@ impl BlastRadius {
         of_links.map(|(service, _)| service).chain(of_requests).cloned().collect()
     }
 
-    /// The hosts on the smaller side of each fault of links; of two equal sides, the first.
-    fn cut_off(&self, faults: &[&Fault]) -> BTreeSet<&String> {
-        let smaller = |links: &Links| {
+    /// The hosts on the smaller side of each fault of links, with the share of their round trips that still succeed. Of
+    /// two equal sides, the first counts.
+    fn cut_off(&self, faults: &[&Fault]) -> BTreeMap<&String, f64> {
+        let mut cut = BTreeMap::new();
+        for links in faults.iter().filter_map(|fault| fault.links.as_ref()).filter(|links| links.failing_share() > 0.0)
+        {
             let side = |index| self.hosts.iter().filter(move |(name, zone)| links.side_of((name, zone)) == Some(index));
-            side(usize::from(side(1).count() < side(0).count())).map(|(name, _)| name).collect::<Vec<_>>()
-        };
-        faults.iter().filter_map(|fault| fault.links.as_ref()).flat_map(smaller).collect()
+            for (name, _) in side(usize::from(side(1).count() < side(0).count())) {
+                *cut.entry(name).or_insert(1.0) *= 1.0 - links.failing_share();
+            }
+        }
+        cut
     }
 
     async fn read_service(&mut self, client: &Client, service: ServiceName) -> Result<(), ClientError> {
@@ -250,6 +256,19 @@ mod tests {
         let abort = fault(json!({"services": ["orders"], "abort": {}, "percent": 40}));
         assert_eq!(mesh(&[]).excess(&[&abort], &[&abort]), None);
         assert!(mesh(&[]).excess(&[&abort], &[&one, &abort]).unwrap().ends_with("40% of the requests failing"));
+    }
+
+    #[test]
+    fn packet_loss_counts_with_its_share_and_latency_does_not_count() {
+        let radius = mesh_of(&[pod("a", "", "ready")]);
+        let excess = |key: &str, effect: Value| {
+            let fault = fault(json!({"between": [{"nodes": ["a"]}], key: effect}));
+            radius.excess(&[&fault], &[&fault])
+        };
+
+        assert_eq!(excess("loss", json!(1)), None);
+        assert_eq!(excess("latency", json!({"by": "1s"})), None);
+        assert_eq!(excess("loss", json!(30)).unwrap(), "orders loses more than half: 1 of 1 endpoints losing packets");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::{RunError, VirtualHosts, namespace_of_fault};
 /// Maximum time until members that a partition had cut off respond again.
 pub const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The keys of a spec that name its effect. The first that it has begins the name of its document.
-const EFFECTS: [&str; 7] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth"];
+const EFFECTS: [&str; 8] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth", "latency"];
 
 /// Starts and ends faults on a mesh.
 pub trait FaultInjector {
@@ -32,11 +32,17 @@ pub trait FaultInjector {
     /// Members that were absent before the first fault, and virtual hosts whose agent a step has stopped.
     fn absent(&self) -> Vec<String>;
 
+    /// The faults of all members that respond.
+    fn faults(&self) -> impl Future<Output = Result<FaultsReport, RunError>>;
+
+    /// Refuses a spec whose hosts do not fit the mesh.
+    fn check(&self, spec: &Value) -> impl Future<Output = Result<(), RunError>>;
+
     /// Signs the fault of a spec. It has no effect yet.
     fn prepare(&self, spec: &Value) -> impl Future<Output = Result<Injection<Self::Signed>, RunError>>;
 
-    /// Publishes a fault, and waits until the members report it.
-    fn start(&self, injection: Injection<Self::Signed>) -> impl Future<Output = Result<(), RunError>>;
+    /// Publishes a fault, and waits until the members report it. Returns the time from which it acts, in Unix milliseconds.
+    fn start(&self, injection: Injection<Self::Signed>) -> impl Future<Output = Result<u64, RunError>>;
 
     /// Waits until no member reports a fault of requests whose time is over.
     fn confirm_end(&self, id: &str) -> impl Future<Output = Result<FaultsReport, RunError>>;

@@ -1,46 +1,55 @@
 //! Chaos experiments: the engine of `starling chaos`.
 //!
 //! A [`Scenario`] has steps, probes and expectations. A [`Player`] plays it, and starts and ends its faults through a
-//! [`FaultInjector`]. [`Prober`]s and a [`RunRecorder`] measure the calls meanwhile. The result is a [`RunOutcome`],
+//! [`FaultInjector`]. Its [`Probe`]s and a [`RunRecorder`] measure the calls meanwhile. The result is a [`RunOutcome`],
 //! from which [`html`] and [`junit`] write reports. [`FaultLimits`] bound the faults on a live mesh. [`VirtualHosts`]
 //! run the programs of a [`HostsFile`] on one machine.
 
 mod blast_radius;
+mod check;
+mod crashes;
 mod error;
 mod hosts_file;
 mod injector;
 mod limits;
+mod note;
 mod outcome;
+mod placement;
 mod player;
 mod probe;
 mod recorder;
 mod report;
+mod requirement;
 mod scenario;
+mod selection;
 mod series;
 mod shell;
 mod virtual_hosts;
+mod workplace;
+mod writes;
 
 use std::time::Duration;
 
 pub use blast_radius::BlastRadius;
+pub use check::{Check, CheckResult, Verdict};
 pub use error::{RunError, RunErrorKind};
 pub use hosts_file::HostsFile;
 pub use injector::{FaultInjector, HEALING_TIMEOUT, Injection, fault_name};
 pub use limits::{FaultLimits, MAX_UNFORCED_DURATION, active_time};
-pub use outcome::{Check, CheckResult, FaultRun, RunOutcome, StepRun, Verdict};
+pub use note::{Note, NoteKind, NoteSource};
+pub use outcome::{FaultRun, RunOutcome, StepRun};
 pub use player::{LiveFigures, Player, RunObserver};
-pub use probe::Prober;
 pub use recorder::RunRecorder;
-pub use report::{html, junit};
-pub use scenario::{FaultStep, Probe, Processes, Scenario, Step, StepAction, When, namespace_of_fault};
+pub use report::{MESH_ONLY, html, junit};
+pub use scenario::{PlannedFault, Probe, Scenario, Step, When, namespace_of_fault};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
-pub use shell::run_to_end;
 use starling_documents::{Problem, read_spec, shown, unquote};
 use starling_proto::{duration, nearest};
-pub use virtual_hosts::{HostsKeeper, ProcessChange, VirtualHost, VirtualHosts};
+pub use virtual_hosts::{HostsKeeper, InternalCommand, VirtualHost, VirtualHosts};
+pub use writes::{WriteRecord, WritesReport};
 
 /// Deserializes a whole file. Unknown keys are errors.
 pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Problem>> {

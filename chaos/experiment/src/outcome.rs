@@ -1,15 +1,21 @@
-//! The record of a run, and the checks that give its verdict.
+//! The record of a run, and its verdict.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
+use std::sync::Arc;
 
 use serde::Serialize;
-use starling_proto::duration::{self, whole_millis};
+use starling_routes::Fault;
 
+use crate::check::{Check, CheckResult, Verdict};
+use crate::note::Note;
+use crate::placement::Placement;
 use crate::recorder::NodeRecord;
+use crate::requirement::Requirement;
 use crate::scenario::{Expectation, Scenario};
+use crate::selection::Selections;
 use crate::series::{CallSeries, Figures, Subject};
+use crate::writes::WritesReport;
 
 /// Maximum number of services in tables and charts, beside those that the scenario names.
 const MAX_SHOWN_SERVICES: usize = 12;
@@ -33,6 +39,20 @@ pub struct RunOutcome {
     pub named: Vec<Subject>,
     /// Data that the figures lack.
     pub warnings: Vec<String>,
+    /// The output of commands and programs. After [`RunOutcome::judge`], it is in the order of time.
+    pub notes: Vec<Note>,
+    /// One for each probe with `write`.
+    pub writes: Vec<WritesReport>,
+    /// Faults have acted only on the traffic that passes through agents.
+    pub is_mesh_only: bool,
+    pub(crate) selections: Selections,
+    /// The copies of the probes that have `hosts`.
+    pub(crate) probe_copies: Vec<ProbeCopy>,
+    /// Probes with `show`. Their calls appear only if an expectation names them.
+    pub(crate) drawn_as_output: Vec<Subject>,
+    pub(crate) placement: Placement,
+    /// Members that do not count the calls that a fault of links hits.
+    pub(crate) outdated: Vec<String>,
     pub(crate) nodes: BTreeMap<String, NodeRecord>,
     /// Times for which the series of services lack calls, each with the cause.
     pub(crate) lost: Vec<(Range<u64>, String)>,
@@ -49,6 +69,15 @@ pub struct StepRun {
     pub is_complete: bool,
 }
 
+/// A probe on one of its hosts.
+#[derive(Debug)]
+pub(crate) struct ProbeCopy {
+    pub(crate) probe: String,
+    pub(crate) host: String,
+    pub(crate) zone: String,
+    pub(crate) subject: Subject,
+}
+
 /// A fault that was published.
 #[derive(Debug, Clone, Serialize)]
 pub struct FaultRun {
@@ -56,53 +85,20 @@ pub struct FaultRun {
     pub name: String,
     /// The effect as text.
     pub effect: String,
-    /// Requests or packets.
+    /// Requests or packets, including those of the mesh itself.
     pub hits: u64,
+    /// Calls and packets of programs.
+    pub program_hits: u64,
     /// Time in which it acted.
     #[serde(skip)]
     pub period: Range<u64>,
-}
-
-/// A test case of the reports.
-#[derive(Debug, Clone, Serialize)]
-pub struct Check {
-    /// The step and the requirement, such as `split: probe page: success at least 99%`.
-    pub name: String,
-    /// Decides the position in reports.
-    pub result: CheckResult,
-    /// The measured value, or the cause.
-    pub detail: String,
-    /// Time at which it began to fail.
     #[serde(skip)]
-    pub at: u64,
+    pub(crate) fault: Arc<Fault>,
 }
 
-/// The result of a [`Check`], worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum CheckResult {
-    /// The experiment could not be carried out.
-    Error,
-    /// The services did not meet the requirement.
-    Failed,
-    /// The services met the requirement.
-    Passed,
-    /// The run ended before it.
-    Skipped,
-}
-
-/// The result of a run is that of its worst check.
-pub type Verdict = CheckResult;
-
-impl CheckResult {
-    /// As in JSON.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Failed => "failed",
-            Self::Passed => "passed",
-            Self::Skipped => "skipped",
-        }
+impl FaultRun {
+    pub(crate) fn new(fault: Arc<Fault>, period: Range<u64>) -> Self {
+        Self { name: Fault::label(&fault.name), effect: fault.to_string(), hits: 0, program_hits: 0, period, fault }
     }
 }
 
@@ -117,45 +113,104 @@ impl RunOutcome {
             lists.iter().map(|(.., period)| period.clone()).reduce(|all, next| Some(all?.start..next?.end)).flatten();
         let is_complete = whole.is_some();
         lists.push(("whole run", &scenario.expect, whole));
-        let mut checks = Vec::new();
+
         for (step, expectations, period) in lists {
             for expectation in expectations {
-                let subject = expectation.subject();
-                let series = self.series.entry(subject.clone()).or_insert_with(|| CallSeries::new(1_000));
-                let judged = Requirement::all(expectation).map(|requirement| {
-                    let name = format!("{step}: {subject}: {requirement}");
-                    let Some(period) = &period else { return Check { name, ..Check::skipped() } };
-                    let check = Check { name, ..requirement.check(series, period, self.period.start) };
-                    // The missing calls may be the ones that failed.
-                    let lost =
-                        self.lost.iter().find(|(lost, _)| lost.start + 1_000 < period.end && period.start < lost.end);
-                    match (lost, &subject, check.result) {
-                        (Some((_, cause)), Subject::Service(_), CheckResult::Passed) => Check {
-                            result: CheckResult::Error,
-                            detail: format!("the figures lack {cause}"),
-                            at: self.period.end,
-                            ..check
-                        },
-                        _ => check,
-                    }
-                });
-                checks.extend(judged);
-                self.named.push(subject);
+                self.check_expectation(step, expectation, period.as_ref());
             }
         }
-        for FaultRun { name, hits, period, .. } in &self.faults {
-            let check = match hits {
-                0 if !is_complete => Check::skipped(),
-                0 => Check::new(
-                    Some(period.end),
-                    "the fault hit nothing, so nothing was tested: send requests while it runs".to_owned(),
-                ),
-                _ => Check::new(None, format!("hits: {hits}")),
+
+        for run in &self.faults {
+            let check = match self.evidence_of(run) {
+                Ok(evidence) => Check::passed(evidence),
+                Err(_) if !is_complete => Check::skipped(),
+                Err(cause) => Check::new(CheckResult::Inconclusive, run.period.end, cause),
             };
-            checks.push(Check { name: format!("fault {name}: hits something"), ..check });
+            self.checks.push(check.named(format!("fault {}: hits something", run.name)));
         }
-        self.checks.extend(checks);
+
         self.checks.sort_by_key(|check| (check.result, check.at));
+        self.notes.sort_by_key(|note| note.at);
+    }
+
+    /// `period`: `None` if the run ended before the end of the step.
+    fn check_expectation(&mut self, step: &str, expectation: &Expectation, period: Option<&Range<u64>>) {
+        let subjects = self.subjects_of(expectation);
+        if subjects.is_empty() {
+            let no_host =
+                Check::new(CheckResult::Error, self.period.end, "hosts and except leave no host of the probe");
+            let check = if period.is_some() { no_host } else { Check::skipped() };
+            self.checks
+                .push(check.named(format!("{step}: probe {}", expectation.probe.as_deref().unwrap_or_default())));
+        }
+
+        for subject in subjects {
+            let series = self.series.entry(subject.clone()).or_insert_with(CallSeries::of_service);
+            for requirement in Requirement::all(expectation) {
+                let mut check =
+                    period.map_or_else(Check::skipped, |period| requirement.check(series, period, self.period.start));
+
+                // The missing calls may be the ones that failed.
+                let overlaps = |lost: &Range<u64>| {
+                    period.is_some_and(|period| lost.start + 1_000 < period.end && period.start < lost.end)
+                };
+                if let (Subject::Service(_), CheckResult::Passed) = (&subject, check.result)
+                    && let Some((_, cause)) = self.lost.iter().find(|(lost, _)| overlaps(lost))
+                {
+                    check = Check::new(CheckResult::Error, self.period.end, format!("the figures lack {cause}"));
+                }
+                self.checks.push(check.named(format!("{step}: {subject}: {requirement}")));
+            }
+            self.named.push(subject);
+        }
+    }
+
+    fn subjects_of(&self, expectation: &Expectation) -> Vec<Subject> {
+        let Some(probe) = &expectation.probe else {
+            return expectation.service.iter().map(|service| Subject::Service(service.to_string())).collect();
+        };
+
+        let copies: Vec<_> = self.probe_copies.iter().filter(|copy| copy.probe == *probe).collect();
+        if copies.is_empty() {
+            return vec![Subject::Probe(probe.clone())];
+        }
+        let is_included = |copy: &&ProbeCopy| expectation.filter().includes((&copy.host, &copy.zone), &self.selections);
+        copies.into_iter().filter(is_included).map(|copy| copy.subject.clone()).collect()
+    }
+
+    /// How a fault has touched the traffic of programs. The error says that it has not.
+    fn evidence_of(&self, run: &FaultRun) -> Result<String, String> {
+        const REMEDY: &str = "so nothing was tested: send requests while it runs";
+        let FaultRun { hits, program_hits, period, .. } = run;
+
+        let Some(links) = &run.fault.links else {
+            return if *hits > 0 {
+                Ok(format!("hits: {hits}"))
+            } else {
+                Err(format!("the fault hit nothing, {REMEDY}"))
+            };
+        };
+        if *program_hits > 0 {
+            return Ok(format!("hits: {hits}; calls and packets of programs: {program_hits}"));
+        }
+
+        // A partition also affects a call that stays on its side, because it takes endpoints away.
+        let is_witness = |node: &String| links.is_partition() || (*hits > 0 && self.outdated.contains(node));
+        for (node, record) in self.nodes.iter().filter(|(node, _)| is_witness(node)) {
+            for (service, active) in &record.activity {
+                if active.iter().any(|active| is_during(active, period))
+                    && self.placement.is_across(links, node, service)
+                {
+                    return Ok(format!("hits: {hits}; {node} called {service}, which has instances on the other side"));
+                }
+            }
+        }
+        Err(format!("the fault hit nothing of programs, only {hits} packets of the mesh itself, {REMEDY}"))
+    }
+
+    /// A time as seconds since the start of the run.
+    pub fn seconds(&self, time: u64) -> f64 {
+        time.saturating_sub(self.period.start) as f64 / 1e3
     }
 
     /// The first error, or else the requirement that broke first.
@@ -177,6 +232,8 @@ impl RunOutcome {
     pub fn shown(&self) -> Vec<(&Subject, &CallSeries)> {
         let (mut shown, mut others): (Vec<_>, Vec<_>) =
             self.series.iter().partition(|(subject, _)| self.is_named(subject));
+        shown.retain(|(subject, _)| !self.drawn_as_output.contains(subject) || self.named.contains(subject));
+
         others.retain(|(_, series)| series.figures(&self.period).calls > 0);
         others.sort_by_cached_key(|(_, series)| {
             let Figures { failed, calls, .. } = series.figures(&self.period);
@@ -189,105 +246,25 @@ impl RunOutcome {
     /// The figures of each shown subject in each step that is long enough to have any.
     pub fn table(&self) -> Vec<(&Subject, &StepRun, Figures)> {
         let steps = || self.steps.iter().filter(|step| step.period.end >= step.period.start + 1_000);
-        let rows = self
-            .shown()
-            .into_iter()
-            .flat_map(|(subject, series)| steps().map(move |step| (subject, step, series.figures(&step.period))));
+        let rows = self.shown().into_iter().flat_map(|(subject, series)| {
+            steps().map(move |step| (subject, step, series.figures_of_step(&step.period)))
+        });
         rows.collect()
     }
 }
 
-impl Check {
-    /// A check without a name that has failed at the given time, or has passed.
-    pub(crate) fn new(failed_at: Option<u64>, detail: String) -> Self {
-        let result = if failed_at.is_some() { CheckResult::Failed } else { CheckResult::Passed };
-        Self { name: String::new(), result, detail, at: failed_at.unwrap_or(0) }
-    }
-
-    fn skipped() -> Self {
-        Self { result: CheckResult::Skipped, ..Self::new(None, "the run ended before".to_owned()) }
-    }
-}
-
-/// A limit of an expectation, with the time at the start of the period that it leaves out.
-#[derive(Debug, Clone, Copy)]
-enum Requirement {
-    Success(f64, Option<Duration>),
-    P99(Duration, Option<Duration>),
-    Recovery(Duration),
-}
-
-impl Requirement {
-    fn all(&Expectation { success, p99, recovery, after, .. }: &Expectation) -> impl Iterator<Item = Self> + use<> {
-        let all = [success.map(|share| Self::Success(share, after)), p99.map(|limit| Self::P99(limit, after))];
-        all.into_iter().chain([recovery.map(Self::Recovery)]).flatten()
-    }
-
-    /// Messages give times relative to `zero`.
-    fn check(self, series: &CallSeries, period: &Range<u64>, zero: u64) -> Check {
-        let period = match self {
-            Self::Success(_, Some(after)) | Self::P99(_, Some(after)) => period.start + whole_millis(after)..period.end,
-            _ => period.clone(),
-        };
-        let (figures, seconds) = (series.figures(&period), |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e3);
-        let Some(success) = figures.success else {
-            let is_short = period.end < period.start + 2 * series.width;
-            let cause = if is_short {
-                "this time is too short: nodes count by second"
-            } else {
-                "no call was made in this time"
-            };
-            return Check::new(Some(period.end), cause.to_owned());
-        };
-        match self {
-            Self::Success(limit, _) => {
-                let first = series.failures(&period).next();
-                let cause =
-                    first.as_ref().map(|(at, cause)| format!("; the first at {:.1}s: {cause}", seconds(zero, *at)));
-                let (Figures { failed, calls, .. }, cause) = (figures, cause.unwrap_or_default());
-                // Rounded down, so that a miss never looks like the limit.
-                let detail = format!("{}%: {failed} of {calls} failed{cause}", (success * 1e4 + 1e-6).floor() / 1e2);
-                Check::new(first.filter(|_| success + 1e-9 < limit).map(|(at, _)| at), detail)
-            }
-            Self::P99(limit, _) => {
-                let Some(p99) = figures.p99 else {
-                    return Check::new(Some(period.end), "connections of TCP and UDP have no latency".to_owned());
-                };
-                let first = series.first_slower(&period, limit).filter(|_| p99 > limit.as_secs_f64());
-                Check::new(first, format!("{:.1}ms of {} calls", p99 * 1e3, figures.calls))
-            }
-            Self::Recovery(limit) => {
-                let Some((last, cause)) = series.failures(&period).next_back() else {
-                    return Check::new(None, "no call failed".to_owned());
-                };
-                let (end, deadline) = (last + series.width, period.start + whole_millis(limit));
-                if series.figures(&(end..period.end)).calls == 0 {
-                    return Check::new(Some(deadline.min(period.end)), format!("calls failed until the end: {cause}"));
-                }
-                let detail = format!("the last call failed after {:.1}s: {cause}", seconds(period.start, end));
-                Check::new((end > deadline).then_some(deadline), detail)
-            }
-        }
-    }
-}
-
-impl std::fmt::Display for Requirement {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let after = match *self {
-            Self::Success(share, after) => {
-                write!(f, "success at least {}%", (share * 1e6).round() / 1e4).map(|()| after)
-            }
-            Self::P99(limit, after) => write!(f, "p99 at most {}", duration::format_compound(limit)).map(|()| after),
-            Self::Recovery(limit) => write!(f, "recovery within {}", duration::format_compound(limit)).map(|()| None),
-        };
-        after?.map_or(Ok(()), |after| write!(f, " after {}", duration::format_compound(after)))
-    }
+/// Whether seconds with traffic lie in the period of a fault. One at the border counts only if there is no other.
+fn is_during(active: &Range<u64>, fault: &Range<u64>) -> bool {
+    let overlap = active.end.min(fault.end).saturating_sub(active.start.max(fault.start));
+    overlap >= if fault.end >= fault.start + 2_000 { 1_000 } else { 1 }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::time::Duration;
+
     use serde_json::{Value, json};
-    use starling_history::Counts;
+    use starling_routes::{FaultBody, RouteTable};
 
     use super::*;
 
@@ -295,11 +272,10 @@ pub(crate) mod tests {
     pub(crate) fn judged(expect: &Value, request: impl Fn(u64) -> (u64, bool)) -> RunOutcome {
         let probes = json!([{"name": "page", "http": {"url": "http://web.mesh/"}}]);
         let file = json!({"probes": probes, "steps": [{"name": "split", "wait": "10s", "expect": expect}]});
-        let mut series = CallSeries::new(100);
+        let mut series = CallSeries::of_probe();
         for at in (0..10_000).step_by(100) {
             let (latency, has_failed) = request(at);
-            let counts = Counts::of_request(Duration::from_millis(latency), has_failed);
-            series.add(at, &counts, has_failed.then(|| "status 503".to_owned()));
+            series.add_attempt(at, Duration::from_millis(latency), has_failed.then(|| "status 503".to_owned()));
         }
         let mut outcome = RunOutcome {
             period: 0..10_000,
@@ -340,6 +316,48 @@ pub(crate) mod tests {
         outcome.judge(&Scenario::read(&json!({"steps": [step]}), "test").unwrap());
         assert_eq!(outcome.verdict(), Verdict::Error);
         assert!(first(&outcome).unwrap().ends_with("the figures lack b-1: it is down"));
+    }
+
+    #[test]
+    fn success_of_zero_percent_means_that_no_call_is_served() {
+        for limit in ["success", "failure"] {
+            let expect = json!([{"probe": "page", limit: if limit == "success" { "0%" } else { "100%" }}]);
+            assert_eq!(judged(&expect, |_| (5, true)).verdict(), Verdict::Passed);
+            assert_eq!(
+                first(&judged(&expect, |at| (5, at != 2_000))).unwrap(),
+                "split: probe page: failure at least 100%: 99%: 99 of 100 were not served; the first success at 2.0s"
+            );
+        }
+    }
+
+    #[test]
+    fn attempt_that_succeeds_only_after_the_step_was_not_served_in_it() {
+        let expect = json!([{"probe": "page", "failure": "100%"}]);
+        assert_eq!(judged(&expect, |at| (2_000, at <= 8_000)).verdict(), Verdict::Passed);
+        assert_eq!(judged(&expect, |at| (2_000, at < 8_000)).verdict(), Verdict::Failed);
+    }
+
+    #[test]
+    fn fault_of_links_needs_traffic_of_programs() {
+        let verdict = |effect: &str, program_hits, caller: &str, active: Range<u64>| {
+            let mut spec = json!({"between": [{"nodes": ["b"]}], "for": "5s"});
+            spec[effect] = if effect == "loss" { json!(5) } else { json!(true) };
+            let name = crate::fault_name(&spec, &RouteTable::default());
+            let fault = Fault::read(&name, &FaultBody { api_version: String::new(), until: None, spec }).unwrap();
+
+            let mut outcome = judged(&json!([]), |_| (5, false));
+            outcome.faults.push(FaultRun { hits: 163, program_hits, ..FaultRun::new(Arc::new(fault), 3_000..8_000) });
+            outcome.placement.hosts.insert("web".to_owned(), ["b".to_owned()].into());
+            outcome.nodes.entry(caller.to_owned()).or_default().activity.insert("web".to_owned(), vec![active]);
+            outcome.judge(&Scenario::read(&json!({"steps": [{"name": "split", "wait": "10s"}]}), "test").unwrap());
+            outcome.verdict()
+        };
+
+        assert_eq!(verdict("partition", 0, "a", 4_500..5_500), Verdict::Passed);
+        assert_eq!(verdict("partition", 0, "b", 4_500..5_500), Verdict::Inconclusive);
+        assert_eq!(verdict("partition", 0, "a", 500..3_500), Verdict::Inconclusive);
+        assert_eq!(verdict("loss", 0, "a", 4_500..5_500), Verdict::Inconclusive);
+        assert_eq!(verdict("loss", 1, "b", 0..0), Verdict::Passed);
     }
 
     #[test]

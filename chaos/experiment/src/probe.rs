@@ -3,10 +3,7 @@
 use std::error::Error;
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -16,22 +13,26 @@ use nix::sched::{CloneFlags, setns};
 use parking_lot::{Mutex, MutexGuard};
 use starling_admin::{Client, EndpointState, MemberState};
 use starling_documents::shown;
-use starling_history::Counts;
-use starling_proto::{clock, duration};
+use starling_proto::clock;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::note::{Note, NoteKind, NoteSource};
 use crate::scenario::{HttpProbe, MeshProbe, Probe};
-use crate::series::CallSeries;
-use crate::shell::run_to_end;
-use crate::virtual_hosts::{VirtualHost, VirtualHosts};
+use crate::series::{CallSeries, Subject};
+use crate::shell::{Capture, one_line, within};
+use crate::virtual_hosts::VirtualHost;
+use crate::workplace::Workplace;
+use crate::writes::WriteLog;
 
-/// Width of the slots of a probe's series, in milliseconds.
-const SLOT_WIDTH: u64 = 100;
-/// Maximum number of attempts in flight. Further ones fail at once. The usual limit of file descriptors is 1,024.
+/// Maximum length of a shown output, in characters.
+const MAX_SHOWN_CHARACTERS: usize = 200;
+/// Maximum number of changes of a shown output that are kept. After that, the last one is replaced.
+const MAX_SHOWN_CHANGES: usize = 300;
+/// Maximum number of attempts in flight. Further ones fail at once.
 const MAX_IN_FLIGHT: u32 = 400;
 /// `contains` searches this many bytes at the start of a response.
 const MAX_SEARCHED_BYTES: usize = 1 << 20;
@@ -39,7 +40,7 @@ const MAX_SEARCHED_BYTES: usize = 1 << 20;
 const SUCCESS_SECONDS: u64 = 10;
 
 /// A probe that is ready to run. A drop ends its attempts.
-pub struct Prober {
+pub(crate) struct Prober {
     shared: Arc<Shared>,
     runtime: Handle,
     repetition: Mutex<Option<AbortOnDropHandle<()>>>,
@@ -48,21 +49,49 @@ pub struct Prober {
 
 struct Shared {
     probe: Probe,
-    host: Option<(VirtualHosts, VirtualHost)>,
-    directory: PathBuf,
+    host: Option<VirtualHost>,
+    workplace: Arc<Workplace>,
     admin: Client,
     http: hyper_util::client::legacy::Client<HttpConnector, Full<Bytes>>,
     in_flight: Arc<Semaphore>,
     series: Mutex<CallSeries>,
+    shown: Mutex<ShownOutput>,
+    writes: Arc<WriteLog>,
+}
+
+/// The changes of the output of a probe with `show`.
+#[derive(Default)]
+struct ShownOutput {
+    changes: Vec<Note>,
+    /// The start of the latest attempt that has ended.
+    latest_start: u64,
+}
+
+/// The result of one run of a probe.
+#[derive(Debug, Default)]
+pub(crate) struct Attempt {
+    /// What its command has printed, or the start of a response that the probe shows.
+    pub(crate) output: String,
+    /// `None`: it has passed.
+    pub(crate) failure: Option<String>,
+}
+
+impl Attempt {
+    fn failed(cause: impl Into<String>) -> Self {
+        Self { output: String::new(), failure: Some(cause.into()) }
+    }
 }
 
 impl Prober {
-    /// `admin`: the agent of this host. Commands run in `directory`.
-    pub fn new(probe: &Probe, admin: Client, hosts: Option<&VirtualHosts>, directory: &Path) -> io::Result<Self> {
-        let host =
-            hosts.zip(probe.host.as_ref()).and_then(|(hosts, name)| Some((hosts.clone(), hosts.host(name)?.clone())));
-        let network =
-            host.as_ref().map(|(_, host)| File::open(host.namespaces.proc_directory().join("ns/net"))).transpose()?;
+    /// `host`: one of the probe's senders. `admin`: the agent of this host. `writes`: shared by all hosts of the probe.
+    pub(crate) fn new(
+        probe: &Probe,
+        host: Option<&VirtualHost>,
+        admin: Client,
+        workplace: &Arc<Workplace>,
+        writes: &Arc<WriteLog>,
+    ) -> io::Result<Self> {
+        let network = host.map(|host| File::open(host.namespaces.proc_directory().join("ns/net"))).transpose()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
         let (entered, has_entered) = std::sync::mpsc::channel();
@@ -79,43 +108,70 @@ impl Prober {
         connector.set_nodelay(true);
         let shared = Shared {
             probe: probe.clone(),
-            admin: host.as_ref().map_or(admin, |(_, host)| host.client()),
-            host,
-            directory: directory.to_owned(),
+            host: host.cloned(),
+            workplace: Arc::clone(workplace),
+            admin: host.map_or(admin, VirtualHost::client),
             http: hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector),
             in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)),
-            series: Mutex::new(CallSeries::new(SLOT_WIDTH)),
+            series: Mutex::new(CallSeries::of_probe()),
+            shown: Mutex::default(),
+            writes: Arc::clone(writes),
         };
         Ok(Self { shared: Arc::new(shared), runtime: handle, repetition: Mutex::default(), thread })
     }
 
     /// The probe of the scenario.
-    pub fn probe(&self) -> &Probe {
+    pub(crate) fn probe(&self) -> &Probe {
         &self.shared.probe
     }
 
-    /// Runs the probe once, without recording it in the series. The error is the cause.
-    pub async fn attempt(&self) -> Result<(), String> {
+    /// The virtual host that sends it, if the probe names one.
+    pub(crate) fn host(&self) -> Option<&VirtualHost> {
+        self.shared.host.as_ref()
+    }
+
+    /// The owner of its series.
+    pub(crate) fn subject(&self) -> Subject {
+        Subject::Probe(self.probe().name_on(self.host()))
+    }
+
+    /// The source of a note with its output.
+    pub(crate) fn source(&self, kind: NoteKind) -> NoteSource {
+        self.shared.source(kind)
+    }
+
+    /// The writes of the probe on all its hosts.
+    pub(crate) fn writes(&self) -> &WriteLog {
+        &self.shared.writes
+    }
+
+    /// The changes of its output, if the probe has `show`.
+    pub(crate) fn shown(&self) -> Vec<Note> {
+        self.shared.shown.lock().changes.clone()
+    }
+
+    /// Runs the probe once, without recording it in the series.
+    pub(crate) async fn attempt(&self) -> Attempt {
         let shared = Arc::clone(&self.shared);
         let attempt = AbortOnDropHandle::new(self.runtime.spawn(async move { shared.attempt().await }));
-        attempt.await.unwrap_or_else(|error| Err(error.to_string()))
+        attempt.await.unwrap_or_else(|error| Attempt::failed(error.to_string()))
     }
 
     /// Starts or stops the attempts at the probe's rate.
-    pub fn set_repeating(&self, is_repeating: bool) {
+    pub(crate) fn set_repeating(&self, is_repeating: bool) {
         let mut repetition = self.repetition.lock();
         let start = || AbortOnDropHandle::new(self.runtime.spawn(Arc::clone(&self.shared).repeat()));
         *repetition = is_repeating.then(|| repetition.take().unwrap_or_else(start));
     }
 
     /// Stops the attempts, and waits for those in flight.
-    pub async fn drain(&self) {
+    pub(crate) async fn drain(&self) {
         self.set_repeating(false);
         drop(self.shared.in_flight.acquire_many(MAX_IN_FLIGHT).await);
     }
 
     /// The attempts that have ended.
-    pub fn series(&self) -> MutexGuard<'_, CallSeries> {
+    pub(crate) fn series(&self) -> MutexGuard<'_, CallSeries> {
         self.shared.series.lock()
     }
 }
@@ -139,42 +195,74 @@ impl Shared {
             ticks.tick().await;
             let (this, permit) = (Arc::clone(&self), Arc::clone(&self.in_flight).try_acquire_owned());
             tokio::spawn(async move {
-                let slot = clock::now_millis() / SLOT_WIDTH * SLOT_WIDTH;
-                let start = Instant::now();
-                let (failure, latency) = match &permit {
-                    Ok(_) => (this.attempt().await.err(), start.elapsed()),
-                    Err(_) => (Some(format!("{MAX_IN_FLIGHT} attempts are in flight")), this.probe.timeout()),
+                let start = clock::now_millis();
+                let timer = Instant::now();
+                let (attempt, latency) = match &permit {
+                    Ok(_) => (this.attempt().await, timer.elapsed()),
+                    Err(_) => {
+                        (Attempt::failed(format!("{MAX_IN_FLIGHT} attempts are in flight")), this.probe.timeout())
+                    }
                 };
-                this.series.lock().add(slot, &Counts::of_request(latency, failure.is_some()), failure);
+
+                if this.probe.show {
+                    this.show(start, &attempt);
+                }
+                this.series.lock().add_attempt(start, latency, attempt.failure);
             });
         }
     }
 
-    async fn attempt(&self) -> Result<(), String> {
-        let attempt = async {
-            match &self.probe {
-                Probe { http: Some(http), .. } => self.request(http).await,
-                Probe { mesh: Some(mesh), .. } => self.compare(mesh).await.map_err(|error| error.to_string()),
-                Probe { run, .. } => run_to_end(self.command(run.as_deref().unwrap_or_default())).await,
+    async fn attempt(&self) -> Attempt {
+        let timeout = self.probe.timeout();
+        let mut output = String::new();
+
+        let result = match &self.probe {
+            Probe { http: Some(http), .. } => within(timeout, self.request(http)).await.map(|start| output = start),
+            Probe { mesh: Some(mesh), .. } => {
+                within(timeout, async { self.compare(mesh).await.map_err(|error| error.to_string()) }).await
             }
+            Probe { run: Some(script), .. } => self.run(script, &mut output).await,
+            _ => self.writes.write(&self.probe, self.host.as_ref(), &self.workplace).await.map(drop),
         };
-        let timeout: Duration = self.probe.timeout();
-        let result = tokio::time::timeout(timeout, attempt).await;
-        result.unwrap_or_else(|_| Err(format!("no response within {}", duration::format_compound(timeout))))
+        Attempt { output, failure: result.err() }
     }
 
-    fn command(&self, script: &str) -> Command {
-        let host = self.host.as_ref().map(|(hosts, host)| (hosts, host));
-        VirtualHosts::shell(host, &self.directory, script)
+    /// Sets `output` also if the command fails or times out.
+    async fn run(&self, script: &str, output: &mut String) -> Result<(), String> {
+        let capture = Capture::new()?;
+        let result = within(self.probe.timeout(), capture.run(self.workplace.shell(self.host.as_ref(), script))).await;
+        *output = capture.output();
+        result
     }
 
-    async fn request(&self, probe: &HttpProbe) -> Result<(), String> {
+    /// Records the output of an attempt if it differs from the last. Failures in a row are one change, whatever their cause.
+    fn show(&self, start: u64, attempt: &Attempt) {
+        let text = one_line(attempt.failure.as_ref().unwrap_or(&attempt.output));
+        let text =
+            if text.is_empty() { "passed".to_owned() } else { text.chars().take(MAX_SHOWN_CHARACTERS).collect() };
+        let note = self.source(NoteKind::Shown).note(clock::now_millis(), &text, attempt.failure.is_some());
+
+        let ShownOutput { changes, latest_start } = &mut *self.shown.lock();
+        let is_same = |last: &Note| last.failed == note.failed && (note.failed || last.text == note.text);
+        if start >= *latest_start && !changes.last().is_some_and(is_same) {
+            changes.truncate(MAX_SHOWN_CHANGES - 1);
+            changes.push(note);
+        }
+        *latest_start = start.max(*latest_start);
+    }
+
+    fn source(&self, kind: NoteKind) -> NoteSource {
+        NoteSource::new(kind, &self.probe.name, self.host.as_ref().map(|host| &*host.name))
+    }
+
+    /// Returns the start of the response, if the probe shows it.
+    async fn request(&self, probe: &HttpProbe) -> Result<String, String> {
         let request = probe.request()?.map(|()| Full::from(probe.body.clone()));
         let (head, mut body) = self.http.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
         let mut start = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(|error| root_cause(&error))?.into_data().unwrap_or_default();
-            if !probe.contains.is_empty() && start.len() < MAX_SEARCHED_BYTES {
+            if (self.probe.show || !probe.contains.is_empty()) && start.len() < MAX_SEARCHED_BYTES {
                 start.extend_from_slice(&data);
             }
         }
@@ -183,10 +271,12 @@ impl Shared {
             let of_mesh = head.headers.get("starling-error").and_then(|code| code.to_str().ok());
             return Err(format!("status {status}{}", of_mesh.map(|code| format!(" ({code:.40})")).unwrap_or_default()));
         }
-        if !String::from_utf8_lossy(&start).contains(&probe.contains) {
+
+        let text = String::from_utf8_lossy(&start);
+        if !text.contains(&probe.contains) {
             return Err(format!("the response does not contain {}", shown(&probe.contains)));
         }
-        Ok(())
+        Ok(text.chars().take(if self.probe.show { MAX_SHOWN_CHARACTERS } else { 0 }).collect())
     }
 
     async fn compare(&self, probe: &MeshProbe) -> anyhow::Result<()> {
@@ -206,11 +296,13 @@ impl Shared {
             anyhow::ensure!(ready >= minimum, "{ready} endpoints of {service} are ready, fewer than {minimum}");
         }
         if let Some(minimum) = probe.success {
-            let (report, mut series) =
-                (self.admin.mesh_timeline(SUCCESS_SECONDS, &[service.to_string()], &[]).await?, CallSeries::new(1));
+            let report = self.admin.mesh_timeline(SUCCESS_SECONDS, &[service.to_string()], &[]).await?;
+            let mut series = CallSeries::of_service();
             let seconds = report.nodes.values().flat_map(|node| node.services.values()).flat_map(|all| all.values());
-            seconds.for_each(|counts| series.add(0, counts, None));
-            let success = series.figures(&(0..1)).success.ok_or_else(|| anyhow::anyhow!("nobody calls {service}"))?;
+            seconds.for_each(|counts| series.add(0, counts));
+
+            let success = series.figures(&(0..series.width)).success;
+            let success = success.ok_or_else(|| anyhow::anyhow!("nobody calls {service}"))?;
             anyhow::ensure!(success >= minimum, "{:.2}% of the calls to {service} succeed", success * 100.0);
         }
         Ok(())

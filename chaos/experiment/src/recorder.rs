@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use starling_admin::Client;
-use starling_history::{EventKind, EventReport, HOUR, NodeTimeline};
+use starling_history::{Counts, EventKind, EventReport, HOUR, HangingCalls, NodeTimeline};
 use starling_proto::clock;
 
 use crate::outcome::RunOutcome;
@@ -23,6 +24,8 @@ const MAX_OFFSET_JITTER: u64 = 4;
 const SILENT_LOSS: u64 = 3_000;
 /// Maximum number of events of one node.
 const MAX_EVENTS: usize = 5_000;
+/// Maximum number of separate periods in which one node has used one service.
+const MAX_ACTIVE_PERIODS: usize = 256;
 
 /// The record of one node.
 #[derive(Debug, Default)]
@@ -34,6 +37,22 @@ pub(crate) struct NodeRecord {
     pub(crate) events: Vec<(u64, EventReport)>,
     /// Times for which it has delivered nothing.
     pub(crate) gaps: Vec<Range<u64>>,
+    /// The times in which its programs have used each service, oldest first.
+    pub(crate) activity: BTreeMap<String, Vec<Range<u64>>>,
+    /// The calls that waited at its last response, each with its start.
+    hanging: Vec<(u64, HangingCalls)>,
+}
+
+impl NodeRecord {
+    fn add_activity(&mut self, service: &str, second: u64) {
+        let periods = self.activity.entry(service.to_owned()).or_default();
+        let has_room = periods.len() < MAX_ACTIVE_PERIODS;
+
+        match periods.last_mut() {
+            Some(last) if last.end == end_of(second - 1) || !has_room => last.end = end_of(second),
+            _ => periods.push(end_of(second - 1)..end_of(second)),
+        }
+    }
 }
 
 /// The calls to all services, and the events of all nodes, from a start time on.
@@ -104,6 +123,26 @@ impl RunRecorder {
         self.nodes.keys().filter(|node| self.missing.contains_key(*node))
     }
 
+    /// Whether a request to one of these services that began in `period` still waits for its response.
+    pub(crate) fn has_hanging_request(&self, services: &[String], period: &Range<u64>) -> bool {
+        self.hanging(services, period).any(|(_, calls)| !calls.is_tcp)
+    }
+
+    /// Counts the calls to these services that began in `period`, and still wait.
+    pub(crate) fn add_hanging_calls(&mut self, services: &[String], period: &Range<u64>) {
+        for (start, calls) in self.hanging(services, period).cloned().collect::<Vec<_>>() {
+            let counts = Counts::of_hanging(calls.count, Duration::from_secs(calls.seconds), calls.is_tcp);
+            let series = self.series.entry(Subject::Service(calls.service)).or_insert_with(CallSeries::of_service);
+            series.add_hanging(start, counts);
+        }
+    }
+
+    fn hanging(&self, services: &[String], period: &Range<u64>) -> impl Iterator<Item = &(u64, HangingCalls)> {
+        let current = self.nodes.iter().filter(|(node, _)| !self.missing.contains_key(*node));
+        let all = current.flat_map(|(_, record)| &record.hanging);
+        all.filter(|(start, calls)| period.contains(start) && services.contains(&calls.service))
+    }
+
     /// Moves the record into an outcome. `absent`: members that are known to send no calls, or that never took part.
     pub fn finish(mut self, outcome: &mut RunOutcome, absent: &[String]) {
         let end = outcome.period.end;
@@ -140,7 +179,7 @@ impl RunRecorder {
         }
     }
 
-    fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events, .. }: NodeTimeline) {
+    fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events, hanging }: NodeTimeline) {
         let (known, offset) = (self.last_of(&node), last.wrapping_sub(own_last).cast_signed());
         // A second must have the same number in each response. A larger change is a step of the node's clock.
         let before = self.nodes.get(&node).and_then(|record| record.offset);
@@ -153,16 +192,23 @@ impl RunRecorder {
                 .push((end_of(known)..end_of(corrected(first).min(last)), format!("{node}: it has too much data")));
         }
         self.missing.remove(&node);
+
+        let record = self.nodes.entry(node).or_default();
         for (service, seconds) in services.into_iter().filter(|_| !self.is_full) {
             let seconds = seconds.iter().map(|(second, counts)| (corrected(*second), counts));
             for (second, counts) in seconds.filter(|(second, _)| (known + 1..=last).contains(second)) {
                 let series =
-                    self.series.entry(Subject::Service(service.clone())).or_insert_with(|| CallSeries::new(1_000));
-                series.add(end_of(second - 1), counts, None);
+                    self.series.entry(Subject::Service(service.clone())).or_insert_with(CallSeries::of_service);
+                series.add(end_of(second - 1), counts);
+                record.add_activity(&service, second);
             }
         }
-        let record = self.nodes.entry(node).or_default();
+
+        let now = clock::now_millis();
+        let start = |calls: &HangingCalls| now.saturating_sub(calls.seconds.saturating_mul(1_000));
+        record.hanging = hanging.into_iter().map(|calls| (start(&calls), calls)).collect();
         record.offset = Some(kept);
+
         for event in events {
             let at = (event.time.as_millisecond() + (kept - offset) * 1_000).cast_unsigned();
             if (end_of(known)..end_of(last)).contains(&at) && record.events.len() < MAX_EVENTS {
@@ -181,8 +227,6 @@ const fn end_of(second: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use starling_history::Counts;
-
     use super::*;
 
     /// The last six seconds of a node whose clock is a minute behind, with one call in each.

@@ -1,36 +1,29 @@
-//! The reports of a run: `JUnit` XML for CI, and one HTML file without scripts or external resources. Its charts are
-//! SVG that stretches; all text is HTML.
+//! The reports of a run: `JUnit` XML for CI, and one HTML file without scripts or external resources.
 
-use std::collections::BTreeSet;
+mod text;
+mod timeline;
+
 use std::fmt;
-use std::fmt::{Display, Formatter, Write as _};
-use std::ops::Range;
 
-use starling_history::EventKind;
+use self::text::{Text, latency};
+use crate::check::{Check, CheckResult};
+use crate::outcome::RunOutcome;
+use crate::series::Figures;
+use crate::writes::WritesReport;
 
-use crate::outcome::{Check, CheckResult, RunOutcome};
-use crate::recorder::NodeRecord;
-use crate::series::{CallSeries, Figures, Subject};
-
-/// Text in XML or HTML, also in an attribute. XML 1.0 cannot represent most control characters at all.
-struct Text<T>(T);
-
-impl<T: fmt::Display> fmt::Display for Text<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.to_string().chars().try_for_each(|character| match character {
-            '&' | '<' | '>' | '"' | '\'' | '\n' => write!(f, "&#{};", u32::from(character)),
-            _ if character.is_control() || matches!(character, '\u{FFFE}' | '\u{FFFF}') => f.write_char('\u{FFFD}'),
-            _ => f.write_char(character),
-        })
-    }
-}
+/// The limit of every fault on a live mesh, for commands and reports.
+pub const MESH_ONLY: &str = "on a live mesh, a fault affects only traffic that passes through the agents; \
+                             programs that dial each other directly, such as the members of a database cluster, do not notice it";
+/// Maximum number of writes in a list of the HTML report.
+const MAX_LISTED_WRITES: usize = 2_000;
 
 /// Renders a test suite with a test case for each check.
 pub fn junit(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let count = |result| outcome.checks.iter().filter(|check| check.result == result).count();
-        let [errors, failures, skipped] = [CheckResult::Error, CheckResult::Failed, CheckResult::Skipped].map(count);
-        let (suite, tests, time) = (Text(&outcome.name), outcome.checks.len(), seconds(outcome, outcome.period.end));
+        let [errors, skipped] = [CheckResult::Error, CheckResult::Skipped].map(count);
+        let failures = count(CheckResult::Failed) + count(CheckResult::Inconclusive);
+        let (suite, tests, time) = (Text(&outcome.name), outcome.checks.len(), outcome.seconds(outcome.period.end));
         writeln!(f, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>")?;
         writeln!(
             f,
@@ -44,17 +37,28 @@ pub fn junit(outcome: &RunOutcome) -> String {
             match result {
                 CheckResult::Error => write!(f, "<error type=\"experiment\" message=\"{detail}\">{detail}</error>")?,
                 CheckResult::Failed => write!(f, "<failure type=\"expectation\" message=\"{detail}\">{detail}</failure>")?,
+                CheckResult::Inconclusive => {
+                    write!(f, "<failure type=\"inconclusive\" message=\"{detail}\">{detail}</failure>")?;
+                }
                 CheckResult::Skipped => write!(f, "<skipped message=\"{detail}\"/>")?,
                 CheckResult::Passed => write!(f, "<system-out>{detail}</system-out>")?,
             }
             writeln!(f, "</testcase>")?;
         }
-        writeln!(f, "  </testsuite>\n</testsuites>")
+
+        write!(f, "    <system-out>")?;
+        if outcome.is_mesh_only {
+            writeln!(f, "Note: {MESH_ONLY}")?;
+        }
+        for note in &outcome.notes {
+            writeln!(f, "{:.1}s {}: {}", outcome.seconds(note.at), Text(&note.source), Text(&note.text))?;
+        }
+        writeln!(f, "</system-out>\n  </testsuite>\n</testsuites>")
     })
     .to_string()
 }
 
-/// The verdict, a timeline, the checks, and the figures of each step.
+/// The verdict, a timeline, the checks, the lost writes, the output of commands, and the figures of each step.
 pub fn html(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let (name, verdict) = (Text(&outcome.name), outcome.verdict().as_str());
@@ -67,8 +71,10 @@ pub fn html(outcome: &RunOutcome) -> String {
             include_str!("report/style.css")
         )?;
         write_verdict(f, outcome)?;
-        write(f, outcome)?;
+        timeline::write(f, outcome)?;
         write_checks(f, outcome)?;
+        outcome.writes.iter().try_for_each(|report| write_writes(f, report))?;
+        write_notes(f, outcome)?;
         write_figures(f, outcome)?;
         writeln!(f, "</main>\n</html>")
     })
@@ -83,17 +89,24 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
         "<header><h1><span class=\"pill {verdict}\">{verdict}</span> {}</h1><p>{} UTC · {:.0} s · {} of {} checks passed</p></header>",
         Text(&outcome.name),
         start(outcome).strftime("%Y-%m-%d %H:%M:%S"),
-        seconds(outcome, outcome.period.end),
+        outcome.seconds(outcome.period.end),
         passed.count(),
         outcome.checks.len()
     )?;
     if let Some(Check { name, result, detail, at }) = outcome.first_problem() {
-        let title = if *result == CheckResult::Error { "The experiment stopped" } else { "First broken expectation" };
-        let (at, name, detail) = (seconds(outcome, *at), Text(name), Text(detail));
+        let title = match result {
+            CheckResult::Error => "The experiment stopped",
+            CheckResult::Inconclusive => "No evidence",
+            _ => "First broken expectation",
+        };
+        let (at, name, detail) = (outcome.seconds(*at), Text(name), Text(detail));
         writeln!(
             f,
             "<section class=\"problem\"><h2>{title}, at {at:.1} s</h2><p><b>{name}</b></p><p>{detail}</p></section>"
         )?;
+    }
+    if outcome.is_mesh_only {
+        writeln!(f, "<p class=\"warning\">Note: {MESH_ONLY}.</p>")?;
     }
     outcome.warnings.iter().try_for_each(|warning| writeln!(f, "<p class=\"warning\">Warning: {}</p>", Text(warning)))
 }
@@ -105,6 +118,52 @@ fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result
         writeln!(f, "<tr><td><span class=\"pill {result}\">{result}</span><td>{}<td>{}", Text(name), Text(detail))?;
     }
     writeln!(f, "</table></section>")
+}
+
+fn write_writes(f: &mut fmt::Formatter<'_>, report: &WritesReport) -> fmt::Result {
+    let WritesReport { probe, acknowledged, lost, unknown } = report;
+    writeln!(f, "<section><h2>Writes of probe {}</h2><p>{acknowledged} were acknowledged.</p>", Text(probe))?;
+
+    for (title, state, records) in [("Acknowledged and missing", " open", lost), ("Unknown outcome", "", unknown)] {
+        if records.is_empty() {
+            writeln!(f, "<p>{title}: none</p>")?;
+            continue;
+        }
+
+        writeln!(f, "<details{state}><summary>{title}: {}</summary><div class=\"list\"><table>", records.len())?;
+        writeln!(f, "<tr><th>time<th>UTC<th>value<th>written on<th>at the end<th>")?;
+        for write in records.iter().take(MAX_LISTED_WRITES) {
+            writeln!(
+                f,
+                "<tr><td>{:.1} s<td>{}<td>{}<td>{}<td>{}<td>{}",
+                write.seconds,
+                write.time.strftime("%H:%M:%S%.3f"),
+                write.value,
+                Text(write.host.as_deref().unwrap_or_default()),
+                Text(write.whereabouts()),
+                Text(write.cause.as_deref().unwrap_or_default())
+            )?;
+        }
+        if records.len() > MAX_LISTED_WRITES {
+            writeln!(f, "<tr><td colspan=\"6\">The output of <code>-o json</code> has the rest.")?;
+        }
+        writeln!(f, "</table></div></details>")?;
+    }
+    writeln!(f, "</section>")
+}
+
+fn write_notes(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
+    if outcome.notes.is_empty() {
+        return Ok(());
+    }
+
+    writeln!(f, "<section><h2>Output</h2><div class=\"list\"><table class=\"notes\"><tr><th>time<th>from<th>output")?;
+    for note in &outcome.notes {
+        let tone = if note.failed { " class=\"bad\"" } else { "" };
+        let at = outcome.seconds(note.at);
+        writeln!(f, "<tr><td>{at:.1} s<td>{}<td><pre{tone}>{}</pre>", Text(&note.source), Text(&note.text))?;
+    }
+    writeln!(f, "</table></div></section>")
 }
 
 fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
@@ -132,227 +191,13 @@ fn start(outcome: &RunOutcome) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(outcome.period.start.cast_signed()).unwrap_or_default()
 }
 
-/// A time as seconds since the start of the run.
-fn seconds(outcome: &RunOutcome, time: u64) -> f64 {
-    time.saturating_sub(outcome.period.start) as f64 / 1e3
-}
-
-fn latency(seconds: f64) -> String {
-    match seconds {
-        1.0.. => format!("{seconds:.1} s"),
-        0.01.. => format!("{:.0} ms", seconds * 1e3),
-        _ => format!("{:.1} ms", seconds * 1e3),
-    }
-}
-
-/// Maximum number of bars of a chart.
-const MAX_BARS: u64 = 240;
-/// Maximum number of nodes with a row, and of marks in a row.
-const MAX_NODES: usize = 40;
-const MAX_MARKS: usize = 300;
-/// Distances of the labels on the time axis, in seconds. The first that gives at most 12 labels is used.
-const TICK_STEPS: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 1_800, 7_200];
-/// Ratio of the top of a latency chart to its bottom. The scale is logarithmic.
-const LATENCY_RANGE: f64 = 3_000.0;
-
-pub(super) fn write(f: &mut Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
-    let timeline = Timeline(outcome);
-    writeln!(
-        f,
-        "<section><h2>Timeline</h2><p class=\"legend\"><i class=\"ok\"></i>succeeded <i class=\"lost\"></i>failed \
-         <i class=\"retry\"></i>retries <i class=\"slow\"></i>p99, logarithmic <i class=\"shade\"></i>fault</p><div class=\"timeline\">"
-    )?;
-    timeline.write_plan(f)?;
-    for (subject, series) in outcome.shown() {
-        timeline.write_series(f, subject, series)?;
-    }
-    timeline.write_events(f)?;
-    writeln!(f, "<h3>Members that each node lists as down</h3>")?;
-    for (name, record) in outcome.nodes.iter().take(MAX_NODES) {
-        timeline.row(f, "thin", (name, ""), |f| timeline.write_view(f, record))?;
-    }
-    timeline.write_axis(f)?;
-    writeln!(f, "</div></section>")
-}
-
-#[derive(Clone, Copy)]
-struct Timeline<'o>(&'o RunOutcome);
-
-impl Timeline<'_> {
-    /// The position of a time, in percent of the width.
-    fn x(self, time: u64) -> f64 {
-        let Range { start, end } = self.0.period;
-        (time.saturating_sub(start) as f64 * 100.0 / end.saturating_sub(start).max(1) as f64).min(100.0)
-    }
-
-    /// A box over a period, with a text and a tooltip.
-    fn span(self, f: &mut Formatter<'_>, class: &str, period: &Range<u64>, text: &str, tooltip: &str) -> fmt::Result {
-        let (left, width) = (self.x(period.start), self.x(period.end) - self.x(period.start));
-        let (text, tooltip) = (Text(text), Text(tooltip));
-        write!(
-            f,
-            "<span class=\"{class}\" style=\"left:{left:.2}%;width:{width:.2}%\" title=\"{tooltip}\">{text}</span>"
-        )
-    }
-
-    /// A label and a plot, with the faults behind it and the first problem in front.
-    fn row(
-        self,
-        f: &mut Formatter<'_>,
-        class: &str,
-        (label, scale): (impl Display, &str),
-        plot: impl FnOnce(&mut Formatter<'_>) -> fmt::Result,
-    ) -> fmt::Result {
-        write!(
-            f,
-            "<div class=\"row {class}\"><div class=\"label\">{}<small>{scale}</small></div><div class=\"plot\">",
-            Text(label)
-        )?;
-        self.0.faults.iter().take(MAX_MARKS).try_for_each(|fault| self.span(f, "shade", &fault.period, "", ""))?;
-        plot(f)?;
-        if let Some(problem) = self.0.first_problem() {
-            self.span(f, "broken", &(problem.at..problem.at), "", &problem.name)?;
-        }
-        writeln!(f, "</div></div>")
-    }
-
-    /// Faults that overlap get rows of their own.
-    fn write_plan(self, f: &mut Formatter<'_>) -> fmt::Result {
-        self.row(f, "band", ("steps", ""), |f| {
-            self.0.steps.iter().try_for_each(|step| self.span(f, "step", &step.period, &step.name, &step.name))
-        })?;
-        let mut left: Vec<_> = self.0.faults.iter().collect();
-        while !left.is_empty() {
-            let mut end = 0;
-            let row =
-                left.extract_if(.., |fault| (fault.period.start >= end).then(|| end = fault.period.end).is_some());
-            let row: Vec<_> = row.collect();
-            self.row(f, "band", ("faults", ""), |f| {
-                row.iter().try_for_each(|fault| {
-                    let tooltip = format!("{}: {}, {} hits", fault.name, fault.effect, fault.hits);
-                    self.span(f, "fault", &fault.period, &fault.effect, &tooltip)
-                })
-            })?;
-        }
-        Ok(())
-    }
-
-    fn write_series(self, f: &mut Formatter<'_>, subject: &Subject, series: &CallSeries) -> fmt::Result {
-        let Range { start, end } = self.0.period;
-        let width = end.saturating_sub(start).div_ceil(MAX_BARS * 1_000).max(1) * 1_000;
-        // The seconds of nodes begin at half seconds, and every slot of a probe fits into them.
-        let periods = (0..).map(|index| start / 1_000 * 1_000 + 500 + index * width).map(|from| from..from + width);
-        let bars: Vec<_> =
-            periods.take_while(|bar| bar.start + width / 2 < end).map(|bar| (series.figures(&bar), bar)).collect();
-        let per_second = |count: u64| count as f64 * 1e3 / width as f64;
-        let top = bars.iter().map(|(bar, _)| per_second(bar.calls.max(bar.retries))).fold(0.0, f64::max);
-        let height = |count: u64| per_second(count) * 100.0 / top.max(f64::MIN_POSITIVE);
-        self.row(f, "calls", (subject, &format!("up to {top:.0} calls/s")), |f| {
-            write!(f, "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"calls over time\">")?;
-            for (Figures { calls, failed, retries, .. }, bar) in bars.iter().filter(|(bar, _)| bar.calls > 0) {
-                let (x, full) = (self.x(bar.start), self.x(bar.end) - self.x(bar.start));
-                write!(f, "<g><title>{:.0} s: {calls} calls, {failed} failed, {retries} retries</title>", seconds(self.0, bar.start))?;
-                // A single failure among thousands stays visible.
-                let parts = [("ok", height(*calls), 0.88), ("lost", height(*failed).max(6.0), 0.88), ("retry", height(*retries).max(6.0), 0.4)];
-                for ((class, height, share), _) in parts.into_iter().zip([calls, failed, retries]).filter(|(_, count)| **count > 0) {
-                    let (y, width) = (100.0 - height, full * share);
-                    write!(f, "<rect class=\"{class}\" x=\"{x:.2}\" y=\"{y:.1}\" width=\"{width:.2}\" height=\"{height:.1}\"/>")?;
-                }
-                write!(f, "</g>")?;
-            }
-            write!(f, "</svg>")
-        })?;
-        let Some(top) = bars.iter().filter_map(|(bar, _)| bar.p99).reduce(f64::max) else { return Ok(()) };
-        self.row(f, "latency", ("", &format!("p99 up to {}", latency(top))), |f| {
-            write!(f, "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"p99 over time\"><path d=\"")?;
-            let mut is_connected = false;
-            for (Figures { p99, .. }, bar) in &bars {
-                if let Some(p99) = p99 {
-                    let (y, command) = (6.0 + 90.0 * (top / p99).log(LATENCY_RANGE).min(1.0), if is_connected { 'L' } else { 'M' });
-                    write!(f, "{command}{:.2} {y:.1}H{:.2}", self.x(bar.start), self.x(bar.end))?;
-                }
-                is_connected = p99.is_some();
-            }
-            write!(f, "\"/></svg>")
-        })
-    }
-
-    fn write_events(self, f: &mut Formatter<'_>) -> fmt::Result {
-        use EventKind::{Breaker, Healthy, Policy, Standby, Start, Stop, Unhealthy};
-        let rows = [
-            ("circuit breakers", &[Breaker][..]),
-            ("agents, programs", &[Start, Stop, Unhealthy, Standby, Healthy]),
-            ("documents", &[Policy]),
-        ];
-        for (label, kinds) in rows {
-            let all = self
-                .0
-                .nodes
-                .iter()
-                .flat_map(|(node, record)| record.events.iter().map(move |(at, event)| (node, at, event)));
-            let of_kind = |kind: &str| kinds.iter().any(|one| one.as_str() == kind);
-            let events: Vec<_> =
-                all.filter(|(_, at, event)| self.0.period.contains(at) && of_kind(&event.kind)).collect();
-            if events.is_empty() && kinds != [Breaker] {
-                continue;
-            }
-            self.row(f, "thin", (format_args!("{label} ({})", events.len()), ""), |f| {
-                let mut marks = events.iter().take(MAX_MARKS);
-                marks.try_for_each(|(node, at, event)| {
-                    self.span(f, "mark", &(**at..**at), "", &format!("{node}: {}", event.text))
-                })
-            })?;
-        }
-        Ok(())
-    }
-
-    /// The periods in which a node had lost members, and those without data.
-    fn write_view(self, f: &mut Formatter<'_>, record: &NodeRecord) -> fmt::Result {
-        let mut changes: Vec<(u64, BTreeSet<&str>)> = vec![(0, BTreeSet::new())];
-        for (at, event) in &record.events {
-            let mut down = changes[changes.len() - 1].1.clone();
-            match EventKind::ALL.iter().find(|kind| kind.as_str() == event.kind) {
-                Some(EventKind::MemberDown | EventKind::MemberLeft) => _ = down.insert(&event.node),
-                Some(EventKind::MemberUp) => _ = down.remove(&*event.node),
-                Some(EventKind::Start) => down.clear(),
-                _ => continue,
-            }
-            changes.push((*at, down));
-        }
-        if changes.iter().all(|(_, down)| down.is_empty()) && record.gaps.is_empty() {
-            return self.span(f, "none", &self.0.period, "none", "");
-        }
-        let ends = changes.iter().skip(1).map(|(at, _)| *at).chain([self.0.period.end]);
-        for ((start, down), end) in changes.iter().zip(ends).filter(|((_, down), _)| !down.is_empty()).take(MAX_MARKS) {
-            let names = down.iter().copied().collect::<Vec<_>>().join(" ");
-            let class = if down.len() * 2 >= self.0.nodes.len() { "down most" } else { "down" };
-            self.span(f, class, &(*start..end), &names, &format!("{} down: {names}", down.len()))?;
-        }
-        record
-            .gaps
-            .iter()
-            .take(MAX_MARKS)
-            .try_for_each(|gap| self.span(f, "gap", gap, "no data", "the agent did not run or respond"))
-    }
-
-    fn write_axis(self, f: &mut Formatter<'_>) -> fmt::Result {
-        let Range { start, end } = self.0.period;
-        let length = end.saturating_sub(start) / 1_000;
-        let step = TICK_STEPS.into_iter().find(|step| length / step < 12).unwrap_or(length);
-        write!(f, "<div class=\"row axis\"><div></div><div class=\"plot\">")?;
-        for second in (0..=length / step).map(|index| index * step) {
-            write!(f, "<span style=\"left:{:.2}%\">{second} s</span>", self.x(start + second * 1_000))?;
-        }
-        writeln!(f, "</div></div>")
-    }
-}
-
 #[cfg(test)]
 mod tests {
 
     use serde_json::json;
 
     use super::*;
+    use crate::note::{NoteKind, NoteSource};
     use crate::outcome::tests::judged;
 
     #[test]
@@ -362,6 +207,10 @@ mod tests {
         for text in [&mut outcome.name, &mut outcome.steps[0].name, &mut outcome.checks[0].detail] {
             hostile.clone_into(text);
         }
+        for kind in [NoteKind::Step, NoteKind::Shown, NoteKind::Program] {
+            outcome.notes.push(NoteSource::new(kind, hostile, Some(hostile)).note(1, hostile, false));
+        }
+
         for report in [junit(&outcome), html(&outcome)] {
             assert!(report.contains("&#34;&#62;&#60;script&#62;&#38;\u{FFFD}\u{FFFD}]]&#62;"), "{report}");
             assert!(!report.contains("<script") && !report.contains(['\0', '\u{1b}']), "{report}");

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use starling_history::Counts;
+use starling_proto::duration::whole_millis;
+
+/// Width of the slots of a probe's series, in milliseconds.
+const PROBE_SLOT_WIDTH: u64 = 100;
 
 /// The owner of a series. Probes sort first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -14,7 +18,7 @@ use starling_history::Counts;
 pub enum Subject {
     /// The attempts of a continuous probe, by their start.
     Probe(String),
-    /// The calls of all programs to a service, by their end.
+    /// The calls of all programs to a service, by their end. A period also has those that began in it and took longer.
     Service(String),
 }
 
@@ -34,6 +38,10 @@ pub struct CallSeries {
     pub(crate) width: u64,
     /// By start.
     slots: BTreeMap<u64, Slot>,
+    /// A call counts in the slot in which it ends, not in that of its start.
+    counts_at_end: bool,
+    /// Calls that have never ended, by their start.
+    hanging: Vec<(u64, Counts)>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -41,6 +49,8 @@ struct Slot {
     counts: Counts,
     /// Cause of the first failure of a probe.
     failure: Option<String>,
+    /// The time at which the first successful attempt of a probe has ended.
+    first_success: Option<u64>,
 }
 
 /// The calls of a period, as their callers felt them.
@@ -56,21 +66,49 @@ pub struct Figures {
     pub success: Option<f64>,
     /// Calls a second.
     pub rate: f64,
-    /// In seconds, at most an eighth too high.
+    /// In seconds, at most an eighth too high. For TCP, that of the response times within connections.
     pub p99: Option<f64>,
 }
 
+/// The calls of a period that were served before its end.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Served {
+    pub(crate) calls: u64,
+    /// The start of the first slot with such a call.
+    pub(crate) first: Option<u64>,
+}
+
 impl CallSeries {
-    pub(crate) const fn new(width: u64) -> Self {
-        Self { width, slots: BTreeMap::new() }
+    /// For the attempts of a probe.
+    pub(crate) const fn of_probe() -> Self {
+        Self { width: PROBE_SLOT_WIDTH, slots: BTreeMap::new(), counts_at_end: false, hanging: Vec::new() }
+    }
+
+    /// For the seconds that nodes report.
+    pub(crate) const fn of_service() -> Self {
+        Self { width: 1_000, slots: BTreeMap::new(), counts_at_end: true, hanging: Vec::new() }
     }
 
     /// Adds to the slot that begins at `start`.
-    pub(crate) fn add(&mut self, start: u64, counts: &Counts, failure: Option<String>) {
+    pub(crate) fn add(&mut self, start: u64, counts: &Counts) {
         let slot = self.slots.entry(start).or_default();
         slot.counts.add(counts);
         slot.counts.count_cancelled_as_abandoned();
+    }
+
+    /// Adds an attempt of a probe, with the cause of its failure.
+    pub(crate) fn add_attempt(&mut self, start: u64, latency: Duration, failure: Option<String>) {
+        let slot = self.slots.entry(start / self.width * self.width).or_default();
+        slot.counts.add(&Counts::of_request(latency, failure.is_some()));
+
+        let success = failure.is_none().then(|| start + whole_millis(latency));
+        slot.first_success = slot.first_success.into_iter().chain(success).min();
         slot.failure = slot.failure.take().or(failure);
+    }
+
+    /// Adds calls that began at `start`, and still had no response when the recording ended.
+    pub(crate) fn add_hanging(&mut self, start: u64, counts: Counts) {
+        self.hanging.push((start, counts));
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -79,21 +117,58 @@ impl CallSeries {
 
     /// The figures of the slots that lie wholly in a period, so that those of a neighbouring step do not count.
     pub fn figures(&self, period: &Range<u64>) -> Figures {
+        self.figures_with(period, Counts::default())
+    }
+
+    /// Like [`Self::figures`], with the calls that were under way at the end of the period.
+    pub fn figures_of_step(&self, period: &Range<u64>) -> Figures {
+        self.figures_with(period, self.unfinished(period))
+    }
+
+    /// The calls that began before the end of a period, and ended after it or never. Their latency tells when they began.
+    pub(crate) fn unfinished(&self, period: &Range<u64>) -> Counts {
         let mut sum = Counts::default();
+        if !self.counts_at_end || period.end < period.start + self.width {
+            return sum;
+        }
+
+        for (start, slot) in self.slots.range(self.starts_within(period).end..) {
+            sum.add(&slot.counts.slower_than(Duration::from_millis(start + self.width - period.end)));
+        }
+        for (_, counts) in self.hanging.iter().filter(|(start, _)| *start < period.end) {
+            sum.add(counts);
+        }
+        sum
+    }
+
+    /// An attempt that waits until the period is over, and then succeeds, was not served in it.
+    pub(crate) fn served(&self, period: &Range<u64>) -> Served {
+        let mut served = Served::default();
+        for (start, slot) in
+            self.within(period).filter(|(_, slot)| slot.first_success.is_none_or(|end| end <= period.end))
+        {
+            let calls = slot.counts.calls() - slot.counts.unsuccessful();
+            served.calls += calls;
+            served.first = served.first.or((calls > 0).then_some(start));
+        }
+        served
+    }
+
+    fn figures_with(&self, period: &Range<u64>, mut sum: Counts) -> Figures {
         self.within(period).for_each(|(_, slot)| sum.add(&slot.counts));
+
         // One slot is lost at the borders, unless they coincide with those of the slots.
         let phase = self.slots.keys().next().map_or(0, |start| start % self.width);
         let slots = (period.end.saturating_sub(phase) / self.width)
             .saturating_sub(period.start.saturating_sub(phase).div_ceil(self.width));
         let calls = sum.calls();
-        let failed = sum.unsuccessful();
         Figures {
             calls,
-            failed,
+            failed: sum.unsuccessful(),
             retries: sum.retries,
             success: sum.success(),
             rate: calls as f64 * 1e3 / (slots.max(1) * self.width) as f64,
-            p99: sum.quantile(0.99).map(|p99| p99.as_secs_f64()),
+            p99: sum.shown_quantile(0.99).map(|p99| p99.as_secs_f64()),
         }
     }
 
@@ -109,12 +184,15 @@ impl CallSeries {
 
     /// The start of the first slot with a call that took longer than `limit`.
     pub(crate) fn first_slower(&self, period: &Range<u64>, limit: Duration) -> Option<u64> {
-        self.within(period).find(|(_, slot)| slot.counts.quantile(1.0) > Some(limit)).map(|(start, _)| start)
+        self.within(period).find(|(_, slot)| slot.counts.shown_quantile(1.0) > Some(limit)).map(|(start, _)| start)
     }
 
     fn within(&self, period: &Range<u64>) -> impl DoubleEndedIterator<Item = (u64, &Slot)> {
-        let starts = period.start..(period.end + 1).saturating_sub(self.width).max(period.start);
-        self.slots.range(starts).map(|(start, slot)| (*start, slot))
+        self.slots.range(self.starts_within(period)).map(|(start, slot)| (*start, slot))
+    }
+
+    fn starts_within(&self, period: &Range<u64>) -> Range<u64> {
+        period.start..(period.end + 1).saturating_sub(self.width).max(period.start)
     }
 }
 
@@ -124,9 +202,9 @@ mod tests {
 
     #[test]
     fn slots_at_the_borders_of_a_period_do_not_count() {
-        let mut series = CallSeries::new(1_000);
+        let mut series = CallSeries::of_service();
         for (start, has_failed) in [(500, true), (1_500, false), (2_500, false), (3_500, true)] {
-            series.add(start, &Counts::of_request(Duration::from_millis(1), has_failed), None);
+            series.add(start, &Counts::of_request(Duration::from_millis(1), has_failed));
         }
         for period in [1_000..4_000, 1_500..3_500] {
             let Figures { calls, success, rate, .. } = series.figures(&period);
@@ -136,17 +214,33 @@ mod tests {
     }
 
     #[test]
+    fn call_counts_for_the_step_in_which_it_hung() {
+        let mut series = CallSeries::of_service();
+        for start in (0..30_000).step_by(1_000) {
+            series.add(start, &Counts::of_request(Duration::from_millis(20), false));
+        }
+        // It began at 7.5 s.
+        series.add(15_000, &Counts::of_request(Duration::from_secs(8), true));
+        series.add_hanging(22_000, Counts::of_hanging(2, Duration::from_secs(40), false));
+
+        let [before, during, after, last] =
+            [0..5_000, 5_000..10_000, 16_000..20_000, 20_000..25_000].map(|period| series.figures_of_step(&period));
+        assert_eq!([before.failed, during.failed, after.failed, last.failed], [0, 1, 0, 2]);
+        assert!(before.p99 < Some(0.1) && during.p99 >= Some(8.0) && last.p99 >= Some(40.0));
+    }
+
+    #[test]
     fn request_that_the_caller_gave_up_has_failed() {
-        let mut series = CallSeries::new(1_000);
-        series.add(0, &Counts { requests: 4, cancelled: 1, ..Counts::default() }, None);
+        let mut series = CallSeries::of_service();
+        series.add(0, &Counts { requests: 4, cancelled: 1, ..Counts::default() });
         assert_eq!(series.figures(&(0..1_000)).success, Some(0.75));
         assert_eq!(series.failures(&(0..1_000)).next(), Some((0, "the caller gave up".to_owned())));
     }
 
     #[test]
     fn calls_over_a_quota_are_unsuccessful() {
-        let mut series = CallSeries::new(1_000);
-        series.add(0, &starling_history::testing::errors(3, starling_proto::ErrorCode::Quota), None);
+        let mut series = CallSeries::of_service();
+        series.add(0, &starling_history::testing::errors(3, starling_proto::ErrorCode::Quota));
 
         assert_eq!(series.figures(&(0..1_000)).success, Some(0.0));
         assert_eq!(series.failures(&(0..1_000)).next(), Some((0, "quota".to_owned())));

@@ -78,6 +78,16 @@ impl Host {
         self.address
     }
 
+    /// MAC address of its `eth0`.
+    pub const fn hardware_address(&self) -> [u8; 6] {
+        hardware_octets(self.address)
+    }
+
+    /// The interface of the switch to which it is connected.
+    pub fn port(&self) -> String {
+        format!("p{}", self.number)
+    }
+
     /// Temporary directory of the host.
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -370,6 +380,11 @@ impl Net {
         &self.hosts
     }
 
+    /// The namespaces that have the bridge and the [ports](Host::port) of the hosts.
+    pub fn switch(&self) -> &NamespaceId {
+        &self.switch.namespaces.id
+    }
+
     /// Temporary directory of the network.
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -435,9 +450,13 @@ impl Drop for Partition {
 }
 
 /// A locally administered MAC address that contains the IP address.
-pub(crate) fn hardware_address(address: Ipv4Addr) -> String {
+const fn hardware_octets(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
-    format!("02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+    [2, 0, a, b, c, d]
+}
+
+fn hardware_address(address: Ipv4Addr) -> String {
+    hardware_octets(address).map(|octet| format!("{octet:02x}")).join(":")
 }
 
 impl Switch {

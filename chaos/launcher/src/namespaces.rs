@@ -1,5 +1,5 @@
-//! Network, mount and IPC namespaces without names. A holder process keeps them, and cleans up when a pipe closes, so that even
-//! SIGKILL of their creator leaves nothing behind.
+//! Network, mount, IPC and UTS namespaces without names. A holder process keeps them, and cleans up when a pipe closes, so that
+//! even SIGKILL of their creator leaves nothing behind.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -101,7 +101,7 @@ impl NamespaceId {
     /// A command in the namespaces. `nsenter` execs the program, so the child's id is the program's.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.holder.to_string(), "--net", "--mount", "--ipc"]);
+        command.args(["--target", &self.holder.to_string(), "--net", "--mount", "--ipc", "--uts"]);
         if namespace_of(self.holder, "user") != namespace_of(std::process::id(), "user") {
             command.args(["--user", "--preserve-credentials"]);
         }
@@ -157,7 +157,7 @@ struct Lifeline {
     writer: Mutex<Option<PipeWriter>>,
 }
 
-/// A network, a mount and an IPC namespace, kept by a holder process. A drop also ends those of its siblings.
+/// A network, a mount, an IPC and a UTS namespace, kept by a holder process. A drop also ends those of its siblings.
 pub(crate) struct Namespaces {
     pub(crate) id: NamespaceId,
     holder: Child,
@@ -196,7 +196,19 @@ impl Namespaces {
         let refused = |error: std::io::Error| HostsError::NoNamespaces(error.to_string());
         let outside = fs::read_link("/proc/self/ns/net").map_err(refused)?;
         unshare
-            .args(["--net", "--mount", "--ipc", "--propagation", "private", "--", "sh", "-c", HOLDER, "holder"])
+            .args([
+                "--net",
+                "--mount",
+                "--ipc",
+                "--uts",
+                "--propagation",
+                "private",
+                "--",
+                "sh",
+                "-c",
+                HOLDER,
+                "holder",
+            ])
             .arg(outside)
             .arg(directory)
             .process_group(0)

@@ -2,7 +2,10 @@
 
 mod faults;
 mod hosts;
+mod injector;
+mod result;
 mod run;
+mod target;
 mod toxiproxy;
 
 use std::net::SocketAddr;
@@ -12,22 +15,23 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use starling_documents::RefusalKind;
-use starling_experiment::{Scenario, VirtualHosts};
+use starling_experiment::{InternalCommand, Scenario};
 use starling_manifest::{read_one, refuse_file};
 use starling_proto::{ServiceName, duration};
 
 use crate::args::{Global, duration, path, service};
-use crate::chaos::faults::Injector;
 use crate::chaos::hosts::{DownArguments, ExecArguments, UpArguments, directory_of, down, exec, replace_process, up};
+use crate::chaos::injector::{Injector, validate};
 use crate::chaos::run::{Reports, play_scenario, watch_fault};
-use crate::chaos::toxiproxy::serve_toxiproxy;
+use crate::chaos::target::Target;
+use crate::chaos::toxiproxy::{listen_address, serve_toxiproxy};
 use crate::documents::sign::SignerArguments;
 use crate::failure::Failure;
 use crate::output::{print_result, time_and_remaining};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Delay requests; their timeouts include the delay
+    /// Delay requests, and what clients send to a TCP service; timeouts include the delay
     Delay {
         /// Delay of each request, such as 200ms
         #[arg(long, value_name = "TIME", value_parser = duration)]
@@ -53,9 +57,9 @@ pub(super) enum Verb {
     Hang(RequestArguments),
     /// Reset the connection or HTTP/2 stream of requests
     Reset(RequestArguments),
-    /// Cut the links between two groups of hosts, for gossip and requests; needs the owner's key
+    /// Cut the links between two groups of hosts; on a live mesh only for mesh traffic, and with the owner's key
     Partition(LinkArguments),
-    /// Drop a share of the packets between two groups of hosts
+    /// Drop a share of the packets between two groups of hosts; on a live mesh only of mesh traffic
     Loss {
         /// Share of the packets
         #[arg(long, value_parser = percent)]
@@ -63,11 +67,22 @@ pub(super) enum Verb {
         #[command(flatten)]
         fault: LinkArguments,
     },
-    /// Limit the bandwidth of each link between two groups of hosts
+    /// Limit the bandwidth of each link between two groups of hosts; on a live mesh only for mesh traffic
     Bandwidth {
         /// Rate in each direction, such as 500kbit or 10mbit
         #[arg(long)]
         rate: String,
+        #[command(flatten)]
+        fault: LinkArguments,
+    },
+    /// Delay the packets between two groups of hosts; on a live mesh only those of mesh traffic
+    Latency {
+        /// Delay in each direction, such as 80ms
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        by: Duration,
+        /// Vary the delay at random by up to this time
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        jitter: Option<Duration>,
         #[command(flatten)]
         fault: LinkArguments,
     },
@@ -86,11 +101,17 @@ pub(super) enum Verb {
     /// Serve the API of Toxiproxy, for tests without a mesh
     Toxiproxy {
         /// Address of the API, which has no authentication
-        #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8474")]
+        #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8474", value_parser = listen_address)]
         listen: SocketAddr,
         /// JSON file with proxies to create, as for POST /populate
         #[arg(long, value_name = "FILE", value_parser = path())]
         config: Option<PathBuf>,
+    },
+    /// Run a part of the virtual hosts
+    #[command(hide = true)]
+    Internal {
+        #[arg(value_parser = internal_command)]
+        command: InternalCommand,
     },
 }
 
@@ -134,6 +155,14 @@ pub(super) struct LinkArguments {
 
 fn percent(text: &str) -> Result<f64, &'static str> {
     text.strip_suffix('%').unwrap_or(text).parse().map_err(|_| "write a number, such as 20")
+}
+
+fn internal_command(text: &str) -> Result<InternalCommand, &'static str> {
+    InternalCommand::ALL.iter().copied().find(|command| command.as_str() == text).ok_or("there is no such command")
+}
+
+fn delay(by: Duration, jitter: Option<Duration>) -> Value {
+    json!({ "by": duration::format_compound(by), "jitter": jitter.map(duration::format_compound) })
 }
 
 fn side(text: &str) -> Result<Value, &'static str> {
@@ -192,46 +221,9 @@ struct ExperimentArguments {
     signer: SignerArguments,
 }
 
-/// The mesh that a command acts on, and its key.
-struct Target {
-    global: Global,
-    signer: SignerArguments,
-    hosts: Option<VirtualHosts>,
-}
-
-impl Target {
-    /// Virtual hosts, if the command runs on one. Otherwise those of the working directory, unless a key or an agent is named.
-    fn find(global: &Global, signer: Option<&SignerArguments>) -> Result<Self, Failure> {
-        global.local_client()?;
-        let signer = signer.filter(|signer| signer.is_given());
-        let is_own = |hosts: &VirtualHosts| {
-            hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
-        };
-        let hosts = if global.tunnel.is_some() {
-            None
-        } else if signer.is_some() || global.is_admin_named {
-            VirtualHosts::find().ok().flatten().filter(is_own)
-        } else {
-            VirtualHosts::find()?.inspect(|_| eprintln!("using the virtual hosts of this directory"))
-        };
-        let of_hosts = hosts.as_ref().map(|hosts| SignerArguments::of_authority(hosts.ca()));
-        Ok(Self { global: global.clone(), signer: signer.cloned().or(of_hosts).unwrap_or_default(), hosts })
-    }
-
-    /// A scenario may have stopped the agent that served until now.
-    fn global(&self) -> Global {
-        let admin =
-            self.hosts.as_ref().map_or_else(|| self.global.admin.clone(), |hosts| hosts.socket(&self.global.admin));
-        Global { admin, ..self.global.clone() }
-    }
-}
-
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Delay { by, jitter, fault } => {
-            let delay = json!({ "by": duration::format_compound(by), "jitter": jitter.map(duration::format_compound) });
-            fault.inject(global, "delay", delay).await
-        }
+        Verb::Delay { by, jitter, fault } => fault.inject(global, "delay", delay(by, jitter)).await,
         Verb::Abort { status, grpc_status, fault } => {
             fault.inject(global, "abort", json!({ "status": status, "grpcStatus": grpc_status })).await
         }
@@ -240,7 +232,8 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Partition(fault) => fault.inject(global, "partition", json!(true)).await,
         Verb::Loss { percent, fault } => fault.inject(global, "loss", json!(percent)).await,
         Verb::Bandwidth { rate, fault } => fault.inject(global, "bandwidth", json!(rate)).await,
-        Verb::List => faults::list(&Target::find(global, None)?.global()).await,
+        Verb::Latency { by, jitter, fault } => fault.inject(global, "latency", delay(by, jitter)).await,
+        Verb::List => faults::list(&Target::find(global, None)?).await,
         Verb::Stop(StopArguments { names, signer, .. }) => {
             faults::stop(&Target::find(global, Some(&signer))?, &names).await
         }
@@ -249,6 +242,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Down(arguments) => down(&arguments).await,
         Verb::Exec(arguments) => exec(&arguments),
         Verb::Toxiproxy { listen, config } => serve_toxiproxy(listen, config.as_deref()).await,
+        Verb::Internal { command } => Ok(command.run().await?),
     }
 }
 
@@ -288,13 +282,13 @@ impl RunArguments {
         spec["for"] = json!(duration::format_compound(self.time));
         let injector = Injector::new(target, self.experiment.force);
         if !self.detach {
-            let name = faults::validate(&spec)?.to_string();
+            let name = validate(&spec)?.to_string();
             return watch_fault(&Scenario::of_fault(name, spec, self.after), &injector, &self.experiment.reports).await;
         }
         injector.check(&spec).await?;
         let injection = injector.sign(&spec).await?;
         let (id, effect, until) = (injection.id(), injection.fault.to_string(), injection.until());
-        let members = injector.publish(injection).await?.running_on;
+        let members = injector.publish(injection).await?.state.running_on;
         let rows = [
             ("fault", id.clone()),
             ("effect", effect),

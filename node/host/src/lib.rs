@@ -6,6 +6,7 @@
 //! - [`fd_store`]: listening sockets that survive a restart of the agent
 //! - [`loopback`]: this host's addresses, and listeners that only it reaches
 //! - [`container_bridge`]: listeners that only this host and its containers reach
+//! - [`packet_socket`]: whole Ethernet frames
 //! - [`memory`]: the only unsafe code
 
 pub mod accept;
@@ -19,4 +20,5 @@ pub mod loopback;
 pub mod memory;
 mod netlink;
 pub mod netns;
+pub mod packet_socket;
 pub mod sock_diag;

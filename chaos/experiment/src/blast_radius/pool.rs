@@ -29,11 +29,15 @@ pub(super) struct Loss {
     pub(super) dead: usize,
     /// Alive, but cut off.
     pub(super) apart: usize,
+    /// Alive, behind a link that loses some packets.
+    pub(super) lossy: usize,
+    /// The endpoints that the faults of links take, with a fraction for each lossy one.
+    taken: f64,
 }
 
 impl Loss {
     pub(super) fn share_left(self) -> f64 {
-        1.0 - (self.dead + self.apart) as f64 / self.all.max(1) as f64
+        1.0 - (self.dead as f64 + self.taken) / self.all.max(1) as f64
     }
 }
 
@@ -63,15 +67,23 @@ impl Pool {
         self.initial_size = self.endpoints.len();
     }
 
-    pub(super) fn has_any_host(&self, hosts: &BTreeSet<&String>) -> bool {
-        self.endpoints.keys().any(|(host, _)| hosts.contains(host))
+    pub(super) fn has_any_host(&self, hosts: &BTreeMap<&String, f64>) -> bool {
+        self.endpoints.keys().any(|(host, _)| hosts.contains_key(host))
     }
 
-    pub(super) fn loss(&self, cut: &BTreeSet<&String>) -> Loss {
+    /// `cut`: hosts behind faults of links, each with the share of its round trips that still succeed.
+    pub(super) fn loss(&self, cut: &BTreeMap<&String, f64>) -> Loss {
         let listed = self.endpoints.values().filter(|status| **status != Status::Vanished).count();
         let all = listed.max(self.initial_size);
 
         let alive = || self.endpoints.iter().filter(|(_, status)| **status == Status::Alive);
-        Loss { all, dead: all - alive().count(), apart: alive().filter(|((host, _), _)| cut.contains(host)).count() }
+        let passing = || alive().filter_map(|((host, _), _)| cut.get(host));
+        Loss {
+            all,
+            dead: all - alive().count(),
+            apart: passing().filter(|share| **share <= 0.0).count(),
+            lossy: passing().filter(|share| **share > 0.0).count(),
+            taken: passing().map(|share| 1.0 - share).sum(),
+        }
     }
 }

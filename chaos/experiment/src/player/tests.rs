@@ -2,16 +2,17 @@
 
 use std::future::ready;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_admin::Client;
 use starling_documents::DocumentName;
+use starling_history::FaultsReport;
 use starling_proto::clock;
-use starling_routes::{FaultBody, RouteTable};
+use starling_routes::{Fault, FaultBody, RouteTable};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::{Injection, fault_name};
+use crate::{Injection, VirtualHosts, fault_name};
 
 struct FakeMesh {
     dir: TempDir,
@@ -63,6 +64,14 @@ impl FaultInjector for FakeMesh {
         Vec::new()
     }
 
+    fn faults(&self) -> impl Future<Output = Result<FaultsReport, RunError>> {
+        ready(Ok(FaultsReport::default()))
+    }
+
+    fn check(&self, _: &Value) -> impl Future<Output = Result<(), RunError>> {
+        ready(Ok(()))
+    }
+
     fn prepare(&self, spec: &Value) -> impl Future<Output = Result<Injection<()>, RunError>> {
         let body = FaultBody { api_version: "starling/v1".to_owned(), until: None, spec: spec.clone() };
         let fault = Fault::read(&fault_name(spec, &RouteTable::default()), &body).unwrap();
@@ -73,10 +82,10 @@ impl FaultInjector for FakeMesh {
         }))
     }
 
-    fn start(&self, injection: Injection<()>) -> impl Future<Output = Result<(), RunError>> {
+    fn start(&self, injection: Injection<()>) -> impl Future<Output = Result<u64, RunError>> {
         self.events.borrow_mut().push(format!("start {}", injection.fault.name.name));
         self.signal.notify_one();
-        ready(self.start_result.clone())
+        ready(self.start_result.clone().map(|()| injection.period.start))
     }
 
     fn confirm_end(&self, _: &str) -> impl Future<Output = Result<FaultsReport, RunError>> {

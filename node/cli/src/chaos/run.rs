@@ -7,19 +7,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use serde::Serialize;
-use serde_json::json;
 use starling_experiment::{
-    Check, FaultRun, FaultStep, Figures, LiveFigures, Player, RunError, RunErrorKind, RunObserver, RunOutcome,
-    Scenario, StepAction, StepRun, Subject, html, junit,
+    FaultRun, Figures, LiveFigures, Player, RunError, RunErrorKind, RunObserver, RunOutcome, Scenario, html, junit,
 };
 use starling_proto::duration;
 use tokio::time::Instant;
 
-use super::faults::Injector;
+use super::injector::Injector;
+use super::result::{print_fault, print_run};
 use crate::args::path;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, millis, percent, print_document, print_result, sanitize, write_stdout};
+use crate::output::{millis, percent, sanitize};
 use crate::runtime::ShutdownSignals;
 
 /// A single fault is compared with the calls of this time before it.
@@ -52,39 +50,6 @@ impl Reports {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct FigureRow {
-    #[serde(flatten)]
-    subject: Subject,
-    step: String,
-    #[serde(flatten)]
-    figures: Figures,
-}
-
-const FIGURES: Listing<FigureRow> = Listing {
-    columns: &[
-        column("CALLS TO", |row| row.subject.to_string()),
-        column("STEP", |row| row.step.clone()),
-        column("SUCCESS", |row| percent(row.figures.success)),
-        column("RPS", |row| format!("{:.1}", row.figures.rate)),
-        column("P99", |row| millis(row.figures.p99)),
-        column("FAILED", |row| row.figures.failed.to_string()),
-        column("RETRIES", |row| row.figures.retries.to_string()),
-    ],
-    name: |row| row.subject.to_string(),
-    empty: "no calls in this time",
-};
-
-const CHECKS: Listing<Check> = Listing {
-    columns: &[
-        column("RESULT", |check| check.result.as_str().to_owned()),
-        column("CHECK", |check| check.name.clone()),
-        column("MEASURED", |check| check.detail.clone()),
-    ],
-    name: |check| check.name.clone(),
-    empty: "no checks",
-};
-
 /// `starling chaos run`.
 pub(super) async fn play_scenario(
     scenario: &Scenario,
@@ -94,22 +59,7 @@ pub(super) async fn play_scenario(
 ) -> Result<(), Failure> {
     let target = injector.target;
     let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
-    let (format, rows) = (target.global.output, figure_rows(&outcome));
-    let printed = if let Format::Table | Format::Wide = format {
-        FIGURES
-            .print(format, &rows)
-            .and_then(|()| Ok(write_stdout("\n")?))
-            .and_then(|()| CHECKS.print(format, &outcome.checks))
-    } else if format == Format::Name {
-        CHECKS.print(format, &outcome.checks)
-    } else {
-        let RunOutcome { name, checks, faults, .. } = &outcome;
-        let verdict = outcome.verdict();
-        print_document(
-            format,
-            &json!({ "name": name, "result": verdict, "checks": checks, "faults": faults, "figures": rows }),
-        )
-    };
+    let printed = print_run(target.global.output, &outcome);
 
     // The next scenario finds the hosts as this one did.
     if let Some(hosts) = &target.hosts
@@ -128,14 +78,7 @@ pub(super) async fn watch_fault(
 ) -> Result<(), Failure> {
     let format = injector.target.global.output;
     let (outcome, result) = Box::pin(play(scenario, injector, Path::new("."), reports, BASELINE_PERIOD)).await?;
-    let Some(FaultRun { name, effect, hits, .. }) = outcome.faults.first() else { return result };
-    let (figures, rows) =
-        (figure_rows(&outcome), [("fault", name.clone()), ("effect", effect.clone()), ("hits", hits.to_string())]);
-    let mut printed = print_result(format, name, &json!({ "fault": name, "hits": hits, "figures": figures }), &rows);
-    if let Format::Table | Format::Wide = format {
-        printed = printed.and_then(|()| Ok(write_stdout("\n")?)).and_then(|()| FIGURES.print(format, &figures));
-    }
-    result.and(printed)
+    result.and(print_fault(format, &outcome))
 }
 
 /// Fails if the scenario is refused before anything has begun. Otherwise returns the record and the command's result.
@@ -148,13 +91,13 @@ async fn play(
 ) -> Result<(RunOutcome, Result<(), Failure>), Failure> {
     let step_width = scenario.steps.iter().map(|step| step.name.chars().count()).max().unwrap_or(0);
     let console = Console { step_width, next_line: Cell::new(Instant::now()) };
+    // Each attempt of a probe needs file descriptors.
+    starling_host::fd_limit::raise_fd_limit();
     let player = Player::new(scenario, injector, &console, directory)?;
 
     let mut signals = ShutdownSignals::listen_with_hangup()?;
-    for step in &scenario.steps {
-        if let StepAction::Fault(FaultStep { spec, .. }) = step.action() {
-            injector.check(spec).await?;
-        }
+    for fault in scenario.faults() {
+        injector.check_planned(fault).await?;
     }
     if injector.target.hosts.as_ref().is_some_and(|hosts| hosts.remaining() <= scenario.planned_time()) {
         let hint = "start them again, or with a longer `starling chaos up --for`";
@@ -222,15 +165,6 @@ impl From<RunError> for Failure {
 
 fn is_interrupted(result: &Result<(), Failure>) -> bool {
     result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated | Exit::HungUp))
-}
-
-fn figure_rows(outcome: &RunOutcome) -> Vec<FigureRow> {
-    let row = |(subject, step, figures): (&Subject, &StepRun, _)| FigureRow {
-        subject: subject.clone(),
-        step: step.name.clone(),
-        figures,
-    };
-    outcome.table().into_iter().map(row).collect()
 }
 
 fn create(file: &Path) -> Result<File, Failure> {

@@ -1,18 +1,28 @@
 //! `starling chaos toxiproxy`: serves the API of Toxiproxy.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
+
+use tracing::level_filters::LevelFilter;
 
 use crate::documents::sign::read_text;
 use crate::failure::Failure;
+use crate::log::start_log;
 use crate::output::write_stdout;
 use crate::runtime::ShutdownSignals;
 
 /// Maximum size of the file of `toxiproxy --config`, in bytes.
 const MAX_PROXIES_FILE: u64 = 1 << 20;
 
+/// An address, or a name with a port. Of the addresses of a name, clients most often dial that of IPv4.
+pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    let found = text.to_socket_addrs().map_err(|error| format!("{error}; write an address such as 127.0.0.1:8474"))?;
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
+}
+
 pub(super) async fn serve_toxiproxy(listen: SocketAddr, config: Option<&Path>) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen()?;
+    let _log = start_log(LevelFilter::INFO);
     starling_host::fd_limit::raise_fd_limit();
     let server = starling_toxiproxy::Server::bind(listen).await.map_err(Failure::failed)?;
     if let Some(file) = config {

@@ -184,6 +184,12 @@ impl Signing {
         Ok(self.author().sign(name, body)?)
     }
 
+    /// Adds documents to the directory of the authority, for a caller that hands them to the agents itself.
+    pub(crate) fn record(&self, signed: &[Document]) -> Result<(), Failure> {
+        let after = merge_checked(&self.store, signed)?;
+        self.dir.as_ref().map_or(Ok(()), |dir| Ok(ca::write_documents(dir, &after)?))
+    }
+
     /// Publishes all documents of a command, or writes them to the file of `--out`.
     pub(crate) async fn publish(
         &self,

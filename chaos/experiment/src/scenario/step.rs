@@ -1,0 +1,264 @@
+//! The steps of a scenario.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+use starling_documents::{DocumentName, Problem};
+use starling_proto::ServiceName;
+use starling_routes::{FAULT_KIND, Fault, FaultBody, Side};
+
+use super::expectation::Expectation;
+use crate::read_duration;
+use crate::selection::{HostFilter, step_of};
+use crate::virtual_hosts::ProcessChange;
+
+/// Time that a step has by default, beyond the time that it states.
+pub(super) const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// An action, with the expectations on its time.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Step {
+    /// Unique among probes and steps.
+    pub name: String,
+    #[serde(deserialize_with = "read_duration")]
+    pub(super) wait: Option<Duration>,
+    pub(super) wait_for: Option<String>,
+    pub(super) fault: Option<Value>,
+    pub(super) background: bool,
+    repeat: Option<u8>,
+    pub(super) until: Option<String>,
+    pub(super) heal: Option<String>,
+    run: Option<String>,
+    pub(super) select: Option<String>,
+    count: Option<usize>,
+    hosts: Option<Vec<String>>,
+    except: Option<Vec<String>>,
+    kill: Option<Processes>,
+    stop: Option<Processes>,
+    start: Option<Processes>,
+    restart: Option<Processes>,
+    pause: Option<Processes>,
+    resume: Option<Processes>,
+    #[serde(deserialize_with = "read_duration")]
+    pub(super) timeout: Option<Duration>,
+    pub(crate) expect: Vec<Expectation>,
+}
+
+/// Processes of virtual hosts.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a map such as { hosts: [a-1], programs: [web] }")]
+pub(crate) struct Processes {
+    hosts: Vec<String>,
+    except: Option<Vec<String>>,
+    /// Names of services, or `agent`. `None`: all.
+    pub(crate) programs: Option<Vec<String>>,
+}
+
+/// The action of a [`Step`].
+#[derive(Debug)]
+pub(crate) enum StepAction<'s> {
+    /// Lets time pass.
+    Wait(Duration),
+    /// Waits until the probe with this name passes, or until the fault of the step with this name ends.
+    WaitFor(&'s str),
+    /// Injects a fault.
+    Fault(FaultStep<'s>),
+    /// Ends the fault of the step with this name.
+    Heal(&'s str),
+    /// Runs a shell command.
+    Run(&'s str),
+    /// Runs a shell command until it prints this number of hosts.
+    Select(&'s str, usize),
+    /// Stops, starts or pauses processes.
+    Change(ProcessChange, &'s Processes),
+}
+
+impl StepAction<'_> {
+    /// The key in a step.
+    pub(super) fn key(&self) -> &'static str {
+        match self {
+            Self::Wait(_) => "wait",
+            Self::WaitFor(_) => "waitFor",
+            Self::Fault(_) => "fault",
+            Self::Heal(_) => "heal",
+            Self::Run(_) => "run",
+            Self::Select(..) => "select",
+            Self::Change(change, _) => change.key(),
+        }
+    }
+}
+
+/// A fault of a step.
+#[derive(Debug)]
+pub(crate) struct FaultStep<'s> {
+    /// As in a `Fault` document.
+    pub(crate) spec: &'s Value,
+    /// The next step begins when the fault has begun.
+    pub(crate) is_background: bool,
+    /// Number of injections, one after another.
+    pub(crate) repeat: u8,
+    /// The fault ends as soon as the probe with this name passes.
+    pub(crate) until: Option<&'s str>,
+}
+
+impl Step {
+    /// A step with a name and no action yet.
+    pub(super) fn named(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Gives the step its default name, and its fault the form that nodes read.
+    pub(super) fn complete(&mut self, number: usize) {
+        if self.name.is_empty() {
+            self.name = format!("{} {number}", self.actions().next().map_or("step", |action| action.key()));
+        }
+        let Some(fault) = &mut self.fault else { return };
+
+        // As in expectations, a share may have the sign.
+        for (_, share) in
+            fault.as_object_mut().into_iter().flatten().filter(|(key, _)| *key == "percent" || *key == "loss")
+        {
+            let number = share.as_str().and_then(|text| text.strip_suffix('%')?.trim_end().parse::<f64>().ok());
+            *share = number.map_or_else(|| share.take(), Value::from);
+        }
+        Fault::unquote(fault);
+    }
+
+    /// The action; a valid step has exactly one.
+    pub(crate) fn action(&self) -> StepAction<'_> {
+        self.actions().next().expect("a valid step has an action")
+    }
+
+    /// Maximum time of the step.
+    pub fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(self.planned_time() + DEFAULT_STEP_TIMEOUT)
+    }
+
+    /// The virtual hosts on which it acts, or on which its probe must pass.
+    pub(crate) fn filter(&self) -> HostFilter<'_> {
+        match self.actions().next() {
+            Some(StepAction::Change(_, these)) => {
+                HostFilter { hosts: Some(&these.hosts), except: these.except.as_deref() }
+            }
+            _ => HostFilter { hosts: self.hosts.as_deref(), except: self.except.as_deref() },
+        }
+    }
+
+    /// The entries of the lists of `nodes` in its fault.
+    pub(super) fn fault_nodes(&self) -> Vec<String> {
+        let sides = self.read_fault().and_then(|fault| fault.ok()?.links).map(|links| links.sides);
+        let nodes = |side| if let Side::Nodes(names) = side { names } else { Vec::new() };
+        sides.into_iter().flatten().flat_map(nodes).collect()
+    }
+
+    /// Whether its fault refers to the hosts of a `select` step.
+    pub(crate) fn has_selected_nodes(&self) -> bool {
+        self.fault_nodes().iter().any(|entry| step_of(entry).is_some())
+    }
+
+    pub(crate) fn has_link_fault(&self) -> bool {
+        self.fault.as_ref().is_some_and(|spec| spec.get("between").is_some())
+    }
+
+    fn actions(&self) -> impl Iterator<Item = StepAction<'_>> {
+        let changes = [
+            (ProcessChange::Kill, &self.kill),
+            (ProcessChange::Stop, &self.stop),
+            (ProcessChange::Start, &self.start),
+            (ProcessChange::Restart, &self.restart),
+            (ProcessChange::Pause, &self.pause),
+            (ProcessChange::Resume, &self.resume),
+        ];
+        let others = [
+            self.wait.map(StepAction::Wait),
+            self.wait_for.as_deref().map(StepAction::WaitFor),
+            self.fault_step().map(StepAction::Fault),
+            self.heal.as_deref().map(StepAction::Heal),
+            self.run.as_deref().map(StepAction::Run),
+            self.select.as_deref().map(|command| StepAction::Select(command, self.count.unwrap_or(1))),
+        ];
+        let changes = changes.into_iter().map(|(change, these)| Some(StepAction::Change(change, these.as_ref()?)));
+        others.into_iter().chain(changes).flatten()
+    }
+
+    fn fault_step(&self) -> Option<FaultStep<'_>> {
+        Some(FaultStep {
+            spec: self.fault.as_ref()?,
+            is_background: self.background,
+            repeat: self.repeat.unwrap_or(1),
+            until: self.until.as_deref(),
+        })
+    }
+
+    fn read_fault(&self) -> Option<Result<Fault, Vec<Problem>>> {
+        let spec = self.fault.clone()?;
+        let name =
+            DocumentName { kind: FAULT_KIND.to_owned(), namespace: namespace_of_fault(&spec), name: String::new() };
+        Some(Fault::read(&name, &FaultBody { api_version: String::new(), until: None, spec }))
+    }
+
+    pub(super) fn planned_time(&self) -> Duration {
+        let fault = self.read_fault().and_then(|fault| fault.ok()?.duration);
+        self.wait.or(fault).unwrap_or_default() * self.repeat.unwrap_or(1).into()
+    }
+
+    /// The keys are relative to the step.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let has_no_programs =
+            || matches!(self.action(), StepAction::Change(_, these) if these.programs == Some(Vec::new()));
+        let takes_hosts = [&self.run, &self.select, &self.wait_for, &self.until].into_iter().any(Option::is_some);
+        let is_variable = |name: &str| {
+            name.starts_with(|first: char| first.is_ascii_lowercase())
+                && name.chars().all(|one| one.is_ascii_alphanumeric() || one == '_')
+        };
+
+        let cause = match self.read_fault() {
+            _ if self.actions().count() != 1 => {
+                "a step has one of wait, waitFor, fault, heal, run, select, kill, stop, start, restart, pause and resume"
+            }
+            Some(Err(problems)) => {
+                let in_step = |one: Problem| Problem { key: one.key.replacen("spec", ".fault", 1), ..one };
+                return problems.into_iter().map(in_step).collect();
+            }
+            Some(Ok(fault)) if fault.services.is_empty() && fault.links.is_none() => "a fault has services or between",
+            None if self.background || self.repeat.is_some() => "background and repeat belong to a fault",
+            None if self.until.is_some() => "until belongs to a fault",
+            _ if self.background && self.until.is_some() => {
+                "a fault in the background has no until: use waitFor and heal"
+            }
+            _ if self.repeat == Some(0) => "repeat is at least 1",
+            _ if self.background && self.repeat.is_some() => "a fault in the background cannot repeat",
+            _ if self.background && !self.expect.is_empty() => {
+                "a step in the background takes no time: expect in a later one"
+            }
+            _ if self.expect.iter().any(|one| one.after >= Some(self.planned_time()))
+                && !self.planned_time().is_zero() =>
+            {
+                "after leaves out the whole step"
+            }
+            _ if self.select.is_some() && !is_variable(&self.name) => {
+                "select needs a name for its variable, such as leader: a lower-case letter, then letters, digits and _"
+            }
+            _ if self.select.is_none() && self.count.is_some() => "count belongs to select",
+            _ if self.count == Some(0) => "count is at least 1",
+            _ if (self.hosts.is_some() || self.except.is_some()) && !takes_hosts => {
+                "hosts and except belong to run, select, waitFor and until"
+            }
+            _ if self.filter().has_empty_list() || has_no_programs() => "a list of hosts or programs is empty",
+            _ if !self.background && self.timeout() <= self.planned_time() => "the timeout is shorter than the step",
+            _ => return Vec::new(),
+        };
+        vec![Problem::new("", cause, "")]
+    }
+}
+
+/// The namespace of the document for the spec of a fault: that of its first service, or none for a fault of links.
+pub fn namespace_of_fault(spec: &Value) -> String {
+    match spec["services"][0].as_str().and_then(|name| name.parse::<ServiceName>().ok()) {
+        _ if spec.get("between").is_some() => String::new(),
+        Some(service) => service.namespace().to_owned(),
+        None => "default".to_owned(),
+    }
+}

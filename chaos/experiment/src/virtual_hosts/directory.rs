@@ -1,0 +1,115 @@
+//! The directory of the virtual hosts: finds the process that keeps them, and removes what they have left.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, io};
+
+use anyhow::{Context, anyhow, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, geteuid};
+use starling_launcher::{namespace_of, process_ids};
+use tokio::time::Instant;
+
+use super::internal::POLL_INTERVAL;
+
+/// Variable with the directory of the hosts, for commands that run on them.
+pub(super) const DIRECTORY_VARIABLE: &str = "CHAOS_DIR";
+const DIRECTORY_PREFIX: &str = "starling-hosts-";
+/// File with the names of the network namespaces, one on each line.
+pub(super) const NETWORKS_FILE: &str = "networks";
+pub(super) const STATE_FILE: &str = "hosts.json";
+/// File with the id of the process that keeps the hosts.
+pub(super) const KEEPER_FILE: &str = "keeper.pid";
+const DOWN_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The directory of the hosts: one for each user and working directory.
+/// `down` removes it, so a variable of that name alone does not count.
+pub(super) fn current() -> io::Result<PathBuf> {
+    let is_of_hosts = |path: &PathBuf| {
+        let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
+        has_prefix && path.join(NETWORKS_FILE).exists()
+    };
+    if let Some(directory) = env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from).filter(is_of_hosts) {
+        return Ok(directory);
+    }
+    let mut hasher = DefaultHasher::new();
+    (geteuid().as_raw(), env::current_dir()?).hash(&mut hasher);
+    Ok(env::temp_dir().canonicalize()?.join(format!("{DIRECTORY_PREFIX}{:08x}", hasher.finish() >> 32)))
+}
+
+/// Ends the hosts of the working directory, and removes what an earlier run has left. False if there was nothing.
+pub(super) async fn down() -> anyhow::Result<bool> {
+    let directory = current()?;
+    let deadline = Instant::now() + DOWN_TIMEOUT;
+
+    // The holders remove this file with the directory.
+    let networks = fs::read_to_string(directory.join(NETWORKS_FILE)).unwrap_or_default();
+    let mut found = directory.exists();
+    if let Some(keeper) = keeper_of(&directory)? {
+        kill(keeper, Signal::SIGTERM).context("the process that keeps the virtual hosts cannot be ended")?;
+    }
+    // The command of `up --exec` still writes its reports.
+    while keeper_of(&directory)?.is_some() {
+        ensure!(Instant::now() < deadline, "the process that keeps the virtual hosts does not end");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    loop {
+        let left = leftovers(&directory, &networks);
+        if left.is_empty() {
+            return match fs::remove_dir_all(&directory) {
+                Err(error) if error.kind() != ErrorKind::NotFound => Err(anyhow!("{}: {error}", directory.display())),
+                _ => Ok(found),
+            };
+        }
+        ensure!(Instant::now() < deadline, "processes of the virtual hosts do not end: {left:?}");
+        found = true;
+        for process in left {
+            // The process may have exited meanwhile.
+            let _ = kill(process, Signal::SIGKILL);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The process that keeps the hosts of a directory, if there is one.
+pub(super) fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
+    let opened = fs::symlink_metadata(directory).and_then(|metadata| Ok((metadata, File::open(directory)?)));
+    let (metadata, lock) = match opened {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        other => other.with_context(|| directory.display().to_string())?,
+    };
+    // Its name can be guessed, and its files name commands and processes.
+    let is_own = metadata.is_dir() && metadata.uid() == geteuid().as_raw();
+    ensure!(is_own, "{} belongs to another user: set TMPDIR to a directory of your own", directory.display());
+    if lock.try_lock_shared().is_ok() {
+        return Ok(None);
+    }
+    let id = fs::read_to_string(directory.join(KEEPER_FILE)).ok().and_then(|text| text.parse().ok());
+    Ok(id.filter(|id| *id > 1).map(Pid::from_raw))
+}
+
+/// The processes that remain of the hosts of a directory: those that write to its logs, the others in their `networks`, and the
+/// holder that is about to remove it. The kernel reuses the names of networks, so a name alone does not count.
+fn leftovers(directory: &Path, networks: &str) -> Vec<Pid> {
+    let of_hosts = format!("{}/", directory.display());
+    let log_of = |id: u32| fs::read_link(format!("/proc/{id}/fd/1")).unwrap_or_default().display().to_string();
+    let is_outside = |id: &u32| namespace_of(*id, "net") == namespace_of(std::process::id(), "net");
+    let writers: Vec<_> = process_ids().filter(|id| log_of(*id).starts_with(&of_hosts) && !is_outside(id)).collect();
+    let used: Vec<_> = writers.iter().filter_map(|id| namespace_of(*id, "net")).collect();
+    let is_inside = |id: u32| {
+        namespace_of(id, "net")
+            .is_some_and(|one| used.contains(&one) && networks.lines().any(|own| one == Path::new(own)))
+    };
+    let removes_directory = |id: u32| {
+        let line = String::from_utf8_lossy(&fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default()).into_owned();
+        line.ends_with(&format!("\0{}\0", directory.display()))
+            && (line.contains("\0holder\0") || line.starts_with("rm\0"))
+    };
+    let left = process_ids()
+        .filter(|id| writers.contains(id) || is_inside(*id) || (removes_directory(*id) && !is_outside(id)));
+    left.map(|id| Pid::from_raw(id.cast_signed())).collect()
+}

@@ -1,0 +1,167 @@
+//! Compares the writes of a probe with the values that the hosts have read.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use serde::Serialize;
+use starling_config::without_secrets;
+
+use super::log::Write;
+use crate::check::{Check, CheckResult};
+
+/// The values that one host has read.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) host: Option<String>,
+    pub(super) values: BTreeSet<u64>,
+}
+
+impl Read {
+    /// Takes each run of digits in the output of a command for a value.
+    pub(super) fn parse(host: Option<String>, output: &str) -> Self {
+        let numbers = output.split(|character: char| !character.is_ascii_digit());
+        Self { host, values: numbers.filter_map(|number| number.parse().ok()).collect() }
+    }
+}
+
+/// What became of the writes of one probe.
+#[derive(Debug, Clone, Serialize)]
+pub struct WritesReport {
+    /// Name of the probe.
+    pub probe: String,
+    /// Number of writes whose command has succeeded.
+    pub acknowledged: usize,
+    /// Acknowledged writes that a host does not return, oldest first.
+    pub lost: Vec<WriteRecord>,
+    /// Writes whose command has failed or timed out, oldest first. The store may have them or not.
+    pub unknown: Vec<WriteRecord>,
+}
+
+/// A write that is lost, or whose outcome its client could not know.
+#[derive(Debug, Clone, Serialize)]
+pub struct WriteRecord {
+    /// The value of `$CHAOS_VALUE`.
+    pub value: u64,
+    /// The virtual host that wrote it, if the probe names one.
+    pub host: Option<String>,
+    /// The time of its acknowledgement, or else of its start.
+    pub time: Timestamp,
+    /// The same in seconds since the start of the run.
+    pub seconds: f64,
+    /// Whether any host returns it.
+    pub stored: bool,
+    /// The virtual hosts that do not return it.
+    pub missing_on: Vec<String>,
+    /// Why its outcome is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+}
+
+impl WriteRecord {
+    /// Its time in Unix milliseconds.
+    pub(crate) fn at(&self) -> u64 {
+        self.time.as_millisecond().cast_unsigned()
+    }
+
+    /// Where the value is, as text.
+    pub fn whereabouts(&self) -> String {
+        match (self.stored, &self.missing_on[..]) {
+            (false, _) => "not stored".to_owned(),
+            (true, []) => "stored".to_owned(),
+            (true, hosts) => format!("missing on {}", hosts.join(", ")),
+        }
+    }
+}
+
+impl WritesReport {
+    /// `zero`: the start of the run.
+    pub(super) fn new(probe: &str, mut writes: Vec<Write>, reads: &[Read], zero: u64) -> Self {
+        let mut report = Self { probe: probe.to_owned(), acknowledged: 0, lost: Vec::new(), unknown: Vec::new() };
+        writes.sort_by_key(|write| write.at);
+
+        for Write { value, host, at, failure } in writes {
+            let missing: Vec<_> = reads.iter().filter(|read| !read.values.contains(&value)).collect();
+            let record = WriteRecord {
+                value,
+                host,
+                time: Timestamp::from_millisecond(at.cast_signed()).unwrap_or_default(),
+                seconds: at.saturating_sub(zero) as f64 / 1e3,
+                stored: missing.len() < reads.len(),
+                missing_on: missing.iter().filter_map(|read| read.host.clone()).collect(),
+                cause: failure.as_deref().map(without_secrets),
+            };
+
+            if failure.is_some() {
+                report.unknown.push(record);
+            } else {
+                report.acknowledged += 1;
+                if !missing.is_empty() {
+                    report.lost.push(record);
+                }
+            }
+        }
+        report
+    }
+
+    /// Whether some hosts return an acknowledged write that others lack.
+    pub(super) fn has_divergence(&self) -> bool {
+        self.lost.iter().any(|write| write.stored)
+    }
+
+    pub(super) fn check(&self) -> Check {
+        let Self { acknowledged, lost, unknown, .. } = self;
+        let stored = unknown.iter().filter(|write| write.stored).count();
+        let unknown = match unknown.len() {
+            0 => String::new(),
+            count => format!("; {count} more had an unknown outcome, of which {stored} are stored"),
+        };
+
+        let Some((first, last)) = lost.first().zip(lost.last()) else {
+            return Check::passed(format!("0 of {acknowledged} acknowledged writes are missing{unknown}"));
+        };
+        let partly = match lost.iter().filter(|write| write.stored).count() {
+            0 => String::new(),
+            count => format!(" ({count} only on some hosts)"),
+        };
+        let detail = format!(
+            "{} of {acknowledged} acknowledged writes are missing{partly}, from {:.1}s to {:.1}s{unknown}",
+            lost.len(),
+            first.seconds,
+            last.seconds
+        );
+        Check::new(CheckResult::Failed, first.at(), detail)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_writes_are_listed_apart_from_those_with_an_unknown_outcome() {
+        let write = |number: u64, failure: Option<&str>| Write {
+            value: 100_000_000 + number,
+            host: Some("a-1".to_owned()),
+            at: number * 1_000,
+            failure: failure.map(str::to_owned),
+        };
+        let writes =
+            vec![write(1, None), write(2, None), write(3, None), write(4, Some("timeout")), write(5, Some("refused"))];
+        let reads = [
+            Read::parse(Some("a-1".to_owned()), "1) \"k100000001\"\r\n2) 100000003,100000004 1000000020"),
+            Read::parse(Some("b-1".to_owned()), "[100000001,100000004]"),
+        ];
+        let report = WritesReport::new("writes", writes, &reads, 0);
+
+        let listed = |records: &[WriteRecord]| {
+            records.iter().map(|one| format!("{} {}", one.value % 10, one.whereabouts())).collect::<Vec<_>>()
+        };
+        assert_eq!(listed(&report.lost), ["2 not stored", "3 missing on b-1"]);
+        assert_eq!(listed(&report.unknown), ["4 stored", "5 not stored"]);
+        assert_eq!(
+            report.check().detail,
+            "2 of 3 acknowledged writes are missing (1 only on some hosts), from 2.0s to 3.0s; \
+             2 more had an unknown outcome, of which 1 are stored"
+        );
+    }
+}
