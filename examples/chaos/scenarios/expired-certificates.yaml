@@ -3,7 +3,7 @@
 name: certificates that end during a partition
 probes:
   - { name: offers in a, host: a-1, http: { url: http://front.shop.mesh/offers } }
-  - { name: offers from c, host: c-1, http: { url: http://front.shop.mesh/offers }, when: edge }
+  - { name: offers from c, host: c-1, http: { url: http://front.shop.mesh/offers }, rate: 1 }
   - { name: renewed, host: c-1, run: starling identity --renew, when: never }
 steps:
   - name: enroller

@@ -32,6 +32,7 @@ pub(crate) mod udp;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use crate::destination::Destination;
 use crate::relay::{SendTimeout, SlowReaders};
@@ -48,6 +49,8 @@ use tokio::sync::Semaphore;
 pub use crate::state::PassthroughCounts;
 use crate::state::ProxyState;
 
+/// Interval at which delayed requests and data check whether their fault has ended.
+const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of copies for mirrors at a time, in each shard.
 const MAX_MIRRORED: usize = 64;
 

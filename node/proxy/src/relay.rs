@@ -66,10 +66,16 @@ impl Side {
 
     /// Tells the response timer that this side has sent data.
     pub(crate) fn on_data(self, bytes: usize, counts: &ByteCounts) {
+        self.on_delayed_data(bytes, Duration::ZERO, counts);
+    }
+
+    /// The response time includes the `delay` that a fault has added, because the client feels it.
+    fn on_delayed_data(self, bytes: usize, delay: Duration, counts: &ByteCounts) {
+        let now = Instant::now();
         match self {
             _ if bytes == 0 => {}
-            Self::Client => counts.timer.on_client_data(bytes, Instant::now()),
-            Self::Server => counts.timer.on_server_data(Instant::now()),
+            Self::Client => counts.timer.on_client_data(bytes, now.checked_sub(delay).unwrap_or(now)),
+            Self::Server => counts.timer.on_server_data(now),
         }
     }
 }
@@ -259,7 +265,7 @@ async fn relay_to_hop(
             return hop_sink.finish().await.map_err(RelayError::Hop);
         }
         counts.sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        sender.on_data(bytes.len(), counts);
+        sender.on_delayed_data(bytes.len(), source.injected_delay(), counts);
         activity.on_local_data();
         yield_counter.add(bytes.len()).await;
         hop_sink.send(bytes).await.map_err(RelayError::Hop)?;

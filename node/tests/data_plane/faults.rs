@@ -1,10 +1,13 @@
 //! Faults in requests and links: `starling chaos`, `Fault` documents, and their end.
 
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::backend::Backend;
 use crate::client::{call, get, post, try_call, with_headers};
@@ -206,4 +209,94 @@ async fn requests_survive_loss_and_limited_bandwidth() {
         wait_for(fault, sending).await;
         mesh.signed(&a, "chaos stop --all").await.succeeds();
     }
+}
+
+#[tokio::test]
+async fn latency_delays_both_directions_and_keeps_data_whole_on_each_carrier() {
+    for carrier in ["quic", "tcp"] {
+        let (mesh, [a, b]) = two_zones(carrier).await;
+        wait_for("requests", async { while !reaches_far(&a).await {} }).await;
+        let started = mesh.signed(&a, "chaos latency zone=a zone=b --by 40ms --jitter 10ms --for 5m --detach").await;
+        assert!(started.stderr.contains("affects only traffic that passes through the agents"), "{}", started.stderr);
+        eventually("it begins", || hits(&a) > 0 && hits(&b) > 0).await;
+
+        let body: Vec<u8> = (0..500_000_u32).map(|index| index.to_le_bytes()[1]).collect();
+        for body in [Vec::new(), body] {
+            let began = Instant::now();
+            assert!(call(a.listener("far"), post("/", body.clone())).await.body == body, "{carrier}");
+            assert!(began.elapsed() >= Duration::from_millis(60), "{carrier}");
+        }
+        assert!(a.starling("chaos list -o json").await.json()[0]["program_hits"].as_u64() >= Some(2));
+    }
+}
+
+#[tokio::test]
+async fn partition_that_hits_only_gossip_is_inconclusive() {
+    let (mesh, [a, _b]) = two_zones("auto").await;
+    let ended = mesh.signed(&a, "chaos partition zone=a zone=b --for 3s --after 1ms --force -o json").await;
+
+    let result: serde_json::Value = serde_json::from_str(&ended.stdout).unwrap();
+    assert!(
+        result["hits"].as_u64() > Some(0) && result["program_hits"] == 0 && result["inconclusive"] == true,
+        "{result}"
+    );
+    ended.fails(1, "the run is inconclusive");
+}
+
+#[tokio::test]
+async fn abort_with_a_client_error_counts_as_a_failure_of_the_service() {
+    let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
+    let calls = async {
+        loop {
+            web.call(get("/")).await;
+        }
+    };
+    let ended = tokio::select! {
+        ended = mesh.signed(&orders, "chaos abort orders --status 429 --for 5s --after 1ms --force -o json") => ended.json(),
+        never = calls => never,
+    };
+
+    let during = ended["figures"].as_array().unwrap().iter().find(|row| row["step"] == "during").unwrap();
+    assert!(during["failed"].as_u64() > Some(0), "{ended}");
+}
+
+#[tokio::test]
+async fn stop_all_ends_a_fault_that_only_the_other_side_had() {
+    let (mesh, [a, b]) = two_zones("auto").await;
+    mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --force --detach").await.succeeds();
+    eventually("each side declares the other down", || [state_at(&a, "b-1"), state_at(&b, "a-1")] == ["down", "down"])
+        .await;
+    mesh.signed(&b, "chaos abort far --for 5m --force --detach").await.succeeds();
+
+    let stopped = mesh.signed(&a, "chaos stop --all -o json").await.json();
+    assert_eq!(stopped["stopped"], json!(["partition", "default/abort-far"]));
+    assert_eq!([&a, &b].map(|node| node.metric("starling_faults_running", &[])), [0, 0]);
+}
+
+#[tokio::test]
+async fn delay_reaches_an_open_tcp_connection_and_shows_in_its_response_times() {
+    let mesh = TestMesh::new();
+    let echo = Backend::echo("").await;
+    let node = mesh.node("db-1").offers_protocol("db", echo.address, "tcp").with_listener("db").start();
+    node.wait_for_endpoints("db", 1).await;
+
+    let mut stream = TcpStream::connect(node.listener("db")).await.unwrap();
+    let mut round_trip = async || {
+        stream.write_u8(0).await.unwrap();
+        stream.read_u8().await.unwrap();
+    };
+    round_trip().await;
+
+    let calls = async {
+        loop {
+            round_trip().await;
+        }
+    };
+    let ended = tokio::select! {
+        ended = mesh.signed(&node, "chaos delay db --by 300ms --for 5s --after 1ms -o json") => ended.json(),
+        never = calls => never,
+    };
+
+    let during = ended["figures"].as_array().unwrap().iter().find(|row| row["step"] == "during").unwrap();
+    assert!(during["p99"].as_f64() >= Some(0.3), "{ended}");
 }

@@ -123,14 +123,14 @@ impl<I: FaultInjector> Player<'_, I> {
     async fn select(&self, step: &Step, script: &str, count: usize) -> Result<(), RunError> {
         let known = self.known_hosts().await?;
         let targets = self.targets(step)?;
-        let attempt = async |host: &Option<&VirtualHost>| {
+        let attempt = async |host: Option<&VirtualHost>| {
             let capture = Capture::new()?;
-            within(SELECT_TIMEOUT, capture.run(self.workplace.shell(*host, script))).await?;
+            within(SELECT_TIMEOUT, capture.run(self.workplace.shell(host, script))).await?;
             hosts_in(&capture.stdout()?, &known)
         };
 
         loop {
-            let results = join_all(targets.iter().map(attempt)).await;
+            let results = join_all(targets.iter().copied().map(attempt)).await;
             let chosen: BTreeSet<_> = results.iter().flatten().flatten().cloned().collect();
             let chosen = Vec::from_iter(chosen);
             if chosen.len() == count {

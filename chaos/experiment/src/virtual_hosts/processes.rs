@@ -64,7 +64,7 @@ impl VirtualHosts {
                 join_all(by_host.iter().map(|programs| stop_in_order(programs))).await;
             }
             ProcessChange::Start => {
-                drop(try_join_all(by_host.iter().map(|programs| self.start_in_order(programs))).await?)
+                try_join_all(by_host.iter().map(|programs| self.start_in_order(programs))).await?;
             }
             ProcessChange::Restart => {
                 for programs in &by_host {

@@ -7,8 +7,8 @@
 mod diversion;
 mod forwarder;
 mod impairments;
+mod packet;
 mod port;
-mod traffic;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

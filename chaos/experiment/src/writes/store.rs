@@ -145,10 +145,10 @@ impl Store<'_> {
 
     /// Leaves out the hosts on which a service is stopped or paused, unless no other is left.
     fn whole<'h>(&self, all: Vec<Option<&'h VirtualHost>>) -> Vec<Option<&'h VirtualHost>> {
-        let is_whole = |host: &Option<&VirtualHost>| {
-            self.workplace.hosts.as_ref().zip(*host).is_none_or(|(hosts, host)| hosts.is_whole(host))
+        let is_whole = |host: Option<&VirtualHost>| {
+            self.workplace.hosts.as_ref().zip(host).is_none_or(|(hosts, host)| hosts.is_whole(host))
         };
-        let whole: Vec<_> = all.iter().copied().filter(is_whole).collect();
+        let whole: Vec<_> = all.iter().copied().filter(|host| is_whole(*host)).collect();
         if whole.is_empty() { all } else { whole }
     }
 }

@@ -95,7 +95,7 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
         let (names, forbidden): (Vec<_>, Vec<_>) =
             names.into_iter().partition(|name| !wanted.is_empty() || may_sign(&signing, name));
         if !names.is_empty() {
-            delete(target, &signing, &names, &down_before(target, &signing, &names).await?).await?;
+            delete(target, &signing, &names, &down_before(target, &signing, &names).await).await?;
             stopped.extend(names.iter().map(Fault::label));
         }
         if !wanted.is_empty() {
@@ -159,19 +159,19 @@ fn may_sign(signing: &Signing, name: &DocumentName) -> bool {
 }
 
 /// The members that were down before any of these faults began, and so have taken no part in them.
-async fn down_before(target: &Target, signing: &Signing, names: &[DocumentName]) -> Result<Vec<String>, Failure> {
+async fn down_before(target: &Target, signing: &Signing, names: &[DocumentName]) -> Vec<String> {
     let table = table_of(&signing.present);
     let faults = names.iter().filter_map(|name| table.fault(&name.namespace, &name.name));
     // `None` for a fault without an end, whose start is unknown.
     let first_start = faults.map(|fault| end_of(fault)?.checked_sub(active_time(fault)).ok()).min().flatten();
 
-    let members = target.global().client().members().await?;
+    let members = target.global().client().members().await.unwrap_or_default();
     // The report gives whole seconds, and a partition takes a member down within the first.
     let was_down = |member: &MemberReport| {
         member.state == MemberState::Down
             && first_start.is_some_and(|start| member.since.as_second() < start.as_second())
     };
-    Ok(members.into_iter().filter(was_down).map(|member| member.name).collect())
+    members.into_iter().filter(was_down).map(|member| member.name).collect()
 }
 
 #[derive(Debug, Serialize)]

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 /// Number of counters. Seconds share them in rotation.
-const SLOTS: u64 = 8;
+const SLOTS: usize = 8;
 /// Maximum number of seconds whose requests are told apart. Later ones count for the last of them.
 const MAX_COHORTS: usize = 128;
 
@@ -16,7 +16,7 @@ const MAX_COHORTS: usize = 128;
 #[derive(Debug)]
 pub(crate) struct WaitingRequests {
     created: Instant,
-    slots: [AtomicU32; SLOTS as usize],
+    slots: [AtomicU32; SLOTS],
     /// The requests that waited at the last [`Self::sample`], by the second in which they began.
     cohorts: Mutex<BTreeMap<u64, u64>>,
 }
@@ -45,15 +45,15 @@ impl WaitingRequests {
 
         // Of the seconds that share a counter, the oldest keeps its requests: those of a later one usually end first.
         cohorts.retain(|second, count| {
-            let unexplained = &mut unexplained[(second % SLOTS) as usize];
+            let unexplained = &mut unexplained[slot_of(*second)];
             *count = (*count).min(*unexplained);
             *unexplained -= *count;
             *count > 0
         });
 
-        for second in now.saturating_sub(SLOTS - 1)..now {
-            let count = unexplained[(second % SLOTS) as usize];
-            let same_slot = cohorts.keys().rfind(|earlier| *earlier % SLOTS == second % SLOTS).copied();
+        for second in now.saturating_sub(SLOTS as u64 - 1)..now {
+            let count = unexplained[slot_of(second)];
+            let same_slot = cohorts.keys().rfind(|earlier| slot_of(**earlier) == slot_of(second)).copied();
             let second = if cohorts.len() < MAX_COHORTS { second } else { same_slot.unwrap_or(second) };
             if count > 0 {
                 *cohorts.entry(second).or_default() += count;
@@ -75,8 +75,12 @@ impl WaitingRequests {
     }
 
     fn slot(&self, second: u64) -> &AtomicU32 {
-        &self.slots[(second % SLOTS) as usize]
+        &self.slots[slot_of(second)]
     }
+}
+
+fn slot_of(second: u64) -> usize {
+    usize::try_from(second % SLOTS as u64).unwrap_or(0)
 }
 
 #[cfg(test)]

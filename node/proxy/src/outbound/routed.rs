@@ -23,7 +23,6 @@ use starling_routes::{
 };
 use starling_telemetry::RequestObserver;
 
-pub(super) use self::fault::FAULT_CHECK_INTERVAL;
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};

@@ -10,8 +10,7 @@ use starling_proto::ServiceName;
 use starling_routes::Fault;
 use tokio::time::Instant;
 
-use crate::outbound::Context;
-use crate::outbound::routed::FAULT_CHECK_INTERVAL;
+use crate::outbound::{Context, FAULT_CHECK_INTERVAL};
 use crate::relay::Source;
 
 /// Limits of the delayed data of a connection. Like a TCP window, they limit its throughput.
@@ -55,13 +54,21 @@ pub(super) struct Delayed<S, D> {
     source: S,
     delays: D,
     /// In order. The end of the connection, or its error, is last.
-    reads: VecDeque<(Instant, io::Result<Bytes>)>,
+    reads: VecDeque<DelayedRead>,
     bytes: usize,
+    /// That of the last read that was returned.
+    last_delay: Duration,
+}
+
+struct DelayedRead {
+    arrived: Instant,
+    due: Instant,
+    result: io::Result<Bytes>,
 }
 
 impl<S: Source, D: Delays> Delayed<S, D> {
     pub(super) const fn new(source: S, delays: D) -> Self {
-        Self { source, delays, reads: VecDeque::new(), bytes: 0 }
+        Self { source, delays, reads: VecDeque::new(), bytes: 0, last_delay: Duration::ZERO }
     }
 
     /// Takes data that was read from the source before. Returns it, unless it is delayed.
@@ -75,23 +82,25 @@ impl<S: Source, D: Delays> Delayed<S, D> {
         let length = read.as_ref().map_or(0, Bytes::len);
         let delay = if length > 0 { self.delays.draw() } else { None };
         if delay.is_none() && self.reads.is_empty() {
+            self.last_delay = Duration::ZERO;
             return Some(read);
         }
 
         // A copy does not keep the whole read buffer alive.
-        let read = read.map(|data| Bytes::copy_from_slice(&data));
-        self.reads.push_back((Instant::now() + delay.unwrap_or_default(), read));
+        let result = read.map(|data| Bytes::copy_from_slice(&data));
+        let arrived = Instant::now();
+        self.reads.push_back(DelayedRead { arrived, due: arrived + delay.unwrap_or_default(), result });
         self.bytes += length;
         None
     }
 
     /// Waits until the first read is due, or until the fault ends.
     async fn next_delayed(&mut self) -> io::Result<Bytes> {
-        while let Some(&(due, _)) = self.reads.front()
+        while let Some(&DelayedRead { due, .. }) = self.reads.front()
             && due > Instant::now()
             && self.delays.is_active()
         {
-            let is_open = self.reads.back().is_some_and(|(_, last)| last.as_ref().is_ok_and(|data| !data.is_empty()));
+            let is_open = self.reads.back().is_some_and(|last| last.result.as_ref().is_ok_and(|data| !data.is_empty()));
             let has_room = self.bytes < MAX_DELAYED_BYTES && self.reads.len() < MAX_DELAYED_READS;
 
             tokio::select! {
@@ -100,9 +109,10 @@ impl<S: Source, D: Delays> Delayed<S, D> {
             }
         }
 
-        let (_, read) = self.reads.pop_front().expect("a read is delayed");
-        self.bytes -= read.as_ref().map_or(0, Bytes::len);
-        read
+        let DelayedRead { arrived, result, .. } = self.reads.pop_front().expect("a read is delayed");
+        self.bytes -= result.as_ref().map_or(0, Bytes::len);
+        self.last_delay = arrived.elapsed();
+        result
     }
 }
 
@@ -115,6 +125,10 @@ impl<S: Source, D: Delays> Source for Delayed<S, D> {
             }
         }
         Box::pin(self.next_delayed()).await
+    }
+
+    fn injected_delay(&self) -> Duration {
+        self.last_delay
     }
 }
 

@@ -26,6 +26,11 @@ pub(super) const MAX_BUFFERS: usize = 8;
 pub(crate) trait Source: Send {
     /// Reads the next bytes; empty at the end of the connection.
     fn next(&mut self) -> impl Future<Output = io::Result<Bytes>> + Send;
+
+    /// Time for which a fault has held back the last bytes.
+    fn injected_delay(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Writes to a local connection.
@@ -409,6 +414,10 @@ impl<R: Source> Source for Recorded<'_, R> {
             recording => *recording = None,
         }
         Ok(bytes)
+    }
+
+    fn injected_delay(&self) -> Duration {
+        self.0.injected_delay()
     }
 }
 

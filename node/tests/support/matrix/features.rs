@@ -1,5 +1,7 @@
 //! The features of the pipeline: their documents, and the effect that each cell asserts.
 
+use std::time::{Duration, Instant};
+
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use starling_launcher::{Node, metric};
@@ -16,7 +18,8 @@ pub(super) struct Feature {
     pub(super) not_for_tcp: Option<&'static str>,
 }
 
-const NO_ROUTES: Option<&str> = Some("`apply` refuses routes and faults for TCP services");
+const DELAY: Duration = Duration::from_millis(20);
+const NO_ROUTES: Option<&str> = Some("`apply` refuses routes and aborts for TCP services");
 const NO_HEADERS: Option<&str> = Some("TCP has no headers");
 
 #[rustfmt::skip]
@@ -26,6 +29,7 @@ pub(super) static FEATURES: &[Feature] = &[
     Feature { name: "policy", documents: &[policy], check: |cell| Box::pin(cell.is_denied("stable")), not_for_tcp: None },
     Feature { name: "quota", documents: &[quota], check: |cell| Box::pin(cell.is_limited("stable")), not_for_tcp: None },
     Feature { name: "fault", documents: &[fault], check: |cell| Box::pin(cell.is_aborted()), not_for_tcp: NO_ROUTES },
+    Feature { name: "delay", documents: &[delay], check: |cell| Box::pin(cell.is_delayed()), not_for_tcp: None },
     Feature { name: "route", documents: &[route], check: |cell| Box::pin(cell.is_routed()), not_for_tcp: NO_ROUTES },
     Feature { name: "routed-policy", documents: &[route, policy], check: |cell| Box::pin(cell.is_denied("canary")), not_for_tcp: NO_ROUTES },
     Feature { name: "routed-quota", documents: &[route, quota], check: |cell| Box::pin(cell.is_limited("canary")), not_for_tcp: NO_ROUTES },
@@ -51,6 +55,15 @@ fn quota(service: &Service) -> Value {
 
 fn fault(service: &Service) -> Value {
     document(service, "Fault", &json!({ "services": [service.name], "abort": { "status": 503 }, "for": "1h" }))
+}
+
+fn delay(service: &Service) -> Value {
+    let delay = json!({ "by": format!("{}ms", DELAY.as_millis()) });
+    document(
+        service,
+        "Fault",
+        &json!({ "services": [service.name], "from": [{ "service": "web" }], "delay": delay, "for": "1h" }),
+    )
 }
 
 fn route(service: &Service) -> Value {
@@ -145,6 +158,17 @@ impl Cell<'_> {
     async fn is_aborted(&self) {
         assert_eq!(self.outcomes(&["/open"; 2]).await, ["fault"; 2]);
         assert_eq!(self.why_open["faults"].as_array().map(Vec::len), Some(1));
+    }
+
+    async fn is_delayed(&self) {
+        let label = format!("/{}\"", self.service.name);
+        let hits =
+            || metric(&self.caller.get("/metrics").unwrap(), "starling_fault_hits_total", &[&label]).unwrap_or(0);
+        let hits_before = hits();
+        let began = Instant::now();
+
+        assert_eq!(self.outcomes(&["/open"; 2]).await, ["stable"; 2]);
+        assert!(began.elapsed() >= 2 * DELAY && hits() >= hits_before + 2);
     }
 
     async fn is_routed(&self) {

@@ -19,7 +19,7 @@ fn expected(readme: &str) -> &str {
     block.split("```").next().unwrap_or_default()
 }
 
-fn example(name: &str) -> PathBuf {
+pub(crate) fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples").join(name)
 }
 

@@ -148,3 +148,15 @@ fn partition_cuts_an_open_stream_and_ends_although_its_command_was_killed() {
     wait_until(WAIT_TIMEOUT, "the fault ends", || (0..2).all(|number| running_faults(&mesh, number) == Some(0)));
     mesh.wait_until_converged(WAIT_TIMEOUT);
 }
+
+#[test]
+fn stop_succeeds_although_a_member_was_dead_before_the_fault() {
+    let (mut mesh, _servers) = mesh("dead", 3, 0);
+    mesh.kill9(2);
+    wait_until(WAIT_TIMEOUT, "it is down", || mesh.node(0).state_of("node-2").as_deref() == Some("down"));
+
+    chaos(&mesh, "partition nodes=node-0 --for 5m --force --detach").expect_success("the fault starts");
+    wait_until(WAIT_TIMEOUT, "it acts", || mesh.node(0).state_of("node-1").as_deref() == Some("down"));
+    chaos(&mesh, "stop --all").expect_success("all members that have the fault report its end");
+    assert_eq!([0, 1].map(|number| running_faults(&mesh, number)), [Some(0); 2]);
+}

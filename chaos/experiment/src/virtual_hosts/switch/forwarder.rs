@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::impairments::{Impairments, Link};
+use super::packet::Packet;
 use super::port::SwitchPort;
-use super::traffic::Traffic;
 
 /// Maximum size of all delayed frames, in bytes. Further ones are lost.
 const MAX_DELAYED_BYTES: usize = 256 << 20;
@@ -68,27 +68,26 @@ impl<'s> Forwarder<'s> {
         let mut received = 0_u64;
         loop {
             let frame = receiver.receive().await?;
-            let traffic = Traffic::of(frame.ethernet());
+            let packet = Packet::read(frame.ethernet());
 
             // As on a bridge, all hosts get broadcasts and frames for unknown addresses.
             let known = frame.ethernet().first_chunk().and_then(|address| self.ports_by_address.get(address));
             let ports = known.map_or(0..self.interfaces.len(), |to| *to..to + 1);
             for to in ports.filter(|to| *to != from) {
-                self.forward(Link { from, to }, &frame, traffic);
+                self.forward(Link { from, to }, &frame, packet);
             }
 
             // A host that floods its link must not starve the others.
             received += 1;
-            if received % MAX_FRAMES_PER_TURN == 0 {
+            if received.is_multiple_of(MAX_FRAMES_PER_TURN) {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    fn forward(&self, link: Link, frame: &Frame, traffic: Traffic) {
+    fn forward(&self, link: Link, frame: &Frame, packet: Packet) {
         let now = Instant::now();
-        let bytes = frame.ethernet().len();
-        let arrival = self.impairments.borrow_mut().arrival(link, bytes, traffic, now, &mut rand::rng());
+        let arrival = self.impairments.borrow_mut().arrival(link, packet, now, &mut rand::rng());
 
         self.send_due(now);
         let mut delayed = self.delayed.borrow_mut();

@@ -11,13 +11,14 @@ use starling_proto::LinkEffect;
 use starling_routes::{Fault, RouteTable};
 use tokio::time::Instant;
 
+use super::packet::{Packet, Traffic};
 use super::port::SwitchPort;
-use super::traffic::Traffic;
 use crate::limits::active_time;
 
-/// A link with limited bandwidth queues this much of its time, or two full packets if that is more.
-const MAX_BACKLOG: Duration = Duration::from_millis(100);
-const MIN_BACKLOG_BYTES: usize = 2 * 1_514;
+/// A link with limited bandwidth may send this far ahead of its rate, as in the agents of a live mesh.
+const MAX_BURST: Duration = Duration::from_millis(100);
+/// Beyond the burst, packets wait for up to this time. Without a queue, TCP would not reach the rate.
+const MAX_QUEUE_TIME: Duration = Duration::from_millis(100);
 
 /// One direction between two hosts, by the indexes of their ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,8 +92,7 @@ impl Impairments {
     pub(super) fn arrival(
         &mut self,
         link: Link,
-        bytes: usize,
-        traffic: Traffic,
+        Packet { traffic, payload }: Packet,
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<Instant> {
@@ -106,7 +106,7 @@ impl Impairments {
                 Some(LinkEffect::Partition) => None,
                 Some(LinkEffect::Loss(share)) if rng.random_bool(share) => None,
                 Some(LinkEffect::Latency(latency)) => Some(rng.random_range(latency.range())),
-                Some(LinkEffect::Bandwidth(rate)) => known.enqueue(link, bytes, rate.get(), now),
+                Some(LinkEffect::Bandwidth(rate)) => known.enqueue(link, payload, rate.get(), now),
                 Some(LinkEffect::Loss(_) | LinkEffect::NoTcpHandshake) | None => continue,
             };
 
@@ -143,19 +143,17 @@ impl Impairment {
         effect.filter(|effect| *effect != LinkEffect::NoTcpHandshake)
     }
 
-    /// The time until a packet has left a link with this rate, in bytes a second; `None` if its queue is full.
+    /// The time that a packet waits for a link with this rate, in bytes a second; `None` if the queue is full.
     fn enqueue(&mut self, link: Link, bytes: usize, rate: u64, now: Instant) -> Option<Duration> {
-        let time_of = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate as f64);
         let busy_until = self.busy_until.entry(link).or_insert(now);
-
-        let backlog = busy_until.saturating_duration_since(now);
-        if backlog > MAX_BACKLOG.max(time_of(MIN_BACKLOG_BYTES)) {
+        let ahead = busy_until.saturating_duration_since(now);
+        let wait = ahead.saturating_sub(MAX_BURST);
+        if wait > MAX_QUEUE_TIME {
             return None;
         }
 
-        let delay = backlog + time_of(bytes);
-        *busy_until = now + delay;
-        Some(delay)
+        *busy_until = now + ahead + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        Some(wait)
     }
 }
 
@@ -196,7 +194,7 @@ mod tests {
         /// The delay of a packet of 1,000 bytes, in milliseconds.
         fn send(&mut self, link: Link, at_ms: u64, traffic: Traffic) -> Option<u128> {
             let now = self.zero + Duration::from_millis(at_ms);
-            let arrival = self.impairments.arrival(link, 1_000, traffic, now, &mut rand::rng())?;
+            let arrival = self.impairments.arrival(link, Packet { traffic, payload: 1_000 }, now, &mut rand::rng())?;
             Some((arrival - now).as_millis())
         }
     }
@@ -229,11 +227,11 @@ mod tests {
     }
 
     #[test]
-    fn bandwidth_queues_a_burst_and_drops_the_rest_and_adds_to_latency() {
+    fn bandwidth_passes_a_burst_then_queues_then_drops_and_adds_to_latency() {
         let mut network = Network::new(&[json!({"bandwidth": "400kbit"}), json!({"latency": {"by": "1s"}})]);
 
         let delays: Vec<_> = (0..100).filter_map(|_| network.send(A_TO_B, 5_000, Traffic::Program)).collect();
-        assert_eq!(delays, [1_020, 1_040, 1_060, 1_080, 1_100, 1_120]);
+        assert_eq!(delays, [0, 0, 0, 0, 0, 0, 20, 40, 60, 80, 100].map(|wait| 1_000 + wait));
     }
 
     #[test]

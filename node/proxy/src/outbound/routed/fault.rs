@@ -3,17 +3,15 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_routes::{Fault, FaultAction};
 
 use super::own_response::OwnResponse;
+use crate::outbound::FAULT_CHECK_INTERVAL;
 use crate::outbound::call::Call;
-
-/// Interval at which a delayed request checks whether its fault has ended.
-pub(in crate::outbound) const FAULT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Applies a fault, if it hits the request. Its delay counts toward the deadline. When the fault ends, requests that wait
 /// continue.

@@ -1,4 +1,4 @@
-//! Tells the packets of programs from those of the mesh and of the kernel.
+//! What the switch needs to know of a packet: its size, and whether a program has sent it.
 
 use etherparse::{EtherType, Icmpv4Type, Icmpv6Type, LaxSlicedPacket, TransportSlice};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
@@ -18,9 +18,30 @@ pub(super) enum Traffic {
     Background,
 }
 
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Packet {
+    pub(super) traffic: Traffic,
+    /// Bytes without the headers up to TCP or UDP. A bandwidth limits these, as it does on a live mesh.
+    pub(super) payload: usize,
+}
+
+impl Packet {
+    pub(super) fn read(ethernet: &[u8]) -> Self {
+        let Ok(packet) = LaxSlicedPacket::from_ethernet(ethernet) else {
+            return Self { traffic: Traffic::Background, payload: ethernet.len() };
+        };
+
+        let payload = match &packet.transport {
+            Some(TransportSlice::Tcp(tcp)) => tcp.payload().len(),
+            Some(TransportSlice::Udp(udp)) => udp.payload().len(),
+            _ => packet.ip_payload().map_or(ethernet.len(), |ip| ip.payload.len()),
+        };
+        Self { traffic: Traffic::of(ethernet, &packet), payload }
+    }
+}
+
 impl Traffic {
-    pub(super) fn of(ethernet: &[u8]) -> Self {
-        let Ok(packet) = LaxSlicedPacket::from_ethernet(ethernet) else { return Self::Background };
+    fn of(ethernet: &[u8], packet: &LaxSlicedPacket<'_>) -> Self {
         if ethernet.get(12..14) == Some(&EtherType::ARP.0.to_be_bytes()) {
             return Self::AddressResolution;
         }
@@ -57,7 +78,7 @@ mod tests {
         ($builder:expr, $payload:expr) => {{
             let mut frame = Vec::new();
             $builder.write(&mut frame, $payload).unwrap();
-            Traffic::of(&frame)
+            Packet::read(&frame).traffic
         }};
     }
 
@@ -73,6 +94,6 @@ mod tests {
         assert_eq!(traffic!(ip().tcp(40_000, 6379, 0, 0).ack(1), b""), Traffic::Background);
         assert_eq!(traffic!(ip().tcp(40_000, QUIC_PORT, 0, 0).syn(), b""), Traffic::Background);
         assert_eq!(traffic!(ip().udp(GOSSIP_PORT, GOSSIP_PORT), b"ping"), Traffic::Background);
-        assert_eq!(Traffic::of(b"short"), Traffic::Background);
+        assert_eq!(Packet::read(b"short").traffic, Traffic::Background);
     }
 }
