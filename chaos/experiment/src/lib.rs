@@ -48,7 +48,7 @@ use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
 use starling_documents::{Problem, read_spec, shown, unquote};
 use starling_proto::{duration, nearest};
-pub use virtual_hosts::{HostsKeeper, InternalCommand, VirtualHost, VirtualHosts};
+pub use virtual_hosts::{HostsKeeper, InternalCommand, RestoreGuard, VirtualHost, VirtualHosts};
 pub use writes::{WriteRecord, WritesReport};
 
 /// Deserializes a whole file. Unknown keys are errors.

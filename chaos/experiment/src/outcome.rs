@@ -120,13 +120,17 @@ impl RunOutcome {
             }
         }
 
-        for run in &self.faults {
+        for (index, run) in self.faults.iter().enumerate() {
             let check = match self.evidence_of(run) {
                 Ok(evidence) => Check::passed(evidence),
                 Err(_) if !is_complete => Check::skipped(),
                 Err(cause) => Check::new(CheckResult::Inconclusive, run.period.end, cause),
             };
-            self.checks.push(check.named(format!("fault {}: hits something", run.name)));
+
+            // A fault may have the name of one that has ended, but JUnit needs unique names.
+            let earlier = self.faults[..index].iter().filter(|other| other.name == run.name).count();
+            let number = if earlier > 0 { format!(" ({})", earlier + 1) } else { String::new() };
+            self.checks.push(check.named(format!("fault {}{number}: hits something", run.name)));
         }
 
         self.checks.sort_by_key(|check| (check.result, check.at));
@@ -205,7 +209,12 @@ impl RunOutcome {
                 }
             }
         }
-        Err(format!("the fault hit nothing of programs, only {hits} packets of the mesh itself, {REMEDY}"))
+
+        let outdated = match &self.outdated[..] {
+            [] => String::new(),
+            nodes => format!("; {} run a version that does not count such hits", nodes.join(", ")),
+        };
+        Err(format!("the fault hit nothing of programs, only {hits} packets of the mesh itself, {REMEDY}{outdated}"))
     }
 
     /// A time as seconds since the start of the run.
@@ -335,6 +344,25 @@ pub(crate) mod tests {
         let expect = json!([{"probe": "page", "failure": "100%"}]);
         assert_eq!(judged(&expect, |at| (2_000, at <= 8_000)).verdict(), Verdict::Passed);
         assert_eq!(judged(&expect, |at| (2_000, at < 8_000)).verdict(), Verdict::Failed);
+    }
+
+    #[test]
+    fn calls_that_block_until_the_healing_are_no_success_and_no_recovery() {
+        let blocked_from =
+            |from: u64, to: u64| move |at: u64| (if (from..to).contains(&at) { to - at } else { 5 }, false);
+        let success = json!([{"probe": "page", "success": "99%"}]);
+        let recovery = json!([{"probe": "page", "recovery": "2s"}]);
+
+        for expect in [&success, &recovery] {
+            assert!(
+                first(&judged(expect, blocked_from(1_000, 10_500)))
+                    .unwrap()
+                    .ends_with("calls hung until after this step")
+            );
+            assert_eq!(first(&judged(expect, |_| (1_500, false))), None);
+            assert_eq!(first(&judged(expect, blocked_from(0, 1_500))), None);
+        }
+        assert!(first(&judged(&recovery, blocked_from(0, 6_000))).unwrap().ends_with("a call was blocked for 6.0s"));
     }
 
     #[test]

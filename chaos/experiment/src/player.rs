@@ -183,7 +183,6 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             self.outcome.borrow_mut().placement = placement;
         }
 
-        let start = clock::now_millis();
         for step in &self.scenario.steps {
             for prober in self.probers.iter().filter(|prober| prober.probe().when() == When::Continuous) {
                 prober.set_repeating(prober.probe().during.is_empty() || prober.probe().during.contains(&step.name));
@@ -192,10 +191,9 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         }
 
         join_all(self.probers.iter().map(Prober::drain)).await;
-        let steps = start..clock::now_millis();
         self.heal(&self.all_faults()).await?;
 
-        self.check_writes(steps).await;
+        self.check_writes().await;
         self.check_probes("end", CheckResult::Failed, |prober| matches!(prober.probe().when(), When::End | When::Edge))
             .await;
         Ok(())
@@ -255,10 +253,11 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             && self.workplace.hosts.as_ref().is_some_and(|hosts| hosts.age() < WARM_UP_TIME)
     }
 
-    async fn check_writes(&self, steps: Range<u64>) {
+    async fn check_writes(&self) {
+        let steps: Vec<_> = self.outcome.borrow().steps.iter().map(|step| step.period.clone()).collect();
         let zero = self.outcome.borrow().period.start;
         for store in self.stores() {
-            let (check, report) = store.check(steps.clone(), zero).await;
+            let (check, report) = store.check(&steps, zero).await;
 
             let mut outcome = self.outcome.borrow_mut();
             outcome.checks.push(check.named(format!("probe {}: no lost writes", store.probe.name)));

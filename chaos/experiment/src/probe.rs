@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -155,6 +156,15 @@ impl Prober {
         let shared = Arc::clone(&self.shared);
         let attempt = AbortOnDropHandle::new(self.runtime.spawn(async move { shared.attempt().await }));
         attempt.await.unwrap_or_else(|error| Attempt::failed(error.to_string()))
+    }
+
+    /// Runs each once. Returns their outputs if all pass, or else the first cause.
+    pub(crate) async fn attempt_all(probers: &[&Self]) -> Result<Vec<String>, String> {
+        let attempt = async |prober: &&Self| {
+            let Attempt { output, failure } = prober.attempt().await;
+            failure.map_or(Ok(output), |cause| Err(format!("{} fails ({cause})", prober.subject())))
+        };
+        try_join_all(probers.iter().map(attempt)).await
     }
 
     /// Starts or stops the attempts at the probe's rate.

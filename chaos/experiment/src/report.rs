@@ -121,7 +121,7 @@ fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result
 }
 
 fn write_writes(f: &mut fmt::Formatter<'_>, report: &WritesReport) -> fmt::Result {
-    let WritesReport { probe, acknowledged, lost, unknown } = report;
+    let WritesReport { probe, acknowledged, lost, unknown, .. } = report;
     writeln!(f, "<section><h2>Writes of probe {}</h2><p>{acknowledged} were acknowledged.</p>", Text(probe))?;
 
     for (title, state, records) in [("Acknowledged and missing", " open", lost), ("Unknown outcome", "", unknown)] {

@@ -112,7 +112,8 @@ impl Calls<'_> {
         };
 
         let at = self.series.first_slower(&self.period, limit).unwrap_or(self.period.end);
-        let detail = format!("{:.1}ms of {} calls", p99 * 1e3, self.figures.calls);
+        let of_calls = if self.figures.calls > 0 { format!(" of {} calls", self.figures.calls) } else { String::new() };
+        let detail = format!("{:.1}ms{of_calls}", p99 * 1e3);
         Check::failed_at((p99 > limit.as_secs_f64()).then_some(at), detail)
     }
 
@@ -123,9 +124,16 @@ impl Calls<'_> {
             Check::new(CheckResult::Failed, deadline.min(period.end), format!("calls failed until the end: {cause}"))
         };
 
-        if series.unfinished(period).unsuccessful() > 0 {
+        if series.unfinished(period).failed > 0 {
             return never(UNFINISHED);
         }
+
+        let slowest = series.slowest_success_after(period, deadline);
+        if slowest > limit {
+            let detail = format!("a call was blocked for {:.1}s", slowest.as_secs_f64());
+            return Check::new(CheckResult::Failed, deadline.min(period.end), detail);
+        }
+
         let Some((last, cause)) = series.failures(period).next_back() else { return Check::passed("no call failed") };
 
         let end = last + series.width;

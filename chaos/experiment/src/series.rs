@@ -11,6 +11,10 @@ use starling_proto::duration::whole_millis;
 
 /// Width of the slots of a probe's series, in milliseconds.
 const PROBE_SLOT_WIDTH: u64 = 100;
+/// A call that is under way at the end of a step is stalled if it has waited this long, and this many times as long as any
+/// call that the step has served.
+const MIN_STALL: Duration = Duration::from_secs(1);
+const STALL_FACTOR: u32 = 2;
 
 /// The owner of a series. Probes sort first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -51,6 +55,14 @@ struct Slot {
     failure: Option<String>,
     /// The time at which the first successful attempt of a probe has ended.
     first_success: Option<u64>,
+    /// The longest latency of a call that is known to have succeeded.
+    slowest_success: Duration,
+}
+
+impl Slot {
+    fn successes(&self) -> u64 {
+        self.counts.calls() - self.counts.unsuccessful()
+    }
 }
 
 /// The calls of a period, as their callers felt them.
@@ -94,6 +106,10 @@ impl CallSeries {
         let slot = self.slots.entry(start).or_default();
         slot.counts.add(counts);
         slot.counts.count_cancelled_as_abandoned();
+
+        if counts.unsuccessful() == 0 && counts.cancelled == 0 {
+            slot.slowest_success = slot.slowest_success.max(counts.quantile(1.0).unwrap_or_default());
+        }
     }
 
     /// Adds an attempt of a probe, with the cause of its failure.
@@ -103,6 +119,9 @@ impl CallSeries {
 
         let success = failure.is_none().then(|| start + whole_millis(latency));
         slot.first_success = slot.first_success.into_iter().chain(success).min();
+        if success.is_some() {
+            slot.slowest_success = slot.slowest_success.max(latency);
+        }
         slot.failure = slot.failure.take().or(failure);
     }
 
@@ -120,20 +139,37 @@ impl CallSeries {
         self.figures_with(period, Counts::default())
     }
 
-    /// Like [`Self::figures`], with the calls that were under way at the end of the period.
+    /// Like [`Self::figures`], with the calls that were under way at the end of the period. Those that were stalled have
+    /// failed, even if they succeeded later.
     pub fn figures_of_step(&self, period: &Range<u64>) -> Figures {
         self.figures_with(period, self.unfinished(period))
     }
 
-    /// The calls that began before the end of a period, and ended after it or never. Their latency tells when they began.
+    /// What the calls that were under way at the end of a period add to its slots.
     pub(crate) fn unfinished(&self, period: &Range<u64>) -> Counts {
+        let slowest = self.served_slots(period).map(|(_, slot)| slot.slowest_success).max().unwrap_or_default();
+        let stall = MIN_STALL.max(slowest * STALL_FACTOR);
+
+        if self.counts_at_end {
+            return self.ended_later(period, stall);
+        }
+        let early = period.start..period.end.saturating_sub(whole_millis(stall));
+        let stalled = self.within(&early).filter(|(_, slot)| slot.first_success > Some(period.end));
+        Counts { failed: stalled.map(|(_, slot)| slot.successes()).sum(), ..Counts::default() }
+    }
+
+    /// The calls that began before the end of a period, and ended after it or never. Their latency tells when they began.
+    fn ended_later(&self, period: &Range<u64>, stall: Duration) -> Counts {
         let mut sum = Counts::default();
-        if !self.counts_at_end || period.end < period.start + self.width {
+        if period.end < period.start + self.width {
             return sum;
         }
 
         for (start, slot) in self.slots.range(self.starts_within(period).end..) {
-            sum.add(&slot.counts.slower_than(Duration::from_millis(start + self.width - period.end)));
+            let since_end = Duration::from_millis(start + self.width - period.end);
+            let mut calls = slot.counts.slower_than(since_end);
+            calls.failed = calls.failed.max(slot.counts.slower_than(since_end + stall).requests);
+            sum.add(&calls);
         }
         for (_, counts) in self.hanging.iter().filter(|(start, _)| *start < period.end) {
             sum.add(counts);
@@ -141,17 +177,27 @@ impl CallSeries {
         sum
     }
 
+    /// The longest latency of a successful call of a period that ended after `deadline`.
+    pub(crate) fn slowest_success_after(&self, period: &Range<u64>, deadline: u64) -> Duration {
+        let end =
+            |start: u64, slot: &Slot| start + if self.counts_at_end { 0 } else { whole_millis(slot.slowest_success) };
+        let late = self.within(period).filter(|(start, slot)| end(*start, slot) >= deadline);
+        late.map(|(_, slot)| slot.slowest_success).max().unwrap_or_default()
+    }
+
     /// An attempt that waits until the period is over, and then succeeds, was not served in it.
     pub(crate) fn served(&self, period: &Range<u64>) -> Served {
         let mut served = Served::default();
-        for (start, slot) in
-            self.within(period).filter(|(_, slot)| slot.first_success.is_none_or(|end| end <= period.end))
-        {
-            let calls = slot.counts.calls() - slot.counts.unsuccessful();
+        for (start, slot) in self.served_slots(period) {
+            let calls = slot.successes();
             served.calls += calls;
             served.first = served.first.or((calls > 0).then_some(start));
         }
         served
+    }
+
+    fn served_slots(&self, period: &Range<u64>) -> impl Iterator<Item = (u64, &Slot)> {
+        self.within(period).filter(|(_, slot)| slot.first_success.is_none_or(|end| end <= period.end))
     }
 
     fn figures_with(&self, period: &Range<u64>, mut sum: Counts) -> Figures {
@@ -227,6 +273,16 @@ mod tests {
             [0..5_000, 5_000..10_000, 16_000..20_000, 20_000..25_000].map(|period| series.figures_of_step(&period));
         assert_eq!([before.failed, during.failed, after.failed, last.failed], [0, 1, 0, 2]);
         assert!(before.p99 < Some(0.1) && during.p99 >= Some(8.0) && last.p99 >= Some(40.0));
+    }
+
+    #[test]
+    fn calls_to_a_service_that_succeed_only_after_a_stall_have_failed_in_its_step() {
+        let mut series = CallSeries::of_service();
+        series.add(0, &Counts::of_request(Duration::from_millis(20), false));
+        series.add(10_000, &Counts::of_request(Duration::from_secs(8), false));
+
+        assert_eq!(series.figures_of_step(&(0..10_000)).success, Some(0.5));
+        assert_eq!(series.figures_of_step(&(10_000..20_000)).success, Some(1.0));
     }
 
     #[test]

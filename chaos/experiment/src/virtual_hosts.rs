@@ -10,6 +10,7 @@ mod keeper;
 mod process_tree;
 mod processes;
 mod program;
+mod restore_guard;
 mod supervisor;
 mod switch;
 
@@ -32,6 +33,7 @@ pub use self::internal::InternalCommand;
 pub use self::keeper::HostsKeeper;
 pub(crate) use self::processes::ProcessChange;
 pub(crate) use self::program::Program;
+pub use self::restore_guard::RestoreGuard;
 pub(crate) use self::supervisor::Exit;
 use crate::hosts_file::ServiceSpec;
 use crate::selection::{HostFilter, Selections};
@@ -121,11 +123,10 @@ impl VirtualHosts {
         self.hosts.iter().filter(|host| !agent_responds(host)).map(|host| host.name.clone())
     }
 
-    /// Whether each service of a host runs and is not paused, or has done its work.
-    pub(crate) fn is_whole(&self, host: &VirtualHost) -> bool {
-        let has_finished =
-            |program: &Program<'_>| program.current_exit().is_some_and(|exit| program.has_finished_with(&exit));
-        self.programs_of(host).all(|program| program.service.is_none() || program.responds() || has_finished(&program))
+    /// Whether a step has stopped, killed or paused a service of a host.
+    pub(crate) fn has_halted_service(&self, host: &VirtualHost) -> bool {
+        let mut services = self.programs_of(host).filter(|program| program.service.is_some());
+        services.any(|program| !program.responds() && program.current_exit().is_none())
     }
 
     /// The names of the services of a host.

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::{Injected, Player, cut_at};
 use crate::check::{Check, CheckResult};
 use crate::outcome::FaultRun;
+use crate::probe::Prober;
 use crate::scenario::{FaultStep, Step};
 use crate::series::Subject;
 use crate::{FaultInjector, RunError};
@@ -24,6 +25,11 @@ impl<I: FaultInjector> Player<'_, I> {
         }
 
         for round in 0..fault.repeat {
+            let held_before = match fault.until {
+                Some(probe) => Prober::attempt_all(&self.probers_of(step, probe)?).await.is_ok(),
+                None => false,
+            };
+
             let index = self.inject(step, &spec).await?;
             let start = self.outcome.borrow().faults[index].period.start;
             if round == 0 && !fault.is_background {
@@ -35,7 +41,7 @@ impl<I: FaultInjector> Player<'_, I> {
             }
 
             match fault.until {
-                Some(probe) => self.heal_when_probe_passes(step, index, probe).await?,
+                Some(probe) => self.heal_when_probe_passes(step, index, probe, held_before).await?,
                 None => self.wait_for_end(index).await?,
             }
         }
@@ -84,8 +90,14 @@ impl<I: FaultInjector> Player<'_, I> {
         Ok(())
     }
 
-    /// The check fails if the time of the fault is over first.
-    async fn heal_when_probe_passes(&self, step: &Step, index: usize, probe: &str) -> Result<(), RunError> {
+    /// The check fails if the time of the fault is over first. `held_before`: the probe has passed without the fault.
+    async fn heal_when_probe_passes(
+        &self,
+        step: &Step,
+        index: usize,
+        probe: &str,
+        held_before: bool,
+    ) -> Result<(), RunError> {
         let period = self.outcome.borrow().faults[index].period.clone();
         let has_passed = tokio::select! {
             biased;
@@ -93,7 +105,9 @@ impl<I: FaultInjector> Player<'_, I> {
             result = self.wait_for_probe(step, probe) => result.map(|()| true)?,
         };
 
-        let check = if has_passed {
+        let check = if held_before {
+            Check::new(CheckResult::Inconclusive, period.start, "the probe passed already before the fault")
+        } else if has_passed {
             Check::passed(format!("after {:.1}s", clock::now_millis().saturating_sub(period.start) as f64 / 1e3))
         } else {
             let cause = self.awaited.take().unwrap_or_else(|| "the probe did not respond".to_owned());

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{POLL_INTERVAL, Player, timed_out};
 use crate::note::{NoteKind, NoteSource};
 use crate::outcome::StepRun;
-use crate::probe::{Attempt, Prober};
+use crate::probe::Prober;
 use crate::scenario::{Step, StepAction};
 use crate::selection::hosts_in;
 use crate::shell::{Capture, within};
@@ -78,22 +78,25 @@ impl<I: FaultInjector> Player<'_, I> {
         Ok(())
     }
 
-    /// Waits until a probe passes on all its hosts that the step includes.
-    pub(super) async fn wait_for_probe(&self, step: &Step, name: &str) -> Result<(), RunError> {
+    /// A probe on each of its hosts that the step includes.
+    pub(super) fn probers_of(&self, step: &Step, name: &str) -> Result<Vec<&Prober>, RunError> {
         let is_included =
             |host: &VirtualHost| step.filter().includes((&host.name, &host.zone), &self.workplace.selections.lock());
         let is_awaited = |prober: &&Prober| prober.probe().name == name && prober.host().is_none_or(is_included);
+
         let probers: Vec<_> = self.probers.iter().filter(is_awaited).collect();
         if probers.is_empty() {
-            return Err(RunError::not_tested("hosts and except leave no host of the probe"));
+            Err(RunError::not_tested("hosts and except leave no host of the probe"))
+        } else {
+            Ok(probers)
         }
+    }
 
-        let attempt = async |prober: &&Prober| {
-            let Attempt { output, failure } = prober.attempt().await;
-            failure.map_or(Ok(output), |cause| Err(format!("{} fails ({cause})", prober.subject())))
-        };
+    /// Waits until a probe passes on all its hosts that the step includes.
+    pub(super) async fn wait_for_probe(&self, step: &Step, name: &str) -> Result<(), RunError> {
+        let probers = self.probers_of(step, name)?;
         let outputs = loop {
-            match try_join_all(probers.iter().map(attempt)).await {
+            match Prober::attempt_all(&probers).await {
                 Ok(outputs) => break outputs,
                 Err(cause) => self.awaited.set(Some(cause)),
             }

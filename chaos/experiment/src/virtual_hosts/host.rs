@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use starling_admin::Client;
 use starling_launcher::{NamespaceId, process_ids};
 
+/// Programs keep their data in the directory of their host, so files that are not documented stay out of their way.
+pub(super) const PRIVATE_DIRECTORY: &str = ".starling";
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A network namespace with an agent.

@@ -1,13 +1,13 @@
 //! The hidden commands with which `starling` runs parts of the virtual hosts in their namespaces.
 
+mod run;
+
 use std::process::Command;
 use std::time::Duration;
 use std::{env, fs, io};
 
-use nix::unistd::{Pid, sethostname};
+use nix::unistd::Pid;
 use starling_proto::labels;
-
-use super::{supervisor, switch};
 
 /// Interval of checking a condition of processes or files.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -19,6 +19,8 @@ labels! {
     pub enum InternalCommand {
         /// Sets the hostname.
         Hostname = "hostname",
+        /// Restores the programs after a run that was killed.
+        Restore = "restore",
         /// Runs a program as its parent.
         Supervise = "supervise",
         /// Applies the faults of links to the network.
@@ -27,15 +29,6 @@ labels! {
 }
 
 impl InternalCommand {
-    /// Runs the command in this process.
-    pub async fn run(self) -> anyhow::Result<()> {
-        match self {
-            Self::Hostname => Ok(sethostname(env::var(HOST_VARIABLE)?)?),
-            Self::Supervise => supervisor::supervise(),
-            Self::Switch => switch::serve().await,
-        }
-    }
-
     /// Adds its command line to a wrapper such as `env`.
     pub(super) fn append_to(self, wrapper: &mut Command) -> io::Result<()> {
         wrapper.arg(env::current_exe()?).args(["chaos", "internal", self.as_str()]);

@@ -16,6 +16,7 @@ use starling_proto::clock;
 use starling_proto::duration::whole_millis;
 
 use super::directory::{self, KEEPER_FILE, NETWORKS_FILE, STATE_FILE, keeper_of};
+use super::host::PRIVATE_DIRECTORY;
 use super::internal::InternalCommand;
 use super::program::Program;
 use super::switch::{self, SwitchPort};
@@ -23,15 +24,19 @@ use super::{VirtualHost, VirtualHosts};
 use crate::hosts_file::HostsFile;
 use crate::shell::run_to_end;
 
-/// Makes the C library of a host ask its files and its agent, not the resolver or cache of the machine. `$0` is the file
-/// with the names of all hosts.
-const RESOLVER_SCRIPT: &str = r#"
-replace() { [ ! -e "/etc/$1" ] || { cat >"$CHAOS_HOST_DIR/etc-$1" && mount --bind "$CHAOS_HOST_DIR/etc-$1" "/etc/$1"; }; }
+/// Sets up a host. Its C library asks its files and its agent, not the resolver or cache of the machine. Programs can find
+/// their peers by multicast. `$0` is the file with the names of all hosts, and `$1` a directory for further files.
+const HOST_SCRIPT: &str = r#"
+files=$1
+replace() { [ ! -e "/etc/$1" ] || { cat >"$files/$1" && mount --bind "$files/$1" "/etc/$1"; }; }
 sed 's/^hosts:.*/hosts: files dns/' /etc/nsswitch.conf 2>/dev/null | replace nsswitch.conf
 cat "$0" /etc/hosts 2>/dev/null | replace hosts
 echo "$CHAOS_HOST" | replace hostname
 [ ! -d /run/nscd ] || mount -t tmpfs none /run/nscd
+ip route add 224.0.0.0/3 dev eth0
 "#;
+/// Each host has its own, so that what a killed program leaves there ends with the host.
+const SHARED_MEMORY: &str = "/dev/shm";
 /// File with the address and the name of each host, in the format of `/etc/hosts`.
 const NAMES_FILE: &str = "names";
 
@@ -161,21 +166,36 @@ impl VirtualHosts {
         config.set("node.zone", &*host.zone).set("node.shards", 1).set("dns.listen", "127.0.0.1:53");
         // Existing files run databases that admit only localhost.
         config.set("defaults.source_address", "127.0.0.1");
+
+        let private = host.directory.join(PRIVATE_DIRECTORY);
+        fs::create_dir(&private)?;
+        config.set("node.data_dir", private.join("data").display().to_string());
         file.configure((&host.name, &host.zone), &mut config)?;
         config.set("mesh.virtual_network", true);
         mesh.add(&config)?;
 
         fs::write(made.resolv_conf(), "nameserver 127.0.0.1\n")?;
-        let [mut hostname, mut resolver, mut capture] = std::array::from_fn(|_| self.command(host, &self.base));
+        let [mut hostname, mut setup, mut capture] = std::array::from_fn(|_| self.command(host, &self.base));
         InternalCommand::Hostname.append_to(&mut hostname)?;
-        resolver.args(["sh", "-ec", RESOLVER_SCRIPT]).arg(self.directory.join(NAMES_FILE));
+        setup.args(["sh", "-ec", &self.host_script()?]).arg(self.directory.join(NAMES_FILE)).arg(private);
         capture.args(["starling", "capture", "install", "--no-resolver", "-c"]).arg(host.config());
 
-        let ran = try_join_all([hostname, resolver, capture].map(run_to_end)).await;
+        let ran = try_join_all([hostname, setup, capture].map(run_to_end)).await;
         // The user has never seen the generated file, so its path and line are left out.
         ran.map(drop).map_err(|error| match error.split_once("starling.toml:") {
             Some((_, problem)) => anyhow!("config: {}", problem.trim_start_matches(|one: char| !one.is_alphabetic())),
             None => anyhow!(error),
+        })
+    }
+
+    fn host_script(&self) -> io::Result<String> {
+        let needed = [self.directory.clone(), self.base.clone(), env::current_dir()?, env::current_exe()?];
+        let shared_memory = Path::new(SHARED_MEMORY);
+
+        Ok(if shared_memory.is_dir() && !needed.iter().any(|path| path.starts_with(shared_memory)) {
+            format!("{HOST_SCRIPT}mount -t tmpfs -o mode=1777 none {SHARED_MEMORY}")
+        } else {
+            HOST_SCRIPT.to_owned()
         })
     }
 }

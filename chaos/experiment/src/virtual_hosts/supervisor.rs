@@ -17,6 +17,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use starling_proto::clock;
 
+use super::host::PRIVATE_DIRECTORY;
 use super::process_tree;
 use crate::shell::tail;
 
@@ -35,7 +36,7 @@ pub(super) struct ProgramFiles {
 
 impl ProgramFiles {
     pub(super) fn log(&self) -> PathBuf {
-        self.path("log")
+        self.directory.join(format!("{}.log", self.name))
     }
 
     /// Has the id of the program's first process.
@@ -72,7 +73,7 @@ impl ProgramFiles {
     }
 
     fn path(&self, extension: &str) -> PathBuf {
-        self.directory.join(format!("{}.{extension}", self.name))
+        self.directory.join(PRIVATE_DIRECTORY).join(format!("{}.{extension}", self.name))
     }
 }
 

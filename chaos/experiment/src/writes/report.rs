@@ -35,6 +35,8 @@ pub struct WritesReport {
     pub lost: Vec<WriteRecord>,
     /// Writes whose command has failed or timed out, oldest first. The store may have them or not.
     pub unknown: Vec<WriteRecord>,
+    /// Hosts that could not be read, because a step has stopped or paused a service there.
+    pub unread: Vec<String>,
 }
 
 /// A write that is lost, or whose outcome its client could not know.
@@ -76,7 +78,13 @@ impl WriteRecord {
 impl WritesReport {
     /// `zero`: the start of the run.
     pub(super) fn new(probe: &str, mut writes: Vec<Write>, reads: &[Read], zero: u64) -> Self {
-        let mut report = Self { probe: probe.to_owned(), acknowledged: 0, lost: Vec::new(), unknown: Vec::new() };
+        let mut report = Self {
+            probe: probe.to_owned(),
+            acknowledged: 0,
+            lost: Vec::new(),
+            unknown: Vec::new(),
+            unread: Vec::new(),
+        };
         writes.sort_by_key(|write| write.at);
 
         for Write { value, host, at, failure } in writes {
@@ -116,15 +124,20 @@ impl WritesReport {
             count => format!("; {count} more had an unknown outcome, of which {stored} are stored"),
         };
 
+        let unread = match &self.unread[..] {
+            [] => String::new(),
+            hosts => format!("; not read, because a step has halted a service there: {}", hosts.join(", ")),
+        };
+
         let Some((first, last)) = lost.first().zip(lost.last()) else {
-            return Check::passed(format!("0 of {acknowledged} acknowledged writes are missing{unknown}"));
+            return Check::passed(format!("0 of {acknowledged} acknowledged writes are missing{unknown}{unread}"));
         };
         let partly = match lost.iter().filter(|write| write.stored).count() {
             0 => String::new(),
             count => format!(" ({count} only on some hosts)"),
         };
         let detail = format!(
-            "{} of {acknowledged} acknowledged writes are missing{partly}, from {:.1}s to {:.1}s{unknown}",
+            "{} of {acknowledged} acknowledged writes are missing{partly}, from {:.1}s to {:.1}s{unknown}{unread}",
             lost.len(),
             first.seconds,
             last.seconds

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use starling_proto::{clock, duration};
 use tokio::time::{Instant, sleep};
 
@@ -46,10 +46,14 @@ impl Store<'_> {
         self.read_current(deadline).await.map(drop).map_err(|unsettled| unsettled.cause)
     }
 
-    /// Looks for lost writes. `steps`: the time of all steps. `zero`: the start of the run.
-    pub(crate) async fn check(&self, steps: Range<u64>, zero: u64) -> (Check, Option<WritesReport>) {
+    /// Looks for lost writes. `steps`: the time of each step. `zero`: the start of the run.
+    pub(crate) async fn check(&self, steps: &[Range<u64>], zero: u64) -> (Check, Option<WritesReport>) {
         let deadline = Instant::now() + self.probe.settle_time();
-        let compare = |reads: &[Read]| WritesReport::new(&self.probe.name, self.log.writes(), reads, zero);
+        let compare = |reads: &[Read]| {
+            let readers = self.readers().into_iter().flatten().map(|host| host.name.clone());
+            let unread = readers.filter(|name| reads.iter().all(|read| read.host.as_ref() != Some(name))).collect();
+            WritesReport { unread, ..WritesReport::new(&self.probe.name, self.log.writes(), reads, zero) }
+        };
 
         let (report, doubt) = loop {
             match self.read_current(deadline).await {
@@ -66,7 +70,11 @@ impl Store<'_> {
         };
 
         let inconclusive = |cause: String| Check::new(CheckResult::Inconclusive, clock::now_millis(), cause);
-        let has_written = self.log.writes().iter().any(|write| write.failure.is_none() && steps.contains(&write.at));
+        let has_written = self
+            .log
+            .writes()
+            .iter()
+            .any(|write| write.failure.is_none() && steps.iter().any(|step| step.contains(&write.at)));
         let check = match (report.as_ref().map(WritesReport::check), doubt) {
             (Some(check), None) if check.result == CheckResult::Failed || has_written => check,
             (Some(check), Some(cause)) if check.result == CheckResult::Failed => {
@@ -111,7 +119,7 @@ impl Store<'_> {
 
     /// Returns the acknowledged values. One is enough, because replicas may refuse writes.
     async fn write_markers(&self) -> Result<Vec<u64>, String> {
-        let writers = self.whole(self.probe.senders(self.workplace.hosts.as_ref()));
+        let writers = self.probe.senders(self.workplace.hosts.as_ref());
         let results = join_all(writers.into_iter().map(|host| self.log.write(self.probe, host, self.workplace))).await;
 
         let markers: Vec<_> = results.iter().flatten().copied().collect();
@@ -121,12 +129,23 @@ impl Store<'_> {
         }
     }
 
-    async fn read_all(&self) -> Result<Vec<Read>, String> {
-        let readers = match self.probe.read_hosts.as_deref() {
+    fn readers(&self) -> Vec<Option<&VirtualHost>> {
+        match self.probe.read_hosts.as_deref() {
             Some(names) => self.workplace.targets(HostFilter { hosts: Some(names), except: None }),
             None => self.probe.senders(self.workplace.hosts.as_ref()),
+        }
+    }
+
+    /// Fails unless each host responds that must, and at least one does.
+    async fn read_all(&self) -> Result<Vec<Read>, String> {
+        let readers = self.readers();
+        let results = join_all(readers.iter().map(|host| self.read(*host))).await;
+
+        let has_any = results.iter().any(Result::is_ok);
+        let is_needed = |(host, result): &(Option<&VirtualHost>, Result<Read, String>)| {
+            result.is_ok() || !has_any || !self.may_be_silent(*host)
         };
-        try_join_all(self.whole(readers).into_iter().map(|host| self.read(host))).await
+        readers.into_iter().zip(results).filter(is_needed).map(|(_, result)| result).collect()
     }
 
     async fn read(&self, host: Option<&VirtualHost>) -> Result<Read, String> {
@@ -143,13 +162,10 @@ impl Store<'_> {
         }
     }
 
-    /// Leaves out the hosts on which a service is stopped or paused, unless no other is left.
-    fn whole<'h>(&self, all: Vec<Option<&'h VirtualHost>>) -> Vec<Option<&'h VirtualHost>> {
-        let is_whole = |host: Option<&VirtualHost>| {
-            self.workplace.hosts.as_ref().zip(host).is_none_or(|(hosts, host)| hosts.is_whole(host))
-        };
-        let whole: Vec<_> = all.iter().copied().filter(|host| is_whole(*host)).collect();
-        if whole.is_empty() { all } else { whole }
+    /// A scenario may leave a member down, unless it names the hosts that must be read.
+    fn may_be_silent(&self, host: Option<&VirtualHost>) -> bool {
+        let hosts = self.workplace.hosts.as_ref().filter(|_| self.probe.read_hosts.is_none());
+        hosts.zip(host).is_some_and(|(hosts, host)| hosts.has_halted_service(host))
     }
 }
 
@@ -192,7 +208,10 @@ mod tests {
             log.write(&probe(APPEND), None, &workplace).await.unwrap();
         }
         crate::shell::run_to_end(workplace.shell(None, harm)).await.unwrap();
-        Store { probe: &probe(write), log: &log, workplace: &workplace }.check(0..u64::MAX, 0).await.0
+        Store { probe: &probe(write), log: &log, workplace: &workplace }
+            .check(std::slice::from_ref(&(0..u64::MAX)), 0)
+            .await
+            .0
     }
 
     const APPEND: &str = "echo $CHAOS_VALUE >>stored";

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 use starling_experiment::{
-    FaultRun, Figures, LiveFigures, Player, RunError, RunErrorKind, RunObserver, RunOutcome, Scenario, html, junit,
+    FaultRun, Figures, LiveFigures, Player, RestoreGuard, RunError, RunErrorKind, RunObserver, RunOutcome, Scenario,
+    html, junit,
 };
 use starling_proto::duration;
 use tokio::time::Instant;
@@ -58,6 +59,7 @@ pub(super) async fn play_scenario(
     reports: &Reports,
 ) -> Result<(), Failure> {
     let target = injector.target;
+    let _guard = target.hosts.as_ref().map(|_| RestoreGuard::start()).transpose()?;
     let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
     let printed = print_run(target.global.output, &outcome);
 

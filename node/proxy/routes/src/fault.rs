@@ -237,7 +237,10 @@ impl FaultSpec {
     }
 
     fn read(mut self, validation: &mut Validation, name: &DocumentName, until: Option<u64>) -> Fault {
-        let (namespace, links) = (&name.namespace, self.read_links(validation, name));
+        let namespace = &name.namespace;
+        let is_of_links = self.between.is_some();
+        let links = self.read_links(validation, name);
+
         // An unset variable of a script must not select everything.
         for (key, length) in
             [("services", self.services.as_ref().map(Vec::len)), ("from", self.from.as_ref().map(Vec::len))]
@@ -282,7 +285,7 @@ impl FaultSpec {
             validation.error("first", "it is at least 1", "");
         }
         let action = match (self.abort, self.hang, self.reset) {
-            (None, false, false) if self.delay.is_some() || links.is_some() => Some(FaultAction::Forward),
+            (None, false, false) if self.delay.is_some() || is_of_links => Some(FaultAction::Forward),
             (Some(abort), false, false) => validation.at("abort", |validation| abort.read(validation)),
             (None, true, false) => Some(FaultAction::Hang),
             (None, false, true) => Some(FaultAction::Reset),

@@ -97,7 +97,8 @@ impl Links {
             }
             _ => {
                 let cause = "a fault with between has one of partition, loss, bandwidth and latency";
-                return validation.check("", Err(cause));
+                validation.error("", cause, "to combine them, run several faults at the same time");
+                return None;
             }
         };
         Some(Self { sides: spec.between, is_one_way: spec.is_one_way, effect })

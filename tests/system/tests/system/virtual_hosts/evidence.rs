@@ -102,6 +102,29 @@ steps:
     let never = project.play(&scenario("echo no leader; false", "3s"), 1);
     assert!(check(&never, "isolated: until").1.ends_with("no leader)"), "{never}");
 
+    let always = project.play(&scenario("true", "5m"), 1);
+    assert_eq!(check(&always, "isolated: until"), ("failed", "the probe passed already before the fault"));
+
     let slow = project.play("steps: [{ name: slow, run: echo begun; sleep 999, timeout: 5s }]", 124);
     assert_eq!(output_of(&slow, "slow"), ["begun"]);
+}
+
+#[test]
+fn host_with_a_halted_service_is_still_read_or_else_named() {
+    let project = hosts();
+    let scenario = |read: &str, more: &str, harm: &str| {
+        format!(
+            "
+probes: [{{ name: values, hosts: [a, b], write: 'echo $CHAOS_VALUE | tee -a a-1 >>b-1', read: '{read}', settle: 10s{more} }}]
+steps: [{{ wait: 2s }}, {{ run: '{harm}' }}, {{ kill: {{ hosts: [a], programs: [web] }} }}]"
+        )
+    };
+
+    let diverged = project.play(&scenario("cat $CHAOS_HOST", "", ": >a-1"), 1);
+    assert_eq!(diverged["writes"][0]["lost"][0]["missing_on"][0], "a-1");
+
+    let needs_web = "[ $CHAOS_HOST = b-1 ] || curl -s 127.0.0.1:8080; cat $CHAOS_HOST";
+    let silent = project.play(&scenario(needs_web, "", "true"), 0);
+    assert!(check(&silent, "probe values").1.ends_with("a step has halted a service there: a-1"), "{silent}");
+    assert_eq!(project.play(&scenario(needs_web, ", readHosts: [a, b]", "true"), 1)["inconclusive"], true);
 }

@@ -63,9 +63,15 @@ fn each_fault_of_links_acts_on_plain_addresses_without_root() {
     let names = project.chaos(&["exec", "--host", "b-1", "uname -n; getent hosts c-1; echo $CHAOS_ADDRESS"]).stdout;
     assert_eq!(names.split_whitespace().collect::<Vec<_>>(), ["b-1", "10.78.0.3", "c-1", "10.78.0.2"]);
 
-    let calls = "for to in b-1 c-1 10.78.0.255; do python3 client.py udp $to cut; done";
-    assert_eq!(output_of(&during(&project, "partition: true", calls), "client"), ["silence\nresponse\nresponse"]);
-    assert_eq!([received(&project, "b-1"), received(&project, "c-1")], ["", "cut\ncut\n"]);
+    let own_memory = "touch /dev/shm/starling-of-a && starling chaos exec --host b-1 test ! -e /dev/shm/starling-of-a";
+    project.chaos(&["exec", own_memory]).expect_success("each host has its own shared memory");
+
+    let calls = "for to in b-1 c-1 255.255.255.255 224.0.0.1; do python3 client.py udp $to cut; done";
+    assert_eq!(
+        output_of(&during(&project, "partition: true", calls), "client"),
+        ["silence\nresponse\nresponse\nresponse"]
+    );
+    assert_eq!([received(&project, "b-1"), received(&project, "c-1")], ["", "cut\ncut\ncut\n"]);
 
     let one_way = during(&project, "partition: true, oneWay: true", "python3 client.py udp b-1 one-way");
     assert_eq!((output_of(&one_way, "client")[0], &*received(&project, "b-1")), ("silence", "one-way\n"));

@@ -1,19 +1,21 @@
 //! Steps reach all processes of a program, and a crash fails the run.
 
-use starling_testbed::wait_until;
+use starling_testbed::{Process, wait_until};
 
 use super::project::{Project, WAIT_TIMEOUT, output_of};
 
 /// Like `PostgreSQL`, it has a process in a session of its own. That one is also an orphan, as a daemon is.
-const FORKING: &str = r"
+/// It needs the usual names for its own files.
+const FORKING: &str = r#"
 zones: { a: 1 }
 services:
   - name: db
     run: |
       (setsid sh -c 'echo $$ >worker.pid; exec sleep 999' &)
+      cd "$CHAOS_HOST_DIR"; echo >db.pid; mkdir -p data; rmdir data; cd -
       exec python3 web.py
     address: 127.0.0.1:8080
-";
+"#;
 const FRAGILE: &str = r"
 zones: { a: 1 }
 services:
@@ -51,7 +53,7 @@ steps:
 fn crash_fails_the_run_unless_it_is_allowed_or_requested() {
     let project = Project::new().up(FRAGILE);
     let crash = "
-probes: [{ name: ended, run: 'test -e crashed && ! ps -o state= -p $(cat \"$CHAOS_HOST_DIR/worker.supervisor\") | grep -v Z', when: never }]
+probes: [{ name: ended, run: 'test -e crashed && ! ps -o state= -p $(cat \"$CHAOS_HOST_DIR/.starling/worker.supervisor\") | grep -v Z', when: never }]
 steps: [{ run: rm -f crashed; touch crash }, { waitFor: ended }]";
 
     let result = project.play(crash, 1);
@@ -60,12 +62,26 @@ steps: [{ run: rm -f crashed; touch crash }, { waitFor: ended }]";
 
     assert_eq!(output_of(&project.play(&format!("mayCrash: [worker]{crash}"), 0), "worker").len(), 1);
     project.play(
-        "steps: [{ run: 'kill $(cat \"$CHAOS_HOST_DIR/web.pid\"); while curl -s 127.0.0.1:8080; do :; done' }]",
+        "steps: [{ run: 'kill $(cat \"$CHAOS_HOST_DIR/.starling/web.pid\"); while curl -s 127.0.0.1:8080; do :; done' }]",
         0,
     );
 
     project.chaos(&["exec", "rm crashed; touch crash"]).expect_success("the worker gets its cue");
-    let exits = || project.chaos(&["exec", "cat \"$CHAOS_HOST_DIR/worker.exits\""]).stdout.lines().count();
+    let exits = || project.chaos(&["exec", "cat \"$CHAOS_HOST_DIR/.starling/worker.exits\""]).stdout.lines().count();
     wait_until(WAIT_TIMEOUT, "the worker crashes", || exits() == 3);
     assert_eq!(project.play("steps: [{ wait: 1s }]", 6)["checks"][0]["name"], "start: program worker on a-1");
+}
+
+#[test]
+fn programs_resume_if_the_run_that_paused_them_is_killed() {
+    let project = Project::new().up(FORKING);
+    let state = || project.chaos(&["exec", "ps -o state= -p $(cat worker.pid)"]).stdout;
+
+    project.write("test.yaml", "steps: [{ pause: { hosts: [a] } }, { wait: 10m }]");
+    let mut command = project.command(&["run", "test.yaml"]);
+    let mut run = Process::start(&mut command, "run", &project.files.path().join("run.log")).unwrap();
+    wait_until(WAIT_TIMEOUT, "it is paused", || state() == "T\n");
+
+    run.kill9();
+    wait_until(WAIT_TIMEOUT, "it runs again", || state() == "S\n");
 }
