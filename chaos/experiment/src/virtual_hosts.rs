@@ -33,6 +33,7 @@ pub use self::internal::InternalCommand;
 pub use self::keeper::HostsKeeper;
 pub(crate) use self::processes::ProcessChange;
 pub(crate) use self::program::Program;
+pub(crate) use self::restore_guard::RUN_VARIABLE;
 pub use self::restore_guard::RestoreGuard;
 pub(crate) use self::supervisor::Exit;
 use crate::hosts_file::ServiceSpec;

@@ -6,7 +6,7 @@ use std::process::Command;
 use parking_lot::Mutex;
 
 use crate::selection::{HostFilter, Selections};
-use crate::virtual_hosts::{VirtualHost, VirtualHosts};
+use crate::virtual_hosts::{RUN_VARIABLE, VirtualHost, VirtualHosts};
 
 pub(crate) struct Workplace {
     pub(crate) directory: PathBuf,
@@ -20,6 +20,7 @@ impl Workplace {
     pub(crate) fn shell(&self, host: Option<&VirtualHost>, script: &str) -> Command {
         let mut command = VirtualHosts::shell(self.hosts.as_ref().zip(host), &self.directory, script);
         command.envs(self.selections.lock().variables());
+        command.env(RUN_VARIABLE, std::process::id().to_string());
         command
     }
 

@@ -1,11 +1,19 @@
-//! Resumes and starts the programs that a run has halted, also if that run is killed.
+//! Cleans up after a run that was killed: ends its commands, and resumes and starts the programs that it has halted.
 
+use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use starling_launcher::process_ids;
+
 use super::VirtualHosts;
 use super::internal::InternalCommand;
+
+/// Variable with the process id of a run, in the commands of its steps and probes.
+pub(crate) const RUN_VARIABLE: &str = "CHAOS_RUN";
 
 /// A process that restores the hosts if its standard input ends without a byte.
 pub struct RestoreGuard(Child);
@@ -21,9 +29,19 @@ impl RestoreGuard {
 
     /// The body of that process.
     pub(super) async fn serve() -> anyhow::Result<()> {
+        let marker = format!("{RUN_VARIABLE}={}", Pid::parent());
         if io::stdin().read(&mut [0])? > 0 {
             return Ok(());
         }
+
+        for id in process_ids() {
+            let variables = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+            if variables.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes()) {
+                // The process may have exited meanwhile.
+                let _ = kill(Pid::from_raw(id.cast_signed()), Signal::SIGKILL);
+            }
+        }
+
         match VirtualHosts::find()? {
             Some(hosts) => hosts.restore(false).await,
             None => Ok(()),

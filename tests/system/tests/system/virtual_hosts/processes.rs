@@ -73,15 +73,18 @@ steps: [{ run: rm -f crashed; touch crash }, { waitFor: ended }]";
 }
 
 #[test]
-fn programs_resume_if_the_run_that_paused_them_is_killed() {
+fn killed_run_leaves_no_paused_program_and_no_command() {
     let project = Project::new().up(FORKING);
     let state = || project.chaos(&["exec", "ps -o state= -p $(cat worker.pid)"]).stdout;
 
-    project.write("test.yaml", "steps: [{ pause: { hosts: [a] } }, { wait: 10m }]");
+    project
+        .write("test.yaml", "steps: [{ pause: { hosts: [a] } }, { run: echo $$ >step.pid; sleep 999, timeout: 10m }]");
     let mut command = project.command(&["run", "test.yaml"]);
     let mut run = Process::start(&mut command, "run", &project.files.path().join("run.log")).unwrap();
-    wait_until(WAIT_TIMEOUT, "it is paused", || state() == "T\n");
+    wait_until(WAIT_TIMEOUT, "it is paused", || state() == "T\n" && project.read("step.pid").ends_with('\n'));
 
     run.kill9();
     wait_until(WAIT_TIMEOUT, "it runs again", || state() == "S\n");
+    let step = project.read("step.pid").trim().parse().unwrap();
+    wait_until(WAIT_TIMEOUT, "the command ends", || starling_launcher::namespace_of(step, "net").is_none());
 }
