@@ -109,7 +109,7 @@ impl Member {
 }
 
 /// The [`Member::protocol_version`] of this program.
-pub(crate) const PROTOCOL_VERSION: u32 = 3;
+pub(crate) const PROTOCOL_VERSION: u32 = 4;
 
 impl Member {
     /// False if its version lets a route take requests out of the policies and the quota of the called service.
@@ -122,6 +122,12 @@ impl Member {
     #[must_use]
     pub const fn knows_instances(&self) -> bool {
         !matches!(self.protocol_version, 1 | 2)
+    }
+
+    /// False if its version cannot read a quota with `overrides`, `burst` or `headers`.
+    #[must_use]
+    pub const fn reads_quota_plans(&self) -> bool {
+        !matches!(self.protocol_version, 1..=3)
     }
 }
 

@@ -141,6 +141,9 @@ pub struct MemberReport {
     pub since: Timestamp,
     /// Software version.
     pub version: String,
+    /// Its version cannot read a quota with `overrides`, `burst` or `headers`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_quota_plans: bool,
     /// Its last reported load.
     #[serde(default)]
     pub load: LoadReport,

@@ -16,7 +16,7 @@ use starling_membership::Membership;
 use starling_proto::mesh::v1::{QuotaUsage, SavedQuotas};
 use starling_proto::{NodeId, ServiceName, atomic_file, clock};
 use starling_proxy::ProxyState;
-use starling_quota::{Exchange, LimitMetrics, MAX_COUNTERS, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
+use starling_quota::{Exchange, LimitMetrics, Member, QUOTA_KIND, Quota, QuotaResult, Quotas};
 use starling_routes::RouteTable;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -90,13 +90,15 @@ pub(crate) async fn exchange(
                     let send = async move { membership.send_quota_reports(at?, message).await.then(|| now.elapsed()) };
                     sending.spawn(async move { (node, send.await) });
                 }
-                next_tick = if serves_gateways || exchange.is_enforcing() { quotas.next_step(now) } else { now + IDLE_INTERVAL };
+                next_tick = if serves_gateways || exchange.is_active() { quotas.next_step(now) } else { now + IDLE_INTERVAL };
             }
             Some(Ok((node, round_trip))) = sending.join_next() => exchange.on_sent(node, round_trip),
             Some((node, message)) = inbox.recv() => {
                 if let Err(reason) = exchange.receive(node, message, Instant::now()) {
                     membership.on_quota_report_rejected(node, reason.as_str());
                 }
+                // The sender may wait for counts.
+                next_tick = next_tick.min(quotas.next_step(Instant::now()));
             }
             Ok(()) = views.changed(), if has_quotas && !has_changed => {
                 (has_changed, next_tick) = (true, next_tick.min(quotas.next_step(Instant::now())));
@@ -202,14 +204,12 @@ struct Saver {
 
 impl Saver {
     fn save(&mut self) {
-        let saved = self.quotas.save(Instant::now());
-        // Joined messages are read as one. The time alone is no reason to write.
-        let counts = SavedQuotas { clock: 0, limits: saved.limits }.encode_to_vec();
+        let [clock, counts] = self.quotas.save(Instant::now());
+        // The time alone is no reason to write.
         let hash = Hash::of(&counts);
         if self.written == Some(hash) {
             return;
         }
-        let clock = SavedQuotas { clock: saved.clock, limits: Vec::new() }.encode_to_vec();
         let written = atomic_file::replace(&self.path, &[clock, counts].concat(), atomic_file::PUBLIC);
         if let (Err(error), Some(_)) = (&written, self.written) {
             tracing::warn!(file = %self.path.display(), %error, "cannot save the counts of quotas");
@@ -268,9 +268,9 @@ pub(crate) fn check(quotas: &Quotas) -> Vec<CheckReport> {
     let findings = [
         ("this version cannot read", unreadable, "upgrade this host, or apply a corrected document"),
         (
-            "new values share one counter in",
-            limits(|metrics| metrics.counters >= MAX_COUNTERS),
-            "`starling usage SERVICE` shows it as (other); count by fewer values",
+            "the least used keys were forgotten, and begin anew, for lack of room in",
+            limits(|metrics| metrics.forgotten > 0),
+            "a limit keeps 100,000 keys; count by fewer values, or in a shorter period",
         ),
         (
             "hosts of the service are unreachable, so only a part applies of",

@@ -22,6 +22,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+const HEALTH_METHOD: &str = "/grpc.health.v1.Health/Check";
+/// A `HealthCheckResponse` with the status `SERVING`.
+const SERVING: [u8; 2] = [0x08, 0x01];
 /// Envoy opens one connection for each worker thread. More wait in the backlog.
 const MAX_CONNECTIONS: usize = 256;
 /// The default of Envoy for the concurrent requests to a cluster.
@@ -160,7 +163,7 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> Option<()> 
         let (shared, permit) = (Arc::clone(&shared), Arc::clone(&shared.calls).try_acquire_owned());
         tokio::spawn(async move {
             let result = match permit {
-                Ok(_permit) => read(request).await.and_then(|request| shared.should_rate_limit(&request)),
+                Ok(_permit) => call(&shared, request).await,
                 Err(_) => Err((RESOURCE_EXHAUSTED, "too many calls at once".to_owned())),
             };
             // An error means that the gateway has stopped waiting.
@@ -169,11 +172,18 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> Option<()> 
     }
 }
 
-async fn read(request: Request<RecvStream>) -> Result<RateLimitRequest, CallError> {
-    if request.uri().path() != METHOD {
-        return Err((UNIMPLEMENTED, format!("the only method is {METHOD}")));
+/// Returns the encoded response.
+async fn call(shared: &Shared, request: Request<RecvStream>) -> Result<Vec<u8>, CallError> {
+    let (head, body) = request.into_parts();
+    match head.uri.path() {
+        METHOD => Ok(shared.should_rate_limit(&read(body).await?)?.encode_to_vec()),
+        HEALTH_METHOD => read::<()>(body).await.map(|()| SERVING.to_vec()),
+        _ => Err((UNIMPLEMENTED, format!("the methods are {METHOD} and {HEALTH_METHOD}"))),
     }
-    let (mut body, mut bytes) = (request.into_body(), BytesMut::new());
+}
+
+async fn read<M: Message + Default>(mut body: RecvStream) -> Result<M, CallError> {
+    let mut bytes = BytesMut::new();
     let malformed = || (INVALID_ARGUMENT, "the request is malformed or incomplete".to_owned());
     let deadline = tokio::time::Instant::now() + READ_TIMEOUT;
     while let Some(data) = tokio::time::timeout_at(deadline, body.data()).await.map_err(|_| malformed())? {
@@ -186,20 +196,19 @@ async fn read(request: Request<RecvStream>) -> Result<RateLimitRequest, CallErro
     }
     match bytes.split_first_chunk::<5>() {
         Some(([0, length @ ..], message)) if u32::try_from(message.len()) == Ok(u32::from_be_bytes(*length)) => {
-            RateLimitRequest::decode(message).map_err(|_| malformed())
+            M::decode(message).map_err(|_| malformed())
         }
         Some(([1, ..], _)) => Err((UNIMPLEMENTED, "compression is not supported".to_owned())),
         _ => Err(malformed()),
     }
 }
 
-fn write(mut respond: SendResponse<Bytes>, result: Result<RateLimitResponse, CallError>) -> Result<(), h2::Error> {
+fn write(mut respond: SendResponse<Bytes>, result: Result<Vec<u8>, CallError>) -> Result<(), h2::Error> {
     let (mut head, mut status) = (Response::new(()), HeaderMap::new());
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     status.insert("grpc-status", result.as_ref().map_or_else(|(code, _)| *code, |_| 0).into());
     match result {
-        Ok(response) => {
-            let message = response.encode_to_vec();
+        Ok(message) => {
             let length = u32::try_from(message.len()).unwrap_or_default().to_be_bytes();
             let mut body = respond.send_response(head, false)?;
             body.send_data([&[0], &length[..], &message].concat().into(), false)?;
@@ -252,7 +261,7 @@ impl RateLimitDescriptor {
 
 impl From<Option<Status>> for DescriptorStatus {
     fn from(status: Option<Status>) -> Self {
-        let Some(Status { limit, remaining, resets_in, retry_after }) = status else {
+        let Some(Status { limit, requests, remaining, resets_in, retry_after, .. }) = status else {
             return Self { code: OK, ..Self::default() };
         };
         let unit = match limit.per {
@@ -264,7 +273,7 @@ impl From<Option<Status>> for DescriptorStatus {
         };
         Self {
             code: if retry_after.is_some() { OVER_LIMIT } else { OK },
-            current_limit: Some(RateLimit { requests_per_unit: limit.requests.try_into().unwrap_or(u32::MAX), unit }),
+            current_limit: Some(RateLimit { requests_per_unit: requests.try_into().unwrap_or(u32::MAX), unit }),
             limit_remaining: remaining.try_into().unwrap_or(u32::MAX),
             duration_until_reset: Some(resets_in),
         }

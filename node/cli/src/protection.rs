@@ -19,10 +19,10 @@ use crate::output::{joined, sanitize};
 /// The mesh before and after a change of its documents.
 pub(crate) struct Proposal<'p> {
     /// `None` without an agent.
-    store: Option<&'p Store>,
+    pub(crate) store: Option<&'p Store>,
     pub(crate) manifests: &'p [Manifest],
     changes_mesh: bool,
-    members: Vec<MemberReport>,
+    pub(crate) members: Vec<MemberReport>,
     pub(crate) before: Authorizer,
     pub(crate) after: Authorizer,
 }

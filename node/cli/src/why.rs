@@ -271,8 +271,13 @@ fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<Stri
 
     let mut names = BTreeSet::new();
     for quota in &quotas {
-        for request in calls.iter().filter(|call| *call.to == quota.service).map(Call::request) {
-            for limit in quota.limits.iter().filter(|limit| limit.selects(request.caller, || request.clone())) {
+        for call in calls.iter().filter(|call| *call.to == quota.service) {
+            let request = call.request();
+            for limit in quota
+                .limits
+                .iter()
+                .filter(|limit| limit.selects(request.caller, call.target.as_ref(), || request.clone()))
+            {
                 names.insert(format!(
                     "{}: {}{}",
                     limit.quota,

@@ -166,6 +166,7 @@ async fn serve_stream(
                 started,
                 drain_hold,
                 audited,
+                rate_limit_headers: quota::RateLimitHeaders::default(),
             };
             if inbound.head.protocol() == v1::Protocol::Http2 {
                 inbound.detect_http2().await;
@@ -304,7 +305,7 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     }
 
     let mut observer = inbound.observe();
-    let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()) {
+    let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()).await {
         Ok(limit_permit) => limit_permit,
         Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
     };

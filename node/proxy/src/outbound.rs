@@ -4,6 +4,7 @@ mod attempts;
 mod attest;
 mod call;
 mod caller;
+mod charges;
 mod cluster_ip;
 mod destination;
 mod detect;

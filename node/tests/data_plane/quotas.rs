@@ -11,7 +11,7 @@ use starling_admin::EndpointState;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, holding_backend};
+use crate::backend::{Backend, closed_port, full, holding_backend, status_backend};
 use crate::client::{call, expect, get, post, try_call, with_headers};
 use crate::grpc::buy;
 use crate::http2::{connect, read, request};
@@ -147,6 +147,129 @@ async fn amount_is_shared_survives_restarts_and_follows_a_new_number() {
     apply(&mesh, &[&one, &three], &monthly(used + 50)).await;
     assert_eq!(one.call(get("/")).await.status, 200);
     assert_eq!(usage(&three, "").await["keys"][0]["left"], 49);
+}
+
+#[tokio::test]
+async fn monthly_count_survives_the_replacement_of_every_host() {
+    let address = Backend::fixed("served").await.address;
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").may_run("orders").with_listener("orders").start();
+
+    let mut statuses = Vec::new();
+    for name in ["orders-1", "orders-2", "orders-3"] {
+        let host = mesh.node(name).offers("orders", address).start();
+        web.wait_for_endpoints("orders", 1).await;
+        if statuses.is_empty() {
+            apply(&mesh, &[&web, &host], &monthly(10)).await;
+        }
+        wait_for("the document", async { while host.starling("usage orders").await.code != Some(0) {} }).await;
+
+        for _ in 0..4 {
+            statuses.push(web.call_when_connected(get("/")).await.status.as_u16());
+        }
+        wait_for_use(&web, &(statuses.len().min(10) as f64 / 10.0).to_string()).await;
+        host.stop().await.unwrap();
+        web.wait_for_endpoints("orders", 0).await;
+    }
+    assert_eq!(statuses, [&[200; 10][..], &[429; 2]].concat());
+}
+
+#[tokio::test]
+async fn requests_at_one_host_wait_for_the_shares_of_the_others() {
+    let address = Backend::fixed("served").await.address;
+    let (mesh, [one, two, web]) = trio([address; 2], "", "").await;
+    apply(&mesh, &[&one, &two], &monthly(2)).await;
+
+    let pinned = || tokio::spawn(call(web.proxy(), get("http://orders-1.orders.default.mesh/")));
+    let mut statuses = Vec::new();
+    for response in [pinned(), pinned(), pinned()] {
+        statuses.push(response.await.unwrap().status.as_u16());
+    }
+    statuses.sort_unstable();
+    assert_eq!((statuses, results(&one, "allowed")), (vec![200, 200, 429], 2));
+}
+
+#[tokio::test]
+async fn request_is_charged_once_however_often_the_mesh_retries_it() {
+    let (backend, attempts) = status_backend(503).await;
+    let (mesh, orders, web) =
+        pair_with(backend.address, "", "[[route]]\nservice = \"orders\"\nretry_on = [503]\n").await;
+    apply(&mesh, &[&orders], &monthly(1)).await;
+
+    assert_eq!(web.call(get("/")).await.status, 503);
+    assert!(attempts.load(Ordering::Relaxed) > 1);
+    assert_eq!(usage(&orders, "").await["keys"][0]["used"], 1);
+    assert_eq!(web.call(get("/")).await.error(), (429, "quota"));
+}
+
+#[tokio::test]
+async fn connection_is_charged_once_if_an_instance_does_not_accept_it() {
+    let open = Backend::echo("hello").await.address;
+    let (mesh, [one, two, web]) = trio([closed_port().await, open], "protocol = \"tcp\"\n", "").await;
+    apply(&mesh, &[&one, &two], &monthly(1_000)).await;
+
+    let mut connections = Vec::new();
+    while results(&one, "allowed") == 0 {
+        let mut connection = TcpStream::connect(web.listener("orders")).await.unwrap();
+        expect(&mut connection, "hello").await;
+        connections.push(connection);
+    }
+    assert_eq!(results(&one, "allowed") + results(&two, "allowed"), connections.len() as u64);
+}
+
+#[tokio::test]
+async fn tenants_have_their_plans_by_host_name_and_see_what_is_left() {
+    let backend = Backend::http(|request| {
+        let own = request.header("x-own").map(|_| ("x-ratelimit-limit", "own"));
+        own.into_iter()
+            .fold(http::Response::builder(), |head, (name, value)| head.header(name, value))
+            .body(full(""))
+            .unwrap()
+    });
+    let ingress = "[[ingress]]\naddress = \"<ip>:8080\"\n[[ingress.route]]\nservice = \"orders\"\n";
+    let (mesh, orders, web) = pair_with(backend.await.address, "", ingress).await;
+    let overrides = "[{ values: [pro.example], requests: 3 }, { values: [own.example], requests: unlimited }]";
+    let limit = format!("{{ requests: 1, per: month, by: \"header:host\", overrides: {overrides} }}");
+    apply(&mesh, &[&orders], &quota(&limit, ", headers: Always")).await;
+
+    for (host, own, expected) in [
+        ("red.example", false, "200 1 0"),
+        ("red.example:8080", false, "429 1 0"),
+        ("pro.example", false, "200 3 2"),
+        ("pro.example", true, "200 own -"),
+        ("pro.example", false, "200 3 0"),
+        ("pro.example", false, "429 3 0"),
+        ("own.example", false, "200 - -"),
+    ] {
+        let mut request = with_headers(get("/"), if own { &[("x-own", "1")] } else { &[] });
+        request.headers_mut().insert("host", host.parse().unwrap());
+        let response = call(SocketAddr::new(web.setup().ip, 8080), request).await;
+
+        let [limit, left] =
+            ["x-ratelimit-limit", "x-ratelimit-remaining"].map(|name| response.header(name).unwrap_or("-"));
+        assert_eq!(format!("{} {limit} {left}", response.status.as_u16()), expected, "{host}");
+    }
+
+    let pro = usage(&web, " --value pro.example").await["keys"][0].take();
+    let exempt = usage(&web, " --value own.example").await["keys"][0].take();
+    assert_eq!(json!([pro["requests"], pro["left"], exempt["used"], exempt["unlimited"]]), json!([3, 0, 1, true]));
+}
+
+#[tokio::test]
+async fn apply_states_the_bound_of_an_amount_and_warns_if_an_edit_loses_counts() {
+    let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
+    let limit = |rest: &str| quota(&format!("{{ requests: 1, {rest} }}"), "");
+    apply(&mesh, &[&orders], &limit("per: month, to: [{ methods: [GET] }]")).await;
+    assert_eq!(web.call(get("/")).await.status, 200);
+
+    let harmless = mesh.apply_text(&orders, &limit("per: month, to: [{ methods: [GET, PUT] }]")).await.succeeds();
+    assert!(harmless.stdout.contains("over 1 node: at most 1 in each month"), "{harmless:?}");
+    assert!(!harmless.stderr.contains("counts"), "{harmless:?}");
+    wait_for("the edit", async { while !usage(&orders, "").await["name"].to_string().contains("PUT") {} }).await;
+    assert_eq!(web.call(get("/")).await.error(), (429, "quota"));
+
+    let other = mesh.apply_text(&orders, &limit("per: month, by: caller")).await.succeeds();
+    assert!(other.stderr.contains("it does not keep the counts of '1 per month to GET,PUT'"), "{other:?}");
 }
 
 #[tokio::test]
@@ -294,6 +417,7 @@ async fn rate_limit_service_refuses_foreign_domains_and_malformed_calls() {
         (method, framed("No Service"), "3"),
         (method, vec![0, 0, 0, 0, 9], "3"),
         (method, vec![0; 70_000], "8"),
+        ("/grpc.health.v1.Health/Check", vec![0; 5], "0"),
         ("/other", framed("orders"), "12"),
     ] {
         let (response, mut stream) =
@@ -310,14 +434,18 @@ async fn rate_limit_service_refuses_foreign_domains_and_malformed_calls() {
 mod system {
     use super::*;
 
-    /// Starts Envoy with the example configuration, at port 10000 of the node's address.
-    async fn envoy(mesh: &TestMesh, node: &TestNode) -> (starling_launcher::Process, SocketAddr) {
+    const BY_ADDRESS_AND_PATH: &str = include_str!("../../../examples/quotas/envoy.yaml");
+    const TOKEN_BUDGET: &str = include_str!("../../../examples/quotas/envoy-token-budget.yaml");
+
+    /// Starts Envoy with an example configuration, at port 10000 of the node's address. Each response costs 600 tokens.
+    async fn envoy(mesh: &TestMesh, node: &TestNode, example: &str) -> (starling_launcher::Process, SocketAddr) {
         let installed =
             Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data_plane/install_envoy.sh")).output().unwrap();
         assert!(installed.status.success(), "{installed:?}");
-        let (ip, example) = (node.setup().ip, include_str!("../../../examples/quotas/envoy.yaml"));
+        let ip = node.setup().ip;
         let config = example.replace("127.0.0.1", &ip.to_string()).replace("timeout: 0.1s", "timeout: 60s");
-        let backend = Backend::fixed("served").await.address;
+        let costly = |_: &_| http::Response::builder().header("x-tokens", "600").body(full("served")).unwrap();
+        let backend = Backend::http(costly).await.address;
         let config =
             config.replace("127.0.0.2, port_value: 9000", &format!("{}, port_value: {}", backend.ip(), backend.port()));
         let mut command = Command::new(String::from_utf8(installed.stdout).unwrap().trim());
@@ -335,13 +463,31 @@ mod system {
 
     #[tokio::test]
     #[ignore = "system tier: needs Envoy"]
+    async fn token_budget_behind_envoy_closes_when_it_is_used_up() {
+        let mesh = TestMesh::new();
+        let node = mesh.node("edge-1").may_run("orders").with(RATE_LIMIT_SERVICE).start();
+        apply(&mesh, &[&node], &quota("{ requests: 1000, per: month, by: tenant }", "")).await;
+        let (_envoy, gateway) = envoy(&mesh, &node, TOKEN_BUDGET).await;
+        let as_tenant = |tenant| call(gateway, with_headers(get("/"), &[("x-tenant", tenant)]));
+
+        for used in ["0.6", "1.2"] {
+            assert_eq!(as_tenant("red").await.status, 200);
+            wait_for_use(&node, used).await;
+        }
+        assert_eq!(as_tenant("red").await.error(), (429, "quota"));
+        assert_eq!(as_tenant("green").await.status, 200);
+    }
+
+    #[tokio::test]
+    #[ignore = "system tier: needs Envoy"]
     async fn two_envoys_share_a_quota_and_go_on_when_a_node_stops() {
         let mesh = TestMesh::new();
         let [one, two] =
             ["edge-1", "edge-2"].map(|name| mesh.node(name).may_run("orders").with(RATE_LIMIT_SERVICE).start());
         eventually("both are members", || one.source.members().len() == 2).await;
         apply(&mesh, &[&one, &two], &quota("{ requests: 4, per: month, by: [path, remote_address] }", "")).await;
-        let ((_first, first), (_second, second)) = (envoy(&mesh, &one).await, envoy(&mesh, &two).await);
+        let (_first, first) = envoy(&mesh, &one, BY_ADDRESS_AND_PATH).await;
+        let (_second, second) = envoy(&mesh, &two, BY_ADDRESS_AND_PATH).await;
         for (gateway, remaining) in [(first, "3"), (first, "2")] {
             assert_eq!(call(gateway, get("/login")).await.header("x-ratelimit-remaining"), Some(remaining));
         }

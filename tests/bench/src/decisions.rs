@@ -196,12 +196,15 @@ impl RateLimit {
             node: &self.node,
             method: b"GET",
             target: b"/",
+            authority: b"",
             headers: &[],
             port: 80,
             routed_from: None,
             is_mirrored: false,
+            is_charged: false,
+            can_wait: false,
         };
-        self.quota.check(&request, self.now).is_ok_and(|admission| admission.commit().is_none())
+        self.quota.check(&request, self.now).is_ok_and(|admission| admission.commit().audited.is_none())
     }
 }
 

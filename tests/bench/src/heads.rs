@@ -125,6 +125,7 @@ impl Heads {
             tells_taken: false,
             client_connection: 0,
             mirrored: false,
+            charged: false,
             parent: "",
             pinned: "",
             parent_target: &[],

@@ -59,6 +59,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub tells_taken: bool,
     pub client_connection: u64,
     pub mirrored: bool,
+    pub charged: bool,
     pub parent: &'a str,
     pub parent_target: &'a [u8],
     pub pinned: &'a str,
@@ -100,6 +101,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
             number(buffer, 33, ip.to_bits().into());
             number(buffer, 34, cluster);
         }
+        number(buffer, 35, self.charged.into());
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -249,6 +251,7 @@ impl DecodeHeader for v1::StreamHeader {
                 32 => head.parent_port = parts.number(part)?,
                 33 => head.caller_ip = parts.number(part)?,
                 34 => head.caller_cluster = parts.long(part)?,
+                35 => head.charged = parts.long(part)? != 0,
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -500,7 +503,7 @@ mod tests {
             (method, target, authority, trace) in (some_bytes(), some_bytes(), some_bytes(), some_bytes()),
             fields in some_fields(),
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
-            (content_length, client_connection, mirrored) in any::<(Option<u64>, u64, bool)>(),
+            (content_length, client_connection, mirrored, charged) in any::<(Option<u64>, u64, bool, bool)>(),
             (upgrade, parent, parent_target) in (some_bytes(), "[a-z/]{0,20}", some_bytes()),
             (pinned, parent_port) in ("[a-z]{0,9}", any::<u16>()),
             (caller_ip, caller_cluster) in (0x0a00_0000..0x0b00_0000_u32, any::<u64>()),
@@ -538,6 +541,7 @@ mod tests {
                 parent_port: parent_port.into(),
                 caller_ip,
                 caller_cluster,
+                charged,
             }
         }
     }
@@ -566,6 +570,7 @@ mod tests {
             tells_taken: message.tells_taken,
             client_connection: message.client_connection,
             mirrored: message.mirrored,
+            charged: message.charged,
             parent: &message.parent,
             parent_target: &message.parent_target,
             pinned: &message.pinned,

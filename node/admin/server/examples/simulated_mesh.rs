@@ -251,6 +251,7 @@ impl Members for SimulatedMesh {
 
 fn quota_usage() -> QuotaUsage {
     let counter = |(key, name, admitted, refused, used): (_, &str, _, _, _)| CounterUsage {
+        requests: None,
         key,
         name: name.to_owned(),
         admitted,

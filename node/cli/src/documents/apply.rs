@@ -104,7 +104,7 @@ pub(crate) async fn sign_and_publish(
 pub(crate) struct Changed {
     published: Published,
     signed: Vec<Document>,
-    /// The most that the nodes admit, for each rate limit.
+    /// The most that the nodes admit, for each limit.
     bounds: Vec<String>,
     is_trial: bool,
 }

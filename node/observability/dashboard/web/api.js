@@ -19,7 +19,7 @@
  */
 /** @typedef {Record<'name' | 'role', string> & Record<'share' | 'endpoints' | 'usable' | 'requests' | 'failed', number>} Backend */
 /** @typedef {{ route: string, conditions: string, filters: string[], backends: Backend[] }} Rule */
-/** @typedef {{ name: string, rate: number, refused: number, used: number | null }} LimitKey */
+/** @typedef {{ name: string, rate: number, refused: number, used: number | null, requests?: number, unlimited?: boolean }} LimitKey */
 /**
  * @typedef {{ quota: string, name: string, requests: number, audited: boolean, resets_in: number | null, keys: LimitKey[], all_keys: number,
  *   nodes: { name: string, part: number | null }[] }} Limit

@@ -163,11 +163,12 @@ function quotasPanel(limits) {
  * @param {LimitKey} key
  * @param {Limit} limit
  */
-function limitRow({ name, rate, refused, used }, { requests }) {
+function limitRow({ name, rate, refused, used, requests: own, unlimited }, limit) {
+  const requests = own ?? limit.requests;
   const share = requests > 0 ? Math.min(1, (used ?? rate) / requests) : 1;
   return h('tr',
     h('td', h('span.strong', short(name))),
-    h('td.number.unbroken', h('span.meter.optional', h('i', { style: `width: ${share * 100}%` })), percent(share)),
+    h('td.number.unbroken', unlimited ? 'exempt' : [h('span.meter.optional', h('i', { style: `width: ${share * 100}%` })), percent(share)]),
     h('td.number.optional', used === null ? NONE : used.toLocaleString('en')),
     h('td.number.optional', `${number(rate)}/s`),
     h('td.number', refused > 0 && tone('refused'), refused > 0 ? `${number(refused)}/s` : NONE));

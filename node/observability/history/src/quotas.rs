@@ -59,8 +59,14 @@ pub struct KeyView {
     pub refused: f64,
     /// Requests in this window; missing for a rate.
     pub used: Option<u64>,
-    /// The rest of the amount; missing for a rate.
+    /// The rest of the amount; missing for a rate, and for an unlimited key.
     pub left: Option<u64>,
+    /// Number of requests in each period, if an override sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<u64>,
+    /// An override exempts it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlimited: bool,
 }
 
 /// The figures of a node, as the other nodes have received them.
@@ -113,7 +119,11 @@ impl LimitView {
                 key.rate += rate(counter.admitted);
                 key.refused += rate(counter.refused);
                 key.used = resets_in.map(|_| counter.used).max(key.used);
-                key.left = key.used.map(|used| own.requests.saturating_sub(used));
+                key.unlimited |= counter.requests == Some(u64::MAX);
+                key.requests = counter.requests.or(key.requests).filter(|_| !key.unlimited);
+
+                let requests = key.requests.unwrap_or(own.requests);
+                key.left = key.used.filter(|_| !key.unlimited).map(|used| requests.saturating_sub(used));
             }
             for reported in &usage.nodes {
                 let known = nodes.entry(&reported.name).or_default();

@@ -7,6 +7,7 @@ use starling_proto::{ServiceName, ServicePattern, ServicePatterns};
 
 use crate::authorize::Action;
 use crate::path::{PathPattern, alike, folded};
+use crate::readings::readings;
 
 /// Result of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -205,8 +206,8 @@ impl Conditions {
     }
 }
 
-/// The `from` and `to` of a rule in a document of another kind. They match as in a Deny rule: every spelling of a path, and
-/// what cannot be decided.
+/// The `from` and `to` of a rule in a document of another kind. They match every spelling and reading of a path, and what
+/// cannot be decided.
 #[derive(Debug, Clone)]
 pub struct RequestSelector(pub(crate) Conditions);
 
@@ -223,10 +224,18 @@ impl RequestSelector {
         self.0.match_caller(caller) != Match::No
     }
 
-    /// May this request meet it, apart from its caller?
+    /// May this request meet it, apart from its caller? An ambiguous path does if one reading of its `target` does.
     #[must_use]
-    pub fn matches_operation(&self, request: &Request<'_>) -> bool {
-        self.0.match_operation(&Compared::new(request, Action::Deny)) != Match::No
+    pub fn matches_operation(&self, request: &Request<'_>, target: &[u8]) -> bool {
+        let compared = Compared::new(request, Action::Deny);
+        let result = self.0.match_operation(&compared);
+        if result != Match::Unknown || compared.path.is_some() {
+            return result != Match::No;
+        }
+
+        let meets =
+            |path: String| self.0.match_operation(&Compared { path: Some(path.into()), ..compared }) != Match::No;
+        readings(target).is_none_or(|paths| paths.into_iter().any(meets))
     }
 }
 

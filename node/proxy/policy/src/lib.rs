@@ -18,6 +18,7 @@ pub mod convert;
 mod path;
 mod policy_tests;
 mod port_policy;
+mod readings;
 mod served_port;
 mod service_policy;
 

@@ -50,7 +50,7 @@ fn lower_case(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&bytes).to_lowercase())
 }
 
-fn without_end(path: &str) -> &str {
+pub(crate) fn without_end(path: &str) -> &str {
     let rest = path.trim_end_matches(['/', ' ']);
     if rest.is_empty() { &path[..path.len().min(1)] } else { rest }
 }

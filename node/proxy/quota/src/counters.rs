@@ -1,6 +1,6 @@
 //! The counters of one limit on one node: one for each key, with the counts of all nodes in the current window.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
@@ -9,12 +9,16 @@ use foldhash::quality::FixedState;
 use starling_proto::mesh::v1::{CounterReport, CounterUsage, LimitUsage, NodeUsage, QuotaCount};
 use starling_proto::{IndexMap, NodeId, ServiceName, labels};
 
+use crate::counter::{Count, Counter};
 use crate::document::Limit;
-use crate::key::{self, ALL, MISSING, OTHER};
-use crate::meter::{Budget, Meter, Remote, STEPS_PER_SECOND, min_reported};
+use crate::key::{self, ALL, MISSING};
+use crate::meter::{Meter, Remote, STEPS_PER_SECOND, Source};
+use crate::terms::{Terms, is_urgent, reported_demand};
 
-/// Maximum number of keys of one limit on a node. Further ones share one counter.
-pub const MAX_COUNTERS: usize = 10_000;
+/// Maximum number of keys of one limit on a node. Beyond it, those that have used the least are forgotten.
+pub const MAX_COUNTERS: usize = 100_000;
+/// Number of keys that then stay, so that the search for the least used ones is rare.
+const KEPT_COUNTERS: usize = MAX_COUNTERS / 10 * 9;
 /// Maximum number of counts of one limit: keys times nodes, 32 bytes each. Further ones of other nodes are dropped.
 const MAX_COUNTS: usize = 1_000_000;
 /// The same for one key: the nodes that have served it in one window.
@@ -27,11 +31,8 @@ const MAX_CALLER_BYTES: usize = 260;
 const MAX_REPORTED: u64 = 1 << 42;
 /// Maximum number of counters of one limit in the response for `starling usage`.
 const MAX_USAGE_COUNTERS: usize = 100;
-/// A key without a count is forgotten after this many idle seconds, if all its requests came within that time and the
-/// table is half full.
-const ONE_TIME_TTL: u64 = 60;
-/// The same for all other keys, beyond one window. A key that has come back keeps its counter during a flood of invented values.
-const REGULAR_TTL: u64 = 86_400;
+/// Number of meters up to which the reports of other nodes start one for a key of an amount.
+const MAX_WATCHED: usize = 5_000;
 /// Interval of the search for keys to forget.
 const SWEEP_SECONDS: u64 = 10;
 /// Keys that are far from their limit are reported in one of this many rounds.
@@ -73,112 +74,13 @@ impl Group {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Count {
-    node: NodeId,
-    window_end: u64,
-    used: u64,
-}
-
-#[derive(Debug, Default)]
-struct Counter {
-    /// Empty unless the limit counts by caller.
-    caller: Box<str>,
-    meter: Option<Box<Meter>>,
-    /// Counts of this window, and those of the next one from nodes whose clock is ahead. Without `unreported`.
-    counts: Vec<Count>,
-    /// Requests of this node since its count was last updated.
-    unreported: u64,
-    /// Sum of all counts of this window, with `unreported`.
-    used: u64,
-    /// Value of `used` when the side of this node last had the whole limit.
-    used_before_partition: u64,
-    /// Times of the first and the last activity, in Unix seconds.
-    first_seen: u64,
-    last_seen: u64,
-}
-
-impl Counter {
-    fn position(&self, node: NodeId, window_end: u64) -> Result<usize, usize> {
-        self.counts.binary_search_by_key(&(node, window_end), |count| (count.node, count.window_end))
-    }
-
-    fn count_mut(&mut self, node: NodeId, window_end: u64) -> &mut u64 {
-        let index = self.position(node, window_end).unwrap_or_else(|index| {
-            self.counts.reserve_exact(1);
-            self.counts.insert(index, Count { node, window_end, used: 0 });
-            index
-        });
-        &mut self.counts[index].used
-    }
-
-    /// All counts, with the current one of this node.
-    fn counts(&self, this: NodeId, window_end: u64) -> impl Iterator<Item = Count> {
-        let is_own = move |count: &Count| (count.node, count.window_end) == (this, window_end);
-        let own = self.counts.iter().copied().find(is_own).map_or(0, |count| count.used) + self.unreported;
-        let own = (own > 0).then_some(Count { node: this, window_end, used: own });
-        self.counts.iter().copied().filter(move |count| !is_own(count)).chain(own)
-    }
-
-    fn to_report(&self, key: u64, counts: impl Iterator<Item = Count>) -> CounterReport {
-        let counts =
-            counts.map(|Count { node, window_end, used }| QuotaCount { node: node.to_bytes(), window_end, used });
-        CounterReport { key, caller: self.caller.to_string(), counts: counts.collect(), ..CounterReport::default() }
-    }
-}
-
-/// The limit as it applies now.
-#[derive(Debug)]
-struct Terms {
-    limit: Arc<Limit>,
-    /// Part of the limit for this side of a partition.
-    part: f64,
-    /// Unix seconds; 0 for a rate.
-    window_end: u64,
-}
-
-impl Terms {
-    /// The rest of the amount. Each side of a partition gets its part of what was left before.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part of an amount")]
-    fn left(&self, counter: &Counter) -> u64 {
-        let requests = self.limit.requests;
-        let withheld = requests.saturating_sub(counter.used_before_partition) as f64 * (1.0 - self.part);
-        requests.saturating_sub(withheld as u64).saturating_sub(counter.used)
-    }
-
-    fn budget(&self, counter: &Counter) -> Budget {
-        if self.limit.is_amount() {
-            Budget::Amount(self.left(counter))
-        } else {
-            Budget::Rate(self.limit.requests as f64 * self.part)
-        }
-    }
-
-    fn plan(&self, counter: &mut Counter, group: &Group) {
-        let budget = self.budget(counter);
-        if let Some(meter) = &mut counter.meter {
-            meter.plan(budget, group.reachable, group.report_delay);
-        }
-    }
-
-    /// The demand to report, and whether the key is close enough to its limit to be reported in every round.
-    fn demand(&self, counter: &Counter, meter: &Meter, group: &Group) -> (f64, bool) {
-        let [demand, ..] = meter.rates();
-        match self.budget(counter) {
-            Budget::Rate(limit) if demand < min_reported(limit, group.reachable as f64) => (0.0, false),
-            Budget::Rate(limit) => (demand, meter.total_demand() >= limit / 2.0),
-            Budget::Amount(left) => (demand, left > 0 && 2.0 * meter.total_demand() >= left as f64),
-        }
-    }
-
-    /// Must the others know of this key before the next regular round?
-    fn is_urgent(&self, counter: &Counter, meter: &Meter, group: &Group) -> bool {
-        if self.limit.is_amount() {
-            counter.unreported > 0 && 2.0 * meter.total_demand() >= self.left(counter) as f64
-        } else {
-            meter.has_jumped() && self.demand(counter, meter, group).0 > 0.0
-        }
-    }
+/// What a limit says about a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admit(Source),
+    /// The amount has a rest, but this node has used its share of it until the next reports.
+    Wait,
+    Refuse,
 }
 
 /// The position of a counter in its limit. Valid until the next step.
@@ -190,6 +92,8 @@ pub(crate) struct Slot(usize);
 pub(crate) struct Counters {
     terms: Terms,
     by_key: IndexMap<u64, Counter>,
+    /// The names of the keys, if the limit counts by caller alone.
+    callers: HashMap<u64, Box<str>>,
     /// The counters of calling services, if the limit counts by caller alone. Spares their requests the hash of the key.
     by_service: IndexMap<ServiceName, Slot>,
     /// The keys that have a meter.
@@ -198,6 +102,10 @@ pub(crate) struct Counters {
     counts: usize,
     /// Time of the last search for keys to forget, in Unix seconds.
     last_sweep: u64,
+    /// Number of keys whose counts of this window were forgotten for lack of room.
+    forgotten: usize,
+    /// A gateway has asked without hits, so it reports the cost of its requests after their responses.
+    pub(crate) is_postpaid: bool,
     results: [u64; QuotaResult::ALL.len()],
 }
 
@@ -205,8 +113,18 @@ impl Counters {
     pub(crate) fn new(limit: Arc<Limit>, group: &Group) -> Self {
         let window_end = if limit.is_amount() { limit.per.window_end(group.time) } else { 0 };
         let terms = Terms { part: limit.partition.part(group.reachable, group.all), limit, window_end };
-        let (by_key, by_service) = (IndexMap::default(), IndexMap::default());
-        Self { terms, by_key, by_service, active: Vec::new(), counts: 0, last_sweep: 0, results: [0; 3] }
+        Self {
+            terms,
+            by_key: IndexMap::default(),
+            callers: HashMap::new(),
+            by_service: IndexMap::default(),
+            active: Vec::new(),
+            counts: 0,
+            last_sweep: 0,
+            forgotten: 0,
+            is_postpaid: false,
+            results: [0; 3],
+        }
     }
 
     pub(crate) const fn limit(&self) -> &Arc<Limit> {
@@ -216,46 +134,44 @@ impl Counters {
     /// Takes a new version of the same limit. It applies at once to what was used.
     pub(crate) fn set_limit(&mut self, limit: Arc<Limit>, group: &Group) {
         self.terms.limit = limit;
-        self.by_key.values_mut().for_each(|counter| self.terms.plan(counter, group));
+        self.by_key.iter_mut().for_each(|(key, counter)| self.terms.plan(*key, counter, group));
     }
 
-    /// Finds or adds a counter; `None` if there is no room.
-    fn entry(&mut self, key: u64, caller: impl FnOnce() -> String, group: &Group) -> Option<Slot> {
-        if let Some(index) = self.by_key.get_index_of(&key) {
-            return Some(Slot(index));
-        }
-        (self.by_key.len() < MAX_COUNTERS || key <= MISSING).then(|| self.add(key, caller(), group))
+    /// Finds or adds the counter of a key. `caller`: the name of the caller.
+    #[inline]
+    pub(crate) fn slot(&mut self, key: u64, caller: impl FnOnce() -> String) -> Slot {
+        self.by_key.get_index_of(&key).map_or_else(|| self.add(key, caller), Slot)
     }
 
     #[cold]
-    fn add(&mut self, key: u64, caller: String, group: &Group) -> Slot {
-        let (first_seen, last_seen) = (group.time, group.time);
-        let new = Counter { caller: caller.into(), first_seen, last_seen, ..Counter::default() };
-        Slot(self.by_key.insert_full(key, new).0)
-    }
-
-    /// The counter of a key, or the shared one if there is no room. `caller`: the name of the caller.
-    #[inline]
-    pub(crate) fn slot(&mut self, key: u64, caller: impl FnOnce() -> String, group: &Group) -> Slot {
-        let is_by_caller = self.terms.limit.is_by_caller();
-        let own = self.entry(key, || if is_by_caller { caller() } else { String::new() }, group);
-        own.or_else(|| self.entry(OTHER, String::new, group)).expect("the shared counter always has room")
+    fn add(&mut self, key: u64, caller: impl FnOnce() -> String) -> Slot {
+        if self.terms.limit.is_by_caller() {
+            self.callers.insert(key, caller().into());
+        }
+        Slot(self.by_key.insert_full(key, Counter::default()).0)
     }
 
     /// The same for a calling service, in a limit that counts by caller alone.
     #[inline]
-    pub(crate) fn slot_of_service(&mut self, service: &ServiceName, group: &Group) -> Slot {
-        self.by_service.get(service).copied().unwrap_or_else(|| self.add_service(service, group))
+    pub(crate) fn slot_of_service(&mut self, service: &ServiceName) -> Slot {
+        self.by_service.get(service).copied().unwrap_or_else(|| self.add_service(service))
     }
 
     #[cold]
-    fn add_service(&mut self, service: &ServiceName, group: &Group) -> Slot {
+    fn add_service(&mut self, service: &ServiceName) -> Slot {
         let key = self.terms.limit.key(|_| service.path().as_bytes());
-        let slot = self.slot(key, || service.to_string(), group);
-        if self.by_key.contains_key(&key) {
-            self.by_service.insert(service.clone(), slot);
-        }
+        let slot = self.slot(key, || service.to_string());
+        self.by_service.insert(service.clone(), slot);
         slot
+    }
+
+    fn get(&self, slot: Slot) -> (u64, &Counter) {
+        let (key, counter) = self.by_key.get_index(slot.0).expect("keys are removed only between steps");
+        (*key, counter)
+    }
+
+    fn caller(&self, key: u64) -> &str {
+        self.callers.get(&key).map_or("", |name| name)
     }
 
     /// Gives a counter its meter.
@@ -263,41 +179,59 @@ impl Counters {
     fn activate(&mut self, slot: Slot, group: &Group) {
         if let Some((key, counter)) = self.by_key.get_index_mut(slot.0).filter(|(_, counter)| counter.meter.is_none()) {
             counter.meter = Some(Box::new(Meter::new(group.random(*key), group.step)));
-            self.terms.plan(counter, group);
+            self.terms.plan(*key, counter, group);
             self.active.push(*key);
         }
     }
 
-    /// Counts a request as demand. Returns true if this limit admits it.
+    /// Counts a request as demand, and decides on it. `can_wait`: it will be offered again after [`Verdict::Wait`].
     #[inline]
-    pub(crate) fn offer(&mut self, slot: Slot, hits: u64, group: &Group) -> bool {
+    pub(crate) fn offer(&mut self, slot: Slot, hits: u64, can_wait: bool, group: &Group) -> Verdict {
         if self.by_key[slot.0].meter.is_none() {
             self.activate(slot, group);
         }
-        let counter = &mut self.by_key[slot.0];
-        let Some(meter) = &mut counter.meter else { return false };
-        let has_room = hits <= self.terms.limit.requests.saturating_sub(counter.used);
+
+        let (key, counter) = self.get(slot);
+        let is_amount = self.terms.limit.is_amount();
+        let room = if is_amount { self.terms.left(key, counter) } else { self.terms.limit.allotment(key).burst };
+        let has_room = hits.max(1) <= room;
+        if is_amount && has_room && hits == 0 {
+            return Verdict::Admit(Source::Allowance);
+        }
+
+        let Some(meter) = &mut self.by_key[slot.0].meter else { return Verdict::Refuse };
         // A request that can never pass must not lower the odds of others by its weight.
         let hits = if has_room { hits } else { 1 };
-        let is_admitted = meter.offer(hits) && has_room;
-        if !is_admitted {
-            meter.on_refused(hits);
+        match meter.offer(hits, can_wait) {
+            Some(source) if has_room => Verdict::Admit(source),
+            None if has_room && is_amount && can_wait => Verdict::Wait,
+            _ => {
+                meter.on_refused(hits);
+                Verdict::Refuse
+            }
         }
-        is_admitted
     }
 
     /// Counts a request that all limits have admitted.
     #[inline]
-    pub(crate) fn commit(&mut self, slot: Slot, hits: u64) {
+    pub(crate) fn commit(&mut self, slot: Slot, hits: u64, source: Source) {
+        let hits = hits.min(MAX_REPORTED);
         let counter = &mut self.by_key[slot.0];
         if let Some(meter) = &mut counter.meter {
-            meter.on_admitted(hits);
+            meter.on_admitted(hits, source);
         }
-        if self.terms.limit.is_amount() {
+        if self.terms.limit.is_amount() && counter.used < MAX_REPORTED {
             counter.unreported += hits;
             counter.used += hits;
         }
         self.results[QuotaResult::Allowed as usize] += 1;
+    }
+
+    /// Lets a retry pass without a charge, unless this is a rate or the key has had too many.
+    pub(crate) fn take_free_retry(&mut self, slot: Slot) -> bool {
+        let is_free = self.terms.limit.is_amount() && self.requests(slot) > 0 && self.get(slot).1.has_free_retry();
+        self.by_key[slot.0].free_retries += u64::from(is_free);
+        is_free
     }
 
     pub(crate) fn count_refusal(&mut self) {
@@ -309,23 +243,37 @@ impl Counters {
         self.results[result as usize]
     }
 
-    /// Requests that a counter has left, in this second or window.
+    /// Requests that the limit allows a counter in each period.
+    pub(crate) fn requests(&self, slot: Slot) -> u64 {
+        self.terms.limit.allotment(self.get(slot).0).requests
+    }
+
+    /// Requests that a counter has left, in this second or window, and on this side of a partition.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds down")]
     pub(crate) fn remaining(&self, slot: Slot) -> u64 {
-        self.terms.limit.requests.saturating_sub(self.use_of(&self.by_key[slot.0]) as u64)
-    }
-
-    fn use_of(&self, counter: &Counter) -> f64 {
-        match &counter.meter {
-            Some(meter) if !self.terms.limit.is_amount() => meter.total_admitted(),
-            _ => counter.used as f64,
+        let (key, counter) = self.get(slot);
+        if self.terms.limit.is_amount() {
+            return self.terms.left(key, counter);
         }
+        self.requests(slot).saturating_sub(self.terms.use_of(counter) as u64)
     }
 
-    /// The part of the limit that the busiest key uses.
+    /// Requests of an amount that a counter has not used, with those withheld for unreachable nodes.
+    pub(crate) fn unused(&self, slot: Slot) -> u64 {
+        self.requests(slot).saturating_sub(self.get(slot).1.used)
+    }
+
+    /// The part of its limit that the busiest key uses.
     pub(crate) fn used_ratio(&self) -> f64 {
-        let most = self.by_key.values().map(|counter| self.use_of(counter)).fold(0.0, f64::max);
-        if self.terms.limit.requests == 0 { 1.0 } else { most / self.terms.limit.requests as f64 }
+        let ratio = |(key, counter): (&u64, &Counter)| match self.terms.limit.allotment(*key).requests {
+            0 => 0.0,
+            requests => self.terms.use_of(counter) / requests as f64,
+        };
+        if self.terms.limit.requests == 0 { 1.0 } else { self.by_key.iter().map(ratio).fold(0.0, f64::max) }
+    }
+
+    pub(crate) const fn forgotten(&self) -> usize {
+        self.forgotten
     }
 
     /// The part of the limit for this side of a partition.
@@ -351,26 +299,27 @@ impl Counters {
         }
         self.terms.part = part;
         let max_age = 2 * QUIET_ROUNDS * group.round_steps + 3 * STEPS_PER_SECOND;
-        let mut is_urgent = false;
+        let mut has_urgent = false;
         self.active.retain(|key| {
             let Some(counter) = self.by_key.get_mut(key) else { return false };
             let Some(mut meter) = counter.meter.take() else { return false };
             meter.advance(steps);
             meter.retain_remotes(|remote| group.step < remote.step + max_age);
-            counter.last_seen = group.time;
             if meter.is_idle() && counter.unreported == 0 {
                 return false;
             }
-            meter.plan(self.terms.budget(counter), group.reachable, group.report_delay);
-            is_urgent |= self.terms.is_urgent(counter, &meter, group);
+            let budget = self.terms.budget(*key, counter);
+            meter.plan(budget, group.reachable, group.report_delay);
+            has_urgent |= is_urgent(budget, &meter, group);
             counter.meter = Some(meter);
             true
         });
-        if group.time.abs_diff(self.last_sweep) >= SWEEP_SECONDS {
+
+        if group.time.abs_diff(self.last_sweep) >= SWEEP_SECONDS || self.by_key.len() > MAX_COUNTERS {
             self.last_sweep = group.time;
-            self.sweep(group.time);
+            self.sweep();
         }
-        is_urgent
+        has_urgent
     }
 
     fn follow_window(&mut self, group: &Group) {
@@ -381,24 +330,44 @@ impl Counters {
         }
         let window_end = per.window_end(group.time);
         self.terms.window_end = window_end;
-        for counter in self.by_key.values_mut() {
-            counter.counts.retain(|count| count.window_end == window_end);
-            counter.used = counter.counts.iter().map(|count| count.used).sum();
-            (counter.unreported, counter.used_before_partition) = (0, 0);
-        }
+        self.forgotten = 0;
+        self.by_key.values_mut().for_each(|counter| counter.begin_window(window_end));
     }
 
-    /// Forgets idle keys. A key with a count stays, or its amount would begin anew.
-    fn sweep(&mut self, time: u64) {
-        let regular_ttl = REGULAR_TTL + self.terms.limit.per.seconds();
-        let has_room = self.by_key.len() < MAX_COUNTERS / 2;
-        self.by_key.retain(|_, counter| {
-            let is_regular = counter.last_seen.saturating_sub(counter.first_seen) > ONE_TIME_TTL;
-            let ttl = if is_regular || has_room { regular_ttl } else { ONE_TIME_TTL };
-            counter.meter.is_some() || !counter.counts.is_empty() || time < counter.last_seen + ttl
-        });
+    /// Forgets idle keys. A key with a count stays while there is room, or its amount would begin anew.
+    fn sweep(&mut self) {
+        self.by_key.retain(|_, counter| counter.meter.is_some() || counter.has_counts());
+        if self.by_key.len() > MAX_COUNTERS {
+            self.forget_least_used();
+        }
+
+        if self.by_key.len() < self.by_key.capacity() / 4 {
+            self.by_key.shrink_to_fit();
+            self.active.shrink_to_fit();
+        }
+        self.callers.retain(|key, _| self.by_key.contains_key(key));
         self.by_service.clear();
         self.counts = self.by_key.values().map(|counter| counter.counts.len()).sum();
+    }
+
+    /// Makes room. To reset a key in this way, a flood must use more than that key with each of 90,000 values.
+    fn forget_least_used(&mut self) {
+        let worth = |(key, counter): (&u64, &Counter)| {
+            if *key <= MISSING || self.terms.limit.has_override(*key) { f64::MAX } else { self.terms.use_of(counter) }
+        };
+        let mut ranks: Vec<(f64, usize)> = self.by_key.iter().map(worth).zip(0..).collect();
+        let excess = ranks.len() - KEPT_COUNTERS;
+        ranks.select_nth_unstable_by(excess, |a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+
+        let mut stays = vec![true; ranks.len()];
+        for (_, index) in &ranks[..excess] {
+            stays[*index] = false;
+        }
+
+        let mut stays = stays.into_iter();
+        self.by_key.retain(|_, _| stays.next() == Some(true));
+        self.active.retain(|key| self.by_key.contains_key(key));
+        self.forgotten += if self.terms.limit.is_amount() { excess } else { 0 };
     }
 
     /// Drops the rates of nodes that are unreachable or have restarted. Their counts stay.
@@ -413,22 +382,27 @@ impl Counters {
         self.active.iter().filter_map(move |key| {
             let counter = self.by_key.get(key)?;
             let meter = counter.meter.as_ref()?;
-            let ((demand, is_close), (reported, step)) = (self.terms.demand(counter, meter, group), meter.reported());
+            let budget = self.terms.budget(*key, counter);
+            let (demand, is_close) = reported_demand(budget, meter, group);
+            let (reported, step) = meter.reported();
             let age = group.step - step;
+
             let has_rates = (demand > 0.0 || reported > 0.0) && (is_close || age >= QUIET_ROUNDS * group.round_steps);
-            let is_due =
-                self.terms.is_urgent(counter, meter, group) || (is_regular && (has_rates || counter.unreported > 0));
+            let is_due = is_urgent(budget, meter, group) || (is_regular && (has_rates || counter.unreported > 0));
             let change = (demand - reported).abs() + counter.unreported as f64;
-            let scale = if self.terms.limit.is_amount() { self.terms.left(counter) } else { self.terms.limit.requests };
-            is_due.then(|| ((change / scale.max(1) as f64).min(1.0) + age as f64 / 100.0, *key))
+            let scale = self.terms.left(*key, counter).max(1) as f64;
+            is_due.then(|| ((change / scale).min(1.0) + age as f64 / 100.0, *key))
         })
     }
 
     /// The rates and the own count of a key, which then count as reported.
     #[allow(clippy::cast_possible_truncation, reason = "24 bits are enough for a rate")]
     pub(crate) fn report(&mut self, key: u64, group: &Group) -> Option<CounterReport> {
-        let (counter, window_end) = (self.by_key.get_mut(&key)?, self.terms.window_end);
-        let (demand, _) = self.terms.demand(counter, counter.meter.as_ref()?, group);
+        let caller = self.caller(key).to_owned();
+        let counter = self.by_key.get_mut(&key)?;
+        let window_end = self.terms.window_end;
+        let (demand, _) = reported_demand(self.terms.budget(key, counter), counter.meter.as_ref()?, group);
+
         let mut counts = Vec::new();
         if counter.unreported > 0 {
             let added = std::mem::take(&mut counter.unreported);
@@ -438,14 +412,19 @@ impl Counters {
         }
         let meter = counter.meter.as_mut()?;
         meter.on_reported(demand, group.step);
-        let (demand, admitted) = (Some(demand as f32), meter.rates()[1] as f32);
-        Some(CounterReport { key, caller: counter.caller.to_string(), demand, admitted, counts })
+        let admitted = meter.rates()[1] as f32;
+        let last_second = (!self.terms.limit.is_amount()).then(|| meter.last_second() as f32);
+        Some(CounterReport { key, caller, demand: Some(demand as f32), admitted, counts, last_second })
     }
 
     /// The keys that have counts.
     pub(crate) fn counted_keys(&self) -> impl Iterator<Item = u64> {
-        let has_counts = |counter: &Counter| counter.unreported > 0 || !counter.counts.is_empty();
-        self.by_key.iter().filter(move |(_, counter)| has_counts(counter)).map(|(key, _)| *key)
+        self.by_key.iter().filter(|(_, counter)| counter.has_counts()).map(|(key, _)| *key)
+    }
+
+    fn counts_report(&self, key: u64, counts: impl Iterator<Item = Count>) -> CounterReport {
+        let counts = counts.map(QuotaCount::from).collect();
+        CounterReport { key, caller: self.caller(key).to_owned(), counts, ..CounterReport::default() }
     }
 
     /// The counts of a key for the chosen nodes, in parts of at most [`MAX_COUNTS_PER_PART`]. Without unreported requests: a
@@ -453,18 +432,18 @@ impl Counters {
     pub(crate) fn reported_counts(&self, key: u64, of: impl Fn(NodeId) -> bool) -> Vec<CounterReport> {
         let Some(counter) = self.by_key.get(&key) else { return Vec::new() };
         let counts: Vec<_> = counter.counts.iter().copied().filter(|count| of(count.node)).collect();
-        counts.chunks(MAX_COUNTS_PER_PART).map(|part| counter.to_report(key, part.iter().copied())).collect()
+        counts.chunks(MAX_COUNTS_PER_PART).map(|part| self.counts_report(key, part.iter().copied())).collect()
     }
 
     /// All counts of a key, for the disk.
     pub(crate) fn all_counts(&self, key: u64, group: &Group) -> Option<CounterReport> {
         let counter = self.by_key.get(&key)?;
-        Some(counter.to_report(key, counter.counts(group.this, self.terms.window_end)))
+        Some(self.counts_report(key, counter.current_counts(group.this, self.terms.window_end)))
     }
 
     /// Merges the report of a node, or saved counts. Returns false if something was dropped for lack of room.
     pub(crate) fn merge(&mut self, from: NodeId, sequence: u64, report: CounterReport, group: &Group) -> bool {
-        let CounterReport { key, caller, demand, admitted, counts } = report;
+        let CounterReport { key, caller, demand, admitted, counts, last_second } = report;
         let (current, per) = (self.terms.window_end, self.terms.limit.per);
         let is_kept = |end: u64| current > 0 && (end == current || end == per.window_end(current));
         let counts: Vec<_> = counts.into_iter().filter(|count| is_kept(count.window_end) && count.used > 0).collect();
@@ -474,6 +453,7 @@ impl Counters {
             node: from,
             demand: rate(demand),
             admitted: rate(admitted),
+            last_second: rate(last_second.unwrap_or(demand)),
             sequence,
             step: group.step,
         });
@@ -482,7 +462,7 @@ impl Counters {
         }
         let mut room = MAX_COUNTS.saturating_sub(self.counts);
         let caller = || if caller.len() <= MAX_CALLER_BYTES { caller } else { String::new() };
-        let Some(slot) = self.entry(key, caller, group) else { return false };
+        let slot = self.slot(key, caller);
         let counter = &mut self.by_key[slot.0];
         let (before, mut is_complete) = (counter.counts.len(), true);
         for QuotaCount { node, window_end, used } in counts {
@@ -499,7 +479,11 @@ impl Counters {
             counter.used += if window_end == current { added } else { 0 };
         }
         self.counts += counter.counts.len() - before;
-        if let Some(remote) = remote {
+
+        // The demand for an amount matters only where it is being used, and the meters of all other keys would fill the memory.
+        let needs_meter =
+            !self.terms.limit.is_amount() || self.by_key[slot.0].meter.is_some() || self.active.len() < MAX_WATCHED;
+        if let Some(remote) = remote.filter(|_| needs_meter) {
             self.activate(slot, group);
             if let Some(meter) = &mut self.by_key[slot.0].meter {
                 meter.on_report(remote);
@@ -519,7 +503,7 @@ impl Counters {
         let (Terms { limit, part, window_end }, mut nodes) = (&self.terms, BTreeMap::<NodeId, (f64, u64)>::new());
         let mut counters = Vec::new();
         for (key, counter) in self.by_key.iter().filter(|(_, counter)| counter.meter.is_some() || counter.used > 0) {
-            if !names.is_empty() && *key != ALL && !names.contains(&key::name(*key, &counter.caller)) {
+            if !names.is_empty() && *key != ALL && !names.contains(&key::name(*key, self.caller(*key))) {
                 continue;
             }
             let [demand, admitted, refused] = counter.meter.as_ref().map_or([0.0; 3], |meter| meter.rates());
@@ -527,18 +511,27 @@ impl Counters {
             for (node, demand) in remotes.chain((demand > 0.0).then_some((group.this, demand))) {
                 nodes.entry(node).or_default().0 += demand;
             }
-            for count in counter.counts(group.this, *window_end).filter(|count| count.window_end == *window_end) {
+            for count in counter.current_counts(group.this, *window_end).filter(|count| count.window_end == *window_end)
+            {
                 nodes.entry(count.node).or_default().1 += count.used;
             }
             let (admitted, refused) = (admitted as f32, refused as f32);
-            counters.push(CounterUsage { key: *key, name: String::new(), admitted, refused, used: counter.used });
+            let requests = limit.has_override(*key).then(|| limit.allotment(*key).requests);
+            counters.push(CounterUsage {
+                key: *key,
+                name: String::new(),
+                admitted,
+                refused,
+                used: counter.used,
+                requests,
+            });
         }
         let all_counters = counters.len() as u64;
         counters
             .sort_by(|a, b| b.used.cmp(&a.used).then((b.admitted + b.refused).total_cmp(&(a.admitted + a.refused))));
         counters.truncate(MAX_USAGE_COUNTERS);
         for counter in &mut counters {
-            counter.name = key::name(counter.key, &self.by_key[&counter.key].caller);
+            counter.name = key::name(counter.key, self.caller(counter.key));
         }
         let node = |(node, (demand, used)): (NodeId, (f64, u64))| NodeUsage {
             name: name_of(node),

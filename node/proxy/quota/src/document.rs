@@ -1,11 +1,10 @@
-//! The document `Quota`: its format, its validation, and the time windows of its amounts.
+//! The document `Quota`: its format and its validation.
 
-use std::fmt;
+mod overrides;
+
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use siphasher::sip::SipHasher13;
@@ -13,7 +12,9 @@ use starling_documents::{Document, DocumentName, Problem, read_spec, shown};
 use starling_policy::{Effect, RequestSelector, read_selector};
 use starling_proto::ServiceName;
 
+use self::overrides::OverrideSpec;
 use crate::key::{self, Attribute};
+use crate::window::Per;
 
 /// Kind of the document.
 pub const QUOTA_KIND: &str = "Quota";
@@ -48,6 +49,8 @@ struct Spec {
     partition: Partition,
     #[serde(default)]
     trusted_hops: u8,
+    #[serde(default)]
+    headers: Headers,
 }
 
 #[derive(Deserialize)]
@@ -62,6 +65,10 @@ struct LimitSpec {
     from: Option<Value>,
     #[serde(default, deserialize_with = "present")]
     to: Option<Value>,
+    #[serde(default, deserialize_with = "present")]
+    burst: Option<Value>,
+    #[serde(default)]
+    overrides: Vec<OverrideSpec>,
 }
 
 /// A key without a value mostly comes from a template whose variable is empty. It must not mean that the key is absent.
@@ -74,6 +81,14 @@ enum Mode {
     #[default]
     Enforce,
     Audit,
+}
+
+/// The responses that get the rate limit headers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+enum Headers {
+    #[default]
+    Refusals,
+    Always,
 }
 
 /// The division of a limit between nodes that do not reach each other.
@@ -105,6 +120,22 @@ pub struct Quota {
     pub limits: Vec<Arc<Limit>>,
     /// Valid values that probably mean something else.
     pub warnings: Vec<Problem>,
+    /// It has `overrides`, `burst` or `headers`, which earlier versions cannot read.
+    pub has_plans: bool,
+}
+
+/// What a limit allows one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Allotment {
+    /// Number of requests in each period.
+    pub requests: u64,
+    /// Number of requests that a rate admits at once after a quiet time. At least `requests`.
+    pub burst: u64,
+}
+
+impl Allotment {
+    /// That of an exempt key.
+    pub const UNLIMITED: Self = Self { requests: u64::MAX, burst: u64::MAX };
 }
 
 /// A limit of a [`Quota`].
@@ -116,8 +147,10 @@ pub struct Limit {
     pub quota: String,
     /// Such as `200 per second by caller`, unless the document names it.
     pub name: String,
-    /// Number of requests in each period.
+    /// Number of requests in each period, for a key without an override.
     pub requests: u64,
+    /// The burst of such a key.
+    pub burst: u64,
     /// The period.
     pub per: Per,
     /// Sorted. Empty: all requests count together.
@@ -126,8 +159,13 @@ pub struct Limit {
     pub selector: Option<RequestSelector>,
     /// Audit mode: the limit refuses nothing, and counts what it would refuse.
     pub is_audited: bool,
+    /// Responses of the program get the rate limit headers, too.
+    pub(crate) has_headers: bool,
     pub(crate) partition: Partition,
     pub(crate) trusted_hops: u8,
+    overrides: HashMap<u64, Allotment, foldhash::fast::RandomState>,
+    /// The document gives the name.
+    is_named: bool,
     hasher: SipHasher13,
 }
 
@@ -150,24 +188,39 @@ impl Quota {
         let (mut limits, mut errors, mut warnings) = (Vec::<Arc<Limit>>::new(), Vec::new(), Vec::new());
         for (index, written) in spec.limits.iter().enumerate() {
             let mut reader = LimitReader { index, errors: &mut errors, warnings: &mut warnings };
-            let (requests, by) = (reader.requests(&written.requests), reader.attributes(written.by.as_ref()));
-            let limit = Limit {
+            let Allotment { requests, burst } =
+                reader.allotment("", &written.requests, written.burst.as_ref(), written.per);
+            let written_by = reader.attributes(written.by.as_ref());
+            let mut by = written_by.clone();
+            by.sort();
+            by.dedup();
+
+            let mut limit = Limit {
                 selector: reader.selector(&name.namespace, written),
                 name: written.name.clone().unwrap_or_else(|| describe(written, requests, &by)),
                 id: identify(body, &service, written, &by),
                 quota: format!("{}/{}", name.namespace, name.name),
                 requests,
+                burst,
                 per: written.per,
                 by,
                 is_audited: spec.mode == Mode::Audit,
                 partition: spec.partition,
                 trusted_hops: spec.trusted_hops,
+                has_headers: spec.headers == Headers::Always && spec.mode == Mode::Enforce,
+                overrides: HashMap::default(),
+                is_named: written.name.is_some(),
                 hasher: SipHasher13::new_with_key(&body.secret),
             };
+            limit.overrides = reader.overrides(&name.namespace, &limit, &written_by, &written.overrides);
             reader.check_unique(&limit, written, &limits);
             limits.push(Arc::new(limit));
         }
-        if errors.is_empty() { Ok(Self { service, limits, warnings }) } else { Err(errors) }
+
+        let has_plan = |limit: &Value| limit.get("overrides").or_else(|| limit.get("burst")).is_some();
+        let has_plans = body.spec.get("headers").is_some()
+            || body.spec["limits"].as_array().is_some_and(|limits| limits.iter().any(has_plan));
+        if errors.is_empty() { Ok(Self { service, limits, warnings, has_plans }) } else { Err(errors) }
     }
 }
 
@@ -175,6 +228,24 @@ impl Limit {
     /// Is it no rate?
     pub fn is_amount(&self) -> bool {
         self.per != Per::Second
+    }
+
+    /// What it allows a key.
+    #[inline]
+    pub(crate) fn allotment(&self, key: u64) -> Allotment {
+        self.overrides.get(&key).copied().unwrap_or(Allotment { requests: self.requests, burst: self.burst })
+    }
+
+    /// The number of requests that it allows a calling service, unless an override also depends on other values.
+    pub fn requests_of(&self, caller: &ServiceName) -> u64 {
+        if !self.is_by_caller() {
+            return self.requests;
+        }
+        self.allotment(self.key(|_| caller.path().as_bytes())).requests
+    }
+
+    pub(crate) fn has_override(&self, key: u64) -> bool {
+        self.overrides.contains_key(&key)
     }
 
     /// Does it count by the caller alone?
@@ -200,6 +271,32 @@ impl Limit {
         }
         key::of_values(self.hasher, self.by.iter().map(|attribute| (attribute, value(attribute))))
     }
+}
+
+/// For each limit of `after`, the position of the limit in `before` whose counts it keeps. A limit whose conditions have
+/// changed continues the one of its document with the same `per` and `by`, unless both have names and those differ.
+pub fn predecessors(before: &[Arc<Limit>], after: &[Arc<Limit>]) -> Vec<Option<usize>> {
+    fn counts_alike(old: &Limit, new: &Limit) -> bool {
+        old.quota == new.quota && old.hasher.keys() == new.hasher.keys() && old.per == new.per && old.by == new.by
+    }
+
+    let rules: [fn(&Limit, &Limit) -> bool; 3] = [
+        |old, new| old.id == new.id,
+        |old, new| counts_alike(old, new) && old.name == new.name,
+        |old, new| counts_alike(old, new) && !(old.is_named && new.is_named),
+    ];
+
+    let mut found = vec![None; after.len()];
+    let mut is_taken = vec![false; before.len()];
+    for continues in rules {
+        for (new, found) in after.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
+            *found = (0..before.len()).find(|index| !is_taken[*index] && continues(&before[*index], new));
+            if let Some(index) = *found {
+                is_taken[index] = true;
+            }
+        }
+    }
+    found
 }
 
 fn read_service(namespace: &str, name: &str) -> Result<ServiceName, Problem> {
@@ -265,16 +362,36 @@ impl LimitReader<'_> {
         self.errors.push(self.problem(key, cause, hint));
     }
 
-    fn requests(&mut self, value: &Value) -> u64 {
-        let requests = value.as_u64().filter(|requests| *requests <= MAX_REQUESTS);
-        if requests.is_none() {
+    fn number(&mut self, key: &str, value: &Value) -> u64 {
+        let number = value.as_u64().filter(|number| *number <= MAX_REQUESTS);
+        if number.is_none() {
             let text = shown(&value.as_str().map_or_else(|| value.to_string(), str::to_owned));
             let hint = "write digits only, such as 10000; for less than one a second, use per: minute";
-            self.error("requests", format!("{text} is no whole number from 0 to {MAX_REQUESTS}"), hint);
+            self.error(key, format!("{text} is no whole number from 0 to {MAX_REQUESTS}"), hint);
         }
-        requests.unwrap_or_default()
+        number.unwrap_or_default()
     }
 
+    /// `prefix`: the beginning of both keys.
+    fn allotment(&mut self, prefix: &str, requests: &Value, burst: Option<&Value>, per: Per) -> Allotment {
+        let requests = self.number(&format!("{prefix}requests"), requests);
+        let Some(burst) = burst else { return Allotment { requests, burst: requests } };
+
+        let key = format!("{prefix}burst");
+        let burst = self.number(&key, burst);
+        if per != Per::Second {
+            let cause = format!("all requests of a {per} may come at once, so only a limit per second has a burst");
+            self.error(&key, cause, "to spread them, add a second limit with per: second");
+        } else if burst < requests {
+            let cause = format!("{burst} is less than the {requests} requests of a second, which may come at once");
+            self.error(&key, cause, "a burst is the total, not an addition to requests");
+        } else if requests == 0 && burst > 0 {
+            self.error(&key, "a burst cannot refill at 0 requests a second", "remove it");
+        }
+        Allotment { requests, burst }
+    }
+
+    /// In the order of the document.
     fn attributes(&mut self, value: Option<&Value>) -> Vec<Attribute> {
         let entries = match value {
             None => return Vec::new(),
@@ -297,8 +414,6 @@ impl LimitReader<'_> {
             let cause = format!("only gateways send '{key}', so requests in the mesh do not count");
             self.warnings.push(self.problem("by", cause, format!("for a header, write \"header:{key}\"")));
         }
-        attributes.sort();
-        attributes.dedup();
         attributes
     }
 
@@ -324,130 +439,5 @@ impl LimitReader<'_> {
         } else if let Some(other) = earlier.iter().position(|other| other.name == limit.name) {
             self.error("name", format!("limits[{other}] has the same name"), "give each a name of its own");
         }
-    }
-}
-
-/// A wall clock that is set back by more than this was wrong, and the windows follow it.
-const MAX_IGNORED_SETBACK: Duration = Duration::from_hours(1);
-
-/// The period of a limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[allow(missing_docs)]
-pub enum Per {
-    /// A rate. All others are amounts, whose windows begin on the full unit in UTC.
-    Second,
-    Minute,
-    Hour,
-    Day,
-    Month,
-}
-
-impl Per {
-    /// The word in documents.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Second => "second",
-            Self::Minute => "minute",
-            Self::Hour => "hour",
-            Self::Day => "day",
-            Self::Month => "month",
-        }
-    }
-
-    /// Length of a window; that of a month is 31 days.
-    pub const fn seconds(self) -> u64 {
-        match self {
-            Self::Second => 1,
-            Self::Minute => 60,
-            Self::Hour => 3_600,
-            Self::Day => 86_400,
-            Self::Month => 31 * 86_400,
-        }
-    }
-
-    /// End of the window that contains `time`. Both are Unix seconds.
-    pub(crate) fn window_end(self, time: u64) -> u64 {
-        let next_month = || {
-            let date = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned(TimeZone::UTC).date();
-            let first = date.last_of_month().tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?;
-            first.timestamp().as_second().try_into().ok()
-        };
-        let month = (self == Self::Month).then(next_month).flatten();
-        month.unwrap_or_else(|| (time / self.seconds()).saturating_add(1).saturating_mul(self.seconds()))
-    }
-}
-
-impl fmt::Display for Per {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-/// Wall time that goes on when the host's clock is set back: no window opens twice, and none lasts longer.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct WindowClock {
-    at: Instant,
-    /// Since the Unix epoch.
-    time: Duration,
-}
-
-impl WindowClock {
-    pub(crate) const fn new(at: Instant, time: Duration) -> Self {
-        Self { at, time }
-    }
-
-    pub(crate) fn time(&self, now: Instant) -> Duration {
-        self.time + now.saturating_duration_since(self.at)
-    }
-
-    /// Follows a reading of the host's clock. Returns true if this clock went back.
-    pub(crate) fn observe(&mut self, now: Instant, wall: Duration) -> bool {
-        let own = self.time(now);
-        let was_wrong = own > wall + MAX_IGNORED_SETBACK;
-        if wall > own || was_wrong {
-            *self = Self::new(now, wall);
-        }
-        was_wrong
-    }
-
-    /// Goes on from the time of the previous process, if the host's clock was set back since.
-    pub(crate) fn resume(&mut self, saved: Duration) {
-        if saved <= self.time + MAX_IGNORED_SETBACK {
-            self.time = self.time.max(saved);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn windows_end_on_the_full_unit_in_utc() {
-        let seconds = |text: &str| format!("{text}Z").parse::<Timestamp>().unwrap().as_second().cast_unsigned();
-        for (per, time, end) in [
-            (Per::Minute, "2027-03-31T10:00:00", "2027-03-31T10:01:00"),
-            (Per::Hour, "2027-03-31T10:59:59", "2027-03-31T11:00:00"),
-            (Per::Day, "2027-03-31T23:59:59", "2027-04-01T00:00:00"),
-            (Per::Month, "2027-03-01T00:00:00", "2027-04-01T00:00:00"),
-            (Per::Month, "2027-03-31T23:59:59", "2027-04-01T00:00:00"),
-            (Per::Month, "2027-02-28T12:00:00", "2027-03-01T00:00:00"),
-            (Per::Month, "2028-02-28T12:00:00", "2028-03-01T00:00:00"),
-            (Per::Month, "2027-12-31T12:00:00", "2028-01-01T00:00:00"),
-        ] {
-            assert_eq!(per.window_end(seconds(time)), seconds(end), "{per} {time}");
-        }
-    }
-
-    #[test]
-    fn clock_ignores_a_small_setback_and_follows_a_large_one() {
-        let (start, seconds) = (Instant::now(), Duration::from_secs);
-        let mut clock = WindowClock::new(start, seconds(100_000));
-        assert!(!clock.observe(start + seconds(5), seconds(99_994)));
-        assert_eq!(clock.time(start + seconds(6)), seconds(100_006));
-        assert!(!clock.observe(start + seconds(6), seconds(900_000)));
-        assert!(clock.observe(start + seconds(7), seconds(100_007)));
-        assert_eq!(clock.time(start + seconds(8)), seconds(100_008));
     }
 }

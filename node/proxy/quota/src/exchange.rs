@@ -1,4 +1,7 @@
-//! The exchange of reports between the nodes that enforce a quota: who they are, what each gets, and when.
+//! The exchange of reports between the nodes that enforce a quota or keep its counts: what each gets, and when.
+
+mod circle;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,6 +12,8 @@ use prost::Message as _;
 use starling_proto::mesh::v1::{CounterReport, LimitReport, QuotaReport, QuotaReports};
 use starling_proto::{Generation, NodeId, ServiceName, ServicePatterns, labels};
 
+use self::circle::{Circle, Partner, Roles};
+use self::reports::due_counters;
 use crate::meter::{STEP, STEPS_PER_SECOND};
 use crate::registry::Quotas;
 use crate::service::State;
@@ -19,8 +24,6 @@ const MIN_ROUND_STEPS: u64 = 4;
 const MAX_MESSAGES_PER_SECOND: u64 = 200;
 /// Minimum number of steps between any two rounds: 0.1 s.
 const URGENT_STEPS: u64 = 2;
-/// A report ends with the first counter that exceeds this size, in bytes. Further counters take turns.
-const MAX_REPORT_BYTES: usize = 20 << 10;
 /// Maximum size of a message in bytes. Control connections accept 64 KiB.
 const MAX_MESSAGE_BYTES: usize = 60 << 10;
 /// Maximum number of messages to one member that wait for their acknowledgment.
@@ -57,7 +60,7 @@ labels! {
         Malformed = "malformed",
         /// The certificate of its sender does not name the service.
         NotAllowed = "not-allowed",
-        /// The table of counters has no room for a key.
+        /// The table of counters has no room for a count.
         TableFull = "table-full",
     }
 }
@@ -68,38 +71,15 @@ pub struct Exchange {
     quotas: Arc<Quotas>,
     members: BTreeMap<NodeId, Member>,
     routed: BTreeSet<ServiceName>,
-    /// The services that this node enforces.
-    groups: BTreeMap<ServiceName, Enforcers>,
+    /// Computed from `members` when they are needed.
+    roles: BTreeMap<ServiceName, Arc<Roles>>,
+    /// The services that this node enforces, or holds counts of.
+    circles: BTreeMap<ServiceName, Circle>,
     links: BTreeMap<NodeId, Link>,
     /// Number of ticks, and their value at the last rounds.
     ticks: u64,
     last_regular_round: u64,
     last_round: u64,
-}
-
-/// The other nodes that enforce the quotas of one service.
-#[derive(Debug, Default)]
-struct Enforcers {
-    peers: BTreeMap<NodeId, Peer>,
-    /// Members that were told that this node serves a gateway.
-    announced: BTreeMap<NodeId, Instant>,
-    /// Value of `State::version` for which the counts were requested.
-    version: u64,
-    last_report: Option<Instant>,
-}
-
-#[derive(Debug, Default)]
-struct Peer {
-    /// Time of its last report, unless it offers the service.
-    unlisted: Option<Instant>,
-    /// `None` while it is not reachable.
-    generation: Option<Generation>,
-    /// The next report requests its counts.
-    must_ask: bool,
-    /// The peer needs all counts, once those of `backlog` are sent.
-    must_tell: bool,
-    /// Limits and keys whose counts are still to be sent.
-    backlog: Vec<(u64, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -123,8 +103,17 @@ type Outbox = BTreeMap<NodeId, Vec<Bytes>>;
 impl Exchange {
     /// An exchange without members.
     pub fn new(quotas: Arc<Quotas>) -> Self {
-        let (members, groups, links) = Default::default();
-        Self { quotas, routed: BTreeSet::new(), members, groups, links, ticks: 0, last_regular_round: 0, last_round: 0 }
+        Self {
+            quotas,
+            members: BTreeMap::new(),
+            routed: BTreeSet::new(),
+            roles: BTreeMap::new(),
+            circles: BTreeMap::new(),
+            links: BTreeMap::new(),
+            ticks: 0,
+            last_regular_round: 0,
+            last_round: 0,
+        }
     }
 
     /// Sets the services that this node serves only as a backend of their routes. Older versions do not expect its reports.
@@ -136,11 +125,12 @@ impl Exchange {
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Member>) {
         self.links.retain(|node, _| members.contains_key(node));
         self.members = members;
+        self.roles.clear();
     }
 
-    /// Does this node enforce any quota?
-    pub fn is_enforcing(&self) -> bool {
-        !self.groups.is_empty()
+    /// Does this node enforce a quota, or have counts to send? If not, it needs no tick at each step.
+    pub fn is_active(&self) -> bool {
+        self.circles.values().any(|circle| circle.enforcing_since.is_some() || circle.has_news())
     }
 
     /// Begins the next step, and returns the messages to send. Call it at each [`Quotas::next_step`], and
@@ -152,35 +142,43 @@ impl Exchange {
             (self.links.len() as u64 * STEPS_PER_SECOND).div_ceil(MAX_MESSAGES_PER_SECOND).max(MIN_ROUND_STEPS);
         let may_send = self.ticks - self.last_round >= URGENT_STEPS;
         let is_regular = may_send && self.ticks - self.last_regular_round >= round_steps;
-        let (this, mut outbox, mut before) = (self.quotas.this(), Outbox::new(), std::mem::take(&mut self.groups));
+
+        let mut outbox = Outbox::new();
+        let mut before = std::mem::take(&mut self.circles);
         for (service, quota) in self.quotas.all() {
             let state = &mut *quota.lock();
             state.clock = clock;
             state.version += u64::from(went_back);
-            let offers = self.members.get(&this).is_some_and(|this| this.offers.contains(&service));
-            if !offers && !state.is_busy() {
-                (state.group.reachable, state.group.all) = (1, 1);
-                state.advance(now);
+            state.group.round_steps = round_steps;
+
+            let roles = self.roles.entry(service.clone()).or_insert_with(|| Roles::new(&service, &self.members).into());
+            let roles = Arc::clone(roles);
+            let mut circle = before.remove(&service).unwrap_or_default();
+            self.update_circle(&service, &roles, &mut circle, state, now);
+            state.advance(now);
+
+            let is_enforcing = circle.enforcing_since.is_some();
+            if !is_enforcing && circle.holders.is_empty() {
                 continue;
             }
-            let mut peers = before.remove(&service).unwrap_or_default();
-            self.update_peers(&service, &mut peers, state, now);
-            state.group.round_steps = round_steps;
-            state.advance(now);
-            if is_regular || (may_send && (state.is_urgent || peers.has_news())) {
-                let is_unlisted = !offers || self.routed.contains(&service);
+
+            if is_regular || (may_send && (state.is_urgent || circle.has_news())) {
+                let offers = roles.offering.contains(&self.quotas.this());
+                let is_unlisted = is_enforcing && (!offers || self.routed.contains(&service));
                 let header = QuotaReport { service: service.path().to_owned(), is_unlisted, ..QuotaReport::default() };
-                self.report(&header, &mut peers, state, is_regular, now, &mut outbox);
+                self.report(&header, &mut circle, state, is_regular, now, &mut outbox);
                 if !offers && state.serves_gateway() {
-                    self.announce(&service, &header, &mut peers, now, &mut outbox);
+                    self.announce(&service, &header, &mut circle, now, &mut outbox);
                 }
             }
-            self.groups.insert(service, peers);
+            self.circles.insert(service, circle);
         }
+
         if is_regular {
             self.last_regular_round = self.ticks;
-            let is_peer = |node: &NodeId| self.groups.values().any(|group| group.peers.contains_key(node));
-            self.links.retain(|node, link| link.in_flight > 0 || is_peer(node));
+            self.links.retain(|node, link| {
+                link.in_flight > 0 || self.circles.values_mut().any(|circle| circle.partner(*node).is_some())
+            });
         }
         if !outbox.is_empty() {
             self.last_round = self.ticks;
@@ -188,77 +186,155 @@ impl Exchange {
         self.pack(outbox, now)
     }
 
-    /// Finds the nodes that enforce the quota, and those that this one reaches.
-    fn update_peers(&self, service: &ServiceName, group: &mut Enforcers, state: &mut State, now: Instant) {
-        let this = self.quotas.this();
-        for (node, _) in self.members.iter().filter(|(node, member)| **node != this && member.offers.contains(service))
-        {
-            group.peers.entry(*node).or_default().unlisted = None;
-        }
-        let is_outdated = std::mem::replace(&mut group.version, state.version) != state.version;
-        let (mut lost, mut round_trip) = (Vec::new(), Duration::ZERO);
-        group.peers.retain(|node, peer| {
-            let (member, link) = (self.members.get(node), self.links.get(node));
-            let reachable = member.filter(|member| member.is_up && !link.is_some_and(|link| link.is_silent(now)));
-            let is_enforcing = |member: &Member| {
-                member.offers.contains(service) || peer.unlisted.is_some_and(|heard| now < heard + UNLISTED_TIMEOUT)
-            };
-            // A node that is down keeps its part, until it has left or has returned without the service.
-            let stays = member.is_some() && reachable.is_none_or(is_enforcing);
-            let generation = reachable.filter(|_| stays).map(|member| member.generation);
-            if generation.is_some() && (generation != peer.generation || is_outdated) {
-                (peer.must_ask, peer.must_tell) = (true, true);
-            }
-            if std::mem::replace(&mut peer.generation, generation).is_some_and(|before| generation != Some(before)) {
-                lost.push(*node);
-            }
-            round_trip =
-                round_trip.max(link.filter(|_| generation.is_some()).map_or(Duration::ZERO, |link| link.round_trip));
-            stays
-        });
-        if !lost.is_empty() {
-            state.limits.iter_mut().for_each(|counters| counters.forget_rates(&lost));
-        }
-        state.group.all = 1 + group.peers.len();
-        state.group.reachable = 1 + group.peers.values().filter(|peer| peer.generation.is_some()).count();
-        state.group.report_delay = (round_trip + 2 * STEP).min(MAX_REPORT_DELAY).as_secs_f64();
+    /// The member, if this node reaches it.
+    fn reachable(&self, node: NodeId, now: Instant) -> Option<&Member> {
+        let is_silent = self.links.get(&node).is_some_and(|link| link.is_silent(now));
+        self.members.get(&node).filter(|member| member.is_up && !is_silent)
     }
 
-    /// Adds the report that all peers get, and the counts that single ones need.
+    /// Finds the nodes that this one exchanges with, and tells `state` of them.
+    fn update_circle(
+        &self,
+        service: &ServiceName,
+        roles: &Roles,
+        circle: &mut Circle,
+        state: &mut State,
+        now: Instant,
+    ) {
+        let is_enforcing = roles.offering.contains(&self.quotas.this()) || state.is_busy();
+        let has_begun = is_enforcing && circle.enforcing_since.is_none();
+        let is_outdated = std::mem::replace(&mut circle.version, state.version) != state.version || has_begun;
+
+        let mut lost = Vec::new();
+        if is_enforcing {
+            circle.enforcing_since.get_or_insert(now);
+            lost = self.update_peers(service, roles, circle, is_outdated, now);
+        } else {
+            circle.enforcing_since = None;
+            circle.peers.clear();
+        }
+        self.update_holders(service, roles, circle, state, is_outdated, now);
+
+        if !lost.is_empty() {
+            state.limits.iter_mut().for_each(|counters| counters.forget_rates(&lost));
+            // The last counts of a lost node may not have reached them.
+            circle.holders.values_mut().for_each(|holder| holder.must_tell = true);
+        }
+
+        let reachable = || circle.peers.iter().filter(|(_, peer)| peer.is_reachable());
+        let round_trip = reachable().filter_map(|(node, _)| self.links.get(node)).map(|link| link.round_trip).max();
+        state.group.all = 1 + circle.peers.len();
+        state.group.reachable = 1 + reachable().count();
+        state.group.report_delay = (round_trip.unwrap_or_default() + 2 * STEP).min(MAX_REPORT_DELAY).as_secs_f64();
+        state.awaits_counts = circle.awaits_counts(now);
+    }
+
+    /// Finds the other nodes that enforce the quota. Returns those that this one has lost.
+    fn update_peers(
+        &self,
+        service: &ServiceName,
+        roles: &Roles,
+        circle: &mut Circle,
+        is_outdated: bool,
+        now: Instant,
+    ) -> Vec<NodeId> {
+        for node in roles.offering.iter().filter(|node| **node != self.quotas.this()) {
+            circle.peers.entry(*node).or_default().unlisted = None;
+        }
+
+        let mut lost = Vec::new();
+        circle.peers.retain(|node, peer| {
+            let reachable = self.reachable(*node, now);
+            let is_enforcing = |member: &Member| member.offers.contains(service) || was_heard(peer, now);
+            // A node that is down keeps its part, until it has left or has returned without the service.
+            let stays = self.members.contains_key(node) && reachable.is_none_or(is_enforcing);
+
+            let generation = reachable.filter(|_| stays).map(|member| member.generation);
+            if peer.follow(generation, is_outdated, now) {
+                lost.push(*node);
+            }
+            stays
+        });
+        lost
+    }
+
+    /// A node with a part in an amount exchanges counts with its keepers, and with those that offer the service.
+    fn update_holders(
+        &self,
+        service: &ServiceName,
+        roles: &Roles,
+        circle: &mut Circle,
+        state: &State,
+        is_outdated: bool,
+        now: Instant,
+    ) {
+        let this = self.quotas.this();
+        let needs_counts = circle.enforcing_since.is_some() || roles.keepers.contains(&this);
+        let takes_part = state.has_amounts() && self.may_run(this, service) && (needs_counts || state.has_counts());
+
+        let is_listed = |node: &NodeId| takes_part && (roles.keepers.contains(node) || roles.offering.contains(node));
+        for node in roles.keepers.iter().chain(&roles.offering).filter(|_| takes_part) {
+            if *node != this && !circle.peers.contains_key(node) {
+                circle.holders.entry(*node).or_default();
+            }
+        }
+
+        circle.holders.retain(|node, holder| {
+            let generation = self.reachable(*node, now).map(|member| member.generation);
+            holder.follow(generation, is_outdated, now);
+            if !needs_counts || !is_listed(node) {
+                holder.must_ask = false;
+                holder.asked = None;
+            }
+            !circle.peers.contains_key(node) && (is_listed(node) || was_heard(holder, now))
+        });
+    }
+
+    fn may_run(&self, node: NodeId, service: &ServiceName) -> bool {
+        self.members.get(&node).is_some_and(|member| member.may_run.matches(service))
+    }
+
+    /// Adds the report that all partners get, and the counts that single ones need.
     fn report(
         &self,
         header: &QuotaReport,
-        group: &mut Enforcers,
+        circle: &mut Circle,
         state: &mut State,
         is_regular: bool,
         now: Instant,
         outbox: &mut Outbox,
     ) {
         let report = due_counters(header, state, is_regular);
+        let has_counts = report.limits.iter().flat_map(|limit| &limit.counters).any(|one| !one.counts.is_empty());
         let needs_keep_alive =
-            header.is_unlisted && group.last_report.is_none_or(|last| now >= last + KEEP_ALIVE_INTERVAL);
+            header.is_unlisted && circle.last_report.is_none_or(|last| now >= last + KEEP_ALIVE_INTERVAL);
         let report = (!report.limits.is_empty() || needs_keep_alive).then(|| Bytes::from(report.encode_to_vec()));
         if report.is_some() {
-            group.last_report = Some(now);
+            circle.last_report = Some(now);
         }
-        let reachable: BTreeSet<NodeId> =
-            group.peers.keys().copied().filter(|node| group.is_reachable(*node)).collect();
-        for (node, peer) in
-            group.peers.iter_mut().filter(|(node, _)| self.members.get(node).is_some_and(|one| one.is_up))
-        {
-            if peer.generation.is_none() {
-                // Only a message shows that a silent member is reachable again.
-                if self.links.get(node).is_some_and(|link| link.in_flight == 0) && is_regular {
-                    outbox.entry(*node).or_default().push(header.encode_to_vec().into());
+
+        // Each reachable peer sends its own counts.
+        let reachable = circle.peers.iter().filter(|(_, peer)| peer.is_reachable());
+        let reachable: BTreeSet<NodeId> = reachable.map(|(node, _)| *node).collect();
+
+        let peers = circle.peers.iter_mut().map(|(node, peer)| (*node, peer, true));
+        let holders = circle.holders.iter_mut().map(|(node, holder)| (*node, holder, has_counts));
+        for (node, partner, gets_report) in peers.chain(holders) {
+            if partner.is_reachable() {
+                let counts = partner.next_counts(header, state, |of| of == node || !reachable.contains(&of));
+                for report in report.clone().filter(|_| gets_report).into_iter().chain(counts) {
+                    outbox.entry(node).or_default().push(report);
                 }
-                continue;
-            }
-            // Each reachable node sends its own counts.
-            let counts = peer.next_counts(header, state, |of| of == *node || !reachable.contains(&of));
-            for report in report.clone().into_iter().chain(counts) {
-                outbox.entry(*node).or_default().push(report);
+            } else if is_regular && self.may_probe(node) {
+                outbox.entry(node).or_default().push(header.encode_to_vec().into());
             }
         }
+    }
+
+    /// Only a message shows that a silent member is reachable again.
+    fn may_probe(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.is_up)
+            && self.links.get(&node).is_some_and(|link| link.in_flight == 0)
     }
 
     /// Nodes that only serve gateways are not in the catalog. Each tells all members that may be such a node.
@@ -266,21 +342,21 @@ impl Exchange {
         &self,
         service: &ServiceName,
         header: &QuotaReport,
-        group: &mut Enforcers,
+        circle: &mut Circle,
         now: Instant,
         outbox: &mut Outbox,
     ) {
         let is_up = |node: &NodeId| self.members.get(node).is_some_and(|member| member.is_up);
-        group.announced.retain(|node, at| now < *at + ANNOUNCE_INTERVAL && is_up(node));
+        circle.announced.retain(|node, at| now < *at + ANNOUNCE_INTERVAL && is_up(node));
         let is_new = |node: &NodeId| {
-            *node != self.quotas.this() && !group.peers.contains_key(node) && !group.announced.contains_key(node)
+            *node != self.quotas.this() && !circle.peers.contains_key(node) && !circle.announced.contains_key(node)
         };
         let members = self
             .members
             .iter()
             .filter(|(node, member)| member.is_up && is_new(node) && member.may_run.matches(service));
         for node in members.map(|(node, _)| *node).take(MAX_ANNOUNCEMENTS).collect::<Vec<_>>() {
-            group.announced.insert(node, now);
+            circle.announced.insert(node, now);
             outbox.entry(node).or_default().push(header.encode_to_vec().into());
         }
     }
@@ -321,9 +397,13 @@ impl Exchange {
 
     /// A count is sent only when it changes, so all are sent again.
     fn on_lost(&mut self, node: NodeId) {
-        for group in self.groups.values_mut() {
-            group.announced.remove(&node);
-            group.peers.entry(node).and_modify(|peer| peer.must_tell = true);
+        for circle in self.circles.values_mut() {
+            circle.announced.remove(&node);
+            circle.peers.entry(node).and_modify(|peer| peer.must_tell = true);
+            circle.holders.entry(node).and_modify(|holder| {
+                holder.must_tell = true;
+                holder.must_ask |= holder.asked.is_some();
+            });
         }
     }
 
@@ -342,19 +422,28 @@ impl Exchange {
         if !member.may_run.matches(&service) {
             return Err(RejectedReport::NotAllowed);
         }
-        let (Some(group), Some(quota)) = (self.groups.get_mut(&service), self.quotas.limited(&service)) else {
-            return Ok(());
-        };
-        if report.is_unlisted {
-            group.peers.entry(from).or_default().unlisted = Some(now);
+        let Some(quota) = self.quotas.limited(&service) else { return Ok(()) };
+
+        let circle = self.circles.entry(service).or_default();
+        let is_enforcing = circle.enforcing_since.is_some();
+        if report.is_unlisted && is_enforcing {
+            circle.peers.entry(from).or_default().unlisted = Some(now);
+        } else if report.wants_counts && !circle.peers.contains_key(&from) {
+            circle.holders.entry(from).or_default().unlisted = Some(now);
         }
-        group.peers.entry(from).and_modify(|peer| peer.must_tell |= report.wants_counts);
-        let (state, mut is_complete) = (&mut *quota.lock(), true);
+        if let Some(partner) = circle.partner(from) {
+            partner.must_tell |= report.wants_counts;
+            partner.asked.take_if(|_| report.ends_counts);
+        }
+
+        let state = &mut *quota.lock();
+        let mut is_complete = true;
         for LimitReport { limit, counters: reported } in report.limits {
             let Some(counters) = state.limits.iter_mut().find(|counters| counters.limit().id == limit) else {
                 continue;
             };
             for counter in reported {
+                let counter = CounterReport { demand: counter.demand.filter(|_| is_enforcing), ..counter };
                 is_complete &= counters.merge(from, report.sequence, counter, &state.group);
             }
         }
@@ -362,79 +451,7 @@ impl Exchange {
     }
 }
 
-impl Enforcers {
-    fn is_reachable(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.generation.is_some())
-    }
-
-    /// Does a peer wait for counts, or has this node none of its counts?
-    fn has_news(&self) -> bool {
-        self.peers.values().any(|peer| peer.generation.is_some() && (peer.must_ask || !peer.backlog.is_empty()))
-    }
-}
-
-impl Peer {
-    /// The request for its counts, and the next part of the counts that it needs: those of the nodes that `of` selects.
-    fn next_counts(&mut self, header: &QuotaReport, state: &State, of: impl Fn(NodeId) -> bool) -> Vec<Bytes> {
-        if self.backlog.is_empty() && std::mem::take(&mut self.must_tell) {
-            let keys = state.limits.iter().flat_map(|one| one.counted_keys().map(|key| (one.limit().id, key)));
-            self.backlog = keys.collect();
-        }
-        let wants_counts = std::mem::take(&mut self.must_ask);
-        let (mut report, mut full) = (ReportBuilder::new(QuotaReport { wants_counts, ..header.clone() }), Vec::new());
-        while full.is_empty()
-            && let Some((limit, key)) = self.backlog.pop()
-        {
-            let counters = state.limits.iter().filter(|counters| counters.limit().id == limit);
-            for part in counters.flat_map(|one| one.reported_counts(key, &of)) {
-                if !report.add(limit, part) {
-                    full.push(std::mem::replace(&mut report, ReportBuilder::new(header.clone())).report);
-                }
-            }
-        }
-        let rest = Some(report.report).filter(|report| report.wants_counts || !report.limits.is_empty());
-        full.into_iter().chain(rest).map(|report| report.encode_to_vec().into()).collect()
-    }
-}
-
-/// The counters that are due, largest change first.
-fn due_counters(header: &QuotaReport, state: &mut State, is_regular: bool) -> QuotaReport {
-    let mut due = Vec::new();
-    for (index, counters) in state.limits.iter().enumerate() {
-        due.extend(counters.due(is_regular, &state.group).map(|(priority, key)| (priority, index, key)));
-    }
-    due.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let mut report = ReportBuilder::new(QuotaReport { sequence: state.group.step, ..header.clone() });
-    for (_, index, key) in due {
-        let (limit, counter) = (state.limits[index].limit().id, state.limits[index].report(key, &state.group));
-        if counter.is_some_and(|counter| !report.add(limit, counter)) {
-            break;
-        }
-    }
-    state.is_urgent = false;
-    report.report
-}
-
-struct ReportBuilder {
-    report: QuotaReport,
-    size: usize,
-}
-
-impl ReportBuilder {
-    const fn new(report: QuotaReport) -> Self {
-        Self { report, size: 0 }
-    }
-
-    /// Returns whether there is room for another counter.
-    fn add(&mut self, limit: u64, counter: CounterReport) -> bool {
-        // With the tags and lengths around them.
-        self.size += counter.encoded_len() + 3;
-        if let Some(known) = self.report.limits.iter_mut().find(|known| known.limit == limit) {
-            known.counters.push(counter);
-        } else {
-            self.size += 13;
-            self.report.limits.push(LimitReport { limit, counters: vec![counter] });
-        }
-        self.size < MAX_REPORT_BYTES
-    }
+/// Has a node that the catalog does not list reported lately?
+fn was_heard(partner: &Partner, now: Instant) -> bool {
+    partner.unlisted.is_some_and(|heard| now < heard + UNLISTED_TIMEOUT)
 }

@@ -16,8 +16,8 @@ use starling_proto::path::comparable;
 
 /// Key of a limit without `by`.
 pub(crate) const ALL: u64 = 0;
-/// Key of all values that the table of counters has no room for.
-pub(crate) const OTHER: u64 = 1;
+/// Key under which earlier versions count all values that their table has no room for.
+const OTHER: u64 = 1;
 /// Key of the requests that have none of the attributes.
 pub(crate) const MISSING: u64 = 2;
 
@@ -25,7 +25,7 @@ const BUILT_IN: [&str; 4] = ["caller", "method", "path", "remote_address"];
 const MAX_NAME_BYTES: usize = 128;
 
 /// A property of requests. A limit has one counter for each of its values.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Attribute {
     /// The calling service, or else its node.
     Caller,
@@ -84,6 +84,11 @@ impl Attribute {
         }
     }
 
+    /// Would this value have a counter of its own?
+    pub(crate) fn accepts(&self, value: &str) -> bool {
+        !self.canonical(value.as_bytes()).is_empty()
+    }
+
     /// The canonical form of all spellings of a value. Empty if it is missing or invalid.
     fn canonical<'v>(&self, value: &'v [u8]) -> Cow<'v, [u8]> {
         let value = value.trim_ascii();
@@ -98,6 +103,7 @@ impl Attribute {
             Self::Header(name) if name == "authorization" => {
                 value.iter().position(u8::is_ascii_whitespace).map_or(value, |end| value[end..].trim_ascii()).into()
             }
+            Self::Header(name) if name == "host" => host(value).to_ascii_lowercase().into(),
             _ => value.into(),
         }
     }
@@ -107,6 +113,13 @@ impl fmt::Display for Attribute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", if matches!(self, Self::Header(_)) { "header:" } else { "" }, self.name())
     }
+}
+
+/// The host of an authority, without its port and a final dot.
+fn host(authority: &[u8]) -> &[u8] {
+    let digits = authority.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let host = authority[..authority.len() - digits].strip_suffix(b":").unwrap_or(authority);
+    host.strip_suffix(b".").unwrap_or(host)
 }
 
 /// An IPv4 address, or the /64 of an IPv6 address: a client can choose any address in it.

@@ -24,6 +24,10 @@ const MAX_GAIN: f64 = 3.0;
 const FULL_GAIN_DELAY: f64 = 0.2;
 /// Steps after which all nodes know a demand, however slow the network is: 0.7 s.
 const MAX_NEWS_STEPS: usize = 14;
+/// Steps after the delay of a report until the others' requests from before its arrival are known here, too.
+const REPLY_STEPS: usize = 4;
+/// Number of past steps that make a second with the current one.
+const PAST_STEPS: usize = 2 * HALF_SECOND - 1;
 /// Steps without a request after which the averages count as zero.
 const IDLE_STEPS: u64 = 8 * STEPS_PER_SECOND;
 
@@ -31,6 +35,12 @@ const IDLE_STEPS: u64 = 8 * STEPS_PER_SECOND;
 pub fn max_per_second(limit: u64, nodes: usize) -> f64 {
     let (limit, nodes) = (limit as f64, nodes as f64);
     (limit + 6.0 * (nodes * limit / 2.0).sqrt() + 2.0 * nodes).min(nodes * limit)
+}
+
+/// Maximum number of requests that `nodes` nodes admit of an amount: each rounds its share of the rest up.
+pub fn max_of_amount(amount: u64, nodes: usize) -> u64 {
+    let nodes = nodes as u64;
+    (amount + nodes.saturating_sub(1)).min(amount.saturating_mul(nodes))
 }
 
 /// A smaller demand is not reported: a twentieth of a node's equal share.
@@ -41,10 +51,17 @@ pub(crate) fn min_reported(limit: f64, nodes: f64) -> f64 {
 /// The requests that the nodes of one side may admit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Budget {
-    /// Requests per second.
-    Rate(f64),
-    /// The rest of an amount.
-    Amount(u64),
+    /// Requests per second, and further ones after a quiet time.
+    Rate {
+        limit: f64,
+        reserve: f64,
+    },
+    /// The rest of an amount, and the requests of this node that it has not reported.
+    Amount {
+        left: u64,
+        unreported: u64,
+    },
+    Unlimited,
 }
 
 /// The last report of another node.
@@ -53,6 +70,8 @@ pub(crate) struct Remote {
     pub(crate) node: NodeId,
     pub(crate) demand: f64,
     pub(crate) admitted: f64,
+    /// Its requests in the last second, refused ones included.
+    pub(crate) last_second: f64,
     /// Orders the reports of one node: they can overtake each other.
     pub(crate) sequence: u64,
     /// The step in which it arrived.
@@ -68,8 +87,8 @@ pub(crate) struct Meter {
     refused: f64,
     current: StepCounts,
     /// Requests and the reported demand of the last steps, the latest first.
-    past_arrived: [f32; HALF_SECOND],
-    past_admitted: [f32; 2 * HALF_SECOND - 1],
+    past_arrived: [f32; 2 * HALF_SECOND],
+    past_admitted: [f32; PAST_STEPS],
     past_reported: [f32; MAX_NEWS_STEPS],
     idle_steps: u64,
     remotes: Vec<Remote>,
@@ -78,10 +97,24 @@ pub(crate) struct Meter {
     credit: f64,
     /// Requests that may still be admitted in this step.
     allowance: u64,
+    /// Further requests of an amount that may be admitted in this step because they cannot wait.
+    margin: u64,
+    /// This node's part of the reserve for a burst, and what is used of it.
+    reserve: f64,
+    spent: f64,
+    /// The part of that use that each step gives back.
+    refill: f64,
     /// The demand has risen or fallen suddenly, and the others do not know it.
     has_jumped: bool,
     reported_demand: f64,
     reported_step: u64,
+}
+
+/// What an admitted request is taken from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Allowance,
+    Reserve,
 }
 
 #[derive(Debug, Default)]
@@ -98,22 +131,34 @@ impl Meter {
     }
 
     /// Counts a request as demand, and decides on it. `hits`: its weight; 0 only asks whether one would pass.
-    pub(crate) fn offer(&mut self, hits: u64) -> bool {
-        if hits == 0 {
-            return self.allowance > 0;
-        }
+    pub(crate) fn offer(&mut self, hits: u64, can_wait: bool) -> Option<Source> {
         self.current.arrived = self.current.arrived.saturating_add(hits);
+
+        let has_allowance = self.allowance > 0 || (!can_wait && self.margin > 0);
+        if (hits == 0 || self.take_credit()) && has_allowance {
+            return Some(Source::Allowance);
+        }
+        (self.spent + hits.max(1) as f64 <= self.reserve).then_some(Source::Reserve)
+    }
+
+    fn take_credit(&mut self) -> bool {
         self.credit += self.odds;
         let has_credit = self.credit >= 1.0;
         if has_credit {
             self.credit -= 1.0;
         }
-        has_credit && self.allowance > 0
+        has_credit
     }
 
-    pub(crate) const fn on_admitted(&mut self, hits: u64) {
-        self.current.admitted += hits;
-        self.allowance = self.allowance.saturating_sub(hits);
+    pub(crate) const fn on_admitted(&mut self, hits: u64, source: Source) {
+        self.current.admitted = self.current.admitted.saturating_add(hits);
+        match source {
+            Source::Allowance => {
+                self.margin = self.margin.saturating_sub(hits.saturating_sub(self.allowance));
+                self.allowance = self.allowance.saturating_sub(hits);
+            }
+            Source::Reserve => self.spent += hits as f64,
+        }
     }
 
     pub(crate) const fn on_refused(&mut self, hits: u64) {
@@ -125,6 +170,7 @@ impl Meter {
     pub(crate) fn advance(&mut self, steps: u64) {
         let StepCounts { arrived, admitted, refused } = std::mem::take(&mut self.current);
         self.idle_steps = if arrived == 0 { self.idle_steps.saturating_add(steps) } else { 0 };
+        self.spent = (self.spent - self.refill * steps as f64).max(0.0);
         let [arrived, admitted, refused] = [arrived, admitted, refused].map(|count| count as f64 / steps as f64);
         for _ in 0..steps.min(IDLE_STEPS) {
             push(&mut self.past_arrived, arrived as f32);
@@ -161,32 +207,71 @@ impl Meter {
 
     /// Computes odds and allowance of the current step. `nodes`: the number of nodes that share the budget.
     /// `report_delay`: the time until they have an urgent report, in seconds.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds down, and to zero")]
     pub(crate) fn plan(&mut self, budget: Budget, nodes: usize, report_delay: f64) {
-        let nodes = nodes as f64;
+        self.odds = 1.0;
+        self.reserve = 0.0;
+        self.refill = self.spent;
+        self.margin = 0;
+
+        match budget {
+            Budget::Rate { limit, reserve } => self.plan_rate(limit, reserve, nodes as f64, report_delay),
+            Budget::Amount { left, unreported } => self.plan_amount(left, unreported, nodes as f64, report_delay),
+            Budget::Unlimited => self.allowance = u64::MAX,
+        }
+    }
+
+    fn plan_rate(&mut self, limit: f64, reserve: f64, nodes: f64, report_delay: f64) {
         let (remote_demand, remote_admitted) = self.remote_rates();
-        // Each of the others has one of these reports.
-        let reports = &self.past_reported[..=((report_delay / STEP_SECONDS) as usize).min(MAX_NEWS_STEPS - 1)];
-        let known = f64::from(reports.iter().copied().fold(f32::MAX, f32::min));
-        let (wanted, demand, allowance) = match budget {
-            Budget::Rate(limit) => {
-                let known = known.max(self.demand.min(min_reported(limit, nodes)));
-                let all_known = known + remote_demand;
-                let share =
-                    if all_known > limit { limit * known / all_known } else { known + (limit - all_known) / nodes };
-                let allowance = with_margin(share).min(limit.ceil()) - sum(&self.past_admitted);
-                let gain = (FULL_GAIN_DELAY / report_delay * MAX_GAIN).clamp(1.0, MAX_GAIN);
-                let correction = (gain * (limit - self.admitted - remote_admitted)).min(limit);
-                (limit + correction, self.demand + remote_demand, allowance)
-            }
-            Budget::Amount(left) => {
-                let share = if known > 0.0 { known / (known + remote_demand) } else { 0.0 }.max(1.0 / nodes);
-                let (left, recent) = (left as f64, sum(&self.past_admitted[..HALF_SECOND - 1]));
-                (left, remote_demand * report_delay, (with_margin((left + recent) * share) - recent).min(left))
-            }
-        };
-        self.odds = if wanted >= demand { 1.0 } else { (wanted / demand).max(0.0) };
-        self.allowance = (allowance as u64).saturating_sub(self.current.admitted);
+        let known = self.known_demand(report_delay).max(self.demand.min(min_reported(limit, nodes)));
+        let all_known = known + remote_demand;
+        let share = if all_known > limit { limit * known / all_known } else { known + (limit - all_known) / nodes };
+        let allowance = with_margin(share).min(limit.ceil()) - sum(&self.past_admitted);
+        self.allowance = whole(allowance).saturating_sub(self.current.admitted);
+
+        let last_second = self.total_last_second();
+        let gain = (FULL_GAIN_DELAY / report_delay * MAX_GAIN).clamp(1.0, MAX_GAIN);
+        let wanted = limit + (gain * (limit - self.admitted - remote_admitted)).min(limit);
+        let demand = self.demand + remote_demand;
+        if last_second > limit && demand > wanted {
+            self.odds = (wanted / demand).max(0.0);
+        }
+
+        self.reserve = (reserve / nodes).ceil();
+        self.refill = (limit - last_second).max(0.0) / nodes * STEP_SECONDS;
+    }
+
+    /// The shares of all nodes add up to the rest: half of it is divided equally, and half by demand.
+    fn plan_amount(&mut self, left: u64, unreported: u64, nodes: f64, report_delay: f64) {
+        let known = self.known_demand(report_delay);
+        let (remote_demand, _) = self.remote_rates();
+        let all_known = known + remote_demand;
+        let part = if all_known > 0.0 { f64::midpoint(1.0 / nodes, known / all_known) } else { 1.0 / nodes };
+
+        // The others may have divided the rest without these requests.
+        let steps = (steps_of(report_delay) + REPLY_STEPS).min(PAST_STEPS);
+        let unknown = (sum(&self.past_admitted[..steps]) + self.current.admitted as f64).max(unreported as f64);
+
+        let share = (left as f64 + unknown) * part;
+        self.allowance = whole(share.ceil() - unknown).min(left);
+        if remote_demand * report_delay < left as f64 {
+            self.margin = whole(with_margin(share) - unknown).min(left).saturating_sub(self.allowance);
+        }
+    }
+
+    /// The demand that all others know at least: each of them has one of the reports of the last `report_delay`.
+    fn known_demand(&self, report_delay: f64) -> f64 {
+        let reports = &self.past_reported[..=steps_of(report_delay).min(MAX_NEWS_STEPS - 1)];
+        reports.iter().copied().fold(f32::MAX, f32::min).into()
+    }
+
+    /// Requests at this node in the last second, refused ones included.
+    pub(crate) fn last_second(&self) -> f64 {
+        sum(&self.past_arrived)
+    }
+
+    /// The same for all nodes. A batch looks like a rush until it ends, so only this shows that a rate is exceeded.
+    pub(crate) fn total_last_second(&self) -> f64 {
+        self.last_second() + self.remotes.iter().map(|remote| remote.last_second).sum::<f64>()
     }
 
     /// Demand and admitted requests of all other nodes.
@@ -240,15 +325,25 @@ impl Meter {
         (self.reported_demand, self.reported_step, self.has_jumped) = (demand, step, false);
     }
 
-    /// No node has had a request for some seconds.
+    /// No node has had a request for some seconds, and the reserve is full.
     pub(crate) const fn is_idle(&self) -> bool {
-        self.idle_steps >= IDLE_STEPS && self.remotes.is_empty()
+        self.idle_steps >= IDLE_STEPS && self.remotes.is_empty() && self.spent == 0.0
     }
 }
 
 /// A number of requests, and three standard deviations of random arrivals.
 fn with_margin(share: f64) -> f64 {
     (share + 3.0 * share.sqrt() + 2.0).floor()
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds down, and to zero")]
+fn whole(requests: f64) -> u64 {
+    requests as u64
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most a second")]
+fn steps_of(seconds: f64) -> usize {
+    (seconds / STEP_SECONDS) as usize
 }
 
 fn push<const N: usize>(latest_first: &mut [f32; N], value: f32) {

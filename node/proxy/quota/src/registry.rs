@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use prost::Message as _;
 use starling_documents::{DocumentName, Problem};
 use starling_proto::mesh::v1::{CounterReport, LimitReport, SavedQuotas};
 use starling_proto::{NodeId, ServiceName};
 
 use crate::counters::{Group, QuotaResult};
-use crate::document::{Limit, Quota, WindowClock};
+use crate::document::{Limit, Quota};
 use crate::meter::STEP;
 use crate::service::ServiceQuota;
+use crate::window::WindowClock;
 
 /// The quotas of all services.
 #[derive(Debug)]
@@ -47,6 +49,8 @@ pub struct LimitMetrics {
     pub used_ratio: f64,
     /// Number of keys.
     pub counters: usize,
+    /// Number of keys whose counts of this window were forgotten for lack of room.
+    pub forgotten: usize,
     /// The part of the limit that applies: less than 1 while too many nodes are unreachable.
     pub part: f64,
 }
@@ -158,21 +162,24 @@ impl Quotas {
         (*clock, went_back)
     }
 
-    /// The counts of all nodes, for [`Quotas::new`] after a restart.
-    pub fn save(&self, now: Instant) -> SavedQuotas {
-        let mut limits = Vec::new();
+    /// The time and the counts of all nodes, for [`Quotas::new`] after a restart. Joined, they are an encoded [`SavedQuotas`].
+    pub fn save(&self, now: Instant) -> [Vec<u8>; 2] {
+        let mut counts = Vec::new();
         for (_, quota) in self.all() {
-            limits.extend(quota.all_counts());
+            quota.encode_counts(&mut counts);
         }
+
         let inner = &mut *self.inner.lock();
         let time = inner.clock.time(now);
         inner.unassigned.retain(|_, counters| {
             counters.retain(|counter| counter.counts.iter().any(|count| count.window_end > time.as_secs()));
             !counters.is_empty()
         });
-        limits.extend(inner.unassigned.iter().map(|(limit, all)| LimitReport { limit: *limit, counters: all.clone() }));
-        limits.retain(|limit| !limit.counters.is_empty());
-        SavedQuotas { clock: time.as_millis().try_into().unwrap_or_default(), limits }
+        let limits = inner.unassigned.iter().map(|(limit, all)| LimitReport { limit: *limit, counters: all.clone() });
+        counts.extend(SavedQuotas { clock: 0, limits: limits.collect() }.encode_to_vec());
+
+        let clock = SavedQuotas { clock: time.as_millis().try_into().unwrap_or_default(), limits: Vec::new() };
+        [clock.encode_to_vec(), counts]
     }
 
     /// The counters of all limits.
@@ -184,6 +191,7 @@ impl Quotas {
                 results: QuotaResult::ALL.iter().map(|result| (*result, counters.result(*result))).collect(),
                 used_ratio: counters.used_ratio(),
                 counters: counters.len(),
+                forgotten: counters.forgotten(),
                 part: counters.part(),
             }));
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
@@ -14,7 +15,10 @@ use starling_policy::Caller;
 use starling_proto::mesh::v1::SavedQuotas;
 use starling_proto::{Generation, NodeId, ServiceName, SpiffeId};
 
-use crate::{Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, Refusal, Request, ServiceQuota, max_per_second};
+use crate::{
+    Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, Refusal, Request, ServiceQuota, max_of_amount,
+    max_per_second,
+};
 
 /// Resolution of the virtual time, in milliseconds. The steps of the nodes are not aligned.
 const TICK_MS: u64 = 10;
@@ -54,10 +58,13 @@ pub(crate) fn request(caller: &ServiceName) -> Request<'_> {
         node: &NODE,
         method: b"GET",
         target: b"/",
+        authority: b"orders.mesh",
         headers: &[],
         port: 80,
         routed_from: None,
         is_mirrored: false,
+        is_charged: false,
+        can_wait: false,
     }
 }
 
@@ -162,7 +169,7 @@ impl Mesh {
     }
 
     pub(crate) fn save(&self, number: usize) -> SavedQuotas {
-        self.nodes[number].quotas.save(self.now())
+        SavedQuotas::decode(&self.nodes[number].quotas.save(self.now()).concat()[..]).unwrap()
     }
 
     pub(crate) fn restart(&mut self, number: usize, saved: SavedQuotas) {
@@ -177,6 +184,29 @@ impl Mesh {
 
     pub(crate) fn send(&self, number: usize, request: &Request<'_>) -> Result<(), Refusal> {
         self.nodes[number].quota.check(request, self.now()).map(|admission| drop(admission.commit()))
+    }
+
+    /// Sends requests as proxies do: one that is undecided tries again at each step, for up to 2 s. `arrivals`: the tick and
+    /// the node of each. Returns the number that passed.
+    pub(crate) fn send_patiently(&mut self, request: &Request<'_>, arrivals: &[(usize, usize)]) -> usize {
+        let mut waiting = arrivals.to_vec();
+        let mut admitted = 0;
+
+        for tick in 0_usize.. {
+            waiting.retain(|(arrival, node)| {
+                let Some(waited) = tick.checked_sub(*arrival).filter(|waited: &usize| waited % 5 == 0) else {
+                    return true;
+                };
+                let result = self.send(*node, &Request { can_wait: waited < 2 * TICKS_PER_SECOND, ..*request });
+                admitted += usize::from(result.is_ok());
+                matches!(result, Err(Refusal::Undecided))
+            });
+            if waiting.is_empty() {
+                break;
+            }
+            self.tick();
+        }
+        admitted
     }
 
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
@@ -343,6 +373,7 @@ fn run(scenario: &str, mesh: &mut Mesh) -> Counts {
     match scenario {
         "skewed, 30 %" => mesh.load(60, skewed(0.3)),
         "skewed, 80 %" => mesh.load(60, skewed(0.8)),
+        "skewed, 105 %" => mesh.load(60, skewed(1.05)),
         "skewed, 200 %" => mesh.load(60, skewed(2.0)),
         "moving, 90 %" => mesh.load(60, moving(0.9)),
         "moving, 200 %" => mesh.load(60, moving(2.0)),
@@ -380,9 +411,10 @@ fn balanced(mesh: &mut Mesh, rate: f64) -> Counts {
     })
 }
 
-const SCENARIOS: [&str; 7] = [
+const SCENARIOS: [&str; 8] = [
     "skewed, 30 %",
     "skewed, 80 %",
+    "skewed, 105 %",
     "skewed, 200 %",
     "moving, 90 %",
     "moving, 200 %",
@@ -432,6 +464,15 @@ fn rate_of_200_nodes_keeps_its_bound() {
 }
 
 #[test]
+fn small_rate_is_hardly_exceeded_on_average() {
+    for (limit, load) in [(20, 1.1), (20, 1.5), (100, 1.05), (100, 1.2)] {
+        let mut mesh = Mesh::new(3, &json!([{ "requests": limit, "per": "second" }]));
+        let admitted = mesh.load(120, |_, _| f64::from(limit) * load / 3.0).admitted();
+        assert!(admitted * 100 <= 103 * 120 * limit, "{admitted} at {load} times {limit}");
+    }
+}
+
+#[test]
 fn load_balancer_below_the_limit_causes_few_refusals() {
     let spec = json!({ "service": "orders", "limits": [{ "requests": 1_000, "per": "second" }] });
     let counts = balanced(&mut lossy_mesh(5, FAST, spec, 1), 0.8 * LIMIT);
@@ -456,21 +497,58 @@ fn sides_of_a_partition_get_their_parts() {
     }
 }
 
+/// Random arrivals of `requests` requests within `ticks`, at some of the nodes.
+fn scattered(mesh: &mut Mesh, requests: usize, ticks: usize) -> Vec<(usize, usize)> {
+    let nodes = mesh.nodes.len();
+    let busy = mesh.rng.random_range(1..=nodes);
+
+    // The other nodes join at the end, when the busy ones expect to have the rest to themselves.
+    let mut arrival = |number: usize| {
+        let node = mesh.rng.random_range(..if number < requests / 2 { busy } else { nodes });
+        (number * ticks / requests + mesh.rng.random_range(..5_usize), node)
+    };
+    (0..requests).map(&mut arrival).collect()
+}
+
 #[test]
-fn amount_is_used_up_and_hardly_exceeded() {
+fn amount_keeps_its_bound_and_is_used_up() {
+    let caller = "web.shop".parse().unwrap();
     let mut missed = Vec::new();
-    let cases = [("skewed, 200 %", 20_000, 100), ("moving, 200 %", 20_000, 100), ("rush to 1000 %", 20_000, 100)];
-    for (scenario, amount, max_excess) in cases.into_iter().chain([("rush to 1000 %", 500, 400)]) {
+
+    for seed in 0..240 {
+        let nodes = [2, 4, 5, 12][seed % 4];
+        let amount = [1, 10, 37, 100, 1_000][seed / 4 % 5];
+        let ticks = [1, 30, 300][seed / 20 % 3];
+        let delay = [FAST, 20..=100][seed / 60 % 2].clone();
+        let requests = [amount, 6 * amount][seed / 120];
+
+        let spec = json!({ "service": "orders", "limits": [{ "requests": amount, "per": "day" }] });
+        let mut mesh = Mesh::with_spec(nodes, spec, seed as u64);
+        mesh.delay = delay.clone();
+        mesh.wait(2.0);
+
+        let arrivals = scattered(&mut mesh, requests, ticks);
+        let admitted = mesh.send_patiently(&request(&caller), &arrivals);
+        // With many nodes, the last requests of a large rush stop waiting before the shares have reached them.
+        let least = if nodes > 5 { amount - amount * 3 / 100 } else { amount };
+        if !(least as u64..=max_of_amount(amount as u64, nodes)).contains(&(admitted as u64)) {
+            missed.push(format!("{nodes} nodes, {delay:?} ms, {requests} in {ticks} ticks: {admitted} of {amount}"));
+        }
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+#[test]
+fn large_amount_is_used_up_and_hardly_exceeded_by_requests_that_cannot_wait() {
+    let mut missed = Vec::new();
+    for scenario in ["skewed, 200 %", "moving, 200 %", "rush to 1000 %"] {
         for (nodes, delay) in [(5, SLOW), (20, SLOW), (5, FAST), (20, FAST)] {
-            let limits = json!([{ "requests": amount, "per": "day" }]);
-            let admitted = run(
-                scenario,
-                &mut lossy_mesh(nodes, delay.clone(), json!({ "service": "orders", "limits": limits }), 1),
-            )
-            .admitted();
-            let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted} of {amount}");
+            let spec = json!({ "service": "orders", "limits": [{ "requests": 20_000, "per": "day" }] });
+            let admitted = run(scenario, &mut lossy_mesh(nodes, delay.clone(), spec, 1)).admitted();
+
+            let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted}");
             println!("{line}");
-            missed.extend((!(amount..=amount + max_excess).contains(&admitted)).then_some(line));
+            missed.extend((!(20_000..=20_100).contains(&admitted)).then_some(line));
         }
     }
     assert!(missed.is_empty(), "{missed:#?}");

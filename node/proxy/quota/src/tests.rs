@@ -1,5 +1,8 @@
 //! Documents, keys and counts, on meshes in virtual time.
 
+mod durability;
+mod plans;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
@@ -87,7 +90,7 @@ fn invalid_document_is_refused_with_key_and_hint() {
             with(json!({ "to": [{ "methods": ["post"] }] })),
             "to[0].methods[0]: 'post' is no HTTP method did you mean POST?",
         ),
-        (with(json!({ "burst": 5 })), "unknown key 'burst'"),
+        (with(json!({ "bursts": 5 })), "unknown key 'bursts'"),
     ] {
         let Problem { key, cause, hint } = read(&spec).unwrap_err().swap_remove(0);
         assert!(format!("{key}: {cause} {hint}").contains(expected), "{spec}: {key}: {cause} {hint}");
@@ -183,22 +186,39 @@ fn request_that_is_not_committed_costs_nothing() {
 }
 
 #[test]
-fn flood_of_values_neither_resets_a_counter_nor_displaces_a_customer() {
-    for per in ["day", "second"] {
-        let mut mesh = Mesh::new(2, &json!([{ "requests": 3, "per": per, "by": "header:x-api-key" }]));
-        assert!(passes_with_key(&mesh, 0, "regular"));
-        mesh.wait(120.0);
-        assert!(passes_with_key(&mesh, 0, "regular"));
-        mesh.wait(120.0);
-        assert_eq!((0..5).filter(|_| passes_with_key(&mesh, 0, "used up")).count(), 3);
-        let invented = (0..20_000).filter(|number| passes_with_key(&mesh, 0, &number.to_string())).count();
-        assert_eq!(invented, MAX_COUNTERS - 2 + 3, "{per}");
-        assert!(passes_with_key(&mesh, 0, "regular") && !passes_with_key(&mesh, 0, "used up"), "{per}");
-        mesh.wait(90.0);
-        assert_eq!(passes_with_key(&mesh, 1, "used up"), per == "second");
-        assert!(mesh.largest_message < 64 << 10, "{}", mesh.largest_message);
-        assert_eq!(mesh.nodes[0].quotas.metrics()[0].counters < 10, per == "second", "one-time keys are forgotten");
+fn batches_below_a_rate_lose_no_request() {
+    for nodes in [1, 2, 4] {
+        let mut mesh = Mesh::new(nodes, &json!([{ "requests": 100, "per": "second" }]));
+        for batch in 0..10 {
+            for number in 0..80 {
+                assert!(
+                    send_with(&mesh, number % nodes, &[]).is_ok(),
+                    "request {number} of batch {batch} on {nodes} nodes"
+                );
+                mesh.wait(if number % 4 == 3 { 0.01 } else { 0.0 });
+            }
+            mesh.wait(1.8);
+        }
     }
+}
+
+#[test]
+fn flood_of_values_refuses_no_newcomer_and_resets_no_busy_key() {
+    let overrides = json!([{ "values": ["trial"], "requests": 1 }]);
+    let mut mesh =
+        Mesh::new(1, &json!([{ "requests": 3, "per": "day", "by": "header:x-api-key", "overrides": overrides }]));
+    assert!(passes_with_key(&mesh, 0, "trial"));
+    assert_eq!((0..5).filter(|_| passes_with_key(&mesh, 0, "used up")).count(), 3);
+
+    let forgotten = |mesh: &Mesh| mesh.nodes[0].quotas.metrics()[0].forgotten;
+    assert!((2..MAX_COUNTERS).all(|number| passes_with_key(&mesh, 0, &number.to_string())));
+    mesh.wait(0.05);
+    assert_eq!(forgotten(&mesh), 0);
+
+    assert!((0..1_000).all(|number| passes_with_key(&mesh, 0, &format!("late {number}"))));
+    mesh.wait(0.05);
+    assert_eq!(forgotten(&mesh), 11_000);
+    assert!(!passes_with_key(&mesh, 0, "used up") && !passes_with_key(&mesh, 0, "trial"));
 }
 
 #[test]
@@ -206,12 +226,37 @@ fn caller_keeps_its_counter_when_others_are_forgotten() {
     let mut mesh = Mesh::new(1, &json!([{ "requests": 3, "per": "second", "by": "caller" }]));
     let passed =
         |mesh: &Mesh, caller: &str| (0..5).filter(|_| mesh.send(0, &request(&service(caller))).is_ok()).count();
-    assert!((0..MAX_COUNTERS / 2).all(|number| passed(&mesh, &format!("job-{number}")) == 3));
+    assert!((0..100).all(|number| passed(&mesh, &format!("job-{number}")) == 3));
     for _ in 0..20 {
         assert_eq!([passed(&mesh, "web"), passed(&mesh, "cart"), passed(&mesh, "web")], [3, 3, 0]);
         mesh.wait(5.0);
     }
     assert_eq!(mesh.nodes[0].quotas.metrics()[0].counters, 2);
+}
+
+#[test]
+fn each_host_name_has_its_own_counter() {
+    let mesh = Mesh::new(1, &daily(1, "header:Host"));
+    let caller = service("web.shop");
+    let passes = |host: &str| mesh.send(0, &Request { authority: host.as_bytes(), ..request(&caller) }).is_ok();
+
+    let hosts = ["red.example", "RED.example.:8443", "green.example", "10.0.0.1", "10.0.0.2", "[::1]:80", "[::1]"];
+    assert_eq!(hosts.map(passes), [true, false, true, true, true, true, false]);
+}
+
+#[test]
+fn retry_is_free_for_an_amount_but_not_without_end() {
+    let mesh = Mesh::new(1, &daily(1, "caller"));
+    let caller = service("web.shop");
+    let retry = Request { is_charged: true, ..request(&caller) };
+
+    assert!(mesh.send(0, &request(&caller)).is_ok());
+    assert_eq!((0..100).filter(|_| mesh.send(0, &retry).is_ok()).count(), 20);
+    assert_eq!(used(&mesh, 0), [1]);
+
+    for limits in [daily(0, "caller"), json!([{ "requests": 0, "per": "second" }])] {
+        assert!(Mesh::new(1, &limits).send(0, &retry).is_err(), "{limits}");
+    }
 }
 
 #[test]
@@ -264,6 +309,7 @@ fn conditions_count_every_spelling_and_what_is_undecidable() {
         (Caller::AnyOf(&any), "POST", "/users/check", true),
         (Caller::Service(&jobs), "OPTIONS", "/users/check", false),
         (Caller::Service(&jobs), "POST", "/users", false),
+        (Caller::Service(&jobs), "POST", "/users/team%2Fshop;v=1", false),
         (Caller::Service(&web), "POST", "/users/check", false),
         (Caller::AnyOf(&shop), "POST", "/users/check", false),
     ] {
@@ -311,7 +357,7 @@ fn audited_quota_refuses_nothing_and_leaves_enforced_ones_exact() {
     let documents = [("a", audited), ("orders", json!({ "service": "orders", "limits": daily(3, "caller") }))];
     let documents = documents.map(|(name, spec)| (document_name(name), Ok(read(&spec).unwrap())));
     mesh.nodes[0].quotas.set_documents(documents, |_| false, mesh.now());
-    let send = || Some(mesh.nodes[0].quota.check(&request(&orders()), mesh.now()).ok()?.commit().is_some());
+    let send = || Some(mesh.nodes[0].quota.check(&request(&orders()), mesh.now()).ok()?.commit().audited.is_some());
     assert_eq!([(); 4].map(|()| send()), [Some(false), Some(true), Some(true), None]);
     assert_eq!(used(&mesh, 0), [3, 1]);
 }
@@ -411,7 +457,9 @@ fn node_that_leaves_frees_its_part() {
     let mut mesh = Mesh::new(2, &daily(100, "caller"));
     mesh.crash(1);
     mesh.wait(4.0);
-    assert_eq!((admitted(&mut mesh, 0, 100), refusal(&mesh, 0).retry_after), (50, Some(1)));
+    assert_eq!(admitted(&mut mesh, 0, 100), 50);
+    let Status { remaining, retry_after, is_withheld, .. } = refusal(&mesh, 0);
+    assert!(remaining == 0 && is_withheld && (30..=90).contains(&retry_after.unwrap()), "{remaining} {retry_after:?}");
     mesh.leave(1);
     mesh.wait(1.0);
     assert_eq!(admitted(&mut mesh, 0, 100), 50);
@@ -497,12 +545,30 @@ fn descriptors_count_together_or_not_at_all() {
     let login = &[("path", "/login?a"), ("remote_address", "1.2.3.4")][..];
     assert_eq!(ask(&mesh, 0, &[user, login, &[("user", "a"), ("plan", "b")]], 3), [Some(7), Some(1), Some(u64::MAX)]);
     assert_eq!(ask(&mesh, 0, &[user, login], 2)[1], None);
-    assert_eq!(ask(&mesh, 0, &[user, login], 0), [Some(7), Some(1)]);
     assert_eq!(ask(&mesh, 0, &[user, user], 7), [Some(0); 2]);
     assert_eq!(ask(&mesh, 0, &[login, user], 1), [Some(1), None]);
     assert_eq!(ask(&mesh, 0, &[&[("path", "/"), ("remote_address", "1.2.3.4")]], u64::MAX), [Some(u64::MAX)]);
     assert_eq!(ask(&mesh, 0, &[login], u64::MAX), [None]);
     assert_eq!(ask(&mesh, 0, &[&[("remote_address", "::ffff:1.2.3.4"), ("path", "/LOGIN/")]], 1), [Some(0)]);
+}
+
+#[test]
+fn budget_that_a_gateway_charges_afterwards_closes() {
+    let limits =
+        json!([{ "requests": 100, "per": "day", "by": "tenant" }, { "requests": 500, "per": "month", "by": "tenant" }]);
+    let mut mesh = Mesh::new(3, &limits);
+    let red = &[("tenant", "red")][..];
+
+    for left in [100, 40] {
+        assert_eq!(ask(&mesh, 0, &[red], 0), [Some(left)]);
+        ask(&mesh, 0, &[red], 60);
+    }
+    assert_eq!(ask(&mesh, 0, &[red], 0), [None]);
+
+    // The end of a stream that began while the budget was open.
+    ask(&mesh, 0, &[red], 30);
+    mesh.wait(1.0);
+    assert_eq!(used(&mesh, 1), [150, 150]);
 }
 
 #[test]

@@ -182,13 +182,13 @@ fn exchange_failure(inbound: &InboundRequest, source: ExchangeError) -> Failure 
 }
 
 fn hop_head<'h>(
-    inbound: &InboundRequest,
+    inbound: &'h InboundRequest,
     head: &'h ResponseHead,
     no_body: bool,
 ) -> HopHead<impl Iterator<Item = (&'h [u8], &'h [u8])>> {
     HopHead {
         status: head.status.as_u16(),
-        headers: head.lines(),
+        headers: head.lines().chain(inbound.rate_limit_headers.beside(|| head.lines())),
         no_body,
         content_length: head.content_length,
         load: inbound.load(),

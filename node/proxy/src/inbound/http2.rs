@@ -229,9 +229,10 @@ async fn forward_response(
     let forwarded = ForwardedHeaders::new(&parts.headers);
     let content_length = headers::content_length(&parts.headers);
     let has_unknown_length = content_length.is_none();
+    let lines = || forwarded.lines(|name| *name == header::CONTENT_LENGTH);
     let head = HopHead {
         status: parts.status.as_u16(),
-        headers: forwarded.lines(|name| *name == header::CONTENT_LENGTH),
+        headers: lines().chain(inbound.rate_limit_headers.beside(lines)),
         no_body,
         content_length,
         load: inbound.load(),

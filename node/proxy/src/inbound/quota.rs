@@ -1,27 +1,30 @@
-//! The quotas of the serving service, of its siblings and of a route's parent, and the response to a request that they refuse.
+//! The quotas of the serving service, of its siblings and of a route's parent, and what responses say about them.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderValue};
+use starling_balancing::Deadline;
 use starling_connection::SendHalf;
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_policy::Caller;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, ServiceName};
-use starling_quota::{Admission, Refusal, Request, ServiceQuota, Status};
+use starling_quota::{Admission, Receipt, Refusal, Request, STEP, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
 
 use crate::inbound::authorization::ParentCall;
 use crate::inbound::local_endpoint::SiblingQuota;
 use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 
-const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
-const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
-const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
+const NUMBERS: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
 /// The headers of a refusal that scripts in a browser may read.
 const EXPOSED: &str = "retry-after, starling-error, x-ratelimit-limit, x-ratelimit-remaining, x-ratelimit-reset";
+
+/// The longest time that a request waits for the reports of other nodes, and at most half of its own time.
+const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Why a request does not go to the application.
 pub(super) enum NotAdmitted {
@@ -40,15 +43,36 @@ impl From<NotAdmitted> for Failure {
 
 /// Applies the quota, and then the concurrency limit `next`. A request counts only if both admit it.
 #[inline]
-pub(super) fn admit<T>(
+pub(super) async fn admit<T>(
     inbound: &InboundRequest,
     observer: &mut RequestObserver,
-    next: impl FnOnce() -> Result<T, Failure>,
+    next: impl Fn() -> Result<T, Failure>,
 ) -> Result<T, NotAdmitted> {
     if !inbound.endpoint.has_limits() && inbound.parent_call.is_none() {
         return next().map_err(NotAdmitted::Failed);
     }
-    admit_within_quotas(inbound, observer, next)
+    if let Some(decision) = decide(inbound, observer, &next, inbound.started, true).transpose() {
+        return decision;
+    }
+    Box::pin(wait_for_decision(inbound, observer, &next)).await
+}
+
+/// Near the end of an amount, a node may have used its share while others have requests left.
+async fn wait_for_decision<T>(
+    inbound: &InboundRequest,
+    observer: &mut RequestObserver,
+    next: &impl Fn() -> Result<T, Failure>,
+) -> Result<T, NotAdmitted> {
+    let time_left = Deadline::from_hop(inbound.head.deadline_ms, inbound.started).remaining(inbound.started);
+    let until = inbound.started + MAX_WAIT.min(time_left / 2);
+
+    loop {
+        tokio::time::sleep(STEP).await;
+        let now = Instant::now();
+        if let Some(decision) = decide(inbound, observer, next, now, now < until).transpose() {
+            return decision;
+        }
+    }
 }
 
 /// A quota, with the request as its service was called.
@@ -59,12 +83,15 @@ struct Charge<'c> {
     port: u16,
 }
 
+/// `None`: the request has to wait.
 #[inline(never)]
-fn admit_within_quotas<T>(
+fn decide<T>(
     inbound: &InboundRequest,
     observer: &mut RequestObserver,
-    next: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, NotAdmitted> {
+    next: &impl Fn() -> Result<T, Failure>,
+    now: Instant,
+    can_wait: bool,
+) -> Result<Option<T>, NotAdmitted> {
     let InboundRequest { endpoint, head, .. } = inbound;
     let own = endpoint.quota().map(|quota| Charge {
         service: &endpoint.service,
@@ -90,13 +117,55 @@ fn admit_within_quotas<T>(
     charges.sort_by_key(|charge| charge.service);
     charges.dedup_by_key(|charge| charge.service);
 
-    let admissions: Vec<_> = charges.iter().map(|charge| check(charge, inbound, observer)).collect::<Result<_, _>>()?;
+    let admissions: Result<Vec<_>, _> = charges.iter().map(|charge| check(charge, inbound, now, can_wait)).collect();
+    let admissions = match admissions {
+        Ok(admissions) => admissions,
+        Err(Refusal::Undecided) => return Ok(None),
+        Err(Refusal::OverLimit(status)) => {
+            observer.on_policy(format!("Quota {}: {}", status.limit.quota, status.limit.name).into());
+            return Err(NotAdmitted::OverQuota(Box::new(status)));
+        }
+        Err(Refusal::RepeatedHeader(name)) => {
+            let failure = Failure::new(ErrorCode::BadRequest, format!("the header {name} has several values"));
+            return Err(NotAdmitted::Failed(failure));
+        }
+    };
     let admitted = next().map_err(NotAdmitted::Failed)?;
 
-    for limit in admissions.into_iter().filter_map(Admission::commit) {
-        observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
+    let mut tightest: Option<Status> = None;
+    for Receipt { audited, status } in admissions.into_iter().map(Admission::commit) {
+        if let Some(limit) = audited {
+            observer.on_policy(Arc::from(format!("would be refused: Quota {}: {}", limit.quota, limit.name)));
+        }
+        tightest = tightest.into_iter().chain(status).min_by_key(|status| status.remaining);
     }
-    Ok(admitted)
+    if let Some(status) = tightest {
+        let _ = inbound.rate_limit_headers.0.set(Box::new(numbers(&status).map(HeaderValue::from)));
+    }
+    Ok(Some(admitted))
+}
+
+/// The values of [`NUMBERS`].
+const fn numbers(status: &Status) -> [u64; 3] {
+    [status.requests, status.remaining, status.resets_in]
+}
+
+/// The headers for the response to an admitted request, if its quota asks for them.
+#[derive(Default)]
+pub(crate) struct RateLimitHeaders(OnceLock<Box<[HeaderValue; 3]>>);
+
+impl RateLimitHeaders {
+    /// The lines to add to those of the program. There are none if it sends such headers itself.
+    #[inline]
+    pub(super) fn beside<'h, L: Iterator<Item = (&'h [u8], &'h [u8])>>(
+        &'h self,
+        lines: impl FnOnce() -> L,
+    ) -> impl Iterator<Item = (&'h [u8], &'h [u8])> {
+        let is_one = |name: &[u8]| NUMBERS.iter().any(|one| name.eq_ignore_ascii_case(one.as_bytes()));
+        let values = self.0.get().filter(|_| !lines().any(|(name, _)| is_one(name)));
+        let values = values.map_or(&[][..], |values| &values[..]);
+        NUMBERS.iter().zip(values).map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+    }
 }
 
 /// A service with an enforced quota of its own inherits none, and the copies for a mirror never count.
@@ -121,8 +190,9 @@ fn parent_charge(inbound: &InboundRequest) -> Option<Charge<'_>> {
 fn check<'c>(
     charge: &Charge<'c>,
     inbound: &InboundRequest,
-    observer: &mut RequestObserver,
-) -> Result<Admission<'c>, NotAdmitted> {
+    now: Instant,
+    can_wait: bool,
+) -> Result<Admission<'c>, Refusal> {
     let head = &inbound.head;
     // A stream of bytes contains any request, whatever its head says.
     let is_http = !matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
@@ -132,26 +202,26 @@ fn check<'c>(
         node: &inbound.peer.spiffe,
         method: if is_http { &head.method } else { &[] },
         target: if is_http { charge.target } else { &[] },
+        authority: if is_http { &head.authority } else { &[] },
         headers: if is_http { &head.headers } else { &[] },
         port: charge.port,
         routed_from: within_service.map(|call| call.port),
         is_mirrored: is_http && head.mirrored,
+        is_charged: head.charged,
+        can_wait,
     };
 
-    charge.quota.check(&request, inbound.started).map_err(|refusal| match refusal {
-        Refusal::OverLimit(status) => {
-            observer.on_policy(format!("Quota {}: {}", status.limit.quota, status.limit.name).into());
-            NotAdmitted::OverQuota(Box::new(status))
-        }
-        Refusal::RepeatedHeader(name) => {
-            NotAdmitted::Failed(Failure::new(ErrorCode::BadRequest, format!("the header {name} has several values")))
-        }
-    })
+    charge.quota.check(&request, now)
 }
 
 /// The text names no service and no document: clients outside the mesh get it, too.
-fn failure(Status { limit, resets_in, retry_after, .. }: &Status) -> Failure {
-    let detail = format!("the limit of {} per {} is reached; it resets in {resets_in} s", limit.requests, limit.per);
+fn failure(Status { limit, requests, resets_in, retry_after, is_withheld, .. }: &Status) -> Failure {
+    let per = limit.per;
+    let detail = if *is_withheld {
+        format!("the rest of the limit of {requests} per {per} is withheld while some servers are unreachable")
+    } else {
+        format!("the limit of {requests} per {per} is reached; it resets in {resets_in} s")
+    };
     let retry_after = retry_after.map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX));
     Failure { retry_after, ..Failure::new(ErrorCode::Quota, detail) }
 }
@@ -173,10 +243,10 @@ pub(super) async fn respond(
     let (failure, format) = (failure(&status), ErrorFormat::from_head(&inbound.head));
     observer.fail(failure.code, &failure);
     let (mut response, body) = error_response::to_response(&failure, "", format).into_parts();
-    let numbers = [(LIMIT, status.limit.requests), (REMAINING, status.remaining), (RESET, status.resets_in)];
-    for (name, number) in numbers.into_iter().chain(status.retry_after.map(|seconds| (header::RETRY_AFTER, seconds))) {
+    for (name, number) in NUMBERS.into_iter().zip(numbers(&status)) {
         response.headers.insert(name, number.into());
     }
+    response.headers.extend(status.retry_after.map(|seconds| (header::RETRY_AFTER, HeaderValue::from(seconds))));
     allow_origin(&inbound.head, &mut response.headers);
     let head = v1::ResponseHead {
         status: response.status.as_u16().into(),

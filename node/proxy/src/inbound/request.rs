@@ -23,6 +23,7 @@ use crate::inbound::http1_client::Exchange;
 use crate::inbound::http2_client::Lease;
 use crate::inbound::http2_sharing::Sharing;
 use crate::inbound::local_endpoint::{InFlight, LocalEndpoint};
+use crate::inbound::quota::RateLimitHeaders;
 
 /// Response size above which the request stays active until the client's node has received everything, in bytes. A slow
 /// client can leave so much in the buffers of the stream for a long time, and a node that ends must not cut it off.
@@ -48,6 +49,7 @@ pub(crate) struct InboundRequest {
     pub(crate) started: Instant,
     /// What audited policies would change.
     pub(crate) audited: Option<Arc<str>>,
+    pub(crate) rate_limit_headers: RateLimitHeaders,
     /// Keeps the node from ending before the request is complete.
     pub(crate) drain_hold: DrainHold,
 }

@@ -37,7 +37,7 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv
     let mut observer = inbound.observe();
     let _in_flight = inbound.endpoint.begin_request();
     let opened = async {
-        let limit_permit = quota::admit(inbound, &mut observer, || inbound.admit_connection())?;
+        let limit_permit = quota::admit(inbound, &mut observer, || inbound.admit_connection()).await?;
         Ok::<_, Failure>((connect(inbound, &mut send).await?, limit_permit))
     };
 
@@ -72,7 +72,7 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
     drop(idle);
     let Some(first_bytes) = first_bytes else { return local.1.end().await };
 
-    match admit_late(inbound) {
+    match admit_late(inbound).await {
         Ok((observer, _limit_permit)) => {
             let _in_flight = inbound.endpoint.begin_request();
             relay_all(inbound, local, first_bytes, (send, recv), observer).await;
@@ -137,7 +137,7 @@ async fn wait_for_use(
 }
 
 /// Records the decision of the policies on a speculative connection, and applies its quota and its connection limit.
-fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<ConcurrencyPermit>), Failure> {
+async fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<ConcurrencyPermit>), Failure> {
     let audited = policy_view(inbound).authorize(&inbound.context.state.telemetry)?;
 
     let mut observer = inbound.observe();
@@ -145,7 +145,7 @@ fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<Concu
         observer.on_policy(audited);
     }
 
-    let admitted = quota::admit(inbound, &mut observer, || inbound.admit_connection()).map_err(Failure::from);
+    let admitted = quota::admit(inbound, &mut observer, || inbound.admit_connection()).await.map_err(Failure::from);
     let limit_permit = admitted.inspect_err(|failure| observer.fail(failure.code, failure))?;
     Ok((observer, limit_permit))
 }

@@ -53,7 +53,7 @@ async fn open_within_limit(
     inbound: &InboundRequest,
     observer: &mut RequestObserver,
 ) -> Result<(UdpSocket, Option<ConcurrencyPermit>), Failure> {
-    let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection())?;
+    let limit_permit = quota::admit(inbound, observer, || inbound.admit_connection()).await?;
     let failed = |error| Failure::new(ErrorCode::UpstreamConnect, format!("{}: {error}", inbound.endpoint.application));
     Ok((inbound.endpoint.application.connect_udp().await.map_err(failed)?, limit_permit))
 }

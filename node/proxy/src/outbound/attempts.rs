@@ -28,6 +28,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 use starling_telemetry::RequestObserver;
 
+use crate::outbound::charges::Charges;
 use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks};
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::RequestHeadBuilder;
@@ -458,6 +459,7 @@ pub(super) struct OutboundRequest<'c> {
     pub(super) has_response: AtomicBool,
     /// The connection of a running attempt fell silent.
     pub(super) is_silent: AtomicBool,
+    pub(super) charges: &'c Charges,
 }
 
 /// Time limits of a request.
@@ -538,12 +540,16 @@ impl OutboundRequest<'_> {
         self.observer.lock().on_attempt(&endpoint);
         let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
         let outstanding = connection.begin_call();
+        let was_sent = opened.is_ok();
         let result = match opened {
             Ok(stream) => self.exchange(&connection, stream, number, endpoint.key.instance).await,
             Err(failure) => Err(failure),
         };
         let failure = match result {
             Ok(ResponseStart { head, recv, send, remaining_body }) if head.error.is_empty() => {
+                if head.over_quota {
+                    self.charges.on_failed(ErrorCode::Quota);
+                }
                 let pick = pending.responded();
                 select::record_load(context, self.head.source(), &cluster, &pick, &head);
                 return Ok(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding });
@@ -555,6 +561,9 @@ impl OutboundRequest<'_> {
             }
             Err(failure) => failure,
         };
+        if was_sent {
+            self.charges.on_failed(failure.code);
+        }
         if is_hedge && failure.code == ErrorCode::Overloaded {
             context.state.telemetry.on_hedge_rejected();
         }
@@ -570,7 +579,7 @@ impl OutboundRequest<'_> {
         instance: u32,
     ) -> Result<ResponseStart, Failure> {
         let (remaining_ms, time_runs) = self.remaining_time();
-        let head = self.head.head(number, instance, remaining_ms, time_runs);
+        let head = self.head.head(number, instance, remaining_ms, time_runs, self.charges.on_sent());
         let (send, body_transfer) = if self.head.is_upgrade() {
             let body = self.head.upgrade_body();
             let sending = async {

@@ -23,6 +23,7 @@ use starling_routes::baggage;
 use starling_telemetry::{BodyKind, Hop, InheritedContext, RequestObserver};
 
 use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
+use crate::outbound::charges::Charges;
 use crate::outbound::failover::Failover;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
@@ -44,6 +45,7 @@ pub(super) struct Call<'c> {
     inherited: Option<InheritedContext>,
     /// Time for which faults have delayed it, in milliseconds.
     pub(super) delayed: AtomicU32,
+    charges: Charges,
 }
 
 /// The endpoints that a request is sent to.
@@ -120,6 +122,7 @@ impl<'c> Call<'c> {
                 started,
                 inherited,
                 delayed: AtomicU32::new(0),
+                charges: Charges::default(),
             },
             observer,
         )
@@ -226,6 +229,7 @@ impl<'c> Call<'c> {
             size,
             has_response: AtomicBool::new(false),
             is_silent: AtomicBool::new(false),
+            charges: &self.charges,
         };
         let mut attempts = Attempts::new(&request, cluster, retry_state, session, failover, started);
         match attempts.run().await {

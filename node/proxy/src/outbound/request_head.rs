@@ -153,6 +153,7 @@ impl<'r> RequestHeadBuilder<'r> {
         instance: u32,
         deadline_ms: u32,
         time_runs: bool,
+        charged: bool,
     ) -> RequestHeaderFields<'_, impl Iterator<Item = (&[u8], &[u8])>> {
         RequestHeaderFields {
             protocol: if self.parts.version == Version::HTTP_2 { Protocol::Http2 } else { Protocol::Http },
@@ -177,6 +178,7 @@ impl<'r> RequestHeadBuilder<'r> {
             tells_taken: !self.options.no_body && self.may_be_large(),
             client_connection: self.options.client_connection,
             mirrored: self.options.is_mirrored,
+            charged,
             parent: self.parent,
             parent_port: self.parent_port,
             parent_target: self.parent_target(),

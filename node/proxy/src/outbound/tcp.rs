@@ -23,6 +23,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Protocol, RouteSettings, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 
+use crate::outbound::charges::may_be_charged;
 use crate::outbound::outage::{self, OutageWait};
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::select::ReconnectWait;
@@ -97,6 +98,8 @@ pub(super) struct Opener {
     to: Destination,
     protocol: Protocol,
     is_speculative: bool,
+    /// A quota may have charged an earlier attempt.
+    is_charged: bool,
     session: Option<Session>,
     deadline: Deadline,
     retry_state: RetryState,
@@ -121,6 +124,7 @@ impl Opener {
             to: to.clone(),
             protocol,
             is_speculative: false,
+            is_charged: false,
             session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
             deadline: opening_deadline(context, cluster, outage_wait.started()),
             retry_state: RetryState::new(cluster.policy().retry),
@@ -205,6 +209,8 @@ impl Opener {
         let outcome = pick.outcome_of(failure.code);
         pick.finish(outcome, Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
+        // A speculative connection is charged at its first bytes.
+        self.is_charged |= !self.is_speculative && may_be_charged(failure.code);
 
         if is_caused_by_network(failure.code) {
             // Attempts that failed in an outage do not count.
@@ -280,6 +286,7 @@ impl Opener {
             instance: endpoint.key.instance,
             relay: self.context.rng().next_u64(),
             speculative: self.is_speculative,
+            charged: self.is_charged,
             pinned: self.to.pinned().to_owned(),
             caller_ip: self.caller.address.map_or(0, |address| address.ip.to_bits()),
             caller_cluster: self.caller.address.map_or(0, |address| address.cluster),

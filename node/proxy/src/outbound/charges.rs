@@ -1,0 +1,30 @@
+//! Tells the attempts of a request whether an earlier one was charged, so that a quota counts the request once.
+
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use starling_proto::ErrorCode;
+use starling_proto::error_code::Processed;
+
+/// The number of attempts that a quota may have charged. One whose fate is unknown counts.
+#[derive(Debug, Default)]
+pub(super) struct Charges(AtomicU32);
+
+impl Charges {
+    /// Notes an attempt that is being sent. Returns whether another one may have been charged.
+    pub(super) fn on_sent(&self) -> bool {
+        self.0.fetch_add(1, Relaxed) > 0
+    }
+
+    /// Notes that an attempt which was sent has ended with an error.
+    pub(super) fn on_failed(&self, code: ErrorCode) {
+        if !may_be_charged(code) {
+            self.0.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+/// A node charges a request just before it turns to the program.
+pub(super) fn may_be_charged(code: ErrorCode) -> bool {
+    code.processed() == Processed::Maybe || matches!(code, ErrorCode::UpstreamConnect | ErrorCode::UpstreamRefused)
+}
