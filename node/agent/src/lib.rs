@@ -8,6 +8,7 @@ mod check;
 mod cluster_keys;
 mod data_plane;
 mod dns;
+mod fault_hits;
 mod health;
 mod identity;
 mod inventory;
@@ -196,7 +197,9 @@ impl Node {
             recorder.run(membership.clone(), Arc::clone(&state.proxy), stop.clone(), move || mesh_view.sweep());
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let save_vips = vips.keep_persisted(stop.clone());
-        let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips) };
+        let save_hits =
+            fault_hits::FaultHits::restore(Arc::clone(&proxy), &config.node.data_dir).keep_saved(stop.clone());
+        let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips, save_hits) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api), exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);

@@ -163,6 +163,7 @@ pub(crate) fn counts(table: &RouteTable, service: &str) -> RouteCounts {
         backends: backends.collect(),
         faults: faults.collect(),
         has_latency_faults: true,
+        keeps_versions: true,
         ..RouteCounts::default()
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use starling_admin::{Client, EndpointReport, EndpointState};
 use starling_documents::Problem;
+use starling_proto::version::label_named;
 use starling_proto::{ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
 
@@ -29,7 +30,7 @@ pub struct BackendReport {
     /// The service that they offer.
     pub service: ServiceName,
     /// Their label `version`, if the backend is no service of its own.
-    version: Option<String>,
+    pub version: Option<String>,
     /// Number of instances.
     pub instances: usize,
     /// Number of ready instances.
@@ -100,8 +101,26 @@ impl Instances {
         Err(problem)
     }
 
-    /// Refuses a route if this parent, or a backend of it, has no HTTP at its port.
+    /// Refuses a parent whose `sectionName` means another port than the default one, which the route would take over.
+    fn check_port_name(&self, parent: &Parent) -> Result<(), Problem> {
+        let (Some(name), None) = (&parent.port_name, parent.port) else { return Ok(()) };
+        let service = &parent.service;
+        let sibling = ServiceName::try_new(service.namespace(), &format!("{}-{name}", service.name())).ok();
+
+        let hint = match (self.offered.further_port_named(service, name), sibling) {
+            (Some(port), _) => format!("write port: {port}"),
+            (None, Some(sibling)) if self.is_offered(&sibling) => {
+                format!("name the parent {}, or write the number of the port", sibling.name())
+            }
+            _ => return Ok(()),
+        };
+        let cause = format!("a name selects no port, so the route would apply to the default port of {service}");
+        Err(Problem::new(format!("{}.sectionName", parent.key), cause, hint))
+    }
+
+    /// Refuses a route if this parent, or a backend of it, has no HTTP at its port, or if that is not the intended port.
     pub fn check_protocols(&self, route: &Route, parent: &Parent) -> Result<(), Problem> {
+        self.check_port_name(parent)?;
         self.check_protocol(&parent.key, &parent.service, parent.port)?;
 
         for backend in route.rules.iter().flat_map(Rule::destinations) {
@@ -121,9 +140,20 @@ impl Instances {
         meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
     }
 
+    /// The label `version` of the instances that this name of a version stands for.
+    pub fn label_named(&self, service: &ServiceName, name: &str) -> Option<&str> {
+        label_named(name, self.versions(service))
+    }
+
+    /// The label `version` of each instance.
+    pub fn versions(&self, service: &ServiceName) -> impl Iterator<Item = &str> + Clone + use<'_> {
+        self.endpoints.get(service).into_iter().flatten().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?))
+    }
+
     fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
+        let label = version.map(|name| self.label_named(service, name).unwrap_or(name));
         let has_version =
-            |one: &&EndpointReport| version.is_none() || one.labels.get(VERSION_LABEL).map(|one| &**one) == version;
+            |one: &&EndpointReport| label.is_none() || one.labels.get(VERSION_LABEL).map(|one| &**one) == label;
         self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
     }
 
@@ -152,8 +182,8 @@ impl Instances {
             (None, Some(_)) => None,
         };
         let name = backend.service.clone();
+        let version = version.map(|name| self.label_named(service, name).unwrap_or(name).to_owned());
         let service = service.clone();
-        let version = version.map(str::to_owned);
         BackendReport { name, service, version, instances: endpoints.len(), usable, share, left_out }
     }
 
@@ -171,14 +201,12 @@ impl Instances {
             if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
         };
         let mut all: Vec<_> = rule.backends.iter().map(report).collect();
-        let serving: f64 = all.iter().filter(|one| one.left_out.is_none()).map(|one| one.share).sum();
-        for (one, backend) in all.iter_mut().zip(&rule.backends) {
-            match one.left_out {
-                None if backend.is_standby && serving > 0.0 => one.left_out = Some("it is the standby".to_owned()),
-                None if backend.is_standby => one.share = 1.0,
-                None if rule.has_failover => one.share /= serving,
-                Some(_) if rule.has_failover => one.share = 0.0,
-                _ => {}
+        let shares = rule.effective_shares(caller, |index| all[index].left_out.is_none());
+
+        for ((one, backend), share) in all.iter_mut().zip(&rule.backends).zip(shares) {
+            one.share = share;
+            if backend.is_standby && one.left_out.is_none() && share == 0.0 {
+                one.left_out = Some("it is the standby".to_owned());
             }
         }
         all

@@ -38,6 +38,8 @@ mod protection;
 mod quota;
 mod register;
 mod revoke;
+mod route_change;
+mod route_effect;
 mod routes;
 mod runtime;
 mod services;
@@ -121,9 +123,9 @@ enum Verb {
     Delete(documents::delete::DeleteArguments),
     /// Make a trial of `--for` permanent, on all hosts
     Confirm(trial::Arguments),
-    /// Revert a trial of `--for`, also after its confirmation
+    /// Revert a split, or a trial of `--for`, also after its confirmation
     Undo(trial::Arguments),
-    /// Print authorization policies of Istio or Linkerd as documents for `apply`
+    /// Print policies of Istio or Linkerd, and routes of Linkerd, as documents for `apply`
     Convert(documents::file::FileArguments),
     /// Show what a file would change
     Diff(documents::file::FileArguments),

@@ -7,7 +7,7 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
-use starling_documents::Store;
+use starling_documents::{Problem, Store};
 use starling_policy::{Call, Decision, Policies};
 use starling_proto::DirectResult;
 use starling_routes::{Authorizer, Rule};
@@ -17,10 +17,12 @@ use crate::documents::file::read;
 use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
-use crate::output::{Format, Listing, ago, column};
+use crate::output::{Format, Listing, ago, column, sanitize};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
+use crate::route_change::RouteChange;
 use crate::routes::{Rerouted, rerouted, review};
+use crate::trial::print_trials;
 use crate::{direct, quota};
 
 #[derive(Debug, Args)]
@@ -82,7 +84,9 @@ fn request(Change { call, direct, .. }: &Change) -> String {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
-    let store = store_with_trials(&global.client().signed_documents().await?)?;
+    let documents = global.client().signed_documents().await?;
+    let store = store_with_trials(&documents)?;
+    print_trials(&documents.trials, |name| manifests.iter().any(|manifest| manifest.document_name() == *name));
 
     let mut proposal = Proposal::try_load(global, Some(&store), &manifests).await?;
     // The tests of a policy are written for the present default.
@@ -136,7 +140,17 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
     if !routes.is_empty() {
-        let moved = rerouted([before, after], &calls);
+        let names: Vec<_> = routes.iter().map(|(_, route)| route.name.clone()).collect();
+        let change = RouteChange::of_tables(global, &names, before.routes(), after.routes()).await;
+        if let Some(change) = &change {
+            for (name, Problem { key, cause, hint }) in change.surprises(global, None).await {
+                let message = sanitize(&format!("{name}: {key}: {cause}"));
+                eprintln!("warning: {message}\n  hint: {}; `apply` needs --force", sanitize(&hint));
+            }
+            change.print();
+        }
+
+        let moved = rerouted([before, after], change.as_ref().map(RouteChange::instances), &calls);
         summary = format!("{summary}, {} would go elsewhere", moved.len());
         if routes.iter().flat_map(|(_, route)| &route.rules).any(Rule::needs_more_than_path) {
             summary.push_str("\nrules that match headers or the query were not tried: nodes record neither");

@@ -41,7 +41,7 @@ pub(super) const BACKENDS: Listing<BackendReport> = Listing {
     empty: "no backend",
 };
 
-fn share(share: f64) -> String {
+pub(super) fn share(share: f64) -> String {
     format!("{}%", (share * 1e4).round() / 1e2)
 }
 
@@ -301,21 +301,52 @@ pub(super) const RULES: Listing<RuleReport> = Listing {
     empty: "no routes",
 };
 
-pub(super) fn rules(routes: Option<&ServiceRoutes>) -> Vec<RuleReport> {
-    let report = |(route, index, rule): (&Route, usize, &Rule)| RuleReport {
-        route: route.name.to_string(),
-        rule: index + 1,
-        matches: rule.conditions(),
-        destination: destination(rule),
+pub(super) async fn rules(global: &Global, service: &ServiceName, routes: Option<&ServiceRoutes>) -> Vec<RuleReport> {
+    let Some(routes) = routes else { return Vec::new() };
+    let instances = Instances::load(&global.client(), routes.routes().iter().map(|route| &**route)).await;
+
+    let report = |(route, index, rule): (&Route, usize, &Rule)| {
+        let caller = ServiceName::try_new(&route.name.namespace, "any").unwrap_or_else(|_| service.clone());
+        RuleReport {
+            route: route.name.to_string(),
+            rule: index + 1,
+            matches: rule.conditions(),
+            destination: destination(instances.as_ref(), service, parent_port(route, service), rule, &caller),
+        }
     };
-    routes.into_iter().flat_map(ServiceRoutes::rules).map(report).collect()
+    routes.rules().map(report).collect()
 }
 
-/// The backends and filters of a rule in words.
-pub(super) fn destination(rule: &Rule) -> String {
-    let backends = rule.backends.iter().filter(|one| rule.share(one) > 0.0);
-    let backends = backends.map(|one| format!("{one} {}", share(rule.share(one))));
-    let parts: Vec<_> = backends.chain(rule.filters.iter().map(ToString::to_string)).collect();
+/// The port of `service` that a route applies to; 0: the default port.
+pub(super) fn parent_port(route: &Route, service: &ServiceName) -> u16 {
+    route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
+}
+
+/// The filters of a rule, and the share that each backend gets now. Without `instances`, all backends count as usable.
+pub(super) fn destination(
+    instances: Option<&Instances>,
+    service: &ServiceName,
+    port: u16,
+    rule: &Rule,
+    caller: &ServiceName,
+) -> String {
+    let reports = instances.map(|instances| instances.shares(service, port, rule, Some(caller)));
+    let can_serve = |index: usize| reports.as_ref().is_none_or(|reports| reports[index].usable > 0);
+
+    let mut parts = Vec::new();
+    for (index, fraction) in rule.effective_shares(Some(caller), can_serve).into_iter().enumerate() {
+        if fraction > 0.0 {
+            let note = if can_serve(index) { "" } else { " without a usable instance" };
+            parts.push(format!("{} {}{note}", rule.backends[index], share(fraction)));
+        }
+    }
+
+    let weighted = joined(rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
+    if parts.is_empty() && !weighted.is_empty() {
+        parts.push(format!("no usable instance of {weighted}"));
+    }
+
+    parts.extend(rule.filters.iter().map(ToString::to_string));
     if parts.is_empty() { "500 no-backend".to_owned() } else { parts.join(", ") }
 }
 
@@ -329,7 +360,11 @@ pub(super) struct Rerouted {
 }
 
 /// Compares two tables on recorded calls. Those have no headers and no query, and were recorded at the backend.
-pub(super) fn rerouted(authorizers: [&Authorizer; 2], calls: &[CallReport]) -> Vec<Rerouted> {
+pub(super) fn rerouted(
+    authorizers: [&Authorizer; 2],
+    instances: Option<&Instances>,
+    calls: &[CallReport],
+) -> Vec<Rerouted> {
     let [before, after] = authorizers.map(Authorizer::routes);
     let offered = authorizers[0].offered();
 
@@ -354,9 +389,10 @@ pub(super) fn rerouted(authorizers: [&Authorizer; 2], calls: &[CallReport]) -> V
             let [(before, _), (after, reason)] = [old, new].map(|selection| match selection {
                 Selection::Service => ("any instance".to_owned(), "no route applies".to_owned()),
                 Selection::NoMatch => ("404 no-route".to_owned(), "no rule matches".to_owned()),
-                Selection::Rule(route, index) => {
-                    (destination(&route.rules[index]), format!("{} rule {}", route.name, index + 1))
-                }
+                Selection::Rule(route, index) => (
+                    destination(instances, service, port, &route.rules[index], caller.unwrap_or(service)),
+                    format!("{} rule {}", route.name, index + 1),
+                ),
             });
             if before != after && (leads_there || *service == call.dst) {
                 let key = (service, caller, method, &call.path, port);

@@ -1,15 +1,14 @@
 //! `starling split`: sets the weights of the versions of a service, in a new route or in the one that it has.
 
-use std::sync::Arc;
-
 use clap::Args;
 use serde_json::{Value, json};
 use starling_apply::managed::check_unmanaged;
 use starling_apply::{Instances, table_of};
 use starling_documents::{DocumentName, Store};
 use starling_manifest::to_manifest;
-use starling_proto::ServiceName;
-use starling_routes::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, Route, Rule, SPLIT_BY};
+use starling_proto::version::version_name;
+use starling_proto::{ServiceName, SplitBy, SplitKey};
+use starling_routes::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, Route, Rule, SPLIT_BY};
 
 use crate::args::{Global, service};
 use crate::documents::apply::{ChangeArguments, sign_and_publish};
@@ -17,7 +16,8 @@ use crate::documents::file::manifest_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, joined, print_document, sanitize};
 use crate::protection::Proposal;
-use crate::routes::destination;
+use crate::route_change::MemberVersions;
+use crate::routes::{destination, parent_port};
 
 /// Port of the backends if no instance tells it.
 const DEFAULT_PORT: u16 = 80;
@@ -27,10 +27,11 @@ pub(super) struct Arguments {
     /// Service, such as orders, or orders.shop for the namespace shop
     #[arg(value_parser = service)]
     service: ServiceName,
-    /// Weights, such as v1=95 v2=5. Backends that are not named keep theirs
+    /// Weights, such as v1=95 v2=5 or 1.4.2=0 1.5.0=100. Backends that are not named keep theirs
     #[arg(required = true, value_name = "VERSION=WEIGHT", value_parser = weight)]
-    weights: Vec<(String, u32)>,
-    /// Keep each user at one version, by keys such as header:x-user-id or cookie:session
+    weights: Vec<Weight>,
+    /// Keep each user at one version, by keys such as header:x-user-id or cookie:session; the mesh sets
+    /// cookie:starling-user itself
     #[arg(long, value_name = "KEY,…")]
     by: Option<String>,
     /// Keep the version along the call chain, with all routes that have this name
@@ -43,19 +44,30 @@ pub(super) struct Arguments {
     change: ChangeArguments,
 }
 
-fn weight(text: &str) -> Result<(String, u32), String> {
+/// The weight of one version.
+#[derive(Debug, Clone)]
+struct Weight {
+    /// As the user wrote it.
+    version: String,
+    /// As it appears in the name of a backend.
+    name: String,
+    weight: u32,
+}
+
+fn weight(text: &str) -> Result<Weight, String> {
     let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
     let weight = weight.parse().map_err(|_| "a weight is a whole number, relative to the others: v1=95 v2=5")?;
-    Ok((version.to_owned(), weight))
+    Ok(Weight { version: version.to_owned(), name: version_name(version), weight })
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { service, weights, change, .. } = arguments;
-    if let Some((_, (version, _))) =
-        weights.iter().enumerate().find(|(at, one)| weights[..*at].iter().any(|other| other.0 == one.0))
-    {
-        return Err(Failure::new(Exit::Usage, format!("{version} is named twice"), ""));
+    for (at, one) in weights.iter().enumerate() {
+        if weights[..at].iter().any(|other| other.name == one.name) {
+            return Err(Failure::new(Exit::Usage, format!("{} is named twice", one.name), ""));
+        }
     }
+
     let signing = change.signer.open(global).await?;
     let table = table_of(&signing.present);
     let routes = table.service(service).map_or(&[][..], |routes| routes.routes());
@@ -80,16 +92,29 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             document["metadata"]["annotations"][key] = json!(value);
         }
     }
+    if needs_keep_version(arguments, &document, found.map(|(route, _)| route))
+        && all_members_keep_versions(global).await
+    {
+        document["metadata"]["annotations"][KEEP_VERSION] = json!("on");
+    }
+
     let manifests = [manifest_of(&document)?];
     let route = manifests[0].route(&signing.present, None).expect("it is a valid route");
-    warn_of_unnamed(arguments, &route, index)?;
+    let instances = Instances::load(&global.client(), [&*route].into_iter()).await;
+    warn_of_unnamed(arguments, &route, index, instances.as_ref())?;
     if !change.force {
         check_unmanaged(&signing.present, &route.name)?;
-        check_instances(global, service, &route, index).await?;
+        check_instances(arguments, &route, index, instances.as_ref())?;
     }
+
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
-    let changed = sign_and_publish(global, &signing, &proposal, change).await?;
-    eprintln!("{}: rule {}: {}", route.name, index + 1, sanitize(&destination(&route.rules[index])));
+    let changed = sign_and_publish(global, &signing, &proposal, change, Some(index)).await?;
+    // With an agent, the effect has been printed.
+    if instances.is_none() {
+        let written = destination(None, service, port, &route.rules[index], service);
+        eprintln!("{}: rule {}: {}", route.name, index + 1, sanitize(&written));
+    }
+
     if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
         return print_document(global.output, &document);
     }
@@ -101,6 +126,39 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         }
     }
     changed.report(global, &signing, change).await
+}
+
+/// Whether the keys that the command names need [`KEEP_VERSION`]. It changes the hash of a release, so a route that splits
+/// the users of a release already gets it only when one version has them all.
+fn needs_keep_version(arguments: &Arguments, document: &Value, previous: Option<&Route>) -> bool {
+    let annotations = &document["metadata"]["annotations"];
+    let Some(keys) = annotations[SPLIT_BY].as_str().and_then(|keys| keys.parse::<SplitBy>().ok()) else { return false };
+    if !annotations[KEEP_VERSION].is_null() || (arguments.by.is_none() && arguments.affinity.is_none()) {
+        return false;
+    }
+
+    let splits = |rule: &Rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).count() > 1;
+    let would_move_users = previous
+        .is_some_and(|route| route.split_by.is_some() && route.affinity.is_some() && route.rules.iter().any(splits));
+    let has_cookie = keys.keys().iter().any(|key| matches!(key, SplitKey::Cookie(_)));
+    !would_move_users && (has_cookie || !annotations[AFFINITY].is_null())
+}
+
+/// Warns otherwise: an older member would ignore a route with [`KEEP_VERSION`].
+async fn all_members_keep_versions(global: &Global) -> bool {
+    let doubt = match MemberVersions::load(global).await {
+        None => "no agent tells the versions of the members".to_owned(),
+        Some(MemberVersions { older, .. }) if !older.is_empty() => format!("{} run an older version", joined(older)),
+        Some(MemberVersions { unknown, .. }) if !unknown.is_empty() => format!("{} do not respond", joined(unknown)),
+        Some(_) => return true,
+    };
+
+    eprintln!(
+        "warning: users may change the version when they get a cookie, and between services: {}\n  hint: run the command \
+         again when all members are up and upgraded",
+        sanitize(&doubt)
+    );
+    false
 }
 
 /// The route and the index of the rule to change; the number of its rules if one is to be added. `None` if the service has no
@@ -138,11 +196,6 @@ fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&
             Err(Failure::new(Exit::Usage, message, "name one with --rule, or change the route with `starling apply`"))
         }
     }
-}
-
-/// The port of `service` that a route applies to; 0: the default port.
-fn parent_port(route: &Route, service: &ServiceName) -> u16 {
-    route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
 }
 
 fn document_of(store: &Store, name: &DocumentName) -> Value {
@@ -183,7 +236,7 @@ fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Argu
     let backends = list(&mut rules[index]["backendRefs"]);
     let offered =
         |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
-    for (version, weight) in &arguments.weights {
+    for Weight { name: version, weight, .. } in &arguments.weights {
         let of_version = format!("{}-{version}", parent.name());
         let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
         if let Some(at) = position(&of_version).or_else(|| position(version)) {
@@ -198,15 +251,32 @@ fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Argu
         let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
         backends.push(json!({ "name": name, "port": port, "weight": weight }));
     }
+
+    // Each release leaves a backend with weight 0 behind. The oldest ones make room.
+    let is_retired = |backend: &Value| {
+        let is_named =
+            |one: &Weight| backend["name"] == one.name || backend["name"] == format!("{}-{}", parent.name(), one.name);
+        backend["weight"] == 0 && !arguments.weights.iter().any(is_named)
+    };
+    while backends.len() > MAX_BACKENDS
+        && let Some(oldest) = backends.iter().position(is_retired)
+    {
+        backends.remove(oldest);
+    }
 }
 
 /// Warns of requests that the weights do not decide, and refuses a weight for the standby.
-fn warn_of_unnamed(arguments: &Arguments, route: &Route, index: usize) -> Result<(), Failure> {
+fn warn_of_unnamed(
+    arguments: &Arguments,
+    route: &Route,
+    index: usize,
+    instances: Option<&Instances>,
+) -> Result<(), Failure> {
     let rule = &route.rules[index];
     for backend in &rule.backends {
         let names = [Some(backend.service.name()), backend.version_label(&arguments.service)];
-        match arguments.weights.iter().find(|(version, _)| names.contains(&Some(version))) {
-            Some((_, weight)) if backend.is_standby && *weight > 0 => {
+        match arguments.weights.iter().find(|one| names.contains(&Some(&one.name))) {
+            Some(Weight { weight, .. }) if backend.is_standby && *weight > 0 => {
                 let hint = "remove the annotation starling.mesh/standby with `starling apply`";
                 return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
             }
@@ -216,22 +286,23 @@ fn warn_of_unnamed(arguments: &Arguments, route: &Route, index: usize) -> Result
             _ => {}
         }
     }
+
+    let service = &arguments.service;
     for (at, other) in route.rules.iter().enumerate().filter(|(at, other)| *at != index && !other.backends.is_empty()) {
-        eprintln!(
-            "{}",
-            sanitize(&format!("warning: rule {} ({}) stays: {}", at + 1, other.conditions(), destination(other)))
-        );
+        let to = destination(instances, service, parent_port(route, service), other, service);
+        eprintln!("{}", sanitize(&format!("warning: rule {} ({}) stays: {to}", at + 1, other.conditions())));
     }
     Ok(())
 }
 
-/// Refuses a rule whose requests would all fail, as after a typing error.
-async fn check_instances(
-    global: &Global,
-    service: &ServiceName,
-    route: &Arc<Route>,
+/// Refuses a rule whose requests would all fail, as after a typing error, and a version whose name stands for another one.
+fn check_instances(
+    arguments: &Arguments,
+    route: &Route,
     index: usize,
+    instances: Option<&Instances>,
 ) -> Result<(), Failure> {
+    let service = &arguments.service;
     let rule = &route.rules[index];
     let mut used = rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).peekable();
     if used.peek().is_none() {
@@ -241,7 +312,22 @@ async fn check_instances(
             "--force applies it",
         ));
     }
-    let Some(instances) = Instances::load(&global.client(), [&**route].into_iter()).await else { return Ok(()) };
+    let Some(instances) = instances else { return Ok(()) };
+
+    for Weight { version, name, .. } in &arguments.weights {
+        if instances.versions(service).any(|label| label == version)
+            && instances.label_named(service, name) != Some(version)
+        {
+            let message =
+                sanitize(&format!("{version} and another version of {service} are both called {name} in a route"));
+            return Err(Failure::new(
+                Exit::Usage,
+                message,
+                "give one of them a label that differs in a letter or digit",
+            ));
+        }
+    }
+
     let port = parent_port(route, service);
     if used.clone().any(|backend| instances.backend(service, port, backend, 0.0).instances > 0) {
         return Ok(());

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use starling_admin::{ClientError, MemberReport, MemberState, SharedSigner, TrialReport};
 use starling_apply::managed::check_unmanaged;
 use starling_documents::{
-    ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Trial, TrialDocument, TrialResult,
-    TrialTerms,
+    ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
+    TrialResult, TrialTerms,
 };
 use starling_proto::clock;
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::output::{joined, time_and_remaining};
 use crate::revoke::SeenCertificates;
+use crate::route_change::{RouteChange, is_running};
 
 /// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);
@@ -60,7 +61,7 @@ pub(super) struct Arguments {
     #[command(flatten)]
     out: OutArguments,
     /// Confirm although no request met the trial, or half of the hosts do not respond; undo although the document was
-    /// changed since
+    /// changed since, or its previous version would fail requests
     #[arg(long)]
     force: bool,
 }
@@ -153,17 +154,26 @@ pub(super) fn sign_change(
             }
             Ok(signed)
         }
-        ChangeOutcome::Unchanged(running) => {
-            if let Some(trial) = running {
-                eprintln!("{}", describe(&trial));
-            }
-            Ok(Vec::new())
-        }
+        ChangeOutcome::Unchanged => Ok(Vec::new()),
         ChangeOutcome::Blocked(trial) => {
             let hint = format!("`{}` keeps the trial, `undo` reverts it, --force replaces it", confirm_command(name));
             Err(Failure::new(Exit::Denied, describe(&trial), hint))
         }
     }
+}
+
+/// Refuses documents that were signed elsewhere, if a running trial that they do not know would stay in their place.
+pub(super) fn check_unmasked(present: &Store, documents: &[Document]) -> Result<(), Failure> {
+    let mut after = present.clone();
+    after.merge(documents.to_vec(), clock::now_secs());
+
+    let has = |name: &DocumentName| documents.iter().any(|document| document.name() == name);
+    // Every file has the Mesh document.
+    let masks = |one: &TrialDocument| one.tried.kind != MESH_KIND && has(&one.tried) && !has(one.document.name());
+    let Some(one) = after.trials().find(|one| masks(one) && is_running(&after, one)) else { return Ok(()) };
+
+    let message = describe_trial(&one.tried, timestamp(one.trial.until), &one.trial.hosts);
+    Err(Failure::new(Exit::Denied, message, "`starling undo` ends the trial; --force publishes the file and leaves it"))
 }
 
 /// `starling confirm`: makes a trial permanent on all hosts.
@@ -190,11 +200,19 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
             return Err(Failure::new(Exit::Denied, message, hint));
         }
     }
+
+    let tried: Vec<_> = chosen.iter().map(|one| one.tried.clone()).collect();
     let mut signed = Vec::new();
     for one in chosen {
         signed.extend(signing.author().confirm(one)?);
     }
+
+    let route_change = RouteChange::of_signed(global, &signing, &tried, &signed).await?;
     let published = signing.publish(global, out, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.print();
+    }
+
     let names: Vec<&String> = requests.keys().collect();
     let mut rows: Vec<_> = names.iter().map(|name| ("confirmed", (*name).clone())).collect();
     for (name, met) in requests.iter().filter(|(_, met)| !met.is_empty()) {
@@ -205,14 +223,24 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     published.report(global, &joined(&names), "confirmed", value, rows)
 }
 
-/// `starling undo`: restores the previous version, also after a confirmation.
+/// `starling undo`: restores the previous version, also after a confirmation or a split.
 pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { names, signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
     let is_confirmed = |one: &TrialDocument| one.trial.result == Some(TrialResult::Confirmed);
-    let chosen = arguments
-        .choose(&signing, |one| signing.author().is_running(one) || (is_confirmed(one) && !names.is_empty()))?;
-    let tried = joined(chosen.iter().map(|one| &one.tried));
+    let is_revertible =
+        |one: &TrialDocument| signing.author().is_running(one) || (is_confirmed(one) && !names.is_empty());
+    let chosen = match arguments.choose(&signing, is_revertible) {
+        Err(failure) if names.is_empty() && failure.exit() == Exit::NotFound => {
+            vec![arguments.last_split(&signing).ok_or(failure)?]
+        }
+        chosen => chosen?,
+    };
+
+    let documents: Vec<_> = chosen.iter().map(|one| one.tried.clone()).collect();
+    let tried = joined(&documents);
+    // A running trial would end anyway.
+    let is_forced = *force || !chosen.iter().any(is_confirmed);
     let mut signed = Vec::new();
     for one in chosen {
         if is_confirmed(&one) && !force {
@@ -220,11 +248,32 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
         }
         signed.extend(signing.author().undo(one, *force)?);
     }
+
+    let route_change = RouteChange::of_signed(global, &signing, &documents, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.check(global, None, is_forced).await?;
+    }
+
     let published = signing.publish(global, out, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.print();
+    }
     published.report(global, &tried, "undone", json!({ "undone": tried }), vec![("undone", tried.clone())])
 }
 
 impl Arguments {
+    /// The record of a split, if that was the last change that this key has signed.
+    fn last_split(&self, signing: &Signing) -> Option<TrialDocument> {
+        let key = signing.signer.public_key();
+        let began = |one: &TrialDocument| one.trial.until.saturating_sub(one.trial.seconds * 1_000);
+        let last = signing.present.trials().filter(|one| one.document.signer() == key).max_by_key(began)?;
+
+        let is_later = |other: &Document| other.signer() == key && other.signed_at() > last.document.signed_at();
+        let is_split = last.trial.is_record() && last.trial.result == Some(TrialResult::Confirmed);
+        let is_of_kind = self.kind.as_ref().is_none_or(|kind| last.tried.kind.eq_ignore_ascii_case(kind));
+        (is_split && is_of_kind && !signing.present.documents().any(is_later)).then_some(last)
+    }
+
     /// The named trials, or all trials of one command.
     fn choose(
         &self,
@@ -253,9 +302,11 @@ impl Arguments {
         let all: Vec<TrialDocument> = signing.present.trials().filter(|one| of_kind(one) && is_selected(one)).collect();
         let began = |one: &TrialDocument| (one.document.signer(), one.trial.until);
         match all.first() {
-            None if kind.is_empty() => {
-                Err(Failure::new(Exit::NotFound, "nothing is on trial", "`undo KIND NAME` reverts a confirmed change"))
-            }
+            None if kind.is_empty() => Err(Failure::new(
+                Exit::NotFound,
+                "nothing is on trial",
+                "`undo KIND NAME` reverts a split or a confirmed change",
+            )),
             None => {
                 let message = format!("nothing of the kind '{}' is on trial", kind.escape_default());
                 Err(Failure::new(Exit::NotFound, message, "name the document: KIND NAME"))

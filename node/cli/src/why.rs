@@ -87,7 +87,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
         return explain_request(global, &service, arguments, store.as_ref(), &table).await;
     }
-    let rules = routes::rules(table.service(&service));
+    let rules = routes::rules(global, &service, table.service(&service)).await;
     match global.output {
         Format::Json | Format::Yaml if rules.is_empty() => print_document(global.output, &report),
         Format::Json | Format::Yaml => {

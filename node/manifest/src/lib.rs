@@ -5,6 +5,7 @@
 mod checks;
 mod file;
 mod known_names;
+mod linkerd_route;
 mod manifest;
 mod normalize;
 mod resource;
@@ -13,6 +14,7 @@ mod yaml;
 pub use checks::{check_mode, check_replaced, services_of_allow, test_all};
 pub use file::{read_kubernetes, read_one, read_yaml, refuse_file};
 pub use known_names::KnownNames;
+pub use linkerd_route::LinkerdRoute;
 pub use manifest::{API_VERSION, Manifest, Metadata, REPLACE_REVISION, has_namespace, read, to_manifest};
 pub use resource::read_resource;
 pub use yaml::Node;

@@ -24,11 +24,30 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
 
             for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
                 rewrite_durations(rule, &["/timeouts/request", "/timeouts/backendRequest", "/retry/backoff"]);
+
+                for one in rule.get_mut("matches").and_then(Value::as_array_mut).into_iter().flatten() {
+                    if let Some(headers) = one.get_mut("headers").and_then(Value::as_array_mut) {
+                        drop_equivalent_headers(headers);
+                    }
+                }
             }
             spec
         }
         _ => spec.clone(),
     }
+}
+
+/// Of header names that differ only in case, Gateway API considers the first. Equal names are an error.
+fn drop_equivalent_headers(headers: &mut Vec<Value>) {
+    let mut names: Vec<String> = Vec::new();
+    headers.retain(|header| {
+        let Some(name) = header["name"].as_str() else { return true };
+        let is_equivalent = names.iter().any(|earlier| earlier != name && earlier.eq_ignore_ascii_case(name));
+        if !is_equivalent {
+            names.push(name.to_owned());
+        }
+        !is_equivalent
+    });
 }
 
 fn rewrite_durations(value: &mut Value, pointers: &[&str]) {

@@ -300,3 +300,18 @@ async fn delay_reaches_an_open_tcp_connection_and_shows_in_its_response_times() 
     let during = ended["figures"].as_array().unwrap().iter().find(|row| row["step"] == "during").unwrap();
     assert!(during["p99"].as_f64() >= Some(0.3), "{ended}");
 }
+
+#[tokio::test]
+async fn hits_survive_a_restart_of_the_caller() {
+    let (mesh, _orders, web) = pair(Backend::fixed("ok").await.address).await;
+    mesh.signed(&web, "chaos abort orders --status 418 --for 1h --detach --force").await.succeeds();
+    for _ in 0..3 {
+        assert_eq!(web.call(get("/")).await.status, 418);
+    }
+
+    let setup = web.setup().clone();
+    web.stop().await.unwrap();
+    let web = TestMesh::restart(&setup);
+
+    assert_eq!(web.starling("chaos list -o json").await.json()[0]["hits"], 3);
+}

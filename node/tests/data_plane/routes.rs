@@ -27,7 +27,7 @@ pub(crate) fn route(service: &str, annotations: &str, rules: &str) -> String {
 }
 
 /// Two hosts with the versions `v1` and `v2` of `orders`, and a caller with this further configuration.
-async fn versions(addresses: [SocketAddr; 2], caller: &str) -> (TestMesh, [TestNode; 3]) {
+pub(crate) async fn versions(addresses: [SocketAddr; 2], caller: &str) -> (TestMesh, [TestNode; 3]) {
     let mesh = TestMesh::new();
     let [one, two] =
         [("orders-1", "v1", addresses[0]), ("orders-2", "v2", addresses[1])].map(|(node, version, address)| {
@@ -38,15 +38,15 @@ async fn versions(addresses: [SocketAddr; 2], caller: &str) -> (TestMesh, [TestN
     (mesh, [one, two, web])
 }
 
-async fn fixed_versions(caller: &str) -> (TestMesh, [TestNode; 3]) {
+pub(crate) async fn fixed_versions(caller: &str) -> (TestMesh, [TestNode; 3]) {
     versions([Backend::fixed("v1").await.address, Backend::fixed("v2").await.address], caller).await
 }
 
-fn of_user(user: &str) -> Request<Full<Bytes>> {
+pub(crate) fn of_user(user: &str) -> Request<Full<Bytes>> {
     with_headers(get("/"), &[("x-user-id", user)])
 }
 
-fn text(response: &FullResponse) -> &str {
+pub(crate) fn text(response: &FullResponse) -> &str {
     assert_eq!(response.error(), (200, ""), "{response:?}");
     std::str::from_utf8(&response.body).unwrap()
 }
@@ -205,7 +205,7 @@ async fn call_chain_keeps_its_version_through_programs_that_forward_only_tracepa
         }
     }
     for service in ["orders", "stock", "front"] {
-        mesh.signed(&nodes[0], &format!("split {service} v1=50 v2=50 --affinity release")).await.succeeds();
+        mesh.signed(&nodes[0], &format!("split {service} v1=50 v2=50 --affinity release --force")).await.succeeds();
     }
     let (entry, mut seen) = (SocketAddr::new(nodes[0].setup().ip, 8080), BTreeSet::new());
     for _ in 0..60 {
@@ -318,7 +318,7 @@ async fn editor_changes_only_traffic_of_the_own_namespace_and_only_until_removed
     let in_shop = |text: String| text.replace("annotations: {  }", "namespace: shop");
     let consumer = in_shop(route("orders", "", "{}")).replace("Service, name", "Service, namespace: default, name");
     let both = format!("{consumer}---\n{}", in_shop(route("front", "", to_orders)));
-    let applied = web.starling(&format!("apply -f {} --key {key}", mesh.file(&both))).await.succeeds();
+    let applied = web.starling(&format!("apply -f {} --force --key {key}", mesh.file(&both))).await.succeeds();
     assert!(applied.stderr.contains("only callers of shop are sent to orders"), "{applied:?}");
     text(&web.call(get("/")).await);
     let front = SocketAddr::new(web.setup().ip, 8080);
@@ -357,7 +357,7 @@ async fn split_changes_only_the_named_weights_and_an_edit_keeps_the_date() {
         "{{ {testers}, backendRefs: [{{ name: orders-v2, port: 80 }}] }}, {{ timeouts: {{ request: 9s }}, {backends} }}"
     );
     let file = route("orders", "starling.mesh/split-by: caller, other.example/note: '“x”'", &rules);
-    let applied = mesh.apply_text(&web, &file).await.succeeds();
+    let applied = mesh.signed(&web, &format!("apply -f {} --force", mesh.file(&file))).await.succeeds();
     assert!(
         applied.stderr.contains("third gets no requests") && applied.stderr.contains("12 times its load"),
         "{applied:?}"
@@ -370,8 +370,8 @@ async fn split_changes_only_the_named_weights_and_an_edit_keeps_the_date() {
     };
     let mut expected = document().await;
     assert_eq!(expected["metadata"]["annotations"], json!({ "starling.mesh/split-by": "caller" }));
-    let warnings = mesh.signed(&web, "split orders v2=5").await.succeeds().stderr;
-    for text in ["orders-v1 is not named", "rule 1 (header x-test = 1) stays", "orders-v1 56.25%, orders-v2 31.25%"] {
+    let warnings = mesh.signed(&web, "split orders v2=5 --force").await.succeeds().stderr;
+    for text in ["orders-v1 is not named", "rule 1 (header x-test = 1) stays", "orders-v1 64.29%, orders-v2 35.71%"] {
         assert!(warnings.contains(text), "{warnings}");
     }
     expected["spec"]["rules"][1]["backendRefs"][1]["weight"] = json!(5);
@@ -387,11 +387,10 @@ async fn split_changes_only_the_named_weights_and_an_edit_keeps_the_date() {
         .await
         .fails(4, "all requests would fail: there is no instance of third");
     mesh.signed(&web, "split order v1=1").await.fails(4, "did you mean orders?");
-    mesh.apply_text(&web, &route("orders", "", &format!("{{ {testers}, {backends} }}, {{ {backends} }}")))
-        .await
-        .succeeds();
+    let two_splits = mesh.file(&route("orders", "", &format!("{{ {testers}, {backends} }}, {{ {backends} }}")));
+    mesh.signed(&web, &format!("apply -f {two_splits} --force")).await.succeeds();
     mesh.signed(&web, "split orders v2=5").await.fails(2, "orders/1 (header x-test = 1), orders/2 (all requests)");
-    mesh.signed(&web, "split orders v2=5 --rule 2").await.succeeds();
+    mesh.signed(&web, "split orders v2=5 --rule 2 --force").await.succeeds();
     assert_eq!(document().await["metadata"]["creationTimestamp"], expected["metadata"]["creationTimestamp"]);
 }
 
@@ -470,4 +469,22 @@ async fn redirect_of_an_upload_leaves_the_connection_usable() {
     for _ in 0..2 {
         assert!(expect_head(&mut client, 307).await.contains("http://b.example/a"));
     }
+}
+
+#[tokio::test]
+async fn timed_out_attempt_is_retried_at_the_only_instance_if_the_rule_asks_for_it() {
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+
+    let hangs_once = Backend::raw(|mut stream| async move {
+        while read_head(&mut stream).await.starts_with("GET") {
+            if REQUESTS.fetch_add(1, Relaxed) > 0 {
+                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nv1").await;
+            }
+        }
+    });
+    let (mesh, [_one, _two, web]) = versions([hangs_once.await.address, Backend::fixed("v2").await.address], "").await;
+    let rule = "{ timeouts: { request: 1m, backendRequest: 2s }, retry: { attempts: 2 }, backendRefs: [{ name: orders-v1, port: 80 }] }";
+    mesh.apply_text(&web, &route("orders", "", rule)).await.succeeds();
+
+    assert_eq!(text(&web.call(get("/")).await), "v1");
 }

@@ -54,8 +54,8 @@ impl TrialTerms {
 pub enum ChangeOutcome {
     /// The documents to publish.
     Signed(Vec<Document>),
-    /// The content is in effect already. Holds the trial that keeps running, if there is one.
-    Unchanged(Option<Trial>),
+    /// The content is in effect already.
+    Unchanged,
     /// This running trial must be confirmed or undone first.
     Blocked(Trial),
 }
@@ -76,13 +76,16 @@ impl Author<'_> {
         let force = options.force;
         let is_trial = options.trial.is_some();
         let before = self.present.ordinary(name);
-        let last = self.present.trial_of(name).filter(|last| last.trial.result != Some(TrialResult::Confirmed));
+        let last = self
+            .present
+            .trial_of(name)
+            .filter(|last| last.trial.result != Some(TrialResult::Confirmed) && !last.trial.is_record());
         let is_tried = last.as_ref().is_some_and(|last| last.trial.content == content);
         let running = last.as_ref().filter(|last| self.is_running(last));
 
         let is_unchanged = before.value() == content && conflicts(self.present, name) == 0;
-        if is_unchanged && (is_trial || !force || running.is_none()) {
-            return Ok(ChangeOutcome::Unchanged(running.map(|running| running.trial.clone())));
+        if is_unchanged && running.is_none() {
+            return Ok(ChangeOutcome::Unchanged);
         }
 
         let is_extension = is_trial && is_tried;
@@ -136,6 +139,22 @@ impl Author<'_> {
         Ok(ChangeOutcome::Signed(signed))
     }
 
+    /// Signs a [record](Trial::is_record) of the content that a new permanent version replaces, for [`Self::undo`].
+    pub fn record_replaced(&self, version: &Document) -> Result<Document, Refusal> {
+        let name = version.name();
+        let record = Trial {
+            kind: name.kind.clone(),
+            name: name.name.clone(),
+            content: self.present.ordinary(name).value(),
+            covers: Ordinary::of(version).covered(),
+            hosts: Vec::new(),
+            until: self.now_ms,
+            seconds: 0,
+            result: Some(TrialResult::Confirmed),
+        };
+        self.sign_trial(name, &record)
+    }
+
     /// Makes the content of a trial permanent.
     pub fn confirm(&self, last: TrialDocument) -> Result<Vec<Document>, Refusal> {
         self.swap_content(last, TrialResult::Confirmed)
@@ -149,12 +168,13 @@ impl Author<'_> {
 
         let now = self.present.ordinary(&last.tried).covered();
         if !force && now.content != last.trial.covers.content {
+            let change = if last.trial.is_record() { "split" } else { "trial" };
             let message =
-                format!("{} was changed again since its trial: revision {} is in effect", last.tried, now.revision);
+                format!("{} was changed again since its {change}: revision {} is in effect", last.tried, now.revision);
             return Err(Refusal::new(
                 RefusalKind::Denied,
                 message,
-                "--force restores the version from before the trial",
+                format!("--force restores the version from before the {change}"),
             ));
         }
 

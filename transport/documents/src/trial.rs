@@ -43,6 +43,14 @@ pub struct Trial {
     pub result: Option<TrialResult>,
 }
 
+impl Trial {
+    /// Whether it never ran, and only keeps the content from before a permanent change.
+    #[must_use]
+    pub const fn is_record(&self) -> bool {
+        self.seconds == 0 && self.result.is_some()
+    }
+}
+
 /// How somebody ended a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

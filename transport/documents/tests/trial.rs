@@ -320,7 +320,7 @@ fn mesh_with_running_trial() -> Store {
 #[test]
 fn running_trial_blocks_other_changes_unless_forced() {
     let mut store = mesh_with_running_trial();
-    assert!(matches!(change_policy(&mut store, 2, &PERMANENT, START), Ok(ChangeOutcome::Unchanged(Some(_)))));
+    assert!(matches!(change_policy(&mut store, 2, &PERMANENT, START), Ok(ChangeOutcome::Blocked(_))));
     assert!(matches!(change_policy(&mut store, 4, &PERMANENT, START), Ok(ChangeOutcome::Blocked(_))));
 
     change_policy(&mut store, 4, &FORCED, START).unwrap();

@@ -32,6 +32,7 @@ pub mod serde_error;
 mod service;
 pub mod testing;
 pub mod text_file;
+pub mod version;
 
 pub use account::account_label;
 pub use direct::{DirectResult, PortGuard};

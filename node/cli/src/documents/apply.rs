@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 use serde_json::json;
 use starling_apply::check_rights;
-use starling_documents::{Document, check_age};
+use starling_documents::{Document, TRIAL_KIND, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::clock;
 
@@ -16,7 +16,8 @@ use crate::documents::sign::{
 };
 use crate::failure::{Exit, Failure};
 use crate::protection::Proposal;
-use crate::trial::{TrialArguments, check_time, shown_name, sign_change};
+use crate::route_change::RouteChange;
+use crate::trial::{TrialArguments, check_time, check_unmasked, shown_name, sign_change};
 use crate::{direct, quota, routes};
 
 #[derive(Debug, Args)]
@@ -36,29 +37,31 @@ pub(crate) struct ChangeArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a route that would fail requests
+    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a route that would not do what it says
     #[arg(long)]
     pub(crate) force: bool,
 }
 
 pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &ApplyArguments) -> Result<(), Failure> {
     if !change.signer.is_given() {
-        return apply_signed(global, &file.file).await;
+        return apply_signed(global, &file.file, change.force).await;
     }
     let manifests = read(&file.file)?;
     let signing = change.signer.open(global).await?;
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
     proposal.warn_of_unknown_names();
     proposal.test()?;
-    sign_and_publish(global, &signing, &proposal, change).await?.report(global, &signing, change).await
+    sign_and_publish(global, &signing, &proposal, change, None).await?.report(global, &signing, change).await
 }
 
-/// Checks documents against the mesh, signs those that have changed, and publishes them.
+/// Checks documents against the mesh, signs those that have changed, and publishes them. `split_rule`: the index of the
+/// rule whose weights `starling split` sets.
 pub(crate) async fn sign_and_publish(
     global: &Global,
     signing: &Signing,
     proposal: &Proposal<'_>,
     ChangeArguments { signer, out, trial, force }: &ChangeArguments,
+    split_rule: Option<usize>,
 ) -> Result<Changed, Failure> {
     let manifests = proposal.manifests;
     let present = &signing.present;
@@ -93,11 +96,33 @@ pub(crate) async fn sign_and_publish(
         }
         signed.extend(change);
     }
+    if split_rule.is_some() {
+        make_revertible(signing, &mut signed);
+    }
+
+    let route_change = RouteChange::of_signed(global, signing, &names, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.check(global, split_rule, *force).await?;
+    }
+
     let published = signing.publish(global, out, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.print();
+    }
     if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
         routes::warn_of_older_members(global).await;
     }
     Ok(Changed { published, signed, bounds, is_trial: trial.is_trial() })
+}
+
+/// Adds the record that `starling undo` needs to a permanent change. The record also ends a running trial.
+fn make_revertible(signing: &Signing, signed: &mut Vec<Document>) {
+    let Some(version) = signed.iter().find(|document| document.name().kind != TRIAL_KIND).cloned() else { return };
+
+    match signing.author().record_replaced(&version) {
+        Ok(record) => *signed = vec![version, record],
+        Err(refusal) => eprintln!("warning: `starling undo` cannot revert this change: {refusal}"),
+    }
 }
 
 /// The result of [`sign_and_publish`].
@@ -142,7 +167,7 @@ fn report_applied(
 }
 
 /// Publishes a file that `--out` wrote elsewhere.
-async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
+async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), Failure> {
     let text = read_text(file, MAX_FILE)?;
     if !is_signed(&text) {
         let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
@@ -158,6 +183,9 @@ async fn apply_signed(global: &Global, file: &Path) -> Result<(), Failure> {
     }
     check_age(&present, &documents, &new, clock::now_secs())?;
     check_time(&new)?;
+    if !force {
+        check_unmasked(&present, &documents)?;
+    }
     publish(global, &store, &new).await?;
     report_applied(global, &Published::InEffect, &new, &[])
 }

@@ -1,8 +1,8 @@
-//! `starling convert`: prints authorization policies of Istio or Linkerd as documents.
+//! `starling convert`: prints authorization policies of Istio or Linkerd, and routes of Linkerd, as documents.
 
 use serde::Serialize;
 use serde_json::Value;
-use starling_manifest::{API_VERSION, Metadata, Node, read_yaml};
+use starling_manifest::{API_VERSION, LinkerdRoute, Metadata, Node, read_yaml};
 use starling_policy::KIND;
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 
@@ -16,20 +16,49 @@ const CONVERT_HEADER: &str =
 
 pub(crate) fn convert_file(arguments: &FileArguments) -> Result<(), Failure> {
     let manifests: Vec<Value> = read_yaml(&arguments.file)?.iter().map(Node::to_value).collect();
-    let conversion = convert(&manifests);
+    let routes: Vec<_> = manifests.iter().flat_map(LinkerdRoute::all_in).collect();
+    let mut conversion = convert(&manifests);
+
+    // The conversion of policies notes these routes as ignored.
+    conversion
+        .notes
+        .retain(|note| note.effect != Effect::None || routes.iter().all(|route| route.name() != note.original));
     for note in &conversion.notes {
         eprintln!("{}", sanitize(&note.to_string()));
     }
-    if conversion.documents.is_empty() {
-        eprintln!("no policy was converted");
-    } else {
-        write_stdout(&conversion_yaml(&conversion)?)?;
+
+    let converted: Vec<_> = routes.iter().filter_map(convert_route).collect();
+    let mut parts = Vec::new();
+    if !conversion.documents.is_empty() {
+        parts.push(conversion_yaml(&conversion)?);
     }
+    if !converted.is_empty() {
+        parts.push(serde_saphyr::to_string_multiple(&converted).map_err(anyhow::Error::from)?);
+    }
+
+    if parts.is_empty() {
+        eprintln!("no policy was converted");
+    }
+    write_stdout(&parts.join("---\n"))?;
+
     if conversion.is_incomplete() {
         let hint = "write them by hand: without a document, their services are open to all by default";
         return Err(Failure::new(Exit::Failed, "some policies were not converted", hint));
     }
+    if converted.len() < routes.len() {
+        return Err(Failure::new(Exit::Failed, "some routes were not converted", "write them by hand"));
+    }
     Ok(())
+}
+
+/// Names the parts without a counterpart on stderr.
+fn convert_route(route: &LinkerdRoute) -> Option<Value> {
+    let note = |text: String| eprintln!("{}", sanitize(&format!("{}: {text}", route.name())));
+    for key in route.dropped_annotations() {
+        note(format!("metadata.annotations.{key}: left out; write timeouts and retry in the rules"));
+    }
+
+    route.convert().map_err(|problem| note(format!("{}: {}; not converted", problem.key, problem.cause))).ok()
 }
 
 /// A document with its fields in the order of the reference.

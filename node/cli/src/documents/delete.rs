@@ -11,6 +11,7 @@ use crate::args::{Global, path};
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
+use crate::route_change::RouteChange;
 use crate::trial::{TrialArguments, sign_change};
 
 #[derive(Debug, Args)]
@@ -62,7 +63,12 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
         signed.extend(sign_change(&signing, name, None, &options)?);
     }
 
+    let route_change = RouteChange::of_signed(global, &signing, &names, &signed).await?;
     let published = signing.publish(global, out, &signed).await?;
+    if let Some(route_change) = &route_change {
+        route_change.print();
+    }
+
     if trial.is_trial() {
         return trial.report(global, &signing, (&published, &signed)).await;
     }

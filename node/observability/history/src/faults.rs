@@ -30,6 +30,9 @@ pub struct FaultsReport {
     /// Members whose version has no latency of links and no delay of TCP, and counts no [`FaultState::program_hits`].
     #[serde(default)]
     pub outdated: Vec<String>,
+    /// Members that read `starling.mesh/keep-version`, and find versions such as `1.4.2`.
+    #[serde(default)]
+    pub keeping_versions: Vec<String>,
 }
 
 /// A fault on all nodes.
@@ -62,6 +65,9 @@ impl FaultsReport {
             if !counts.has_latency_faults {
                 merged.outdated.push(node.clone());
             }
+            if counts.keeps_versions {
+                merged.keeping_versions.push(node.clone());
+            }
             if counts.clock_ahead >= MIN_CLOCK_AHEAD {
                 merged.clocks_ahead.insert(node.clone(), counts.clock_ahead);
             }
@@ -92,6 +98,7 @@ impl FaultsReport {
         self.missing.append(&mut other.missing);
         self.clocks_ahead.append(&mut other.clocks_ahead);
         self.outdated.append(&mut other.outdated);
+        self.keeping_versions.append(&mut other.keeping_versions);
     }
 }
 

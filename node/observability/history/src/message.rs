@@ -228,6 +228,9 @@ pub struct RouteCounts {
     /// The node applies latency to links and delays to TCP, and reports [`FaultCount::program_hits`].
     #[prost(bool, tag = "4")]
     pub has_latency_faults: bool,
+    /// The node reads `starling.mesh/keep-version`, and finds versions such as `1.4.2` by their name in a route.
+    #[prost(bool, tag = "5")]
+    pub keeps_versions: bool,
 }
 
 /// Requests for one backend of one rule, since the last change of its route.

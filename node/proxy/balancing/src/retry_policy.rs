@@ -34,6 +34,8 @@ pub enum FailureCause {
     Error(ErrorCode),
     /// The application responded with a status to retry ([`RetryPolicy::is_failure`]).
     Response,
+    /// The attempt was cancelled at its timeout, and the route asks for retries.
+    Cancelled,
 }
 
 impl From<ErrorCode> for FailureCause {
@@ -58,7 +60,9 @@ impl FailureCause {
         match self {
             // After a lost connection the endpoint's node cancels its requests. After a reset the program has dropped the
             // request, or had closed a pooled connection before it arrived.
-            Self::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset) | Self::Response => false,
+            Self::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset) | Self::Response | Self::Cancelled => {
+                false
+            }
             Self::Error(error) => error.processed() == Processed::Maybe,
         }
     }
@@ -68,7 +72,7 @@ impl FailureCause {
         match self {
             Self::Error(ErrorCode::Deadline | ErrorCode::Cancelled) => true,
             Self::Error(error) => is_same_at_every_endpoint(error),
-            Self::Response => false,
+            Self::Response | Self::Cancelled => false,
         }
     }
 }

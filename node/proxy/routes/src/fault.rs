@@ -112,9 +112,9 @@ pub struct Fault {
     delay: Delay,
     percent: f64,
     first: Option<u64>,
-    /// Requests, or packets, that it has hit since the start of the node.
+    /// Requests, or packets, that it has hit on this node.
     pub hits: Arc<AtomicU64>,
-    /// Calls that have used a link of this fault since the start of the node. A busy stream counts once a second.
+    /// Calls that have used a link of this fault on this node. A busy stream counts once a second.
     pub link_calls: Arc<AtomicU64>,
 }
 

@@ -31,7 +31,10 @@ pub use matching::Request;
 pub use offered_ports::{OfferedEndpoint, OfferedPorts, resolve_port};
 pub use rights::Rights;
 pub use route::{
-    AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Parent, Route, RouteBody, SPLIT_BY,
+    AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Parent, Route, RouteBody,
+    SPLIT_BY,
 };
-pub use rule::{Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, RouteResult, Rule, StickyKey};
+pub use rule::{
+    Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, MAX_BACKENDS, RouteResult, Rule, StickyKey,
+};
 pub use table::{RouteTable, RoutedPorts, Selection, ServiceRoutes};

@@ -94,6 +94,12 @@ impl OfferedPorts {
         self.groups(service).iter().map(|group| group.port.number).collect()
     }
 
+    /// The number of the further port with this name.
+    pub fn further_port_named(&self, service: &ServiceName, name: &str) -> Option<u16> {
+        let named = self.groups(service).into_iter().find(|group| group.port.further_name.as_deref() == Some(name));
+        named.map(|group| group.port.number)
+    }
+
     /// See [`resolve_port`]; `None` unless a node offers the service.
     pub fn resolve(&self, service: &ServiceName, called: u16) -> Option<u16> {
         self.contains(service)

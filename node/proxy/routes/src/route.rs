@@ -12,7 +12,7 @@ use starling_proto::{ServiceName, SplitBy, nearest};
 
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
 use crate::rights::Rights;
-use crate::rule::{RouteResult, Rule, RuleReader, RuleSpec, Totals};
+use crate::rule::{RouteResult, Rule, RuleReader, RuleSpec, StickyKey, Totals};
 use crate::validation::Validation;
 
 /// Kind of routes for HTTP requests.
@@ -27,6 +27,8 @@ pub const ANNOTATION_PREFIX: &str = "starling.mesh/";
 pub const SPLIT_BY: &str = "starling.mesh/split-by";
 /// Annotation with the name of the release whose version is kept along a call chain.
 pub const AFFINITY: &str = "starling.mesh/affinity";
+/// Annotation that keeps a user at one version from the first request on, and across the routes of a release.
+pub const KEEP_VERSION: &str = "starling.mesh/keep-version";
 const FAILOVER: &str = "starling.mesh/failover";
 const STANDBY: &str = "starling.mesh/standby";
 
@@ -79,6 +81,8 @@ pub struct Parent {
     pub service: ServiceName,
     /// The route applies only if the service has this port.
     pub port: Option<u16>,
+    /// `sectionName`, which selects no port.
+    pub port_name: Option<String>,
     /// Path of its key in the document.
     pub key: String,
 }
@@ -98,6 +102,8 @@ pub struct Route {
     pub split_by: Option<SplitBy>,
     /// See [`AFFINITY`].
     pub affinity: Option<String>,
+    /// See [`KEEP_VERSION`].
+    pub keeps_version: bool,
     /// Valid parts that have no effect, or another one than their author may expect.
     pub warnings: Vec<Problem>,
     totals: Totals,
@@ -115,7 +121,7 @@ impl Route {
         let mut validation = Validation::default();
         let version = body.api_version.strip_prefix(GATEWAY_API_GROUP).and_then(|rest| rest.strip_prefix('/'));
         if !version.is_some_and(|version| API_VERSIONS.contains(&version)) {
-            let hint = format!("write {GATEWAY_API_GROUP}/v1");
+            let hint = format!("write {GATEWAY_API_GROUP}/v1; `starling convert` reads the HTTPRoute of Linkerd");
             validation.error("apiVersion", format!("{} is not supported", shown(&body.api_version)), &hint);
         }
         let annotations = validation.at("metadata.annotations", |one| Annotations::read(one, name, &body.annotations));
@@ -144,10 +150,17 @@ impl Route {
             rules,
             split_by: annotations.split_by,
             affinity: annotations.affinity,
+            keeps_version: annotations.keeps_version,
             warnings: validation.finish()?,
             totals: reader.totals,
             rights,
         })
+    }
+
+    /// How the key of a user is hashed. Routes of one release must agree on the version, whatever their backends are called.
+    #[must_use]
+    pub const fn sticky_key<'k>(&self, user: &'k [u8]) -> StickyKey<'k> {
+        if self.keeps_version && self.affinity.is_some() { StickyKey::Release(user) } else { StickyKey::User(user) }
     }
 
     /// Requests since the start of the node: backend, whether it is a mirror, result, and count.
@@ -221,7 +234,7 @@ impl ParentSpec {
             validation.warn("sectionName", "it has no effect: ports have no names in a mesh", "write port");
         }
         let service = validation.service(self.namespace.as_deref().unwrap_or(namespace), &self.name)?;
-        Some(Parent { service, port, key: validation.path("") })
+        Some(Parent { service, port, port_name: self.section_name, key: validation.path("") })
     }
 }
 
@@ -229,6 +242,7 @@ impl ParentSpec {
 struct Annotations {
     split_by: Option<SplitBy>,
     affinity: Option<String>,
+    keeps_version: bool,
     is_failover_off: bool,
     standby: Option<ServiceName>,
 }
@@ -250,11 +264,14 @@ impl Annotations {
                     read.affinity = Some(value.clone());
                 }
                 (FAILOVER, "on" | "off") => read.is_failover_off = value == "off",
-                (FAILOVER, _) => validation.error(key, format!("{} is neither on nor off", shown(value)), ""),
+                (KEEP_VERSION, "on" | "off") => read.keeps_version = value == "on",
+                (FAILOVER | KEEP_VERSION, _) => {
+                    validation.error(key, format!("{} is neither on nor off", shown(value)), "")
+                }
                 (STANDBY, _) if value.contains('.') => read.standby = validation.check(key, value.parse()),
                 (STANDBY, _) => read.standby = validation.check(key, ServiceName::try_new(&route.namespace, value)),
                 _ => {
-                    let known = [SPLIT_BY, AFFINITY, FAILOVER, STANDBY];
+                    let known = [SPLIT_BY, AFFINITY, KEEP_VERSION, FAILOVER, STANDBY];
                     let hint = nearest(key, known).map_or_else(
                         || format!("known are {}", known.join(", ")),
                         |one| format!("did you mean {one}?"),
@@ -262,6 +279,11 @@ impl Annotations {
                     validation.error(key, "unknown annotation", &hint);
                 }
             }
+        }
+
+        if read.split_by.is_some() && read.affinity.is_some() && !all.contains_key(KEEP_VERSION) {
+            let cause = "a caller of two services of the release may get different versions for one user";
+            validation.warn(AFFINITY, cause, &format!("add {KEEP_VERSION}: \"on\" while one version has all requests"));
         }
         read
     }

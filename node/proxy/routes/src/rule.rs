@@ -22,8 +22,9 @@ use crate::validation::Validation;
 
 /// Limits of Gateway API.
 const MAX_MATCHES: usize = 64;
-const MAX_BACKENDS: usize = 16;
 const MAX_WEIGHT: u32 = 1_000_000;
+/// Maximum number of backends of a rule, as in Gateway API.
+pub const MAX_BACKENDS: usize = 16;
 /// Minimum interval between requests that test a backend whose circuit breakers are all open.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for requests that cannot be repeated at another backend, and fail if the test does.
@@ -256,8 +257,8 @@ pub struct Rule {
 pub enum StickyKey<'k> {
     /// A key of `split-by`.
     User(&'k [u8]),
-    /// A trace ID. Routes with the same weights choose the same version for it.
-    Trace(&'k [u8]),
+    /// A trace ID, or a user of a release. Routes with the same weights choose the same version for it.
+    Release(&'k [u8]),
 }
 
 /// The facts of one request that the choice of its backend depends on.
@@ -372,6 +373,29 @@ impl Rule {
         if backend.is_standby { 0.0 } else { f64::from(backend.weight) / f64::from(self.total_weight().max(1)) }
     }
 
+    /// The shares that [`Self::choose`] gives to the backends, 0 to 1, while only those with the given indexes can serve.
+    /// Without failover, the others keep their shares, and those requests fail.
+    pub fn effective_shares(&self, caller: Option<&ServiceName>, can_serve: impl Fn(usize) -> bool) -> Vec<f64> {
+        let (weighted, standby) = candidates(&self.backends, caller);
+        let mut shares = vec![0.0; self.backends.len()];
+
+        if let Some(standby) = standby
+            && weighted.len() > 0
+            && can_serve(standby)
+            && !weighted.iter().any(&can_serve)
+        {
+            shares[standby] = 1.0;
+            return shares;
+        }
+
+        let used = || weighted.iter().filter(|index| !self.has_failover || can_serve(*index));
+        let total: u32 = used().map(|index| self.backends[index].weight).sum();
+        for index in used() {
+            shares[index] = f64::from(self.backends[index].weight) / f64::from(total);
+        }
+        shares
+    }
+
     /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
     /// whose endpoints all fail.
     pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
@@ -444,7 +468,7 @@ impl Rule {
             let backend = &self.backends[index];
             let (key, name) = match key {
                 StickyKey::User(key) => (key, backend.service.name()),
-                StickyKey::Trace(key) => (key, backend.version(options.parent)),
+                StickyKey::Release(key) => (key, backend.version(options.parent)),
             };
             (index, rendezvous_distance(key, name.bytes()) / f64::from(backend.weight))
         };
@@ -460,7 +484,7 @@ impl Rule {
         }
         let slow_start = if self.share(backend) > 0.5 { Duration::ZERO } else { choice.cluster.policy().slow_start };
         let point = match options.key {
-            Some(StickyKey::User(key) | StickyKey::Trace(key)) => unit_hash(key, std::iter::empty()),
+            Some(StickyKey::User(key) | StickyKey::Release(key)) => unit_hash(key, std::iter::empty()),
             None => rng.random(),
         };
         point >= backend.recovered_fraction(slow_start, options.now)

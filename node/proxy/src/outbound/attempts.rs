@@ -304,7 +304,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             Err(failure) => failure,
         };
         let AttemptError { endpoint, failure } = failure;
-        match self.on_failure(&endpoint, failure.code.into()) {
+        let is_cancelled = failure.code == ErrorCode::TryTimeout && self.request.retries_timeouts;
+        let cause = if is_cancelled { FailureCause::Cancelled } else { failure.code.into() };
+        match self.on_failure(&endpoint, cause) {
             // The first retry goes to another endpoint at once, since that one may have free capacity.
             RetryDecision::Retry { after, .. } if failure.code == ErrorCode::Overloaded && !after.is_zero() => {
                 Box::pin(self.wait_for_capacity(after)).await;
@@ -452,6 +454,8 @@ pub(super) struct OutboundRequest<'c> {
     /// `None`: the request has no body.
     pub(super) body: Option<ReplayBody<RequestBody>>,
     pub(super) time_limits: TimeLimits,
+    /// Its rule has `retry.attempts`, so an attempt that exceeds `backendRequest` is repeated even at the same endpoint.
+    pub(super) retries_timeouts: bool,
     pub(super) interim_responses: &'c InterimResponses,
     pub(super) observer: Mutex<RequestObserver>,
     pub(super) size: BulkPrediction,

@@ -224,6 +224,7 @@ impl<'c> Call<'c> {
             head,
             body,
             time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),
+            retries_timeouts: settings.is_some_and(|settings| settings.retries.is_some()),
             interim_responses,
             observer: Mutex::new(observer),
             size,

@@ -4,6 +4,7 @@ mod fault;
 mod mirror;
 mod own_response;
 mod parent_policy;
+mod user_key;
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::Instant;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Uri};
-use starling_balancing::{Availability, Cluster, Clusters, is_idempotent};
+use starling_balancing::{Availability, Cluster, Clusters, endpoint_tag, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::RawTarget;
@@ -25,6 +26,7 @@ use starling_telemetry::RequestObserver;
 
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
+use self::user_key::UserKey;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::failover::Failover;
 use crate::outbound::headless::HeadlessCall;
@@ -82,7 +84,7 @@ pub(super) fn decide<'r>(
 
     match selection {
         Selection::Rule(route, index) if route.rules[index].filters.is_empty() && faults.is_empty() => {
-            let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
+            let request = RoutedRequest::new(call, table, route, index);
             let choice = request.choose_among(clusters, parent, parts, None, call.started);
             Decision::FastPath(request, choice)
         }
@@ -96,7 +98,7 @@ impl SlowPath<'_> {
         let Self { call, table, selection, faults } = self;
         match selection {
             Selection::Rule(route, index) => {
-                let request = RoutedRequest { call, table, route, rule: &route.rules[index] };
+                let request = RoutedRequest::new(call, table, route, index);
                 request.filter_and_forward(faults, parts, body, observer).await
             }
             Selection::NoMatch => {
@@ -158,9 +160,16 @@ pub(super) struct RoutedRequest<'r> {
     table: &'r RouteTable,
     route: &'r Route,
     rule: &'r Rule,
+    /// The key of its user, unless the request has one.
+    new_key: Option<u128>,
 }
 
-impl RoutedRequest<'_> {
+impl<'r> RoutedRequest<'r> {
+    #[inline]
+    fn new(call: &'r Call<'r>, table: &'r RouteTable, route: &'r Route, index: usize) -> Self {
+        Self { call, table, route, rule: &route.rules[index], new_key: user_key::new_key(call, route) }
+    }
+
     /// Applies the filters of the rule and the faults of the service, and then forwards the request.
     async fn filter_and_forward(
         &self,
@@ -260,10 +269,10 @@ impl RoutedRequest<'_> {
         now: Instant,
     ) -> Result<Choice, ChoiceError> {
         let Call { context, caller, to, hop, .. } = *self.call;
-        let keys = self.route.split_by.as_ref().map_or(&[][..], |split_by| split_by.keys());
-        let user = keys
-            .iter()
-            .find_map(|key| session::value(context, caller, key, &parts.headers).filter(|one| !one.is_empty()));
+        let sent = UserKey::read(self.call, self.route, &parts.headers);
+        let new_key = if sent.is_none() { self.new_key.map(user_key::text) } else { None };
+        let user = sent.as_ref().map(UserKey::as_bytes).or(new_key.as_deref().map(str::as_bytes));
+
         let affinity = self.route.affinity.as_ref();
         // Several calls that an entry service makes for one request get the same version.
         let trace = affinity.and(hop.parent).map(|_| hop.context.trace_id().text());
@@ -273,13 +282,39 @@ impl RoutedRequest<'_> {
             clusters,
             parent_cluster,
             is_unreachable: &|endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now),
-            key: user.as_deref().map(StickyKey::User).or(trace.as_ref().map(|trace| StickyKey::Trace(trace))),
-            version: affinity.and_then(|name| baggage::get(&parts.headers, name.as_bytes())),
+            key: user.map(|user| self.route.sticky_key(user)).or(trace.as_ref().map(|trace| StickyKey::Release(trace))),
+            version: self
+                .version_of_session(clusters, parent_cluster, parts, now)
+                .or_else(|| baggage::get(&parts.headers, affinity?.as_bytes())),
             is_idempotent: is_idempotent(parts.method.as_str()),
             failed,
             now,
         };
         self.rule.choose(&options, &mut *context.rng())
+    }
+
+    /// The version of the instance that holds the session of a request, in a service with `split_by`.
+    #[inline]
+    fn version_of_session(
+        &self,
+        clusters: &Clusters,
+        parent: Option<&Arc<Cluster>>,
+        parts: &Parts,
+        now: Instant,
+    ) -> Option<&[u8]> {
+        if !self.route.keeps_version {
+            return None;
+        }
+
+        let holds_session = |backend: &&Backend| {
+            backend.cluster(parent, clusters, now).is_some_and(|cluster| {
+                let keys = cluster.split_by().map_or(&[][..], |split_by| split_by.keys());
+                let tag = keys.iter().find_map(|key| session::named_endpoint(key, &parts.headers));
+                tag.is_some_and(|tag| cluster.entries().iter().any(|entry| endpoint_tag(entry.endpoint()) == tag))
+            })
+        };
+        let backend = self.rule.backends.iter().filter(|backend| backend.weight > 0).find(holds_session)?;
+        Some(backend.version(&self.call.to.service).as_bytes())
     }
 
     /// Waits for a backend whose last instance may just restart, or returns the error for the client.
@@ -363,6 +398,12 @@ impl RoutedRequest<'_> {
             let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
+                    if let Some(new_key) = self.new_key
+                        && let Some(headers) = response.headers_mut()
+                    {
+                        let sent = UserKey::read(call, self.route, &parts.headers);
+                        user_key::set_cookies(self.route, sent.as_ref(), new_key, headers);
+                    }
                     modify_response(&backend.filters, &mut response);
                     return response;
                 }

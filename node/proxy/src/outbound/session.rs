@@ -2,6 +2,7 @@
 //! an application has authenticated.
 
 use std::borrow::Cow;
+use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -64,12 +65,15 @@ pub(super) fn of_request(
 }
 
 fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderMap) -> Option<Session> {
-    let endpoint = || {
-        let SplitKey::Cookie(name) = key else { return None };
-        let tag = cookie(headers, &format!("{ENDPOINT_COOKIE_PREFIX}{name}"))?;
-        u64::from_str_radix(std::str::from_utf8(tag).ok()?, 16).ok().map(Session::Endpoint)
-    };
-    endpoint().or_else(|| Some(Session::Key(value(context, caller, key, headers)?.into_owned())))
+    let endpoint = named_endpoint(key, headers).map(Session::Endpoint);
+    endpoint.or_else(|| Some(Session::Key(value(context, caller, key, headers)?.into_owned())))
+}
+
+/// The tag of the endpoint that has set the session cookie of this key.
+pub(super) fn named_endpoint(key: &SplitKey, headers: &HeaderMap) -> Option<u64> {
+    let SplitKey::Cookie(name) = key else { return None };
+    let tag = cookie(headers, &format!("{ENDPOINT_COOKIE_PREFIX}{name}"))?;
+    u64::from_str_radix(std::str::from_utf8(tag).ok()?, 16).ok()
 }
 
 /// The value that a request has for a key.
@@ -87,12 +91,17 @@ pub(super) fn value<'h>(
             let forwarded = headers.get(FORWARDED_FOR).and_then(|value| value.to_str().ok()?.split(',').next());
             let peer = caller.peer.filter(|peer| !peer.ip().is_loopback()).map(|peer| peer.ip().to_string());
             let host = || format!("{} {}", context.state.identity.load().spiffe(), caller.source_path());
-            Some(forwarded.map(str::to_owned).or(peer).unwrap_or_else(host).into_bytes().into())
+            Some(forwarded.map(without_port).or(peer).unwrap_or_else(host).into_bytes().into())
         }
     }
 }
 
-fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
+/// Some load balancers write `ADDRESS:PORT`, and the port changes with each connection.
+fn without_port(client: &str) -> String {
+    client.trim().parse().map_or_else(|_| client.to_owned(), |address: SocketAddr| address.ip().to_string())
+}
+
+pub(super) fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
     let pairs = headers.get_all(COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
     let mut values = pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     values.next()
@@ -102,16 +111,21 @@ fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
 pub(super) fn set_endpoint_cookies(split_by: &SplitBy, endpoint: &Endpoint, headers: &mut HeaderMap) {
     for key in split_by.keys() {
         let SplitKey::Cookie(name) = key else { continue };
-        let set = headers.get_all(SET_COOKIE).iter().filter_map(|value| {
-            let rest = value.as_bytes().strip_prefix(name.as_bytes())?.strip_prefix(b"=")?;
-            let attributes = rest.iter().position(|byte| *byte == b';').map_or(&[][..], |at| &rest[at..]);
-            let cookie = format!("{ENDPOINT_COOKIE_PREFIX}{name}={:x}", endpoint_tag(endpoint));
-            HeaderValue::from_bytes(&[cookie.as_bytes(), attributes].concat()).ok()
-        });
-        let added: Vec<_> = set.collect();
-        for value in added {
-            headers.append(SET_COOKIE, value);
-        }
+        set_cookie_beside(name, headers, || format!("{ENDPOINT_COOKIE_PREFIX}{name}={:x}", endpoint_tag(endpoint)));
+    }
+}
+
+/// Adds a cookie, as `NAME=VALUE`, wherever a response sets the cookie `name`, with the same attributes.
+pub(super) fn set_cookie_beside(name: &str, headers: &mut HeaderMap, cookie: impl Fn() -> String) {
+    let set = headers.get_all(SET_COOKIE).iter().filter_map(|value| {
+        let rest = value.as_bytes().strip_prefix(name.as_bytes())?.strip_prefix(b"=")?;
+        let attributes = rest.iter().position(|byte| *byte == b';').map_or(&[][..], |at| &rest[at..]);
+        HeaderValue::from_bytes(&[cookie().as_bytes(), attributes].concat()).ok()
+    });
+
+    let added: Vec<_> = set.collect();
+    for value in added {
+        headers.append(SET_COOKIE, value);
     }
 }
 
@@ -120,6 +134,12 @@ mod tests {
     use starling_proto::testing::endpoint;
 
     use super::*;
+
+    #[test]
+    fn forwarded_address_counts_without_its_port() {
+        let clients = ["192.0.2.7:5001", "192.0.2.7", "[2001:db8::7]:5001", "2001:db8::7"];
+        assert_eq!(clients.map(without_port), ["192.0.2.7", "192.0.2.7", "2001:db8::7", "2001:db8::7"]);
+    }
 
     #[test]
     fn endpoint_cookie_has_the_attributes_of_the_session_cookie() {

@@ -318,7 +318,7 @@ fn play_all(testbed: &Testbed) {
             (0..VERSIONS.len()).filter(|at| list(&group["down"]).contains(&json!(SERVICES[at + 1]))).collect();
         if !documents.is_empty() {
             std::fs::write(&routes, json!(documents).to_string()).unwrap();
-            testbed.starling(0, &format!("apply -f {} --dir {ca}", routes.display()));
+            testbed.starling(0, &format!("apply -f {} --force --dir {ca}", routes.display()));
         }
         for at in &down {
             testbed.set_instance(*at, false);

@@ -126,7 +126,7 @@ fn confirmation_needs_requests_and_a_majority_and_undo_reverts_it() {
     // Only `confirm` confirms a trial: neither a repeated `apply`, nor another change, nor applying the output of `get`.
     refused(&run(&mesh, 0, &["confirm"]), "no request met the trial on node-1, node-3");
     assert_eq!(status(&mesh, 1, CART), 403);
-    assert!(run(&mesh, 1, &["apply", "-f", &open]).stderr.contains("unchanged"));
+    refused(&run(&mesh, 1, &["apply", "-f", &open]), "is on trial");
     refused(&run(&mesh, 1, &["apply", "-f", &other]), "is on trial");
     refused(&run(&mesh, 1, &["delete", "AuthorizationPolicy", "orders"]), "is on trial");
     run(&mesh, 1, &["policy", "default", "audit"]).expect_success("another document changes");

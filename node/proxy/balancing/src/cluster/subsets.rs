@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use starling_proto::version::{label_named, version_name};
 use starling_proto::{Endpoint, IndexMap, InstanceName, InstancePin, Port, VERSION_LABEL};
 
 use super::{Cluster, ClusterSummary};
@@ -139,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// The endpoints with this label `version`. They share statistics, circuit breakers and retry budget with the service.
+    /// The endpoints whose label `version` [has this name](label_named). They share statistics, circuit breakers and retry budget with the service.
     #[must_use]
     pub fn of_version(&self, version: &str, now: Instant) -> Option<&Arc<Self>> {
         // Circuit breakers compare an endpoint with those of all versions.
@@ -155,7 +156,16 @@ impl Cluster {
                 let scope = Scope { version: Some(version.into()), ..self.scope.clone() };
                 (version.into(), Arc::new(self.subset(scope, entries.into())))
             };
-            versions.into_iter().map(subset).collect()
+            let mut subsets: IndexMap<Box<str>, _> = versions.into_iter().map(subset).collect();
+
+            let labels: Vec<Box<str>> = subsets.keys().cloned().collect();
+            for name in labels.iter().map(|label| version_name(label)) {
+                if let Some(label) = label_named(&name, labels.iter().map(|label| &**label)) {
+                    let cluster = Arc::clone(&subsets[label]);
+                    subsets.insert(name.into(), cluster);
+                }
+            }
+            subsets
         });
         versions.get(version)
     }

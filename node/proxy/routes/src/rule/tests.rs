@@ -185,3 +185,29 @@ fn editor_sends_only_callers_of_the_own_namespace_to_another_one() {
     );
     assert_eq!(Mesh::new(&[]).try_choose(&route, |_| {}).unwrap_err(), ChoiceError::Forbidden);
 }
+
+#[test]
+fn effective_shares_are_those_that_requests_get() {
+    let annotations = [&[][..], &[("failover", "off")], &[("standby", "orders-v3")]];
+    for (annotations, running) in annotations.into_iter().flat_map(|one| (1..8).map(move |running| (one, running))) {
+        let is_running = |index: usize| running & (1 << index) != 0;
+        let versions: Vec<_> =
+            (0..3).filter(|index| is_running(*index)).map(|index| ["v1", "v2", "v3"][index]).collect();
+        let mesh = Mesh::new(&versions);
+        let route = split(&[60, 30, 10], annotations);
+
+        let choose = |user: usize| {
+            let key = StickyKey::User(user.to_string().leak().as_bytes());
+            match mesh.try_choose(&route, |options| options.key = Some(key)) {
+                Ok(Choice { index, .. }) | Err(ChoiceError::NoInstance(index, _)) => index,
+                Err(error) => panic!("{error:?}"),
+            }
+        };
+        let chosen: Vec<_> = (0..2_000).map(choose).collect();
+
+        for (index, share) in route.rules[0].effective_shares(None, is_running).into_iter().enumerate() {
+            let measured = count(&chosen, index) as f64 / 2_000.0;
+            assert!((measured - share).abs() < 0.04, "{annotations:?} {versions:?} {index}: {measured} {share}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps the hits of faults over a restart of the agent.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_proto::atomic_file;
+use starling_proxy::ProxyState;
+use starling_routes::Fault;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+const FILE: &str = "fault-hits.json";
+/// A crash loses the hits of this time.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Counts {
+    hits: u64,
+    link_calls: u64,
+}
+
+/// The file with the hits of the faults that end by themselves.
+pub(crate) struct FaultHits {
+    proxy: Arc<ProxyState>,
+    path: PathBuf,
+    saved: BTreeMap<String, Counts>,
+}
+
+impl FaultHits {
+    /// Adds the saved hits to the faults in effect. A damaged file counts as empty.
+    pub(crate) fn restore(proxy: Arc<ProxyState>, data_dir: &Path) -> Self {
+        let path = data_dir.join(FILE);
+        let saved: BTreeMap<String, Counts> =
+            std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+
+        for (fault, _) in proxy.routes.load().faults() {
+            if let Some(counts) = id(fault).and_then(|id| saved.get(&id)) {
+                fault.hits.fetch_add(counts.hits, Relaxed);
+                fault.link_calls.fetch_add(counts.link_calls, Relaxed);
+            }
+        }
+        Self { proxy, path, saved }
+    }
+
+    /// Saves changes until `stop`, and once after it.
+    pub(crate) async fn keep_saved(mut self, stop: CancellationToken) {
+        while stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
+            self.save().await;
+        }
+        self.save().await;
+    }
+
+    async fn save(&mut self) {
+        let counts = |fault: &Fault| Counts { hits: fault.hits(), link_calls: fault.link_calls.load(Relaxed) };
+        let current: BTreeMap<_, _> =
+            self.proxy.routes.load().faults().filter_map(|(fault, _)| Some((id(fault)?, counts(fault)))).collect();
+        if current == self.saved {
+            return;
+        }
+
+        let path = self.path.clone();
+        let text = serde_json::to_vec(&current).expect("the keys are strings");
+        // `starling check` reports a data directory that cannot be written.
+        if let Ok(Ok(())) = spawn_blocking(move || atomic_file::replace_without_sync(&path, &text, 0o600)).await {
+            self.saved = current;
+        }
+    }
+}
+
+/// The end tells a fault from an earlier one with the same name.
+fn id(fault: &Fault) -> Option<String> {
+    Some(format!("{} {}", Fault::label(&fault.name), fault.until?))
+}

@@ -1,0 +1,235 @@
+//! Where a table of routes sends the requests for a service, with the instances that the mesh has now.
+
+use std::collections::BTreeSet;
+
+use http::HeaderMap;
+use starling_apply::Instances;
+use starling_documents::Problem;
+use starling_proto::ServiceName;
+use starling_routes::{Backend, Filter, GRPC_ROUTE, Parent, Request, Route, RouteTable, Rule, Selection};
+
+use crate::output::joined;
+use crate::routes::{destination, share};
+
+/// Method and path of a request that only a rule without conditions matches.
+const UNLISTED_METHOD: &str = "UNLISTED";
+const UNLISTED_PATH: &[u8] = b"/starling.Unlisted/Path";
+
+/// The requests that a route decides for one of its parents.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Scope {
+    service: ServiceName,
+    /// 0: the default port.
+    port: u16,
+    /// A caller in the namespace of the route, if that is not the service's.
+    consumer: Option<ServiceName>,
+    is_grpc: bool,
+}
+
+impl Scope {
+    pub(crate) fn new(route: &Route, parent: &Parent) -> Self {
+        let namespace = &route.name.namespace;
+        let is_consumer = namespace != parent.service.namespace();
+        Self {
+            service: parent.service.clone(),
+            port: parent.port.unwrap_or(0),
+            consumer: if is_consumer { ServiceName::try_new(namespace, "any").ok() } else { None },
+            is_grpc: route.name.kind == GRPC_ROUTE,
+        }
+    }
+
+    fn caller(&self) -> &ServiceName {
+        self.consumer.as_ref().unwrap_or(&self.service)
+    }
+
+    /// Such as `orders port 9090 from shop/*`.
+    fn name(&self) -> String {
+        let port = if self.port == 0 { String::new() } else { format!(" port {}", self.port) };
+        let from = self.consumer.as_ref().map(|one| format!(" from {}/*", one.namespace())).unwrap_or_default();
+        format!("{}{port}{from}{}", self.service, if self.is_grpc { " (gRPC)" } else { "" })
+    }
+}
+
+/// A difference between what a rule says and what its requests get.
+#[derive(Debug, Clone)]
+pub(crate) struct Surprise {
+    /// Index of the rule.
+    pub(crate) rule: usize,
+    pub(crate) problem: Problem,
+}
+
+/// Routes together with instances.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteEffect<'e> {
+    pub(crate) table: &'e RouteTable,
+    pub(crate) instances: &'e Instances,
+}
+
+impl<'e> RouteEffect<'e> {
+    /// The decision on a request that meets no condition.
+    fn select_other(self, scope: &Scope) -> Selection<'e> {
+        let Some(routes) = self.table.service(&scope.service) else { return Selection::Service };
+        let request = Request {
+            caller: Some(scope.caller()),
+            method: UNLISTED_METHOD,
+            target: UNLISTED_PATH,
+            authority: None,
+            headers: &HeaderMap::new(),
+            is_grpc: scope.is_grpc,
+        };
+        self.instances.offered.select(routes, &scope.service, scope.port, &request)
+    }
+
+    /// The rule that takes the requests of a rule without conditions, if that is another one.
+    fn hiding_rule(self, scope: &Scope, route: &Route, index: usize) -> Option<(&'e Route, usize)> {
+        let Selection::Rule(winner, at) = self.select_other(scope) else { return None };
+        let is_other = (&winner.name, at) != (&route.name, index);
+        (is_other && route.rules[index].matches_all() && winner.rules[at].matches_all()).then_some((winner, at))
+    }
+
+    /// One line for each rule of the service that gets requests, and one for the requests that meet no condition.
+    pub(crate) fn lines(self, scope: &Scope) -> Vec<String> {
+        let other = self.select_other(scope);
+        let is_further = |scope: &Scope| self.instances.offered.is_further(&scope.service, scope.port);
+        let line = |scope: &Scope, requests: &str, route: &Route, index: usize| {
+            let to = destination(Some(self.instances), &scope.service, scope.port, &route.rules[index], scope.caller());
+            format!("{}, {requests}: {to} ({} rule {})", scope.name(), route.name, index + 1)
+        };
+
+        let mut lines = Vec::new();
+        for (route, index, rule) in self.table.service(&scope.service).iter().flat_map(|routes| routes.rules()) {
+            for parent in route.parents.iter().filter(|parent| parent.service == scope.service) {
+                let own = Scope::new(route, parent);
+                let is_same_port = own.port == scope.port || !(is_further(&own) || is_further(scope));
+                let is_last_line = rule.matches_all()
+                    && matches!(other, Selection::Rule(winner, at) if (&winner.name, at) == (&route.name, index));
+
+                if is_same_port && !is_last_line && self.hiding_rule(&own, route, index).is_none() {
+                    lines.push(line(&own, &rule.conditions(), route, index));
+                }
+            }
+        }
+
+        let requests = if lines.is_empty() { "all requests" } else { "other requests" };
+        match other {
+            Selection::Rule(route, index) => lines.push(line(scope, requests, route, index)),
+            Selection::NoMatch => lines.push(format!("{}, {requests}: 404 no-route", scope.name())),
+            Selection::Service => lines.push(format!("{}, {requests}: any instance", scope.name())),
+        }
+        lines
+    }
+
+    /// Whether requests that meet no condition get 404.
+    pub(crate) fn leaves_unmatched(self, scope: &Scope) -> bool {
+        matches!(self.select_other(scope), Selection::NoMatch)
+    }
+
+    /// The rules of a route whose requests fail, or go elsewhere than the weights say.
+    pub(crate) fn surprises(self, route: &Route) -> Vec<Surprise> {
+        let mut found = Vec::new();
+        for parent in &route.parents {
+            // With a port that the service lacks, the route has no effect, and `apply` warns of that.
+            if self.instances.other_ports(&parent.service, parent.port).is_some() {
+                continue;
+            }
+
+            let scope = Scope::new(route, parent);
+            for index in 0..route.rules.len() {
+                let problems = self.surprises_of_rule(&scope, route, index);
+                found.extend(problems.into_iter().map(|problem| Surprise { rule: index, problem }));
+            }
+        }
+        found
+    }
+
+    fn surprises_of_rule(self, scope: &Scope, route: &Route, index: usize) -> Vec<Problem> {
+        let Scope { service, port, .. } = scope;
+        let rule = &route.rules[index];
+        let key = format!("spec.rules[{index}]");
+
+        if let Some((winner, at)) = self.hiding_rule(scope, route, index) {
+            let cause = format!("it would get no request: rule {} of {} takes them all", at + 1, winner.name);
+            return vec![Problem::new(key, cause, "change or delete that rule")];
+        }
+
+        let reports = self.instances.shares(service, *port, rule, Some(scope.caller()));
+        // Routes may be applied before anything is deployed.
+        if !self.instances.is_offered(service) && reports.iter().all(|report| report.instances == 0) {
+            return Vec::new();
+        }
+
+        let mut problems = Vec::new();
+        if fails_by_accident(rule) {
+            let cause = "its requests would get 500 no-backend";
+            problems.push(Problem::new(&key, cause, format!("add backendRefs, such as {}", service.name())));
+        }
+
+        for (backend, report) in rule.backends.iter().zip(&reports).filter(|(backend, _)| backend.is_service) {
+            if rule.share(backend) > 0.0 && report.instances == 0 {
+                let cause = format!(
+                    "{backend} cannot take its {}: {}; the result would be {}",
+                    share(rule.share(backend)),
+                    report.left_out.as_deref().unwrap_or_default(),
+                    destination(Some(self.instances), service, *port, rule, scope.caller()),
+                );
+                problems.push(Problem::new(&backend.key, cause, self.hint_for_absent(service, backend)));
+            }
+
+            if backend.weight == 0
+                && report.version.is_some()
+                && report.instances > 0
+                && let Some((other, at)) = self.rule_for_all_versions(service)
+            {
+                let cause = format!(
+                    "{backend} would get requests at weight 0: rule {} of {} leads to all versions of {service}",
+                    at + 1,
+                    other.name,
+                );
+                problems.push(Problem::new(&backend.key, cause, "name a version in that rule"));
+            }
+        }
+        problems
+    }
+
+    fn hint_for_absent(self, service: &ServiceName, backend: &Backend) -> String {
+        let serving = backend.serving_service(service, |service| self.instances.is_offered(service));
+        if self.instances.other_ports(serving, backend.port).is_some() {
+            return "write the port of the service, not that of its program".to_owned();
+        }
+        if backend.version_label(service).is_none() {
+            return self.instances.nearest(&backend.service);
+        }
+
+        let versions: BTreeSet<_> = self.instances.versions(service).collect();
+        if versions.is_empty() {
+            return format!("no instance of {service} has the label version");
+        }
+        format!("the versions of {service} are: {}", joined(versions))
+    }
+
+    /// A rule of any route with a backend that means every instance of `service`.
+    fn rule_for_all_versions(self, service: &ServiceName) -> Option<(&'e Route, usize)> {
+        let is_all_versions = |backend: &Backend| {
+            backend.service == *service && !self.instances.offered.is_further(service, backend.port.unwrap_or(0))
+        };
+
+        self.table.routes().find_map(|route| {
+            let is_used = |index: usize| {
+                let mut scopes = route.parents.iter().map(|parent| Scope::new(route, parent));
+                scopes.any(|scope| self.hiding_rule(&scope, route, index).is_none())
+            };
+            let leads_there =
+                |rule: &Rule| rule.backends.iter().any(|one| rule.share(one) > 0.0 && is_all_versions(one));
+            let index = (0..route.rules.len()).find(|index| leads_there(&route.rules[*index]) && is_used(*index))?;
+            Some((&**route, index))
+        })
+    }
+}
+
+/// Whether a rule has no destination, although it is for all requests or has settings for them. A bare match is a way to
+/// block a path.
+fn fails_by_accident(rule: &Rule) -> bool {
+    let responds = rule.filters.iter().any(|filter| matches!(filter, Filter::Redirect(_) | Filter::Fault(_)));
+    let has_backend = rule.backends.iter().any(|backend| rule.share(backend) > 0.0);
+    !responds && !has_backend && (rule.matches_all() || rule.has_settings || !rule.filters.is_empty())
+}
