@@ -66,7 +66,7 @@ def apply_route(agents: Agents) -> None:
 def apply(agents: Agents, version: str, kind: str, spec: object) -> None:
     file = agents.work / "document.json"
     file.write_text(json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": "orders"}, "spec": spec}))
-    agents.command("apply", "-f", str(file), "--dir", str(agents.work / "ca"), "--admin", str(agents.work / "caller/admin.sock"))
+    agents.command("apply", "-f", str(file), "--force", "--dir", str(agents.work / "ca"), "--admin", str(agents.work / "caller/admin.sock"))
 
 
 def count(agents):

@@ -29,7 +29,7 @@ pub(super) struct Arguments {
     service: ServiceName,
     /// Weights, such as v1=95 v2=5 or 1.4.2=0 1.5.0=100. Backends that are not named keep theirs
     #[arg(required = true, value_name = "VERSION=WEIGHT", value_parser = weight)]
-    weights: Vec<Weight>,
+    weights: Vec<Assignment>,
     /// Keep each user at one version, by keys such as header:x-user-id or cookie:session; the mesh sets
     /// cookie:starling-user itself
     #[arg(long, value_name = "KEY,…")]
@@ -46,7 +46,7 @@ pub(super) struct Arguments {
 
 /// The weight of one version.
 #[derive(Debug, Clone)]
-struct Weight {
+struct Assignment {
     /// As the user wrote it.
     version: String,
     /// As it appears in the name of a backend.
@@ -54,10 +54,10 @@ struct Weight {
     weight: u32,
 }
 
-fn weight(text: &str) -> Result<Weight, String> {
+fn weight(text: &str) -> Result<Assignment, String> {
     let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
     let weight = weight.parse().map_err(|_| "a weight is a whole number, relative to the others: v1=95 v2=5")?;
-    Ok(Weight { version: version.to_owned(), name: version_name(version), weight })
+    Ok(Assignment { version: version.to_owned(), name: version_name(version), weight })
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
@@ -236,7 +236,7 @@ fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Argu
     let backends = list(&mut rules[index]["backendRefs"]);
     let offered =
         |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
-    for Weight { name: version, weight, .. } in &arguments.weights {
+    for Assignment { name: version, weight, .. } in &arguments.weights {
         let of_version = format!("{}-{version}", parent.name());
         let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
         if let Some(at) = position(&of_version).or_else(|| position(version)) {
@@ -254,8 +254,9 @@ fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Argu
 
     // Each release leaves a backend with weight 0 behind. The oldest ones make room.
     let is_retired = |backend: &Value| {
-        let is_named =
-            |one: &Weight| backend["name"] == one.name || backend["name"] == format!("{}-{}", parent.name(), one.name);
+        let is_named = |one: &Assignment| {
+            backend["name"] == one.name || backend["name"] == format!("{}-{}", parent.name(), one.name)
+        };
         backend["weight"] == 0 && !arguments.weights.iter().any(is_named)
     };
     while backends.len() > MAX_BACKENDS
@@ -276,7 +277,7 @@ fn warn_of_unnamed(
     for backend in &rule.backends {
         let names = [Some(backend.service.name()), backend.version_label(&arguments.service)];
         match arguments.weights.iter().find(|one| names.contains(&Some(&one.name))) {
-            Some(Weight { weight, .. }) if backend.is_standby && *weight > 0 => {
+            Some(Assignment { weight, .. }) if backend.is_standby && *weight > 0 => {
                 let hint = "remove the annotation starling.mesh/standby with `starling apply`";
                 return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
             }
@@ -314,7 +315,7 @@ fn check_instances(
     }
     let Some(instances) = instances else { return Ok(()) };
 
-    for Weight { version, name, .. } in &arguments.weights {
+    for Assignment { version, name, .. } in &arguments.weights {
         if instances.versions(service).any(|label| label == version)
             && instances.label_named(service, name) != Some(version)
         {

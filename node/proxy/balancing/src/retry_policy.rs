@@ -478,7 +478,9 @@ mod tests {
                 prop_assert!(attempt.number + 2 <= MAX_ATTEMPTS);
                 prop_assert!(attempt.body_replayable && retries > 0);
                 let may_be_same = match attempt.cause {
-                    FailureCause::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset) | FailureCause::Response => true,
+                    FailureCause::Error(ErrorCode::ConnectionLost | ErrorCode::UpstreamReset)
+                    | FailureCause::Response
+                    | FailureCause::Cancelled => true,
                     FailureCause::Error(error) => error.processed() == Processed::No,
                 };
                 prop_assert!(elsewhere || may_be_same);

@@ -266,7 +266,7 @@ impl Annotations {
                 (FAILOVER, "on" | "off") => read.is_failover_off = value == "off",
                 (KEEP_VERSION, "on" | "off") => read.keeps_version = value == "on",
                 (FAILOVER | KEEP_VERSION, _) => {
-                    validation.error(key, format!("{} is neither on nor off", shown(value)), "")
+                    validation.error(key, format!("{} is neither on nor off", shown(value)), "");
                 }
                 (STANDBY, _) if value.contains('.') => read.standby = validation.check(key, value.parse()),
                 (STANDBY, _) => read.standby = validation.check(key, ServiceName::try_new(&route.namespace, value)),

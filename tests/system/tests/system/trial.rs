@@ -134,8 +134,7 @@ fn confirmation_needs_requests_and_a_majority_and_undo_reverts_it() {
     assert_eq!((revision, &trial["hosts"][1]), (1, &"node-3".into()));
     let saved = mesh.net().directory().join("saved.yaml");
     fs::write(&saved, mesh.starling(2, &["get", "AuthorizationPolicy", "orders", "-o", "yaml"]).stdout).unwrap();
-    let again = run(&mesh, 2, &["apply", "-f", saved.to_str().unwrap()]);
-    assert!(again.status.success() && again.stderr.contains("unchanged"), "{again:?}");
+    refused(&run(&mesh, 2, &["apply", "-f", saved.to_str().unwrap()]), "is on trial");
     assert_eq!(status(&mesh, 1, CART), 403);
 
     // If the author's host is partitioned, an administrator on another host can confirm.
