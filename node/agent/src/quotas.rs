@@ -81,7 +81,7 @@ pub(crate) async fn exchange(
                 if std::mem::take(&mut has_changed) {
                     let services: Vec<_> = quotas.all().into_iter().map(|(service, _)| service).collect();
                     has_quotas = !services.is_empty();
-                    let mut members = members(&view, &services);
+                    let mut members = members(&proxy, &view, &services);
                     exchange.set_routed(add_backends(&mut members, &proxy, &view, &services));
                     exchange.set_members(members);
                 }
@@ -113,7 +113,7 @@ pub(crate) async fn exchange(
     }
 }
 
-fn members(view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
+fn members(proxy: &ProxyState, view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
     let present = view.members.values().filter(|member| member.state != State::Left);
     let member = |member: &starling_gossip::Member| Member {
         is_up: member.state.is_up(),
@@ -122,6 +122,9 @@ fn members(view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
         offers: BTreeSet::new(),
     };
     let mut members: BTreeMap<_, _> = present.map(|one| (one.id, member(one))).collect();
+    // The view has the certificates of the others only.
+    members.entry(view.this).and_modify(|this| this.may_run = proxy.identity.load().services().clone());
+
     for (service, endpoints) in limited.iter().filter_map(|service| view.services.get_key_value(service)) {
         for endpoint in endpoints.iter() {
             members.entry(endpoint.key.node).and_modify(|member| _ = member.offers.insert(service.clone()));
