@@ -1,11 +1,12 @@
 //! The effect of a change of routes, with all other routes and running trials: prints it, and refuses surprises.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use starling_apply::{Instances, merge_checked, table_of};
 use starling_documents::{Document, DocumentName, Problem, Store, TrialDocument};
 use starling_proto::clock;
-use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
+use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule, SPLIT_BY};
 
 use crate::args::Global;
 use crate::documents::sign::Signing;
@@ -97,12 +98,27 @@ impl RouteChange {
         table.routes().map(|route| &**route).filter(|route| self.names.contains(&route.name))
     }
 
+    fn previous(&self, route: &Route) -> Option<&Route> {
+        self.before.routes().map(|previous| &**previous).find(|previous| previous.name == route.name)
+    }
+
+    fn scopes(&self) -> BTreeSet<Scope> {
+        let routes = self.named(&self.before).chain(self.named(&self.after));
+        routes.flat_map(|route| route.parents.iter().map(|parent| Scope::new(route, parent))).collect()
+    }
+
+    /// Whether some requests that a rule matches now would match none.
+    pub(crate) fn leaves_unmatched(&self) -> bool {
+        let is_unmatched = |table, scope| self.effect(table).leaves_unmatched(scope);
+        self.scopes().iter().any(|scope| is_unmatched(&self.after, scope) && !is_unmatched(&self.before, scope))
+    }
+
     /// What the named routes would not do as they say. A surprise that the mesh has already counts only in the rule with
     /// the index `intended`.
     pub(crate) async fn surprises(&self, global: &Global, intended: Option<usize>) -> Vec<(DocumentName, Problem)> {
         let mut found = Vec::new();
         for route in self.named(&self.after) {
-            let previous = self.before.routes().find(|previous| previous.name == route.name);
+            let previous = self.previous(route);
             let known = previous.map(|previous| self.effect(&self.before).surprises(previous)).unwrap_or_default();
 
             for Surprise { rule, problem } in self.effect(&self.after).surprises(route) {
@@ -110,7 +126,17 @@ impl RouteChange {
                     found.push((route.name.clone(), problem));
                 }
             }
-            found.extend(self.unreadable_part(global, route).await.map(|problem| (route.name.clone(), problem)));
+
+            let in_vain = previous.map(|previous| self.effect(&self.after).raised_in_vain(route, previous));
+            found.extend(in_vain.into_iter().flatten().map(|problem| (route.name.clone(), problem)));
+
+            let Some(problem) = self.unreadable_part(global, route).await else { continue };
+            // A member that ignores the route already must not block its rollback.
+            if route.keeps_version && previous.is_some_and(|previous| previous.keeps_version) {
+                eprintln!("warning: {}", sanitize(&format!("{}: {}", route.name, problem.cause)));
+            } else {
+                found.push((route.name.clone(), problem));
+            }
         }
         found
     }
@@ -150,10 +176,7 @@ impl RouteChange {
 
     /// Prints to stderr where the requests for the services of the named routes go.
     pub(crate) fn print(&self) {
-        let routes = self.named(&self.before).chain(self.named(&self.after));
-        let scopes: BTreeSet<_> =
-            routes.flat_map(|route| route.parents.iter().map(|parent| Scope::new(route, parent))).collect();
-
+        let scopes = self.scopes();
         let lines_of = |table: &RouteTable| {
             let mut lines: Vec<_> = scopes.iter().flat_map(|scope| self.effect(table).lines(scope)).collect();
             let mut seen = BTreeSet::new();
@@ -178,9 +201,24 @@ impl RouteChange {
             }
         }
 
-        let is_unmatched = |table, scope| self.effect(table).leaves_unmatched(scope);
-        if scopes.iter().any(|scope| is_unmatched(&self.after, scope) && !is_unmatched(&self.before, scope)) {
+        if self.leaves_unmatched() {
             eprintln!("warning: requests that match no rule get 404 no-route\n  hint: add a rule without matches");
+        }
+        self.named(&self.after).for_each(|route| self.print_stickiness(route));
+    }
+
+    /// Prints what the shares do not show: users who lose their version, and requests that bring one along.
+    fn print_stickiness(&self, route: &Route) {
+        if route.split_by.is_none() && self.previous(route).is_some_and(|previous| previous.split_by.is_some()) {
+            eprintln!("warning: {} loses {SPLIT_BY}, so users change the version with each request", route.name);
+        }
+
+        let is_of_release = |other: &&Arc<Route>| {
+            route.affinity.is_some() && other.affinity == route.affinity && other.name != route.name
+        };
+        let others = joined(self.after.routes().filter(is_of_release).map(|other| &other.name));
+        if !others.is_empty() {
+            eprintln!("note: a call chain keeps the version that {others} chose, if that has a weight here");
         }
     }
 }

@@ -191,6 +191,29 @@ impl<'e> RouteEffect<'e> {
         problems
     }
 
+    /// The backends that get a larger share than in the previous version of the route, although none of their instances can serve.
+    pub(crate) fn raised_in_vain(self, route: &Route, previous: &Route) -> Vec<Problem> {
+        let share_in = |rule: &Rule, backend: &Backend| -> f64 {
+            rule.backends.iter().filter(|one| one.service == backend.service).map(|one| rule.share(one)).sum()
+        };
+
+        let mut problems = Vec::new();
+        for scope in route.parents.iter().map(|parent| Scope::new(route, parent)) {
+            for (rule, before) in route.rules.iter().zip(&previous.rules) {
+                let reports = self.instances.shares(&scope.service, scope.port, rule, Some(scope.caller()));
+                for (backend, report) in rule.backends.iter().zip(reports) {
+                    if report.instances > 0 && report.usable == 0 && share_in(rule, backend) > share_in(before, backend)
+                    {
+                        let why = report.left_out.unwrap_or_default();
+                        let cause = format!("{backend} cannot take its {}: {why}", share(rule.share(backend)));
+                        problems.push(Problem::new(&backend.key, cause, "start it first"));
+                    }
+                }
+            }
+        }
+        problems
+    }
+
     fn hint_for_absent(self, service: &ServiceName, backend: &Backend) -> String {
         let serving = backend.serving_service(service, |service| self.instances.is_offered(service));
         if self.instances.other_ports(serving, backend.port).is_some() {

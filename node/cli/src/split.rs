@@ -8,7 +8,9 @@ use starling_documents::{DocumentName, Store};
 use starling_manifest::to_manifest;
 use starling_proto::version::version_name;
 use starling_proto::{ServiceName, SplitBy, SplitKey};
-use starling_routes::{AFFINITY, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, Route, Rule, SPLIT_BY};
+use starling_routes::{
+    AFFINITY, Backend, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, Route, Rule, SPLIT_BY,
+};
 
 use crate::args::{Global, service};
 use crate::documents::apply::{ChangeArguments, sign_and_publish};
@@ -52,6 +54,12 @@ struct Assignment {
     /// As it appears in the name of a backend.
     name: String,
     weight: u32,
+}
+
+impl Assignment {
+    fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
+        [Some(backend.service.name()), backend.version_label(parent)].contains(&Some(&self.name))
+    }
 }
 
 fn weight(text: &str) -> Result<Assignment, String> {
@@ -105,6 +113,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     if !change.force {
         check_unmanaged(&signing.present, &route.name)?;
         check_instances(arguments, &route, index, instances.as_ref())?;
+        check_rollback(arguments, found.and_then(|(route, index)| route.rules.get(index)), instances.as_ref())?;
     }
 
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
@@ -128,8 +137,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     changed.report(global, &signing, change).await
 }
 
-/// Whether the keys that the command names need [`KEEP_VERSION`]. It changes the hash of a release, so a route that splits
-/// the users of a release already gets it only when one version has them all.
+/// Whether the keys that the command names need [`KEEP_VERSION`]. It changes the hash of releases and sessions, so a route
+/// that splits those already gets it only when one version has them all.
 fn needs_keep_version(arguments: &Arguments, document: &Value, previous: Option<&Route>) -> bool {
     let annotations = &document["metadata"]["annotations"];
     let Some(keys) = annotations[SPLIT_BY].as_str().and_then(|keys| keys.parse::<SplitBy>().ok()) else { return false };
@@ -138,8 +147,12 @@ fn needs_keep_version(arguments: &Arguments, document: &Value, previous: Option<
     }
 
     let splits = |rule: &Rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).count() > 1;
-    let would_move_users = previous
-        .is_some_and(|route| route.split_by.is_some() && route.affinity.is_some() && route.rules.iter().any(splits));
+    let is_session = |key: &SplitKey| matches!(key, SplitKey::Cookie(name) if name != "starling-user");
+    let is_hashed_anew = |route: &Route| {
+        route.split_by.as_ref().is_some_and(|by| route.affinity.is_some() || by.keys().iter().any(is_session))
+    };
+    let would_move_users = previous.is_some_and(|route| is_hashed_anew(route) && route.rules.iter().any(splits));
+
     let has_cookie = keys.keys().iter().any(|key| matches!(key, SplitKey::Cookie(_)));
     !would_move_users && (has_cookie || !annotations[AFFINITY].is_null())
 }
@@ -240,7 +253,11 @@ fn set_weights(document: &mut Value, index: usize, called: u16, arguments: &Argu
         let of_version = format!("{}-{version}", parent.name());
         let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
         if let Some(at) = position(&of_version).or_else(|| position(version)) {
-            backends[at]["weight"] = json!(weight);
+            // A backend that is listed twice gets the weight once.
+            let name = backends[at]["name"].clone();
+            for (index, backend) in backends.iter_mut().enumerate().filter(|(_, backend)| backend["name"] == name) {
+                backend["weight"] = json!(if index == at { *weight } else { 0 });
+            }
             continue;
         }
         // `canary` means `orders-canary`, even if a service is called `canary`.
@@ -275,8 +292,7 @@ fn warn_of_unnamed(
 ) -> Result<(), Failure> {
     let rule = &route.rules[index];
     for backend in &rule.backends {
-        let names = [Some(backend.service.name()), backend.version_label(&arguments.service)];
-        match arguments.weights.iter().find(|one| names.contains(&Some(&one.name))) {
+        match arguments.weights.iter().find(|one| one.names(backend, &arguments.service)) {
             Some(Assignment { weight, .. }) if backend.is_standby && *weight > 0 => {
                 let hint = "remove the annotation starling.mesh/standby with `starling apply`";
                 return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
@@ -294,6 +310,25 @@ fn warn_of_unnamed(
         eprintln!("{}", sanitize(&format!("warning: rule {} ({}) stays: {to}", at + 1, other.conditions())));
     }
     Ok(())
+}
+
+/// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.
+fn check_rollback(arguments: &Arguments, before: Option<&Rule>, instances: Option<&Instances>) -> Result<(), Failure> {
+    let (Some(before), Some(instances)) = (before, instances) else { return Ok(()) };
+    let Arguments { service, weights, .. } = arguments;
+
+    let is_unknown = |one: &&Assignment| {
+        !before.backends.iter().any(|backend| one.names(backend, service))
+            && instances.label_named(service, &one.name).is_none()
+    };
+    let is_unnamed = |backend: &&Backend| !weights.iter().any(|one| one.names(backend, service));
+
+    let Some(unknown) = weights.iter().filter(|one| one.weight == 0).find(is_unknown) else { return Ok(()) };
+    let Some(kept) = before.backends.iter().filter(|one| before.share(one) > 0.0).find(is_unnamed) else {
+        return Ok(());
+    };
+    let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
+    Err(Failure::new(Exit::Denied, sanitize(&message), "correct the name; --force applies it"))
 }
 
 /// Refuses a rule whose requests would all fail, as after a typing error, and a version whose name stands for another one.

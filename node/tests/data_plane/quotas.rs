@@ -77,6 +77,7 @@ async fn refusal_has_headers_and_is_neither_retried_nor_a_failure() {
         ((429, "quota"), 0, 0)
     );
     assert!((number("x-ratelimit-reset")..=number("x-ratelimit-reset") + 60).contains(&number("retry-after")));
+    assert_eq!(response.headers.get_all("retry-after").iter().count(), 1);
     assert!(
         response.explanation()["detail"]
             .as_str()

@@ -66,6 +66,21 @@ async fn session_keeps_the_version_that_created_it_also_with_a_new_id() {
 }
 
 #[tokio::test]
+async fn session_without_a_key_of_its_own_keeps_its_version_with_a_new_id() {
+    let (mesh, [_one, _two, web]) =
+        versions([with_sessions("v1").await.address, with_sessions("v2").await.address], "").await;
+    mesh.signed(&web, "split orders v1=50 v2=50 --by cookie:session,cookie:starling-user").await.succeeds();
+
+    for user in 0..20 {
+        for earlier in [format!("session=secret{user}"), format!("starling-user={user}")] {
+            let renewed = with_cookies(&web, "/login", &earlier).await;
+            assert!(!cookies(&renewed).contains("secret"));
+            assert_eq!(text(&with_cookies(&web, "/", &cookies(&renewed)).await), text(&renewed), "{earlier}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn session_in_the_memory_of_an_instance_stays_there_until_its_weight_is_zero() {
     let mesh = TestMesh::new();
     let mut hosts = Vec::new();

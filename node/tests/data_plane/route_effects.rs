@@ -6,9 +6,9 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, closed_port};
 use crate::client::{get, with_headers};
-use crate::nodes::{CommandOutput, TestMesh, TestNode};
+use crate::nodes::{CommandOutput, TestMesh, TestNode, eventually};
 use crate::routes::{fixed_versions, of_user, route, text};
 
 const TO_V1: &str = "{ backendRefs: [{ name: orders-v1, port: 80 }] }";
@@ -95,6 +95,46 @@ async fn rollback_fails_while_a_second_route_leads_to_all_versions() {
 
     let refused = mesh.signed(&web, "split orders v1=100 v2=0").await;
     refused.fails(5, "orders-v2 would get requests at weight 0: rule 1 of HTTPRoute default/api");
+}
+
+#[tokio::test]
+async fn rollback_to_a_version_that_cannot_serve_or_with_a_misspelled_name_fails() {
+    let mesh = TestMesh::new();
+    let old = "labels = { version = \"v1\" }\nhealth = { http = \"/\", interval = \"100ms\" }\n";
+    let _old = mesh.node("orders-1").offers("orders", closed_port().await).with(old).start();
+    let new = mesh.node("orders-2").offers("orders", Backend::fixed("v2").await.address);
+    let new = new.with("labels = { version = \"v2\" }\n").start();
+    eventually("both instances", || new.endpoints("orders").len() == 2).await;
+    new.wait_for_endpoints("orders", 1).await;
+    mesh.signed(&new, "split orders v1=0 v2=100").await.succeeds();
+
+    mesh.signed(&new, "split orders v1=100 v2=0").await.fails(5, "orders-v1 cannot take its 100%");
+    mesh.signed(&new, "split orders v1=1 vv2=0").await.fails(5, "no version vv2, and orders-v2 would keep its weight");
+}
+
+#[tokio::test]
+async fn split_takes_the_weight_from_each_entry_of_a_backend_and_apply_warns_of_lost_keys() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    let twice = "{ backendRefs: [{ name: orders-v1, port: 80 }, { name: orders-v1, port: 80 }] }";
+    mesh.apply_text(&web, &route("orders", BY_USER, twice)).await.succeeds();
+
+    let split = mesh.signed(&web, "split orders v1=0 v2=1").await.succeeds();
+    assert!(split.stderr.contains("all requests: orders-v2 100%"), "{split:?}");
+
+    let applied = mesh.apply_text(&web, &route("orders", "", TO_V1)).await.succeeds();
+    assert!(applied.stderr.contains("loses starling.mesh/split-by"), "{applied:?}");
+}
+
+#[tokio::test]
+async fn deletion_that_leaves_requests_without_a_rule_fails() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    let cart = "{ matches: [{ path: { value: /cart } }], backendRefs: [{ name: orders-v2, port: 80 }] }";
+    mesh.apply_text(&web, &route("orders", "", TO_V1)).await.succeeds();
+    mesh.apply_text(&web, &named("cart", &route("orders", "", cart))).await.succeeds();
+
+    mesh.signed(&web, "delete HTTPRoute orders").await.fails(5, "404 no-route");
+    mesh.signed(&web, "delete HTTPRoute cart").await.succeeds();
+    mesh.signed(&web, "delete HTTPRoute orders").await.succeeds();
 }
 
 #[tokio::test]

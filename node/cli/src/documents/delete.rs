@@ -64,6 +64,11 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     }
 
     let route_change = RouteChange::of_signed(global, &signing, &names, &signed).await?;
+    if !force && route_change.as_ref().is_some_and(RouteChange::leaves_unmatched) {
+        let message = "requests that the remaining routes do not match would get 404 no-route";
+        return Err(Failure::new(Exit::Denied, message, "delete those routes first; --force applies it"));
+    }
+
     let published = signing.publish(global, out, &signed).await?;
     if let Some(route_change) = &route_change {
         route_change.print();

@@ -163,6 +163,12 @@ impl Route {
         if self.keeps_version && self.affinity.is_some() { StickyKey::Release(user) } else { StickyKey::User(user) }
     }
 
+    /// The key of a session that began without one. It does not reveal the session's ID, so it can be stored in a cookie.
+    #[must_use]
+    pub fn key_of_session(id: &[u8]) -> String {
+        starling_documents::Hash::of(id).to_string()
+    }
+
     /// Requests since the start of the node: backend, whether it is a mirror, result, and count.
     pub fn totals(&self) -> impl Iterator<Item = (&str, bool, RouteResult, u64)> {
         self.totals.iter().flat_map(|((backend, is_mirror), counters)| {

@@ -246,7 +246,9 @@ pub(super) async fn respond(
     for (name, number) in NUMBERS.into_iter().zip(numbers(&status)) {
         response.headers.insert(name, number.into());
     }
-    response.headers.extend(status.retry_after.map(|seconds| (header::RETRY_AFTER, HeaderValue::from(seconds))));
+    if let Some(seconds) = status.retry_after {
+        response.headers.insert(header::RETRY_AFTER, seconds.into());
+    }
     allow_origin(&inbound.head, &mut response.headers);
     let head = v1::ResponseHead {
         status: response.status.as_u16().into(),

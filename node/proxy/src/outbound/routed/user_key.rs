@@ -21,8 +21,8 @@ const KEY_COOKIE_PREFIX: &str = "starling-key-";
 pub(super) enum UserKey<'h> {
     /// A value of the client or the application.
     Sent(Cow<'h, [u8]>),
-    /// The key that the mesh has given to the first request of this session.
-    Kept(&'h [u8]),
+    /// A key of the mesh, which a cookie can keep when the application changes the ID of the session.
+    Kept(Cow<'h, [u8]>),
 }
 
 impl<'h> UserKey<'h> {
@@ -30,20 +30,20 @@ impl<'h> UserKey<'h> {
     pub(super) fn read(call: &Call<'_>, route: &Route, headers: &'h HeaderMap) -> Option<Self> {
         route.split_by.as_ref()?.keys().iter().find_map(|key| {
             let sent = session::value(call.context, call.caller, key, headers).filter(|value| !value.is_empty())?;
-            let kept = match key {
+            Some(match key {
+                SplitKey::Cookie(name) if name == USER_COOKIE => Self::Kept(sent),
                 SplitKey::Cookie(name) if route.keeps_version => {
-                    session::cookie(headers, &format!("{KEY_COOKIE_PREFIX}{name}"))
+                    let kept = session::cookie(headers, &format!("{KEY_COOKIE_PREFIX}{name}"));
+                    Self::Kept(kept.map_or_else(|| Route::key_of_session(&sent).into_bytes().into(), Cow::Borrowed))
                 }
-                _ => None,
-            };
-            Some(kept.map_or(Self::Sent(sent), Self::Kept))
+                _ => Self::Sent(sent),
+            })
         })
     }
 
     pub(super) fn as_bytes(&self) -> &[u8] {
         match self {
-            Self::Sent(value) => value,
-            Self::Kept(key) => key,
+            Self::Sent(key) | Self::Kept(key) => key,
         }
     }
 }
