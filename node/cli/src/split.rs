@@ -137,8 +137,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     changed.report(global, &signing, change).await
 }
 
-/// Whether the keys that the command names need [`KEEP_VERSION`]. It changes the hash of releases and sessions, so a route
-/// that splits those already gets it only when one version has them all.
+/// Whether the keys that the command names need [`KEEP_VERSION`]. It changes the hash of a release, so a route that splits
+/// the users of a release already gets it only when one version has them all.
 fn needs_keep_version(arguments: &Arguments, document: &Value, previous: Option<&Route>) -> bool {
     let annotations = &document["metadata"]["annotations"];
     let Some(keys) = annotations[SPLIT_BY].as_str().and_then(|keys| keys.parse::<SplitBy>().ok()) else { return false };
@@ -147,12 +147,8 @@ fn needs_keep_version(arguments: &Arguments, document: &Value, previous: Option<
     }
 
     let splits = |rule: &Rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).count() > 1;
-    let is_session = |key: &SplitKey| matches!(key, SplitKey::Cookie(name) if name != "starling-user");
-    let is_hashed_anew = |route: &Route| {
-        route.split_by.as_ref().is_some_and(|by| route.affinity.is_some() || by.keys().iter().any(is_session))
-    };
-    let would_move_users = previous.is_some_and(|route| is_hashed_anew(route) && route.rules.iter().any(splits));
-
+    let would_move_users = previous
+        .is_some_and(|route| route.split_by.is_some() && route.affinity.is_some() && route.rules.iter().any(splits));
     let has_cookie = keys.keys().iter().any(|key| matches!(key, SplitKey::Cookie(_)));
     !would_move_users && (has_cookie || !annotations[AFFINITY].is_null())
 }

@@ -288,7 +288,7 @@ impl Routes {
             clusters: &self.clusters,
             parent_cluster: self.clusters.cluster(&self.service),
             is_unreachable: &|_| false,
-            key: Some(StickyKey::User(b"alice")),
+            key: Some(StickyKey::User(starling_balancing::KeyHash::of(b"alice"))),
             version: None,
             is_idempotent: true,
             failed: None,

@@ -52,8 +52,17 @@ pub(crate) async fn plan(global: &Global, manifests: &[Manifest], is_second: boo
     let mut doubts = Vec::new();
     for quota in manifests.iter().filter_map(Manifest::quota) {
         let report = global.client().callers(&quota.service).await?;
-        found.extend(quota.limits.iter().flat_map(|limit| exceeded(&quota.service, limit, &report)));
-        doubts.extend(quota.limits.iter().filter_map(|limit| hidden_peaks(limit, &report)));
+        for limit in &quota.limits {
+            let rows = exceeded(&quota.service, limit, &report);
+            if !rows.is_empty() && limit.by.iter().any(|attribute| *attribute != Attribute::Caller) {
+                doubts.push(format!(
+                    "{}: the history lacks its values, so the figures are for all of them together",
+                    limit.name
+                ));
+            }
+            doubts.extend(hidden_peaks(limit, &report));
+            found.extend(rows);
+        }
         missing.extend(report.missing.into_iter().map(|missing| missing.node));
     }
     if is_second && matches!(global.output, Format::Table | Format::Wide) {

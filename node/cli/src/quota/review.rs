@@ -21,7 +21,9 @@ pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<Stri
         return Vec::new();
     }
     if let Some(store) = proposal.store {
-        quotas.iter().for_each(|(manifest, _)| warn_of_lost_counts(store, manifest));
+        for (manifest, _) in &quotas {
+            warn_of_lost_counts(store, manifest);
+        }
     }
 
     let client = global.client();

@@ -73,5 +73,5 @@ pub use retry_policy::{
 };
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};
-pub use session_affinity::{Session, endpoint_tag, rendezvous_distance, unit_hash};
+pub use session_affinity::{KeyHash, Session, endpoint_tag};
 pub use sliding_window::Timeline;

@@ -19,7 +19,8 @@ impl Session {
         match self {
             Self::Endpoint(tag) => usable.find(|entry| endpoint_tag(entry.endpoint()) == *tag),
             Self::Key(key) => {
-                let distance = |entry: &Entry| rendezvous_distance(key, name(entry.endpoint())) * entry.cost_factor();
+                let key = KeyHash::of(key);
+                let distance = |entry: &Entry| key.distance(name(entry.endpoint())) * entry.cost_factor();
                 usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))
             }
         }
@@ -29,32 +30,45 @@ impl Session {
 /// Identifies an endpoint by its host and instance, also after restarts. Clients can't tell the name of the host from it.
 #[must_use]
 pub fn endpoint_tag(endpoint: &Endpoint) -> u64 {
-    hash(&[], name(endpoint))
+    KeyHash::of(&[]).with(name(endpoint))
 }
 
 fn name(endpoint: &Endpoint) -> impl Iterator<Item = u8> {
     endpoint.spiffe.node().bytes().chain(endpoint.key.instance.to_le_bytes())
 }
 
-/// Weighted rendezvous hashing: the candidate with the smallest distance divided by its weight gets the key. All machines
-/// compute the same.
-pub fn rendezvous_distance(key: &[u8], candidate: impl Iterator<Item = u8>) -> f64 {
-    -libm::log(unit_hash(key, candidate))
+/// The state of FNV-1a after a key and a zero byte. It decides all that the key does, so a cookie can store it instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyHash(pub u64);
+
+impl KeyHash {
+    /// All machines compute the same.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Self {
+        Self(fnv(0xcbf2_9ce4_8422_2325, key.iter().copied().chain([0])))
+    }
+
+    /// Weighted rendezvous hashing: the candidate with the smallest distance divided by its weight gets the key.
+    pub fn distance(self, candidate: impl Iterator<Item = u8>) -> f64 {
+        -libm::log(self.unit(candidate))
+    }
+
+    /// A hash above 0 and below 1.
+    pub fn unit(self, name: impl Iterator<Item = u8>) -> f64 {
+        ((self.with(name) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
+    }
+
+    /// Continues with a name, and mixes the result as in `MurmurHash3`.
+    fn with(self, name: impl Iterator<Item = u8>) -> u64 {
+        let mut hash = fnv(self.0, name);
+        hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
+        hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
+        hash ^ (hash >> 33)
+    }
 }
 
-/// A hash above 0 and below 1.
-pub fn unit_hash(key: &[u8], name: impl Iterator<Item = u8>) -> f64 {
-    ((hash(key, name) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
-}
-
-/// FNV-1a of the key, a zero byte and the name, mixed as in `MurmurHash3`.
-fn hash(key: &[u8], name: impl Iterator<Item = u8>) -> u64 {
-    let bytes = key.iter().copied().chain([0]).chain(name);
-    let mut hash = bytes
-        .fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
-    hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
-    hash ^ (hash >> 33)
+fn fnv(state: u64, bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(state, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 #[cfg(test)]

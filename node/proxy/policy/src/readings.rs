@@ -10,8 +10,10 @@ use crate::path::without_end;
 const MAX_PATH_BYTES: usize = 1_024;
 const MAX_READINGS: usize = 128;
 
+type Step = fn(&[u8]) -> Vec<u8>;
+
 /// What some servers, frameworks and proxies do to a path. A request may pass several of them, in any order.
-const STEPS: [fn(&[u8]) -> Vec<u8>; 9] = [
+const STEPS: [Step; 9] = [
     |path| percent_decode(path).collect(),
     |path| path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect(),
     |path| path.iter().copied().filter(|byte| !byte.is_ascii_control()).collect(),

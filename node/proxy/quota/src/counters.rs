@@ -255,7 +255,8 @@ impl Counters {
         if self.terms.limit.is_amount() {
             return self.terms.left(key, counter);
         }
-        self.requests(slot).saturating_sub(self.terms.use_of(counter) as u64)
+        let reserve = counter.meter.as_ref().map_or(0, |meter| meter.reserve_left());
+        self.requests(slot).saturating_sub(self.terms.use_of(counter) as u64).saturating_add(reserve)
     }
 
     /// Requests of an amount that a counter has not used, with those withheld for unreachable nodes.

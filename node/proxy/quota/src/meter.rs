@@ -312,6 +312,11 @@ impl Meter {
         self.remotes.retain(keep);
     }
 
+    /// What is left of this node's part of the burst.
+    pub(crate) fn reserve_left(&self) -> u64 {
+        whole(self.reserve - self.spent)
+    }
+
     pub(crate) const fn has_jumped(&self) -> bool {
         self.has_jumped
     }

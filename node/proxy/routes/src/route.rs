@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use starling_balancing::KeyHash;
 use starling_documents::{DocumentName, Problem, read_spec, shown};
 use starling_proto::{ServiceName, SplitBy, nearest};
 
@@ -159,14 +160,8 @@ impl Route {
 
     /// How the key of a user is hashed. Routes of one release must agree on the version, whatever their backends are called.
     #[must_use]
-    pub const fn sticky_key<'k>(&self, user: &'k [u8]) -> StickyKey<'k> {
+    pub const fn sticky_key(&self, user: KeyHash) -> StickyKey {
         if self.keeps_version && self.affinity.is_some() { StickyKey::Release(user) } else { StickyKey::User(user) }
-    }
-
-    /// The key of a session that began without one. It does not reveal the session's ID, so it can be stored in a cookie.
-    #[must_use]
-    pub fn key_of_session(id: &[u8]) -> String {
-        starling_documents::Hash::of(id).to_string()
     }
 
     /// Requests since the start of the node: backend, whether it is a mirror, result, and count.

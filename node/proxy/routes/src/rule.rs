@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use starling_balancing::{Availability, Cluster, Clusters, rendezvous_distance, unit_hash};
+use starling_balancing::{Availability, Cluster, Clusters, KeyHash};
 use starling_proto::{Endpoint, Port, RetryOn, RouteSettings, ServiceName};
 
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
@@ -254,11 +254,11 @@ pub struct Rule {
 
 /// The value that keeps requests at a backend.
 #[derive(Debug, Clone, Copy)]
-pub enum StickyKey<'k> {
+pub enum StickyKey {
     /// A key of `split-by`.
-    User(&'k [u8]),
+    User(KeyHash),
     /// A trace ID, or a user of a release. Routes with the same weights choose the same version for it.
-    Release(&'k [u8]),
+    Release(KeyHash),
 }
 
 /// The facts of one request that the choice of its backend depends on.
@@ -275,7 +275,7 @@ pub struct ChoiceOptions<'o> {
     /// Returns true if the node of an endpoint is unreachable.
     pub is_unreachable: &'o dyn Fn(&Endpoint) -> bool,
     /// `None`: the choice is random.
-    pub key: Option<StickyKey<'o>>,
+    pub key: Option<StickyKey>,
     /// The version that an earlier split of the call chain chose.
     pub version: Option<&'o [u8]>,
     /// The method is idempotent.
@@ -470,7 +470,7 @@ impl Rule {
                 StickyKey::User(key) => (key, backend.service.name()),
                 StickyKey::Release(key) => (key, backend.version(options.parent)),
             };
-            (index, rendezvous_distance(key, name.bytes()) / f64::from(backend.weight))
+            (index, key.distance(name.bytes()) / f64::from(backend.weight))
         };
         among.iter().map(distance).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
     }
@@ -484,7 +484,7 @@ impl Rule {
         }
         let slow_start = if self.share(backend) > 0.5 { Duration::ZERO } else { choice.cluster.policy().slow_start };
         let point = match options.key {
-            Some(StickyKey::User(key) | StickyKey::Release(key)) => unit_hash(key, std::iter::empty()),
+            Some(StickyKey::User(key) | StickyKey::Release(key)) => key.unit(std::iter::empty()),
             None => rng.random(),
         };
         point >= backend.recovered_fraction(slow_start, options.now)

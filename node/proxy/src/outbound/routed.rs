@@ -13,7 +13,7 @@ use std::time::Instant;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Uri};
-use starling_balancing::{Availability, Cluster, Clusters, endpoint_tag, is_idempotent};
+use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_http::http1::RawTarget;
@@ -270,19 +270,19 @@ impl<'r> RoutedRequest<'r> {
     ) -> Result<Choice, ChoiceError> {
         let Call { context, caller, to, hop, .. } = *self.call;
         let sent = UserKey::read(self.call, self.route, &parts.headers);
-        let new_key = if sent.is_none() { self.new_key.map(user_key::text) } else { None };
-        let user = sent.as_ref().map(UserKey::as_bytes).or(new_key.as_deref().map(str::as_bytes));
+        let user = sent.map(|sent| sent.hash).or_else(|| self.new_key.map(user_key::hash_of_new));
 
         let affinity = self.route.affinity.as_ref();
         // Several calls that an entry service makes for one request get the same version.
-        let trace = affinity.and(hop.parent).map(|_| hop.context.trace_id().text());
+        let trace =
+            affinity.and(hop.parent).filter(|_| user.is_none()).map(|_| KeyHash::of(&hop.context.trace_id().text()));
         let options = ChoiceOptions {
             parent: &to.service,
             caller: caller.source.as_ref(),
             clusters,
             parent_cluster,
             is_unreachable: &|endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now),
-            key: user.map(|user| self.route.sticky_key(user)).or(trace.as_ref().map(|trace| StickyKey::Release(trace))),
+            key: user.map(|user| self.route.sticky_key(user)).or(trace.map(StickyKey::Release)),
             version: self
                 .version_of_session(clusters, parent_cluster, parts, now)
                 .or_else(|| baggage::get(&parts.headers, affinity?.as_bytes())),
@@ -402,7 +402,7 @@ impl<'r> RoutedRequest<'r> {
                         && let Some(headers) = response.headers_mut()
                     {
                         let sent = UserKey::read(call, self.route, &parts.headers);
-                        user_key::set_cookies(self.route, sent.as_ref(), new_key, headers);
+                        user_key::set_cookies(self.route, sent, new_key, headers);
                     }
                     modify_response(&backend.filters, &mut response);
                     return response;

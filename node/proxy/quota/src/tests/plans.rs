@@ -91,6 +91,16 @@ fn burst_passes_at_once_and_refills_with_the_unused_rate() {
 }
 
 #[test]
+fn remaining_requests_include_the_burst() {
+    let limits = json!([{ "requests": 2, "per": "second", "burst": 4 }]);
+    let mesh = Mesh::with_spec(1, json!({ "service": "orders", "headers": "Always", "limits": limits }), 1);
+    let remaining =
+        || Some(mesh.nodes[0].quota.check(&request(&orders()), mesh.now()).ok()?.commit().status?.remaining);
+
+    assert_eq!([(); 5].map(|()| remaining()), [Some(3), Some(2), Some(1), Some(0), None]);
+}
+
+#[test]
 fn nodes_share_a_burst() {
     let mesh = Mesh::new(4, &json!([{ "requests": 100, "per": "second", "burst": 500 }]));
     let admitted: usize = (0..4).map(|node| passed(&mesh, node, "", 500)).sum();

@@ -48,7 +48,7 @@ impl Mesh {
     }
 
     fn of_user(&self, route: &Route, user: &str) -> Choice {
-        let key = StickyKey::User(String::leak(user.to_owned()).as_bytes());
+        let key = StickyKey::User(KeyHash::of(user.as_bytes()));
         self.try_choose(route, |options| options.key = Some(key)).unwrap()
     }
 
@@ -128,7 +128,7 @@ fn backend_with_open_circuit_breakers_gets_only_probes() {
     assert_eq!(failures.count(), 5);
     mesh.now += Duration::from_secs(2);
     let post = |options: &mut ChoiceOptions<'_>| {
-        (options.key, options.is_idempotent) = (Some(StickyKey::User(b"alice")), false);
+        (options.key, options.is_idempotent) = (Some(StickyKey::User(KeyHash::of(b"alice"))), false);
     };
     assert_eq!(mesh.try_choose(&route, post).unwrap().index, 0, "a probe that fails could not be repeated");
     let probe = mesh.of_user(&route, "alice");
@@ -152,7 +152,7 @@ fn weight_zero_is_never_used() {
 #[test]
 fn without_failover_the_share_of_a_dead_backend_fails() {
     let (mesh, route) = (Mesh::new(&["v1", "v3"]), split(&[50, 50], &[("failover", "off"), ("standby", "orders-v3")]));
-    let alice = mesh.try_choose(&route, |options| options.key = Some(StickyKey::User(b"alice")));
+    let alice = mesh.try_choose(&route, |options| options.key = Some(StickyKey::User(KeyHash::of(b"alice"))));
     assert!(matches!(alice, Err(ChoiceError::NoInstance(1, _))), "{alice:?}");
 }
 
@@ -197,7 +197,7 @@ fn effective_shares_are_those_that_requests_get() {
         let route = split(&[60, 30, 10], annotations);
 
         let choose = |user: usize| {
-            let key = StickyKey::User(user.to_string().leak().as_bytes());
+            let key = StickyKey::User(KeyHash::of(user.to_string().as_bytes()));
             match mesh.try_choose(&route, |options| options.key = Some(key)) {
                 Ok(Choice { index, .. }) | Err(ChoiceError::NoInstance(index, _)) => index,
                 Err(error) => panic!("{error:?}"),

@@ -1,9 +1,8 @@
 //! The key that keeps a user at a version, and the cookies that keep a key of the mesh for later requests.
 
-use std::borrow::Cow;
-
 use http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use rand::RngExt;
+use starling_balancing::KeyHash;
 use starling_proto::{SplitBy, SplitKey};
 use starling_routes::Route;
 
@@ -14,38 +13,37 @@ use crate::outbound::session;
 const USER_COOKIE: &str = "starling-user";
 /// It lasts for a year.
 const USER_COOKIE_ATTRIBUTES: &str = "Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax";
-/// Prefix of the cookie with the key of a session's first request, before the name of the application's cookie.
+/// Prefix of the cookie with the hash of a session's first key, before the name of the application's cookie.
 const KEY_COOKIE_PREFIX: &str = "starling-key-";
 
 /// The key that a request has.
-pub(super) enum UserKey<'h> {
-    /// A value of the client or the application.
-    Sent(Cow<'h, [u8]>),
-    /// A key of the mesh, which a cookie can keep when the application changes the ID of the session.
-    Kept(Cow<'h, [u8]>),
+#[derive(Clone, Copy)]
+pub(super) struct UserKey {
+    pub(super) hash: KeyHash,
+    /// The application may set or change a cookie of the route at any time, so the key must be kept beside it.
+    is_cookie: bool,
 }
 
-impl<'h> UserKey<'h> {
+impl UserKey {
     #[inline]
-    pub(super) fn read(call: &Call<'_>, route: &Route, headers: &'h HeaderMap) -> Option<Self> {
+    pub(super) fn read(call: &Call<'_>, route: &Route, headers: &HeaderMap) -> Option<Self> {
         route.split_by.as_ref()?.keys().iter().find_map(|key| {
             let sent = session::value(call.context, call.caller, key, headers).filter(|value| !value.is_empty())?;
-            Some(match key {
-                SplitKey::Cookie(name) if name == USER_COOKIE => Self::Kept(sent),
-                SplitKey::Cookie(name) if route.keeps_version => {
-                    let kept = session::cookie(headers, &format!("{KEY_COOKIE_PREFIX}{name}"));
-                    Self::Kept(kept.map_or_else(|| Route::key_of_session(&sent).into_bytes().into(), Cow::Borrowed))
-                }
-                _ => Self::Sent(sent),
+            let kept = match key {
+                SplitKey::Cookie(name) if route.keeps_version => kept_hash(name, headers),
+                _ => None,
+            };
+            Some(Self {
+                hash: kept.unwrap_or_else(|| KeyHash::of(&sent)),
+                is_cookie: matches!(key, SplitKey::Cookie(_)),
             })
         })
     }
+}
 
-    pub(super) fn as_bytes(&self) -> &[u8] {
-        match self {
-            Self::Sent(key) | Self::Kept(key) => key,
-        }
-    }
+fn kept_hash(name: &str, headers: &HeaderMap) -> Option<KeyHash> {
+    let digits = session::cookie(headers, &format!("{KEY_COOKIE_PREFIX}{name}"))?;
+    u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(KeyHash)
 }
 
 /// The key for a request that has none; `None` if no cookie of the route could keep it.
@@ -61,27 +59,32 @@ pub(super) fn new_key(call: &Call<'_>, route: &Route) -> Option<u128> {
 }
 
 /// A new key as it is hashed and stored, in the form of a trace ID.
-pub(super) fn text(key: u128) -> String {
+fn text(key: u128) -> String {
     format!("{key:032x}")
 }
 
+pub(super) fn hash_of_new(key: u128) -> KeyHash {
+    KeyHash::of(text(key).as_bytes())
+}
+
 /// Adds the cookies that keep a key of the mesh to a response. Values of the application are never copied.
-pub(super) fn set_cookies(route: &Route, sent: Option<&UserKey<'_>>, new_key: u128, response: &mut HeaderMap) {
-    let key = match sent {
-        Some(UserKey::Sent(_)) => return,
-        Some(UserKey::Kept(key)) => String::from_utf8_lossy(key).into_owned(),
-        None => text(new_key),
+pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, response: &mut HeaderMap) {
+    let KeyHash(hash) = match sent {
+        Some(UserKey { is_cookie: false, .. }) => return,
+        Some(UserKey { hash, .. }) => hash,
+        None => hash_of_new(new_key),
     };
 
     for name in cookie_names(route) {
         if name == USER_COOKIE {
             if sent.is_none()
-                && let Ok(cookie) = HeaderValue::try_from(format!("{USER_COOKIE}={key}; {USER_COOKIE_ATTRIBUTES}"))
+                && let Ok(cookie) =
+                    HeaderValue::try_from(format!("{USER_COOKIE}={}; {USER_COOKIE_ATTRIBUTES}", text(new_key)))
             {
                 response.append(SET_COOKIE, cookie);
             }
         } else if route.keeps_version {
-            session::set_cookie_beside(name, response, || format!("{KEY_COOKIE_PREFIX}{name}={key}"));
+            session::set_cookie_beside(name, response, || format!("{KEY_COOKIE_PREFIX}{name}={hash:016x}"));
         }
     }
 }
