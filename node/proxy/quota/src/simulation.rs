@@ -194,7 +194,7 @@ impl Mesh {
 
         for tick in 0_usize.. {
             waiting.retain(|(arrival, node)| {
-                let Some(waited) = tick.checked_sub(*arrival).filter(|waited: &usize| waited % 5 == 0) else {
+                let Some(waited) = tick.checked_sub(*arrival).filter(|waited: &usize| waited.is_multiple_of(5)) else {
                     return true;
                 };
                 let result = self.send(*node, &Request { can_wait: waited < 2 * TICKS_PER_SECOND, ..*request });

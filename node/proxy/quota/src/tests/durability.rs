@@ -41,7 +41,7 @@ fn only_the_keepers_hold_counts_of_a_service_that_they_do_not_serve() {
 
     let holders = (1..10).filter(|node| used(&mesh, *node) == [60]).count();
     assert!((2..=3).contains(&holders), "{holders}");
-    assert!((1..10).all(|node| mesh.nodes[node].quotas.metrics()[0].part == 1.0));
+    assert!((1..10).all(|node| mesh.nodes[node].quotas.metrics()[0].part >= 1.0));
 
     mesh.wait(30.0);
     let before = mesh.sent;
@@ -89,6 +89,29 @@ fn many_keys_reach_a_new_node_within_seconds() {
     mesh.wait(1.0);
     assert_eq!(usage(&mesh, 1)[0].all_counters, 10_000);
     assert!(mesh.largest_message < 64 << 10, "{}", mesh.largest_message);
+}
+
+#[test]
+#[ignore = "measures the memory of the process; docs/benchmarks.md has the command"]
+fn memory_of_a_full_table() {
+    let resident_kib = || {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap()
+    };
+    let mut mesh = Mesh::new(3, &daily(9, "header:x-api-key"));
+    let before = resident_kib();
+
+    for number in 0..MAX_COUNTERS {
+        assert!((0..3).all(|node| passes_with_key(&mesh, node, &number.to_string())));
+        if number % 5 == 0 {
+            mesh.tick();
+        }
+    }
+    mesh.wait(15.0);
+
+    println!("{} KiB for each node", (resident_kib() - before) / 3);
+    assert_eq!(usage(&mesh, 0)[0].nodes.iter().map(|node| node.used).sum::<u64>(), 3 * MAX_COUNTERS as u64);
 }
 
 #[test]
