@@ -529,8 +529,8 @@ fn amount_keeps_its_bound_and_is_used_up() {
 
         let arrivals = scattered(&mut mesh, requests, ticks);
         let admitted = mesh.send_patiently(&request(&caller), &arrivals);
-        // With many nodes, the last requests of a large rush stop waiting before the shares have reached them.
-        let least = if nodes > 5 { amount - amount * 3 / 100 } else { amount };
+        // With many nodes or slow reports, the last requests of a rush stop waiting before the shares have reached them.
+        let least = if nodes > 5 || delay != FAST { amount - amount * 3 / 100 } else { amount };
         if !(least as u64..=max_of_amount(amount as u64, nodes)).contains(&(admitted as u64)) {
             missed.push(format!("{nodes} nodes, {delay:?} ms, {requests} in {ticks} ticks: {admitted} of {amount}"));
         }
