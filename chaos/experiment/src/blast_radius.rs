@@ -3,13 +3,19 @@
 mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use starling_admin::{Client, ClientError, EndpointReport, MemberState};
+use jiff::Timestamp;
+use starling_admin::{Client, ClientError, EndpointReport, MemberReport, MemberState};
 use starling_history::{EndpointId, EventKind, EventReport, HOUR};
 use starling_proto::{MeshName, Port, Protocol, ServiceName};
 use starling_routes::Fault;
 
 use self::pool::{Loss, Pool};
+
+/// The event of an outage can be read at most this long after gossip has reported it.
+const MAX_EVENT_DELAY: Duration = Duration::from_secs(10);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The endpoints of all services, as they were before the faults hid some of them.
 #[derive(Debug, Default)]
@@ -31,19 +37,14 @@ impl BlastRadius {
             radius.hosts.insert(member.name.clone(), member.zone.clone());
         }
         radius.this = members.iter().find(|member| member.this).map(|member| member.name.clone()).unwrap_or_default();
-        let down: BTreeSet<_> =
-            members.iter().filter(|member| member.state == MemberState::Down).map(|member| &member.name).collect();
+        let down: Vec<_> = members.iter().filter(|member| member.state == MemberState::Down).collect();
 
         for service in client.services().await? {
             radius.read_service(client, service.name).await?;
         }
 
         if !down.is_empty() {
-            let events = client.mesh_events(HOUR).await?.events;
-            let outages =
-                events.iter().filter(|one| one.kind == EventKind::MemberDown.as_str() && down.contains(&one.node));
-            let latest: BTreeMap<_, _> = outages.map(|event| (&event.node, event)).collect();
-            for event in latest.into_values() {
+            for event in outages(client, &down).await?.values() {
                 radius.add_outage(event);
             }
         }
@@ -143,6 +144,27 @@ impl BlastRadius {
             let instance = instance.unwrap_or_else(|| EndpointId::of_node(&event.node).instance);
             self.services.entry(service).or_default().entry(None).or_default().add_lost(&event.node, instance);
         }
+    }
+}
+
+/// The latest outage of each of these members. Waits for the event of one that has only just gone down.
+async fn outages(client: &Client, down: &[&MemberReport]) -> Result<BTreeMap<String, EventReport>, ClientError> {
+    let is_outage = |event: &EventReport| {
+        event.kind == EventKind::MemberDown.as_str() && down.iter().any(|member| member.name == event.node)
+    };
+
+    loop {
+        let now = Timestamp::now();
+        let events = client.mesh_events(HOUR).await?.events;
+        let latest: BTreeMap<_, _> = events.into_iter().filter(is_outage).map(|one| (one.node.clone(), one)).collect();
+
+        let is_pending = |member: &&MemberReport| {
+            !latest.contains_key(&member.name) && now.duration_since(member.since).unsigned_abs() < MAX_EVENT_DELAY
+        };
+        if !down.iter().any(is_pending) {
+            return Ok(latest);
+        }
+        tokio::time::sleep(EVENT_POLL_INTERVAL).await;
     }
 }
 
