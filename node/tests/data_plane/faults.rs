@@ -20,6 +20,20 @@ fn hits(node: &TestNode) -> u64 {
     node.metric("starling_fault_hits_total", &[])
 }
 
+/// Repeats `call` until `command` has ended.
+async fn while_calling<T, R>(command: impl Future<Output = T>, mut call: impl AsyncFnMut() -> R) -> T {
+    let calls = async {
+        loop {
+            call().await;
+        }
+    };
+
+    tokio::select! {
+        ended = command => ended,
+        never = calls => never,
+    }
+}
+
 #[tokio::test]
 async fn abort_hits_the_first_requests_and_is_not_retried() {
     let backend = Backend::fixed("served").await;
@@ -188,9 +202,11 @@ async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
     wait_for("requests", async { while !reaches_far(&a).await {} }).await;
     mesh.signed(&b, "chaos abort far --first 1 --for 6s --detach").await.succeeds();
     let partition = mesh.signed(&b, "chaos partition nodes=b-1 --one-way --for 4s --after 1s --force -o json");
-    let cut = wait_for("the cut", async { while reaches_far(&a).await || hits(&b) == 0 {} });
-    let (ended, ()) = tokio::join!(partition, cut);
-    assert!(ended.json()["hits"].as_u64() > Some(0));
+
+    // The first call to fail may have begun before the partition, and is no evidence for it.
+    let ended = while_calling(partition, async || reaches_far(&a).await).await.json();
+    assert!(ended["program_hits"].as_u64() > Some(0) && hits(&b) > 0, "{ended}");
+
     wait_for("requests", async { while !reaches_far(&a).await {} }).await;
     assert!(!a.starling("check").await.stdout.contains("faults are injected"));
 }
@@ -246,15 +262,8 @@ async fn partition_that_hits_only_gossip_is_inconclusive() {
 #[tokio::test]
 async fn abort_with_a_client_error_counts_as_a_failure_of_the_service() {
     let (mesh, orders, web) = pair(Backend::fixed("served").await.address).await;
-    let calls = async {
-        loop {
-            web.call(get("/")).await;
-        }
-    };
-    let ended = tokio::select! {
-        ended = mesh.signed(&orders, "chaos abort orders --status 429 --for 5s --after 1ms --force -o json") => ended.json(),
-        never = calls => never,
-    };
+    let abort = mesh.signed(&orders, "chaos abort orders --status 429 --for 5s --after 1ms --force -o json");
+    let ended = while_calling(abort, async || web.call(get("/")).await).await.json();
 
     let during = ended["figures"].as_array().unwrap().iter().find(|row| row["step"] == "during").unwrap();
     assert!(during["failed"].as_u64() > Some(0), "{ended}");
@@ -287,15 +296,8 @@ async fn delay_reaches_an_open_tcp_connection_and_shows_in_its_response_times() 
     };
     round_trip().await;
 
-    let calls = async {
-        loop {
-            round_trip().await;
-        }
-    };
-    let ended = tokio::select! {
-        ended = mesh.signed(&node, "chaos delay db --by 300ms --for 5s --after 1ms -o json") => ended.json(),
-        never = calls => never,
-    };
+    let delay = mesh.signed(&node, "chaos delay db --by 300ms --for 5s --after 1ms -o json");
+    let ended = while_calling(delay, round_trip).await.json();
 
     let during = ended["figures"].as_array().unwrap().iter().find(|row| row["step"] == "during").unwrap();
     assert!(during["p99"].as_f64() >= Some(0.3), "{ended}");
